@@ -68,6 +68,11 @@
 //! A key has at most 64 KiB, a value at most 32 MiB, and a batch or transaction at most 128 MiB of
 //! writes. Keys are compared as bytes, so store numbers in big-endian order. One process at a time
 //! can write to a directory.
+//!
+//! # Compatibility
+//!
+//! Every later release opens the stores and restores the backups of this one. A patch release changes
+//! no format, and breaks no code that uses only the documented API.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -298,6 +298,12 @@ pub const CALL_BACK_UNCHECKED: u8 = 240;
 pub const COPIED_LIST_FENCES: u8 = 241;
 /// A cluster of several nodes yields to an unrelated one that has had one of its addresses.
 pub const STRANGER_FENCES: u8 = 242;
+/// The cluster version is raised although a node is silent or runs an older program.
+pub const VERSION_RAISED_WITHOUT_ALL_NODES: u8 = 130;
+/// A cluster version is activated before every node has saved that it is required.
+pub const VERSION_ACTIVATED_EARLY: u8 = 131;
+/// A program saves and opens a map that requires a newer cluster version.
+pub const OLD_PROGRAM_TAKES_PART: u8 = 132;
 /// Opening removes the tables of an ingestion that is in the WAL but not yet in the manifest.
 pub const INGESTED_TABLES_TAKEN_FOR_ORPHANS: u8 = 245;
 /// The cells of an ingested table are read with the index that the file stores.

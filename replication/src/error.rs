@@ -44,6 +44,9 @@ pub enum Error {
         /// The expected identity and what was found instead.
         reason: String,
     },
+    /// The cluster has been upgraded beyond this program.
+    #[error(transparent)]
+    Version(#[from] crate::cluster::UnsupportedVersion),
     /// An earlier error has stopped the replica. Its applied state can still be read.
     #[error("the replica has stopped and must be reopened: {reason}")]
     Stopped {

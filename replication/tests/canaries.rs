@@ -13,7 +13,9 @@ use std::panic::catch_unwind;
 use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
-use common::{Cluster, corrupt_log, full_disks, joining, member_rules, options, set, workload};
+use common::{
+    Cluster, corrupt_log, full_disks, joining, member_rules, options, set, upgrades, workload,
+};
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
@@ -406,6 +408,9 @@ const CANARIES: &[(u8, u64, Checker)] = &[
         1,
         full_disks::a_stalled_follower_fetches_a_snapshot,
     ),
+    (canary::VERSION_RAISED_WITHOUT_ALL_NODES, 1, upgrades::raise_beside_an_old_or_silent_node),
+    (canary::VERSION_ACTIVATED_EARLY, 100, upgrades::raise_under_faults),
+    (canary::OLD_PROGRAM_TAKES_PART, 1, upgrades::raise_under_faults),
     (canary::FOUNDED_WITH_TWO_STORES, 1, joining::two_nodes_with_data_found_no_cluster),
     (canary::INIT_IGNORES_DATA, 1, joining::init_spares_a_node_with_data),
     (canary::FAILED_CALL_IGNORED, 1, joining::init_waits_for_a_node_whose_handshake_fails),

@@ -7,6 +7,7 @@ use strandline_node::{MemberRole, NodeId};
 
 use crate::replicated_log::ReplicatedLog;
 use crate::store::Store;
+use crate::write::waiting::block_on;
 use crate::{Db, Position, Result, Snapshot};
 
 /// The Raft group behind a replicated [`Db`]: its members and its leader.
@@ -36,6 +37,8 @@ pub struct Status {
     pub applied: Position,
     /// On the leader, each other member and the bytes of log that it lacks.
     pub lag_bytes: Vec<(u64, u64)>,
+    /// The active [cluster version](Group::raise_cluster_version), unless this node is fenced.
+    pub cluster_version: Option<u32>,
     /// The error that has stopped this replica, if any. Reopen the store once its cause is fixed.
     pub failure: Option<String>,
 }
@@ -84,6 +87,7 @@ impl Group {
             learners: members(true),
             applied: Position(status.applied.0),
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
+            cluster_version: replica.node().map().map(|map| map.formats.active.0),
             failure: replica.proposer().failure().map(|error| error.to_string()),
         })
     }
@@ -111,6 +115,19 @@ impl Group {
     /// Like [`remove_node`](Self::remove_node), but refuses only to remove the last copy.
     pub fn force_remove_node(&self, id: u64) -> Result<()> {
         Ok(self.replica()?.group().remove_node(NodeId(id), true)?)
+    }
+
+    /// Ends a rolling upgrade: lets all stores of the cluster use the formats of the release that its
+    /// nodes now run. Returns the cluster version. If it has risen, no node can be rolled back.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](crate::Error::InvalidArgument) names a node that is down or has an older
+    /// release than another. After [`Unknown`](crate::Error::Unknown), call again.
+    pub fn raise_cluster_version(&self) -> Result<u32> {
+        // The node has its own timeouts.
+        let raised = block_on(Duration::MAX, self.replica()?.node().raise_cluster_version());
+        Ok(raised.ok_or(crate::Error::Unknown)??.0)
     }
 
     /// Makes the voter `to` the leader without losing a write. Call this on the leader.

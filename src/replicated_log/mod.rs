@@ -202,6 +202,7 @@ impl From<node::Error> for Error {
             Node::WrongSecret { .. }
             | Node::WrongPeer { .. }
             | Node::WrongDirectory { .. }
+            | Node::Replica(Replication::Version(_))
             | Node::Fenced(_) => Error::Incompatible,
             _ => Error::Storage,
         };

@@ -7,6 +7,7 @@ mod changes;
 mod cluster;
 mod crash_test;
 mod directory;
+mod earlier_versions;
 mod follower;
 mod forming;
 mod full_disk;

@@ -12,6 +12,7 @@ mod slots;
 mod spread;
 mod status;
 mod transfer;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -49,6 +50,8 @@ pub(crate) enum Command {
     Status(status::StatusArgs),
     /// Transfer leadership to another node without losing writes.
     Transfer(transfer::TransferArgs),
+    /// Raise the cluster version once all nodes run a new release. They cannot be rolled back then.
+    Upgrade(Target),
 }
 
 /// Flags that select a running cluster.
@@ -79,5 +82,6 @@ pub(crate) fn run(command: &Command) -> ExitCode {
         Command::Spread(args) => error::exit("cluster spread", spread::spread(args)),
         Command::Status(args) => error::exit("cluster status", status::run(args)),
         Command::Transfer(args) => error::exit("cluster transfer", transfer::run(args)),
+        Command::Upgrade(target) => error::exit("cluster upgrade", upgrade::run(target)),
     }
 }

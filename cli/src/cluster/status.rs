@@ -13,7 +13,7 @@ use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage, SlotSet};
 use strandline_server::monitor::status::{
     Backlog, GroupStatus, LoadReport, Member, MoveStatus, NodeStatus, PrefixStatus, PrefixUsage,
-    Snapshot,
+    Snapshot, VersionStatus,
 };
 
 use super::Target;
@@ -112,6 +112,9 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
         let acceptors = join(snapshot.acceptors.iter().copied(), ",");
         add("map", &format!("version {version}, acceptors {acceptors}"));
         add("settings", &describe_settings(snapshot));
+    }
+    if let Some(version) = snapshot.cluster_version {
+        add("formats", &describe_version(version));
     }
     for node in &snapshot.nodes {
         add(&format!("node {}", node.id), &describe_node(node));
@@ -220,6 +223,16 @@ pub(super) fn describe_settings(snapshot: &Snapshot) -> String {
     let groups_per_node = known(snapshot.groups_per_node.map(u64::from));
     let rebuild_after_ms = known(snapshot.rebuild_after_ms);
     format!("groups-per-node {groups_per_node}, rebuild-after-ms {rebuild_after_ms}")
+}
+
+fn describe_version(VersionStatus { active, required, supported }: VersionStatus) -> String {
+    let mut line = format!("cluster version {active}");
+    if required > active {
+        line += &format!(", and {required} as soon as every node has saved it");
+    } else if supported > active {
+        line += &format!(", which `strandline cluster upgrade` raises to {supported}");
+    }
+    line
 }
 
 fn describe_node(node: &NodeStatus) -> String {

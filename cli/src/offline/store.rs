@@ -10,6 +10,7 @@ use clap::Args;
 use rustix::fs::FlockOperation;
 use strandline_disk::Disk;
 use strandline_engine::GroupId;
+use strandline_replication::cluster::check_cluster_version;
 use strandline_server::config::quoted;
 
 use super::inspect::reading_disk;
@@ -80,7 +81,12 @@ impl OfflineStore {
         let dir = args.dir.clone();
         let group = args.group();
         let log = find_log(&dir, group)?;
-        Ok(OfflineStore { disk: reading_disk(&dir)?, lock: lock(&log)?, dir, group, log })
+        let disk = reading_disk(&dir)?;
+
+        // An older program could take a newer format for corruption, and repair it away.
+        check_cluster_version(&*disk, &dir)
+            .map_err(|error| Error::Refused { reason: error.to_string() })?;
+        Ok(OfflineStore { disk, lock: lock(&log)?, dir, group, log })
     }
 
     /// The path of a file in the group's directory.

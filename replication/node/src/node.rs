@@ -19,8 +19,8 @@ use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve};
 use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
-    ChangeError, ClusterMap, Controller, DEFAULT_DATABASE, Health, Liveness, MapChange,
-    NODE_REPLICAS_MAX, NodeEntry,
+    ChangeError, ClusterMap, ClusterVersion, Controller, DEFAULT_DATABASE, Health, Liveness,
+    MapChange, NODE_REPLICAS_MAX, NodeEntry,
 };
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupMember, Machine, NodeId, NodeList, Refusal,
@@ -32,13 +32,16 @@ use crate::clock::Randomness;
 use crate::group::network::Network;
 use crate::group::network::services::{RequestError, service};
 use crate::introduction::Caller;
-use crate::sync::lock;
+use crate::sync::{lock, until};
 use crate::transport::{DatagramStats, link};
 use crate::{Error, GroupHandle, GroupOptions, ModeChange, NodeOptions, Result, TICK};
 use host::HostThread;
 
 pub use host::Hosted;
 pub use planner::check_zone;
+
+/// How long [`Node::raise_cluster_version`] waits for all nodes to save the new version.
+const ACTIVATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The groups that are open on a node.
 pub type Groups = Arc<BTreeMap<GroupId, GroupHandle>>;
@@ -150,7 +153,8 @@ impl Node {
     }
 
     /// Returns why this node has stopped serving, if it has found evidence that its directory must
-    /// not be used. Its groups are then closed, and it does not open again.
+    /// not be used. Its groups are then closed, and it does not open again, unless the cause is that
+    /// its program is too old.
     pub fn fenced(&self) -> Option<&str> {
         self.inner.network.control.fenced()
     }
@@ -214,6 +218,25 @@ impl Node {
     /// As for [`change_map`](Self::change_map).
     pub fn set_mode(&self, change: ModeChange) -> Result<()> {
         pollster::block_on(self.change_map(MapChange::SetMode(change))).map(drop)
+    }
+
+    /// Raises the cluster version to the newest one that the nodes support, and returns it once it is
+    /// active. Older programs can then no longer be used.
+    ///
+    /// # Errors
+    ///
+    /// As for [`change_map`](Self::change_map), after at most 20 s. It is refused while a node is
+    /// silent or has an older program than another.
+    pub async fn raise_cluster_version(&self) -> Result<ClusterVersion> {
+        let version = self.inner.network.control.raise_version().await?.formats.required;
+
+        let mut maps = self.watch_map();
+        let is_active =
+            maps.wait_for(|map| map.as_ref().is_some_and(|map| map.formats.active >= version));
+        match until(&mut futures_timer::Delay::new(ACTIVATION_TIMEOUT), is_active).await {
+            Some(Ok(_)) => Ok(version),
+            _ => Err(ChangeError::Unknown.into()),
+        }
     }
 
     /// This node's view of which nodes are alive, and of which node leads each group.

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::ClusterVersion;
 use crate::Term;
 use crate::ids::{GroupId, NodeId};
 
@@ -90,6 +91,10 @@ pub(super) struct Heartbeat {
     pub(super) suspected: BTreeSet<NodeId>,
     /// The term of each group that the sender leads, by group id.
     pub(super) leads: BTreeMap<u64, Term>,
+    /// The newest cluster version of the sender's program.
+    pub(super) supported: ClusterVersion,
+    /// The cluster version that the map on the sender's disk requires.
+    pub(super) required: ClusterVersion,
 }
 
 #[derive(Debug)]
@@ -136,6 +141,19 @@ impl Detector {
 
     pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.peers.keys().copied()
+    }
+
+    pub(super) fn set_versions(&mut self, supported: ClusterVersion, required: ClusterVersion) {
+        self.report.supported = supported;
+        self.report.required = required;
+    }
+
+    /// Returns the latest reports of this node and of the peers that it hears.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (NodeId, &Heartbeat)> {
+        let peers = self.peers.iter().map(|(id, peer)| (*id, &peer.latest));
+        peers
+            .filter(|(id, latest)| latest.sequence > 0 && !self.suspected().contains(id))
+            .chain([(self.own, &self.report)])
     }
 
     pub(super) fn next_heartbeat(&mut self) -> Heartbeat {

@@ -30,9 +30,10 @@ pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange, RuleChange, RuleStep};
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
-    MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX,
+    MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX, check_cluster_version,
 };
 pub use detector::{Health, Leader, Liveness};
+pub use map::formats::{ClusterVersion, Formats, UnsupportedVersion};
 pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{

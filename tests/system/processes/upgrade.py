@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Upgrades a loaded cluster one node at a time, and then rolls it back, with the default timeouts.
+"""Upgrades a loaded cluster one node at a time, rolls it back, and then upgrades it for good.
 
-The steps are those of docs/guides/scaling.md. They run on one replicated group with TLS between the
+The steps are those of docs/guides/upgrading.md. They run on one replicated group with TLS between the
 nodes, and on a sharded cluster behind its proxies. While both versions run, each leads, each rebuilds
 a lost disk from the other, and slots move. No acknowledged write may be lost or applied twice.
+Once the cluster version is raised, the old program must neither start, join, repair nor restore.
 
     upgrade.py --binary OLD --next NEW
 
-`.ci/run upgrade` builds a program that speaks one more version of the peer protocol, and runs this.
+`.ci/run upgrade` builds a program with the next cluster version and peer protocol, and runs this.
 """
 
 import json
@@ -15,6 +16,7 @@ import os
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 from harness import (SILENCE_MAX_S, CannotRun, Client, NotYet, arguments, check_all, free_port, main, value_of,
                      wait_for)
@@ -23,6 +25,28 @@ from harness.nodes import Cluster
 
 # Each writer must have this many more writes acknowledged after every step.
 WRITES_PER_STEP = 64
+
+TOO_OLD = "needs cluster version"
+
+
+def run(*command):
+    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+
+
+def assert_succeeds(*command):
+    done = run(*command)
+    assert done.returncode == 0, done
+
+
+def assert_refused(reason, *command):
+    done = run(*command)
+    assert done.returncode in (2, 3) and reason in done.stderr, done
+
+
+def contents(directory):
+    no_data = ("RESERVE", "cluster-map.lock")
+    files = (path for path in Path(directory).rglob("*") if path.is_file() and path.name not in no_data)
+    return {path: hash(path.read_bytes()) for path in files}
 
 
 class Site:
@@ -108,6 +132,53 @@ class Site:
             if node == self.nodes[0]:
                 self.mix(node)
 
+    def versions(self):
+        return {self.status(node)["cluster_version"]["active"] for node in self.nodes}
+
+    def upgrade_for_good(self, old, new):
+        *others, last = self.nodes
+        server = self.cluster.servers[last]
+        target = ["--node", f"127.0.0.1:{self.cluster.ports[others[0]]}"]
+        upgrade = [new, "cluster", "upgrade", *target]
+        early, late = (os.path.join(self.cluster.directory, name) for name in ("early", "late"))
+        [before] = self.versions()
+
+        for node in others:
+            self.replace(node, new)
+        assert_refused(f"node {last} supports only version {before}", *upgrade)
+
+        self.replace(last, new)
+        server.stop()
+        wait_for("the node is down", lambda: not self.status(others[0])["nodes"][-1]["is_up"])
+        assert_refused(f"node {last} does not answer", *upgrade)
+        server.start()
+        self.settle()
+
+        assert self.versions() == {before}
+        assert_succeeds(new, "backup", "create", "--to", early, *target)
+        assert_succeeds(old, "restore", early, f"{early}-restored")
+
+        assert_succeeds(*upgrade)
+        wait_for("all nodes have the new version", lambda: min(self.versions()) > before)
+        assert_succeeds(new, "backup", "create", "--to", late, *target)
+        assert_refused(TOO_OLD, old, "restore", late, f"{late}-restored")
+        assert not contents(f"{late}-restored")
+        assert_succeeds(new, "restore", late, f"{late}-restored")
+
+    def try_old_program(self, node, old, new):
+        server = self.cluster.servers[node]
+        server.stop()
+        server.binary = old
+        before = contents(server.directory)
+        assert_refused(TOO_OLD, *server.command())
+        assert_refused(TOO_OLD, old, "repair", server.directory)
+        assert contents(server.directory) == before, "the old program has changed the directory"
+
+        shutil.rmtree(server.directory)
+        server.start()
+        wait_for("the cluster refuses the old program", lambda: TOO_OLD in server.tail())
+        self.replace(node, new)
+
     def stop_clients(self):
         for thread in self.writers + self.counters:
             thread.stopped = True
@@ -138,6 +209,8 @@ def upgrade_and_roll_back(parsed, directory, is_sharded):
 
         site.roll(parsed.next)
         site.roll(parsed.binary)
+        site.upgrade_for_good(parsed.binary, parsed.next)
+        site.try_old_program(site.nodes[-1], parsed.binary, parsed.next)
         return site.check()
     finally:
         site.stop_clients()

@@ -5,17 +5,32 @@
 //! preallocated zeros.
 //!
 //! Each holds the same data twice: under the prefix `table` in tables, and under `log` only in the
-//! log.
+//! log. The spread cluster has spread the prefix `table`.
 
 use std::path::{Path, PathBuf};
 
+use strandline_disk::RealDisk;
+use strandline_replication::cluster::{
+    ClusterMap, ClusterVersion, ControlConfig, Controller, Formats,
+};
+
+use crate::cluster::harness::{Cluster, node_list, refused_start};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, clean_command, succeed};
+use crate::common::process::{
+    assert_exit, assert_has, await_answer, await_true, clean_command, copy_directory, own_port,
+    run_line, shell, succeed,
+};
 
 const STANDALONE: &str = "standalone.tar.gz";
 const CLUSTER_NODE: &str = "cluster-node.tar.gz";
 const BACKUP: &str = "backup.tar.gz";
+const SPREAD_CLUSTER: &str = "spread-cluster.tar.gz";
+const SPREAD_BACKUP: &str = "spread-backup.tar.gz";
+
+/// A restarted node calls the ports in its kept map, so they must not be those of another test.
+const KEPT_PORTS: [u16; 3] = [9871, 9872, 9873];
+const KEPT_PEER_PORTS: [u16; 3] = [9881, 9882, 9883];
 
 const PREFIXES: [&str; 2] = ["table", "log"];
 
@@ -92,15 +107,27 @@ fn check(create: impl FnOnce(&Directory), flags: Flags) {
         succeed(&format!("verify {}", dir.0.display()));
         flags(port, peer_port)
     });
-    await_writable(&node);
+    check_data(&node);
+}
 
-    let mut client = node.client();
+fn check_data(node: &Node) {
+    await_writable(node);
+
+    // The groups of a cluster may still be electing their leaders.
+    let ask = |line: &str| {
+        await_answer(
+            line,
+            || Some(node.try_client()?.ask(line)),
+            |reply| !reply.starts_with(['-', '(']),
+        )
+    };
     for prefix in PREFIXES {
         for (_, read, reply) in CASES {
             let read = expand(read, prefix);
-            assert_eq!(client.ask(&read), expand(reply, prefix), "{read}");
+            assert_eq!(ask(&read), expand(reply, prefix), "{read}");
         }
-        assert_eq!(client.ask(&expand("zadd @:large-sorted 0 new", prefix)), "1");
+        ask(&expand("zadd @:large-sorted 0 new", prefix));
+        assert_eq!(ask(&expand("zrank @:large-sorted 400", prefix)), "200");
     }
 }
 
@@ -130,6 +157,66 @@ fn a_backup_is_restored() {
     }
 }
 
+fn check_spread(cluster: Cluster) {
+    let cluster = cluster.found();
+    check_data(&cluster.nodes[0]);
+
+    let status = cluster.status(0);
+    assert!(status["groups"].as_array().unwrap().len() > 1, "{status}");
+    assert_eq!(status["prefixes"][0]["prefix"], "table:");
+
+    await_true("the upgrade", || cluster.admin(1, "upgrade").0 == 0);
+    assert_eq!(cluster.status(1)["cluster_version"]["active"], ClusterVersion::NEWEST.0);
+}
+
+#[test]
+fn the_directories_of_a_spread_cluster_are_opened() {
+    for archive in archives(SPREAD_CLUSTER) {
+        let cluster = Cluster::prepare(node_list(3));
+        let nodes = cluster.dir.sibling("nodes");
+        unpack(&archive, &nodes);
+        for index in 0..3 {
+            std::fs::rename(nodes.join(index.to_string()), cluster.data(index)).unwrap();
+            succeed(&format!("verify {}", cluster.data(index).display()));
+        }
+        check_spread(cluster);
+    }
+}
+
+#[test]
+fn the_backup_of_a_spread_cluster_is_restored() {
+    for archive in archives(SPREAD_BACKUP) {
+        let cluster = Cluster::prepare(node_list(3));
+        let backups = cluster.dir.sibling("backups");
+        unpack(&archive, &backups);
+        succeed(&format!("restore {} {}", backups.display(), cluster.data(0).display()));
+        check_spread(cluster);
+    }
+}
+
+#[test]
+fn a_directory_of_a_later_cluster_version_is_refused_and_left_unchanged() {
+    let dir = Directory::new();
+    unpack(&archives(CLUSTER_NODE)[0], &dir.0);
+
+    let later = ClusterVersion(99);
+    let config = ControlConfig { supported: later, ..ControlConfig::new(1000, 1) };
+    let disk = std::sync::Arc::new(RealDisk::open(&dir.0, None).unwrap());
+    let kept = Controller::open(disk.clone(), &dir.0, config.clone()).unwrap().unwrap();
+    let map = ClusterMap { formats: Formats::of(later), ..ClusterMap::clone(kept.map()) };
+    let own = kept.own();
+    let directory = kept.directory();
+    drop(kept);
+    Controller::create(disk, &dir.0, config, own, directory, map).unwrap();
+    copy_directory(&dir.0, &dir.sibling("before"));
+
+    let path = dir.0.display();
+    let flags = cluster_flags(own_port(), own_port());
+    assert_has(refused_start(&format!("--dir {path} {flags}")), "needs cluster version 99");
+    assert_exit(run_line(&format!("repair {path}")), 3, "needs cluster version 99");
+    assert_exit(shell(&dir.0, "diff -r -x RESERVE -x cluster-map.lock . ../before"), 0, "");
+}
+
 fn write(node: &Node, prefix: &str) {
     await_writable(node);
     let mut client = node.client();
@@ -153,11 +240,43 @@ fn pack(dir: &Path, archive: &Path) {
     assert!(tar.arg(archive).arg("-C").arg(dir).arg(".").status().unwrap().success());
 }
 
+fn write_spread_cluster(version: &Path) {
+    let list = [0, 1, 2].map(|at| format!("127.0.0.1:{}@{}", KEPT_PORTS[at], KEPT_PEER_PORTS[at]));
+    let mut cluster = Cluster::prepare((KEPT_PORTS.into(), list.join(","))).found();
+    cluster.await_well(0);
+    write(&cluster.nodes[0], "table");
+    cluster.run(0, "spread table: --trial 0");
+    cluster.await_well(0);
+
+    let backups = cluster.dir.sibling("backups");
+    for node in &cluster.nodes {
+        node.run(&format!("config set backup-to {}", backups.display()));
+    }
+    cluster.client(0).await_backup();
+    write(&cluster.nodes[0], "log");
+    let written_ms = cluster.status(0)["time_ms"].as_u64();
+    await_true("the archived log", || {
+        cluster.status(0)["backup"]["last_archive_ms"].as_u64() > written_ms
+    });
+
+    let nodes = cluster.dir.sibling("nodes");
+    std::fs::create_dir(&nodes).unwrap();
+    for index in 0..3 {
+        cluster.kill(index);
+        std::fs::rename(cluster.data(index), nodes.join(index.to_string())).unwrap();
+    }
+    pack(&nodes, &version.join(SPREAD_CLUSTER));
+    pack(&backups, &version.join(SPREAD_BACKUP));
+}
+
 #[test]
 #[ignore = "writes the archives of this version if they are missing"]
 fn write_missing() {
     let version = testdata().join(env!("CARGO_PKG_VERSION"));
     std::fs::create_dir_all(&version).unwrap();
+    if !version.join(SPREAD_CLUSTER).exists() {
+        write_spread_cluster(&version);
+    }
 
     let deployments: [(_, Flags); 2] =
         [(STANDALONE, standalone_flags), (CLUSTER_NODE, cluster_flags)];
@@ -165,7 +284,7 @@ fn write_missing() {
         if version.join(name).exists() {
             continue;
         }
-        let mut node = Node::start_with(|_, port, peer_port| flags(port, peer_port));
+        let mut node = Node::start_with(|_, port, _| flags(port, KEPT_PEER_PORTS[0]));
         if name == CLUSTER_NODE {
             node.init();
         }

@@ -290,6 +290,6 @@ impl World {
     }
 
     fn control_config(&mut self) -> ControlConfig {
-        ControlConfig { tick_us: TICK, seed: self.random.next_u64() }
+        ControlConfig::new(TICK, self.random.next_u64())
     }
 }

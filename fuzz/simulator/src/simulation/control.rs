@@ -32,7 +32,7 @@ impl Simulation {
     ) -> Result<Option<Controller>> {
         let dir = Path::new(DIR);
         let seed = self.node(id).random.next_u64();
-        let config = ControlConfig { tick_us: self.swarm.shape.tick, seed };
+        let config = ControlConfig::new(self.swarm.shape.tick, seed);
         if let Some(controller) = Controller::open(disk.clone(), dir, config.clone())? {
             return Ok(Some(controller));
         }

@@ -20,8 +20,8 @@ use strandline_disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
 use strandline_engine::{Db, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
-    ClusterMap, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId, GroupPlan,
-    MAP_LOCK_FILE, MapChange, Placement, Rules,
+    ClusterMap, ClusterVersion, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId,
+    Formats, GroupPlan, MAP_LOCK_FILE, MapChange, Placement, Rules,
 };
 use strandline_replication::{ReplicaId, found_group, restored_directory, stored_replica};
 
@@ -131,7 +131,9 @@ impl Directory {
             Outcome::Founded(own, map, holders) if contents.has_data => {
                 (own, self.bring_data(map, own, &holders, local)?, "founded")
             }
-            Outcome::Founded(own, map, _) => (own, map, "founded"),
+            Outcome::Founded(own, map, _) => {
+                (own, ClusterMap { formats: Formats::of(ClusterVersion::NEWEST), ..map }, "founded")
+            }
             Outcome::Admitted(own, map) if contents.part.is_some() => {
                 self.bring_part(&map, own)?;
                 (own, map, "joined")
@@ -196,6 +198,7 @@ impl Directory {
         let layout = self.layout()?;
         let parts = layout.share.map(|share| share.groups).unwrap_or_default();
 
+        map.formats = Formats::of(layout.cluster_version);
         map.last_group = layout.last_group;
         map.users = layout.users;
         map.groups.clear();
@@ -252,7 +255,7 @@ fn add_other_founders(mut map: ClusterMap, own: NodeId) -> Result<ClusterMap> {
 
 fn control_config() -> ControlConfig {
     let tick_us = u64::from(CONTROL_TICK.subsec_micros());
-    ControlConfig { tick_us, seed: Randomness::new().draw() }
+    ControlConfig::new(tick_us, Randomness::new().draw())
 }
 
 fn storage(error: strandline_wal::Error) -> Error {

@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use strandline_replication::cluster::joining::{Answer, Applicant, Purpose, Standing, Verdict};
-use strandline_replication::cluster::{NodeEntry, SlotSet};
+use strandline_replication::cluster::{ClusterVersion, NodeEntry, SlotSet};
 use tokio::sync::oneshot;
 
 use self::directory::Directory;
@@ -91,6 +91,7 @@ impl Joining {
         caller.update(|entry| entry.directory = Some(contents.id));
         let applicant = Applicant {
             settings: options.settings,
+            supported: ClusterVersion::NEWEST,
             has_data: contents.has_data,
             part: contents.part,
             replaces: contents.former,

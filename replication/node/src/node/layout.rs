@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_replication::cluster::joining::Part;
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Rule, SlotSet};
+use strandline_replication::cluster::{
+    ClusterMap, ClusterVersion, DEFAULT_DATABASE, Rule, SlotSet, UnsupportedVersion,
+};
 
 use crate::GroupId;
 
@@ -27,6 +29,8 @@ struct Restored<T> {
 /// The databases of a cluster or of a standalone store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
+    /// The cluster version that a program must support to use the data.
+    pub cluster_version: ClusterVersion,
     /// The id of the cluster, or `None` for a standalone store.
     pub cluster: Option<u64>,
     /// The databases by name.
@@ -95,7 +99,14 @@ impl Layout {
         let database = DatabaseLayout { copies: 1, groups, ..DatabaseLayout::default() };
         let databases = [(DEFAULT_DATABASE.to_owned(), database)].into();
         let last_group = GroupId::FIRST.0;
-        Layout { cluster: None, databases, last_group, users: Vec::new(), share: None }
+        Layout {
+            cluster_version: ClusterVersion::NEWEST,
+            cluster: None,
+            databases,
+            last_group,
+            users: Vec::new(),
+            share: None,
+        }
     }
 
     pub(crate) fn of_map(map: &ClusterMap) -> Layout {
@@ -113,7 +124,14 @@ impl Layout {
         let cluster = Some(map.cluster.0);
         let users = map.users.clone();
         let last_group = map.last_group;
-        Layout { cluster, databases: databases.collect(), last_group, users, share: None }
+        Layout {
+            cluster_version: map.formats.required,
+            cluster,
+            databases: databases.collect(),
+            last_group,
+            users,
+            share: None,
+        }
     }
 
     /// Returns the layout of a store or cluster at `point`. It is `None` for an embedded store, and
@@ -121,9 +139,12 @@ impl Layout {
     ///
     /// # Errors
     ///
-    /// As for [`details_at`], or [`Error::Incompatible`] if the details are not a layout.
+    /// As for [`details_at`], or [`Error::Incompatible`] if the details are not a layout or need a
+    /// newer program.
     pub fn at(archives: &[Archive], point: &Point) -> Result<Option<Layout>> {
-        serde_json::from_value(details_at(archives, point)?.unwrap_or_default()).map_err(|error| {
+        let details = details_at(archives, point)?.unwrap_or_default();
+        check_version(&details).map_err(|error| Error::Incompatible(error.to_string()))?;
+        serde_json::from_value(details).map_err(|error| {
             Error::Incompatible(format!("the backups describe no cluster: {error}"))
         })
     }
@@ -171,6 +192,7 @@ impl Layout {
                  {RESTORED_VERSION}"
             )));
         }
+        check_version(&layout).map_err(std::io::Error::other)?;
         Ok(serde_json::from_value(layout)?)
     }
 
@@ -191,6 +213,12 @@ impl Layout {
     }
 }
 
+/// Checks a layout before it is decoded, because a newer version may have changed its other fields.
+fn check_version(layout: &serde_json::Value) -> std::result::Result<(), UnsupportedVersion> {
+    let required = ClusterVersion::deserialize(&layout["cluster_version"]);
+    ClusterVersion::NEWEST.check_supports(required.unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -198,14 +226,19 @@ mod tests {
     #[test]
     fn a_restored_layout_has_a_fixed_encoding_and_other_versions_are_refused() {
         let text = concat!(
-            r#"{"version":1,"layout":{"cluster":null,"databases":{"default":{"is_sharded":false,"#,
+            r#"{"version":1,"layout":{"cluster_version":1,"cluster":null,"#,
+            r#""databases":{"default":{"is_sharded":false,"#,
             r#""is_balanced":false,"copies":1,"groups":{"1":[[0,16383]]}}},"last_group":1,"#,
             r#""users":[]}}"#,
         );
-        assert_eq!(Layout::standalone().encode(), text.as_bytes());
-        assert_eq!(Layout::decode(text.as_bytes()).unwrap(), Layout::standalone());
+        let layout = Layout { cluster_version: ClusterVersion::FIRST, ..Layout::standalone() };
+        assert_eq!(layout.encode(), text.as_bytes());
+        assert_eq!(Layout::decode(text.as_bytes()).unwrap(), layout);
 
         let error = Layout::decode(br#"{"version":2,"layout":[]}"#).unwrap_err();
         assert!(error.to_string().contains("format version 2"), "{error}");
+        let error =
+            Layout::decode(br#"{"version":1,"layout":{"cluster_version":99}}"#).unwrap_err();
+        assert!(error.to_string().contains("needs cluster version 99"), "{error}");
     }
 }

@@ -13,12 +13,13 @@ mod roles;
 mod rules;
 mod slots;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::in_sync::{InSyncChange, ModeChange};
 use super::planner::Step;
 use super::{
-    ClusterMap, DirectoryId, MAP_LEN_MAX, MoveIntent, NodeEntry, Placement, Rules, SlotSet,
+    ClusterMap, ClusterVersion, DirectoryId, MAP_LEN_MAX, MoveIntent, NodeEntry, Placement, Rules,
+    SlotSet,
 };
 use crate::ReplicaId;
 use crate::cluster::nodes::NodeInfo;
@@ -104,6 +105,11 @@ pub enum MapChange {
     },
     /// Replaces the acceptors that the proposer suspects, if other nodes are available.
     ReviewAcceptors,
+    /// Requires the newest cluster version that these running nodes support. It is refused unless
+    /// they are all nodes, and all support that version.
+    RequireVersion(BTreeMap<NodeId, ClusterVersion>),
+    /// Allows the formats of a cluster version. Every node must have saved a map that requires it.
+    ActivateVersion(ClusterVersion),
 
     /// Changes the route, the commit rule or the minimum of replicas in sync.
     SetMode(ModeChange),
@@ -324,6 +330,11 @@ impl ClusterMap {
             }
             MapChange::ReviewAcceptors => {
                 self.acceptors = self.choose_acceptors(suspected);
+                Ok(())
+            }
+            MapChange::RequireVersion(running) => self.require_version(running),
+            MapChange::ActivateVersion(version) => {
+                self.formats.active = (*version).clamp(self.formats.active, self.formats.required);
                 Ok(())
             }
 

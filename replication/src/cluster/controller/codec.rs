@@ -17,7 +17,7 @@ use crate::ids::NodeId;
 
 /// The version of the format. Postcard does not describe its fields, so any change to the types in
 /// this file or in the map needs a new version.
-pub(in crate::cluster) const FORMAT: u16 = 4;
+pub(in crate::cluster) const FORMAT: u16 = 5;
 
 const HEADER_LEN: usize = 10;
 

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, Lock, OpenMode, replace_file, twice};
 
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
-use crate::cluster::DirectoryId;
 use crate::cluster::paxos::Acceptor;
+use crate::cluster::{ClusterVersion, DirectoryId};
 use crate::ids::NodeId;
 use crate::{Error, Result};
 
@@ -35,6 +35,28 @@ pub(super) struct Record {
     pub(super) acceptor: Acceptor<Value>,
 }
 
+impl Record {
+    /// Checks that a program may hold this record. An accepted map counts, because it may be chosen.
+    pub(super) fn check_version(&self, supported: ClusterVersion) -> Result<()> {
+        let newest = self.acceptor.accepted().map_or(&self.map, |proposal| &proposal.value);
+        Ok(supported.check_supports(newest.formats.required)?)
+    }
+}
+
+/// Checks that this program is new enough for the directory of a stopped node. It writes nothing. A
+/// directory without a readable map passes.
+///
+/// # Errors
+///
+/// [`Error::Version`], or [`Error::Identity`] if the map itself has an unknown format.
+pub fn check_cluster_version(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    match read(disk, dir) {
+        Ok(Some(record)) => record.check_version(ClusterVersion::NEWEST),
+        Err(error @ Error::Identity { .. }) => Err(error),
+        Ok(None) | Err(_) => Ok(()),
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct MapFile {
     disk: Arc<dyn Disk>,
@@ -48,9 +70,14 @@ pub(super) struct MapFile {
 
 impl MapFile {
     /// Reads the file. Returns `None` if it is missing or lost.
-    pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Option<MapFile>> {
+    pub(super) fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        supported: ClusterVersion,
+    ) -> Result<Option<MapFile>> {
         let _lock = lock(&*disk, dir)?;
         let Some(record) = read(&*disk, dir)? else { return Ok(None) };
+        record.check_version(supported)?;
         let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
 
         // The record may have come from the page cache after a failed or missing sync, and one of
@@ -217,7 +244,9 @@ mod tests {
             disk.restart();
             disk.power_cut();
 
-            let found = MapFile::open(disk.mount(), dir).unwrap().map(|file| file.record);
+            let found = MapFile::open(disk.mount(), dir, ClusterVersion::FIRST)
+                .unwrap()
+                .map(|file| file.record);
             losses += usize::from(found.is_none());
             let is_old_or_lost = found.as_ref().is_none_or(|found| *found == record(2));
             assert!(found == Some(record(3)) || !is_saved && is_old_or_lost, "seed {seed}");
@@ -234,7 +263,8 @@ mod tests {
         disk.corrupt(&dir.join(MAP_FILE), 0, &encode(&record(3)));
         disk.set_full(true);
 
-        let open = || MapFile::open(disk.mount(), dir).unwrap().unwrap().record;
+        let open =
+            || MapFile::open(disk.mount(), dir, ClusterVersion::FIRST).unwrap().unwrap().record;
         assert_eq!(open(), record(3));
         corrupt_copy(&disk, dir, 0);
         assert_eq!(open(), record(3));

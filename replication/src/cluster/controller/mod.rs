@@ -27,12 +27,15 @@ use self::file::{MapFile, Record};
 use self::queue::{CHANGES_MAX, Queue};
 use super::detector::{Detector, HEARTBEAT_US};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
-use super::{ClusterMap, DirectoryId, Health, Liveness, MapChange, MapError};
+use super::{
+    ClusterMap, ClusterVersion, DirectoryId, Formats, Health, Liveness, MapChange, MapError,
+    UnsupportedVersion,
+};
 use crate::ids::{GroupId, NodeId};
 use crate::{Error, Result, Term};
 
 pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
-pub use self::file::{MAP_FILE, MAP_LOCK_FILE};
+pub use self::file::{MAP_FILE, MAP_LOCK_FILE, check_cluster_version};
 pub use self::queue::ChangeError;
 
 /// An unanswered request is sent again after this long.
@@ -61,6 +64,15 @@ pub struct ControlConfig {
     pub tick_us: u64,
     /// A random number that must differ each time that any node starts.
     pub seed: u64,
+    /// The newest cluster version that the node's program supports.
+    pub supported: ClusterVersion,
+}
+
+impl ControlConfig {
+    /// Returns the settings of a node that runs this program.
+    pub fn new(tick_us: u64, seed: u64) -> Self {
+        Self { tick_us, seed, supported: ClusterVersion::NEWEST }
+    }
 }
 
 /// An event for a [`Controller`].
@@ -85,6 +97,12 @@ pub enum ControlInput {
         token: u64,
         /// The change.
         change: MapChange,
+    },
+    /// Proposes [`MapChange::RequireVersion`] for the nodes that this one hears. The acceptors then
+    /// activate the version by themselves.
+    RaiseVersion {
+        /// Identifies the request in [`ControlEffects::results`].
+        token: u64,
     },
     /// Proposes a change for a caller that watches the map and repeats itself. The change is dropped
     /// if it is already waiting, or if this node's map contains or contradicts it.
@@ -120,6 +138,8 @@ pub struct ControlEffects {
     pub results: Vec<(u64, Result<Arc<ClusterMap>, ChangeError>)>,
     /// Whether a peer has sent a map from a separate recovery that prevails. The node must be fenced.
     pub is_superseded: bool,
+    /// Set if a chosen map requires a newer program. The node must stop until it has one.
+    pub outdated: Option<UnsupportedVersion>,
 }
 
 /// The times at which periodic work is next due, in microseconds.
@@ -144,7 +164,7 @@ struct Timers {
 /// let nodes = NodeList::parse_peers(1, "1=localhost:7101")?;
 /// let directory = DirectoryId(7);
 /// let first = ClusterMap::founding(&nodes).with_directories([(nodes.own, directory)]);
-/// let config = ControlConfig { tick_us: 10_000, seed: 1 };
+/// let config = ControlConfig::new(10_000, 1);
 /// let disk = SimulatedDisk::new(1);
 /// let mut controller = Controller::create(disk, "/node".as_ref(), config, nodes.own, directory, first)?;
 ///
@@ -191,10 +211,10 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// [`Error::Identity`] if another version of the program wrote the map. Also fails if the
+    /// [`Error::Version`] or [`Error::Identity`] if the map needs another program. Also fails if the
     /// directory is in use or the disk fails.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Option<Self>> {
-        Ok(MapFile::open(disk, dir)?.map(|file| Self::new(file, config)))
+        Ok(MapFile::open(disk, dir, config.supported)?.map(|file| Self::new(file, config)))
     }
 
     /// Makes `dir` the directory of node `own`, by saving the first map that the node gets.
@@ -204,7 +224,7 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// If the directory is in use or the disk fails.
+    /// If the map needs a newer program, the directory is in use or the disk fails.
     pub fn create(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -216,6 +236,7 @@ impl Controller {
         assert!(map.is_well_formed(), "a first map has acceptors");
         let record =
             Record { node: own, directory, map: map.into(), acceptor: Acceptor::default() };
+        record.check_version(config.supported)?;
         Ok(Self::new(MapFile::create(disk, dir, record)?, config))
     }
 
@@ -323,6 +344,11 @@ impl Controller {
             ControlInput::Change { token, change } => {
                 self.queue.push(change, Some(token), self.now_us, &mut effects.results);
             }
+            ControlInput::RaiseVersion { token } => {
+                let running = self.detector.reports().map(|(id, report)| (id, report.supported));
+                let change = MapChange::RequireVersion(running.collect());
+                self.queue.push(change, Some(token), self.now_us, &mut effects.results);
+            }
             ControlInput::Suggest(change) => self.suggest(change),
             ControlInput::Force { token, map } => {
                 let result = self.force(map, effects);
@@ -354,6 +380,7 @@ impl Controller {
         if is_due(&mut self.due.heartbeat, now_us, HEARTBEAT_US) {
             self.send_heartbeats(effects);
             self.register_directory();
+            self.activate_version();
         }
         if is_due(&mut self.due.spread, now_us, SPREAD_US) {
             let behind = self.detector.peers().filter(|peer| self.detector.may_lack_map(*peer));
@@ -396,6 +423,20 @@ impl Controller {
         let entry = self.map.nodes.get(&node);
         if entry.is_some_and(|entry| entry.directory != Some(directory)) {
             self.suggest(MapChange::RegisterDirectory { node, directory });
+        }
+    }
+
+    /// Allows the required formats once no node's directory can be opened by an older program. A node
+    /// that is added later starts with a map that requires them, so the change may be delayed.
+    fn activate_version(&mut self) {
+        let Formats { required, active } = self.map.formats;
+        if active == required || !self.is_acceptor() {
+            return;
+        }
+
+        let saved = self.detector.reports().filter(|(_, report)| report.required >= required);
+        if saved.count() == self.map.nodes.len() || canary::is_on(canary::VERSION_ACTIVATED_EARLY) {
+            self.suggest(MapChange::ActivateVersion(required));
         }
     }
 
@@ -489,6 +530,7 @@ impl Controller {
     fn answer(&mut self, request: Request<Value>) -> Result<Reply<Value>> {
         let mut record = self.file.get().clone();
         let reply = record.acceptor.handle(request);
+        record.check_version(self.config.supported)?;
         if canary::is_on(canary::ACCEPTOR_NOT_SAVED) {
             self.file.set_without_saving(record);
         } else {
@@ -591,6 +633,10 @@ impl Controller {
             let reason = "a peer has sent a map from a separate recovery of this cluster";
             return Err(Error::Identity { reason: reason.into() });
         }
+        if let Err(error) = self.config.supported.check_supports(map.formats.required) {
+            effects.outdated = Some(error);
+            return Err(error.into());
+        }
 
         let Record { node, directory, .. } = *self.file.get();
         let acceptor = Acceptor::default();
@@ -634,6 +680,7 @@ impl Controller {
     fn watch_nodes(&mut self) {
         let nodes = self.map.nodes.keys().copied().collect();
         self.detector.watch(&nodes, self.version(), self.now_us);
+        self.detector.set_versions(self.config.supported, self.map.formats.required);
     }
 
     fn publish_liveness(&mut self, effects: &mut ControlEffects) {

@@ -65,7 +65,7 @@ impl Cluster {
 
     fn config(&mut self) -> ControlConfig {
         self.counter += 1;
-        ControlConfig { tick_us: TICK_US, seed: self.counter }
+        ControlConfig::new(TICK_US, self.counter)
     }
 
     /// Starts a node on an empty disk.
@@ -402,6 +402,8 @@ fn samples() -> Vec<Vec<u8>> {
         map_version: 1,
         suspected: BTreeSet::from([NodeId(3)]),
         leads: BTreeMap::from([(1, Term(5))]),
+        supported: ClusterVersion(3),
+        required: ClusterVersion(2),
     };
     let promise = Reply::Promise { ballot, accepted: Some(proposal.clone()) };
     let messages = [

@@ -51,6 +51,9 @@ pub fn admit(
     purpose: &Purpose,
     avoid: &BTreeSet<NodeId>,
 ) -> Result<Admission, MapError> {
+    let checked = applicant.supported.check_supports(map.formats.required);
+    checked.map_err(|error| MapError::Invalid(error.to_string()))?;
+
     let is_sharded = map.databases.get(DEFAULT_DATABASE).is_some_and(|default| default.is_sharded);
     check_switch("cluster-enabled", is_sharded, applicant.settings.is_sharded)?;
 

@@ -374,6 +374,15 @@ fn check_founder<'a>(
             node.label()
         ));
     }
+    if theirs.supported != ours.supported {
+        return Err(format!(
+            "{} supports cluster version {}, but this node version {}; give all founders the same \
+             release",
+            node.label(),
+            theirs.supported,
+            ours.supported
+        ));
+    }
 
     let mut settings = ours.settings.named().into_iter().zip(theirs.settings.named());
     match settings.find(|(ours, theirs)| ours != theirs) {

@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use strandline_disk::canary;
 
 use super::controller::codec;
-use super::{Balancing, ClusterMap, Mode, NodeEntry, RecoveryHistory, SlotSet};
+use super::{Balancing, ClusterMap, ClusterVersion, Mode, NodeEntry, RecoveryHistory, SlotSet};
 use crate::ids::{ClusterId, NodeId};
 use crate::{Error, Result};
 
@@ -81,6 +81,8 @@ pub enum Standing {
 pub struct Applicant {
     /// The settings with which it would found a cluster.
     pub settings: ClusterSettings,
+    /// The newest cluster version that its program supports.
+    pub supported: ClusterVersion,
     /// Whether its directory holds a standalone store or a restored backup.
     pub has_data: bool,
     /// If that is only a part of a backup, which one.

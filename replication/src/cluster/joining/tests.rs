@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::cluster::{DirectoryId, MapChange};
+use crate::cluster::{DirectoryId, Formats, MapChange};
 use crate::golden;
 
 fn waiting(host: &str, join: &str) -> Introduction {
@@ -55,6 +55,7 @@ fn a_waiting_node_founds_joins_or_says_why_it_waits() {
     let empty = |host| waiting(host, "abc");
     let full = |host| with(empty(host), |node| node.has_data = true);
     let sharded = with(empty("c"), |node| node.settings.is_sharded = true);
+    let newer = with(empty("c"), |node| node.supported = ClusterVersion(2));
     let former = with(empty("c"), |node| node.replaces = Some((ClusterId(7), NodeId(3))));
     let of_cluster = |host, cluster, has_leader| member(host, "abc", cluster, has_leader);
 
@@ -68,6 +69,7 @@ fn a_waiting_node_founds_joins_or_says_why_it_waits() {
         (waiting("d", "ab"), vec![waiting("a", "ab"), waiting("b", "ab")], Round, "is not listed"),
         (empty("a"), vec![empty("b"), waiting("c", "ac")], Round, "c:1 has another list"),
         (empty("a"), vec![empty("b"), sharded], Round, "c:1 has cluster-enabled yes"),
+        (empty("a"), vec![empty("b"), newer], Round, "c:1 supports cluster version 2"),
         (empty("a"), vec![empty("b"), former.clone()], Round, "c:1 is node 3 of cluster 7"),
         (empty("a"), vec![of_cluster("c", 7, false)], Round, "join c:1"),
         (full("a"), vec![of_cluster("c", 7, true)], Round, "would discard this node's data"),
@@ -80,6 +82,30 @@ fn a_waiting_node_founds_joins_or_says_why_it_waits() {
     ] {
         let replies = others.into_iter().map(|node| (node.entry.peer_address.clone(), Ok(node)));
         assert_decision(decide(&own, &replies.collect(), trigger), expected);
+    }
+}
+
+#[test]
+fn an_old_program_cannot_join_unnoticed_while_the_version_is_raised() {
+    let new = ClusterVersion(2);
+    let before = three_nodes();
+    let raise = MapChange::RequireVersion(before.nodes.keys().map(|id| (*id, new)).collect());
+    let ask = |map: &ClusterMap, host, supported| {
+        let applicant = Applicant { supported, ..Applicant::default() };
+        admit(map, &waiting(host, "abc").entry, &applicant, &Purpose::Join, &BTreeSet::new())
+    };
+
+    let Ok(Admission::Add(add)) = ask(&before, "d", ClusterVersion::FIRST) else { panic!() };
+    let overtaken = before.apply(&add).unwrap().unwrap().apply(&raise);
+    assert!(overtaken.unwrap_err().to_string().contains("node 4 does not answer"));
+
+    // Node c would replace a member, and d would be a new one.
+    let after = before.apply(&raise).unwrap().unwrap();
+    assert_eq!(after.formats, Formats { required: new, active: ClusterVersion::FIRST });
+    for host in ["c", "d"] {
+        let error = ask(&after, host, ClusterVersion::FIRST).unwrap_err();
+        assert!(error.to_string().contains("needs cluster version 2"), "{error}");
+        ask(&after, host, new).unwrap();
     }
 }
 
@@ -380,7 +406,7 @@ fn calls_have_a_fixed_encoding() {
     starts.begin(1, position);
 
     let samples = [call.encode(), answer.encode(), positions.encode(), starts.encode()];
-    golden::assert_matches(golden::PEER_PROTOCOL, "calls.txt", &samples[..2]);
+    golden::assert_matches(codec::FORMAT, "calls.txt", &samples[..2]);
     golden::assert_matches(codec::FORMAT, "positions.txt", &samples[2..]);
     assert_eq!(Call::decode(&samples[0]).unwrap(), call);
     assert_eq!(Answer::decode(&samples[1]).unwrap(), answer);

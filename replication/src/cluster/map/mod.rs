@@ -4,6 +4,7 @@
 //! group's log, which follow the map. A stale map can therefore cost a hop, but not an answer.
 
 mod acceptors;
+pub(super) mod formats;
 mod group_ids;
 pub(super) mod rules;
 pub(super) mod slots;
@@ -12,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use self::formats::Formats;
 use self::rules::Rules;
 use self::slots::{SlotSet, SlotTable};
 use super::Mode;
@@ -77,6 +79,8 @@ pub struct ClusterMap {
     pub default_mode: Mode,
     /// The settings of the planner.
     pub balancing: Balancing,
+    /// The cluster version.
+    pub formats: Formats,
 }
 
 /// The settings of automatic repair and balancing, which all nodes share.
@@ -290,6 +294,7 @@ impl ClusterMap {
             last_generation: 0,
             default_mode: Mode::default(),
             balancing: Balancing::default(),
+            formats: Formats::default(),
         }
     }
 
@@ -342,6 +347,7 @@ impl ClusterMap {
         counters.iter().all(|counter| *counter < u64::MAX / 2)
             && self.last_generation < u32::MAX
             && self.version > 0
+            && self.formats.active <= self.formats.required
             && self.balancing.groups_per_node > 0
             && self.databases.values().all(|database| database.rules.is_well_formed())
             && !self.acceptors.is_empty()

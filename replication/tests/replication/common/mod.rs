@@ -16,6 +16,7 @@ pub mod script;
 mod steps;
 pub mod throttling;
 pub mod transfers;
+pub mod upgrades;
 pub mod workload;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -8,3 +8,4 @@ mod messages;
 mod modes;
 mod recovery_plan;
 mod throttle;
+mod upgrades;

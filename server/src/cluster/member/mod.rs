@@ -9,6 +9,7 @@
 //! MEMBER MOVE ... and MEMBER CANCEL ID     see the module `moves`
 //! MEMBER TRANSFER [HOST:PORT]              hands over the groups that this node leads
 //! MEMBER MODE ...                          see the module `mode`
+//! MEMBER UPGRADE                           raises the cluster version
 //! MEMBER PROGRESS ID                       the data that has yet to move; empty at the end
 //! ```
 //!
@@ -66,6 +67,7 @@ pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
     }
 
     let change = match args.len() {
+        2 if args.is(1, "upgrade") => return Ok(upgrade(node)),
         3 if args.is(1, "progress") => return Ok(progress(node, id(args.at(2))?)),
         3 | 4 if args.is(1, "remove") && (args.len() == 3 || args.is(3, "force")) => {
             MapChange::RemoveMember { node: id(args.at(2))?, is_forced: args.len() == 4 }
@@ -73,7 +75,7 @@ pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
         3 if args.is(1, "keep") => MapChange::KeepMember(id(args.at(2))?),
         4 | 6 if args.is(1, "set") => parse_balancing(args)?,
         _ => {
-            let reason = "MEMBER LIST | INIT | REMOVE ID [FORCE] | KEEP ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE | SET";
+            let reason = "MEMBER LIST | INIT | REMOVE ID [FORCE] | KEEP ID | PROGRESS ID | TRANSFER [HOST:PORT] | MODE | SET | UPGRADE";
             return Err(error(reason));
         }
     };
@@ -165,14 +167,21 @@ fn line(
 /// Makes a change of the cluster map, and replies once it is decided.
 pub(crate) fn propose(node: &Node, change: MapChange) -> Next {
     let node = node.clone();
-    Next::ok_later(async move {
-        node.change_map(change).await.map(drop).map_err(|error| match error {
-            strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
-            strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
-            strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
-            error => format!("ERR {error}"),
-        })
-    })
+    Next::ok_later(async move { node.change_map(change).await.map(drop).map_err(error_reply) })
+}
+
+fn upgrade(node: &Node) -> Next {
+    let node = node.clone();
+    Next::ok_later(async move { node.raise_cluster_version().await.map(drop).map_err(error_reply) })
+}
+
+fn error_reply(error: strandline_node::Error) -> String {
+    match error {
+        strandline_node::Error::Map(ChangeError::NoQuorum) => format!("CLUSTERDOWN {error}"),
+        strandline_node::Error::Map(ChangeError::Overloaded) => format!("TRYAGAIN {error}"),
+        strandline_node::Error::Map(ChangeError::Unknown) => format!("UNKNOWN {error}"),
+        error => format!("ERR {error}"),
+    }
 }
 
 /// Replies with the work that is left after `subject` was added or began to leave.

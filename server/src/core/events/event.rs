@@ -302,8 +302,8 @@ impl Event {
                 "See its log and restart it, or start another and run `strandline cluster remove`."
             }
             Event::NodeFenced { .. } => {
-                "Stop it, move its directory away and start it again. Keep that directory, which \
-                 may have writes that the cluster lacks."
+                "Stop it, move its directory away and start it again, unless it only needs a newer \
+                 release. Keep that directory, which may have writes that the cluster lacks."
             }
             Event::PortUnreachable { .. } => {
                 "Check the firewall, and that node's `bind`, announced address and certificate. If \

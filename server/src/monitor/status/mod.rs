@@ -27,7 +27,9 @@ use strandline_redis::acl::User;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 use strandline_redis::moves::Progress;
-use strandline_replication::cluster::{CommitRule, GroupPlan, MoveIntent, Route, SlotSet};
+use strandline_replication::cluster::{
+    ClusterVersion, CommitRule, GroupPlan, MoveIntent, Route, SlotSet,
+};
 
 use crate::core::events::{Event, Record};
 use crate::monitor::state::Monitor;
@@ -58,6 +60,8 @@ pub struct Snapshot {
     pub cluster_id: Option<u64>,
     /// The version of the cluster map, unless there is none.
     pub map_version: Option<u64>,
+    /// The cluster version, unless there is no map.
+    pub cluster_version: Option<VersionStatus>,
     /// The nodes that decide the next version of the map.
     pub acceptors: Vec<u64>,
     /// The number of groups that each node leads in a sharded database.
@@ -93,6 +97,18 @@ pub struct Snapshot {
     /// The newest events of all nodes, newest first.
     #[serde(skip_deserializing)]
     pub events: Vec<Record>,
+}
+
+/// The cluster version, which says which formats the nodes use.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VersionStatus {
+    /// The version whose formats are in use.
+    pub active: ClusterVersion,
+    /// The version that every program must support. It is ahead while the version is being raised.
+    pub required: ClusterVersion,
+    /// The newest version of the node that took the snapshot.
+    pub supported: ClusterVersion,
 }
 
 /// A node of the cluster.
@@ -339,6 +355,11 @@ impl Snapshot {
     fn add_cluster(&mut self, view: &View, reports: &BTreeMap<u64, NodeReport>) {
         let map = &view.map;
         self.map_version = Some(map.version);
+        self.cluster_version = Some(VersionStatus {
+            active: map.formats.active,
+            required: map.formats.required,
+            supported: ClusterVersion::NEWEST,
+        });
         self.groups_per_node = Some(map.balancing.groups_per_node);
         self.rebuild_after_ms = Some(map.balancing.rebuild_after_ms);
         self.acceptors.extend(map.acceptors.keys().map(|id| id.0));

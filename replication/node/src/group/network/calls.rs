@@ -434,7 +434,7 @@ mod tests {
             ..Liveness::default()
         };
         let position = Position { group: Position::MAP, directory: DirectoryId(1), index: 1 };
-        let config = ControlConfig { tick_us: 1000, seed: 1 };
+        let config = ControlConfig::new(1000, 1);
         let disk = SimulatedDisk::new(1);
         let controller = Controller::create(disk, dir, config, OWN, position.directory, map);
         let (control, _) = Control::new(&controller.unwrap(), false);

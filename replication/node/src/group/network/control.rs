@@ -60,8 +60,9 @@ pub(super) enum Request {
     Step(ControlInput),
     Change(MapChange, oneshot::Sender<ChangeResult>),
     Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
+    RaiseVersion(oneshot::Sender<ChangeResult>),
     Locate(Sighting),
-    Fence,
+    Fence { is_permanent: bool },
     Stop,
 }
 
@@ -73,10 +74,11 @@ impl Request {
                 REQUEST_COST + bytes.len()
             }
             Request::Step(ControlInput::Learned(_)) => MAP_LEN_MAX,
-            Request::Step(ControlInput::Suggest(_)) | Request::Change(..) | Request::Locate(_) => {
-                REQUEST_COST
-            }
-            Request::Step(_) | Request::Force(..) | Request::Fence | Request::Stop => 0,
+            Request::Step(ControlInput::Suggest(_))
+            | Request::Change(..)
+            | Request::RaiseVersion(_)
+            | Request::Locate(_) => REQUEST_COST,
+            Request::Step(_) | Request::Force(..) | Request::Fence { .. } | Request::Stop => 0,
         }
     }
 }
@@ -160,10 +162,14 @@ impl Control {
 
     /// Stops the node from serving, for good. The first cause is kept.
     pub(crate) fn fence(&self, cause: String) {
+        self.stop_serving(cause, true);
+    }
+
+    fn stop_serving(&self, cause: String, is_permanent: bool) {
         if self.fenced.set(cause.clone()).is_ok() {
             tracing::error!("this node is fenced: {cause}");
             self.map.send_replace(None);
-            let _ = self.send(Request::Fence);
+            let _ = self.send(Request::Fence { is_permanent });
         }
     }
 
@@ -202,6 +208,13 @@ impl Control {
         let (responder, result) = oneshot::channel();
         self.send(Request::Change(change, responder))?;
         // The thread has stopped, possibly after proposing the change.
+        result.await.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    /// See [`ControlInput::RaiseVersion`].
+    pub(crate) async fn raise_version(&self) -> ChangeResult {
+        let (responder, result) = oneshot::channel();
+        self.send(Request::RaiseVersion(responder))?;
         result.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
@@ -282,11 +295,15 @@ impl Driver {
                         let token = self.register(responder);
                         self.step(ControlInput::Force { token, map });
                     }
+                    Request::RaiseVersion(responder) => {
+                        let token = self.register(responder);
+                        self.step(ControlInput::RaiseVersion { token });
+                    }
                     Request::Locate(sighting) => {
                         self.locations.record(sighting);
                         self.update_peers();
                     }
-                    Request::Fence => return self.isolate(),
+                    Request::Fence { is_permanent } => return self.isolate(is_permanent),
                     Request::Stop => return,
                 }
             }
@@ -320,11 +337,14 @@ impl Driver {
         }
     }
 
-    /// Closes all links of a fenced node, and keeps it from starting again.
-    fn isolate(self) {
+    /// Closes all links of a fenced node. A permanent cause also keeps it from starting again.
+    fn isolate(self, is_permanent: bool) {
         let mut alone = NodeList::alone(self.nodes.cluster, self.nodes.own().clone());
         alone.id_last = u64::MAX;
         self.peers.update(Arc::new(alone));
+        if !is_permanent {
+            return;
+        }
 
         let cause = format!("{}\n", self.control.fenced().unwrap_or_default());
         let disk = RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync));
@@ -351,6 +371,10 @@ impl Driver {
         }
         if effects.is_superseded {
             return self.control.fence_superseded();
+        }
+        if let Some(error) = effects.outdated {
+            // The directory is intact, and a newer program can use it.
+            return self.control.stop_serving(error.to_string(), false);
         }
 
         for (to, bytes) in effects.messages {

@@ -1,0 +1,111 @@
+//! The cluster version, which says which formats the nodes may send to each other and store.
+//!
+//! It is raised in two changes of the map:
+//!
+//! 1. An operator raises [`Formats::required`], while all nodes run programs that support the new
+//!    version. An older program neither saves nor opens such a map, and is not admitted by it.
+//! 2. Once every node has reported that it has saved that map, [`Formats::active`] follows.
+//!
+//! One change would not do. A node can be rolled back just after it has announced its program, and
+//! would then receive new formats through Raft before it learns of the map.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use strandline_disk::canary;
+
+use crate::cluster::{ClusterMap, MapError};
+use crate::ids::NodeId;
+
+/// Names a set of formats. A program that supports one version supports all earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// The formats of release 0.1.
+    pub const FIRST: Self = Self(1);
+
+    /// The newest version that this program supports. `docs/format/README.md` says when to raise it.
+    pub const NEWEST: Self = Self(1);
+
+    /// Checks that a program with this version may use data that has the `required` one.
+    ///
+    /// # Errors
+    ///
+    /// If the program is too old.
+    pub fn check_supports(self, required: ClusterVersion) -> Result<(), UnsupportedVersion> {
+        if self < required && !canary::is_on(canary::OLD_PROGRAM_TAKES_PART) {
+            return Err(UnsupportedVersion { required, supported: self });
+        }
+        Ok(())
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl std::fmt::Display for ClusterVersion {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+/// A program is too old for a cluster, a directory or a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the data needs cluster version {required}, but this program supports only version \
+     {supported}; use a newer release of Strandline"
+)]
+pub struct UnsupportedVersion {
+    /// The version of the data.
+    pub required: ClusterVersion,
+    /// The newest version of the program.
+    pub supported: ClusterVersion,
+}
+
+/// The cluster version in a map. The two fields differ only while it is being raised.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Formats {
+    /// The version that the program of every node must support.
+    pub required: ClusterVersion,
+    /// The newest version whose formats may be written or sent.
+    pub active: ClusterVersion,
+}
+
+impl Formats {
+    /// Returns the formats of a cluster that is founded with `version`.
+    pub fn of(version: ClusterVersion) -> Formats {
+        Formats { required: version, active: version }
+    }
+}
+
+impl ClusterMap {
+    /// Requires the newest version of the `running` nodes, if all nodes are among them and have it.
+    pub(in crate::cluster) fn require_version(
+        &mut self,
+        running: &BTreeMap<NodeId, ClusterVersion>,
+    ) -> Result<(), MapError> {
+        let version = running.values().copied().fold(self.formats.required, Ord::max);
+        if version == self.formats.active {
+            return Ok(());
+        }
+
+        let obstacle = self.nodes.keys().find_map(|id| match running.get(id) {
+            Some(supported) if *supported == version => None,
+            Some(older) => Some(format!("node {id} supports only version {older}; upgrade it")),
+            None => Some(format!("node {id} does not answer; start it or remove it")),
+        });
+        if let Some(obstacle) = obstacle
+            && !canary::is_on(canary::VERSION_RAISED_WITHOUT_ALL_NODES)
+        {
+            let reason = format!("cannot raise the cluster version to {version}: {obstacle}");
+            return Err(MapError::Invalid(reason));
+        }
+
+        self.formats.required = version;
+        Ok(())
+    }
+}

@@ -1,0 +1,31 @@
+//! Raising the cluster version.
+
+use strandline_replication::cluster::Formats;
+
+use crate::common::upgrades::{self, NEW, OLD, Site};
+
+#[test]
+fn the_version_is_raised_only_if_every_node_runs_the_new_program() {
+    upgrades::raise_beside_an_old_or_silent_node(1);
+}
+
+#[test]
+fn a_node_that_is_rolled_back_during_a_raise_stops_and_delays_the_new_formats() {
+    let mut site = Site::rolled(1);
+    assert!(site.restart(3, OLD));
+    assert_eq!(site.raise(), Ok(Formats { required: NEW, active: OLD }));
+    assert_eq!(site.formats(3), None);
+    assert!(!site.restart(2, OLD));
+
+    assert!((1..=3).all(|id| site.restart(id, NEW)));
+    site.run(3);
+    assert!((1..=3).all(|id| site.formats(id) == Some(Formats::of(NEW))));
+}
+
+#[test]
+fn no_old_program_runs_once_a_version_is_active() {
+    for seed in 1..=100 {
+        println!("seed {seed}");
+        upgrades::raise_under_faults(seed);
+    }
+}
