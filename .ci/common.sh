@@ -8,6 +8,8 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_TERM_COLOR=never RUST_BAC
 # Splitting a crate helps a machine with idle processors. Here it only repeats the work on shared code.
 export CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
 
+export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.ci/rustc-huge-pages}
+
 have() {
     command -v "$1" >/dev/null 2>&1
 }
