@@ -125,14 +125,17 @@ fn a_write_does_not_overtake_an_unconfirmed_subscription(shards: &Shards) {
         subscriber.send(&format!("subscribe {channel}"));
         shards.nodes[3].await_word(&listing, "cmd=subscribe");
 
+        let len_before = shards.nodes[0].ask("strlen {b}early");
         writer.send("append {b}early x");
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(Duration::from_millis(200));
+        let has_waited = shards.nodes[0].ask("strlen {b}early") == len_before;
         shards.nodes[2].signal(Signal::CONT);
         subscriber.receives(&[&format!("subscribe {channel} 1")]);
 
         writer.reply();
         writer.run(&["append {b}late x"]);
-        subscriber.take().is_ok_and(|event| event == format!("message {channel} {{b}}early"))
+        let expected = format!("message {channel} {{b}}early");
+        has_waited && subscriber.take().is_ok_and(|event| event == expected)
     });
 }
 

@@ -161,11 +161,6 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
         await_answer("cluster move", repeat, |text| text.starts_with("moved slot"));
     });
     nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
-
-    // A node that cannot fetch the newest map does not know whether it still has the slot.
-    await_status(&nodes[1], is_at_rest);
-    nodes[2].kill();
-    assert_ne!(nodes[1].ask(&format!("cluster setslot {first} node {target}")), "OK");
     for (line, reason) in [
         ("0-16384 --to 1", "0 to 16383"),
         ("1 --to 9", "no group 9"),
@@ -227,6 +222,11 @@ fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
     let status = await_status(&nodes[2], is_at_rest);
     assert!((first..first + 20).all(|slot| group_with(&status, slot) == to), "{status}");
     nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
+
+    // A node that cannot fetch the newest map does not know whether it still has the slot.
+    await_status(&nodes[1], is_at_rest);
+    nodes[2].kill();
+    assert_ne!(nodes[1].ask(&format!("cluster setslot {first} node {target}")), "OK");
 }
 
 #[test]
