@@ -42,7 +42,7 @@ impl Store {
         let mut value = vec![0; VALUE_LEN];
         Random::new(key).fill(&mut value);
         let mut batch = Batch::new();
-        batch.put(KEYSPACE, &key.to_be_bytes(), &value)?;
+        batch.put(KEYSPACE, format!("{key:08}").as_bytes(), &value)?;
         self.db.write(&batch, Durability::Disk)?;
         work(&self.db)
     }
@@ -84,7 +84,9 @@ fn a_compaction_beside_a_move_gets_no_write_refused() {
 fn a_few_percent_of_garbage_in_every_value_file_can_be_freed() {
     let store = Store::filled();
     let mut batch = Batch::new();
-    (0..KEYS).step_by(25).for_each(|key| batch.delete(KEYSPACE, &key.to_be_bytes()).unwrap());
+    (0..KEYS)
+        .step_by(25)
+        .for_each(|key| batch.delete(KEYSPACE, format!("{key:08}").as_bytes()).unwrap());
     store.db.write(&batch, Durability::Disk).unwrap();
 
     while store.db.free_garbage(&[KEYSPACE]).unwrap() {}
