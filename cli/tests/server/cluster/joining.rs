@@ -251,6 +251,9 @@ fn the_status_of_every_kind_of_node_has_one_layout() {
 
     for settings in ["", "cluster-enabled = true\ncluster-copies = 1"] {
         let cluster = Cluster::launch(1, |_| settings);
-        assert_eq!(labels(cluster.ports[0]), "cluster map settings node group load mode node");
+        assert_eq!(
+            labels(cluster.ports[0]),
+            "cluster map settings formats node group load mode node"
+        );
     }
 }
