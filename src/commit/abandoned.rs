@@ -23,7 +23,7 @@ pub(crate) const PREFIX: &str = "strandline.temporary.";
 /// Ends the name of a marked keyspace.
 const MARK: char = '~';
 
-/// What one process knows about the temporary keyspaces.
+/// The state of the temporary keyspaces in one process.
 #[derive(Default)]
 pub(crate) struct Temporaries {
     in_use: Mutex<BTreeSet<String>>,
