@@ -172,7 +172,7 @@ impl Reserve {
     ///
     /// Such a move takes all the surplus, and the compactions that return it then run in the
     /// required space. That would make the disk count as full. While a move goes on, other writes
-    /// may therefore borrow half of the space that is kept for compactions besides the ballast.
+    /// may therefore borrow three quarters of the space for compactions besides the ballast.
     pub fn admit_move(&self, need: u64) -> Option<u64> {
         // Within the interval between measurements, a move can write more than a small disk has left.
         self.measure();
@@ -184,6 +184,12 @@ impl Reserve {
             state.lent_until = now + LOAN_TIME;
         }
         left
+    }
+
+    /// Returns whether other writes may use part of the required space because of a
+    /// [move](Self::admit_move), as of the last measurement.
+    pub fn is_lending(&self) -> bool {
+        self.lent.load(Ordering::Relaxed) > 0
     }
 
     /// Returns the bytes that [moves](Self::admit_move) may write, or `None` if no limit is known.
@@ -252,7 +258,7 @@ impl Reserve {
         let working = working_space(volume);
         let required = working.min(BALLAST_MIN + stored + unflushed) + unflushed;
         let target = usage.ballast_target(working);
-        let loan = (required - unflushed).saturating_sub(target) / 2;
+        let loan = (required - unflushed).saturating_sub(target) / 4 * 3;
         let lent = if now < state.lent_until { loan } else { 0 };
 
         let ballast = self.open_ballast();

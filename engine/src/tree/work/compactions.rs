@@ -4,7 +4,7 @@
 //! whole store, and cannot starve it either.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
@@ -31,6 +31,12 @@ const OPEN_PARTS_PER_SLOT: usize = 2;
 /// The same while disk space is scarce. Each then has one part at a time, which fits the reserve.
 const SCARCE_RUNNING_MAX: usize = 2;
 
+/// Beside a move on a nearly full disk, a part waits while readers hold more than this many replaced
+/// tables. It gives up after this many pauses, because a backup or an export can hold them for hours.
+const HELD_TABLES_MAX: u64 = 2;
+const READER_PAUSES_MAX: usize = 250;
+const READER_PAUSE: Duration = Duration::from_millis(2);
+
 /// The `expect` message for the locks of compaction.
 const COMPACTION_LOCK: &str = "no earlier compaction panicked";
 
@@ -45,6 +51,8 @@ pub(crate) struct Compactions {
     running: Mutex<Vec<Arc<Compaction>>>,
     /// Counts the slices, which go to the running compactions in turn.
     turn: AtomicUsize,
+    /// The bytes of replaced tables whose readers have already been waited for in vain.
+    long_held_bytes: AtomicU64,
 }
 
 #[derive(Default)]
@@ -207,6 +215,7 @@ impl Engine {
             None => return Ok(Worked::Idle),
             Some(Taken::Paused(number, part)) => (number, *part),
             Some(Taken::New(number, share)) => {
+                self.wait_for_readers();
                 let version = Arc::clone(&self.state().version);
                 let mut storage = self.storage.clone();
                 storage.options.keys_max = self.table_keys_max();
@@ -231,6 +240,31 @@ impl Engine {
             self.install_parts(job)?;
         }
         Ok(Worked::Done)
+    }
+
+    /// Lets brief readers release the tables that earlier parts have replaced.
+    ///
+    /// A move leaves only the reserve free, and has the whole store rewritten at full speed. That can
+    /// replace more than the reserve during one scan, and the writes of clients would be refused.
+    fn wait_for_readers(&self) {
+        let reserve = self.storage.disk.reserve();
+        if !reserve.is_some_and(|reserve| reserve.is_lending() && reserve.is_low()) {
+            return;
+        }
+
+        let long_held = &self.compactions.long_held_bytes;
+        let mut held = 0;
+        for _ in 0..READER_PAUSES_MAX {
+            while self.remove_obsolete() == Worked::Done {}
+            held = self.obsolete.lock().expect(LIST_LOCK).iter().map(|one| one.meta().size).sum();
+
+            let tolerated = long_held.fetch_min(held, Ordering::Relaxed);
+            if held <= tolerated + HELD_TABLES_MAX * self.options.table_size {
+                return;
+            }
+            std::thread::sleep(READER_PAUSE);
+        }
+        long_held.store(held, Ordering::Relaxed);
     }
 
     /// Installs the parts of `job` that are next in key order and done, and ends it after the last.
