@@ -22,15 +22,15 @@ const RENEW_AFTER_MS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A backup waits this many intervals, which outlasts the lease of a killed process.
 const POLLS_MAX: u32 = 480;
-/// The number of ids in [`LEFT_BEHIND`]. An older lease is waited for until it expires.
-const LEFT_BEHIND_MAX: usize = 1024;
+/// The number of ids in [`RELEASED`]. An older lease is waited for until it expires.
+const RELEASED_MAX: usize = 1024;
 
-/// The ids of leases that this process has released but could not delete. Otherwise the first
-/// backup after an outage of the target would wait for a pruning that has ended.
-static LEFT_BEHIND: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+/// The ids of leases that this process has released. Their objects can outlast an outage of the
+/// target, and the next backup must not wait for a pruning that has ended.
+static RELEASED: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-fn left_behind() -> std::sync::MutexGuard<'static, VecDeque<String>> {
-    LEFT_BEHIND.lock().unwrap_or_else(PoisonError::into_inner)
+fn released() -> std::sync::MutexGuard<'static, VecDeque<String>> {
+    RELEASED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,9 +124,14 @@ impl Lease {
 
     fn check_others(&self) -> Result<()> {
         for name in self.archive.target.list(LEASES)? {
+            // This write has failed, or its writer has yet to look for our lease.
+            if name.ends_with(".tmp") {
+                continue;
+            }
+
             let Some((holder, expiry_ms, id)) = parse(&name) else { continue };
             let conflicts = self.holder == Holder::Prune || holder == Holder::Prune.name();
-            let is_own = id == self.id || left_behind().iter().any(|own| own == id);
+            let is_own = id == self.id || released().iter().any(|own| own == id);
             if conflicts && !is_own && !has_expired(&name) {
                 let url = self.archive.url().into();
                 let until = format_time(expiry_ms);
@@ -155,38 +160,63 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         // For other processes, a lease that cannot be deleted expires.
-        if self.keys.iter().rev().any(|key| self.archive.target.delete(key).is_err()) {
-            let mut ids = left_behind();
-            if ids.len() == LEFT_BEHIND_MAX {
-                ids.pop_front();
-            }
-            ids.push_back(self.id.clone());
+        let _ = self.keys.iter().rev().try_for_each(|key| self.archive.target.delete(key));
+
+        // Even a deletion that succeeds proves nothing: the target may be unmounted.
+        let mut ids = released();
+        if ids.len() == RELEASED_MAX {
+            ids.pop_front();
         }
+        ids.push_back(self.id.clone());
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use strandline_engine::GroupId;
 
     use super::*;
     use crate::Target;
 
+    fn archive(dir: &Path) -> Archive {
+        Target::open(dir.to_str().unwrap()).unwrap().archive("store-1", GroupId::FIRST)
+    }
+
     #[test]
     fn a_process_does_not_wait_for_a_lease_that_it_could_not_delete() {
+        for fails_with_error in [true, false] {
+            let temp = tempfile::tempdir().unwrap();
+            let dir = temp.path().join("target");
+            let away = temp.path().join("away");
+            let archive = archive(&dir);
+            let lease = Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
+
+            std::fs::rename(&dir, &away).unwrap();
+            if fails_with_error {
+                std::fs::write(&dir, "not a directory").unwrap();
+            }
+            drop(lease);
+            let _ = std::fs::remove_file(&dir);
+            std::fs::rename(&away, &dir).unwrap();
+
+            assert_eq!(archive.target.list(LEASES).unwrap().len(), 1);
+            Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
+        }
+    }
+
+    #[test]
+    fn the_temporary_file_of_a_failed_write_is_not_a_lease() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, away) = (temp.path().join("target"), temp.path().join("away"));
-        let target = Target::open(dir.to_str().unwrap()).unwrap();
-        let archive = target.archive("store-1", GroupId::FIRST);
-        let lease = Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
+        let archive = archive(temp.path());
+        let key = format!("{LEASES}/prune-{}-{}", now_ms() + LIFETIME_MS, random_id());
+        let take = || Lease::take(&archive, Holder::Prune, &Progress::default());
 
-        std::fs::rename(&dir, &away).unwrap();
-        std::fs::write(&dir, "not a directory").unwrap();
-        drop(lease);
-        std::fs::remove_file(&dir).unwrap();
-        std::fs::rename(&away, &dir).unwrap();
+        archive.target.put(&format!("{key}.{}.tmp", random_id()), Vec::new()).unwrap();
+        take().unwrap();
 
-        assert_eq!(archive.target.list(LEASES).unwrap().len(), 1);
-        Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
+        archive.target.put(&key, Vec::new()).unwrap();
+        assert!(matches!(take(), Err(Error::Busy { .. })));
     }
 }
