@@ -476,6 +476,8 @@ def main():
         for row in load(name)
         if "ratio_median" in row
     ]
+    # The long parts come later, so they replace the same rows of the short ones.
+    rows = list({(key_of(row), row["peer"]): row for row in rows}.values())
     timed = [row for row in rows if "ours_ops_per_s" in row]
     peaks = [row for row in timed if not rate_of(row)]
 

@@ -26,6 +26,12 @@ COMMANDS = {
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
     "cluster": "compare cluster --concurrency 1,64 --peer floor,valkey-server,etcd --rounds 3 --seconds 1",
+    # The rows of the README's chart, in rounds that are long enough for flushes and compactions.
+    "long-engine": "compare engine --workload read,range,ycsb-a --peer fjall,rocksdb --rounds 3 --seconds 10",
+    "long-server": "compare server --workload set,get --concurrency 64 --pipeline 1 --peer valkey-server,kvrocks "
+    "--rounds 3 --seconds 10",
+    "long-pipeline": "compare server --workload zadd --pipeline 16 --peer valkey-server,kvrocks --rounds 3 --seconds 10",
+    "long-cluster": "compare cluster --workload set --concurrency 64 --peer floor,valkey-server,etcd --rounds 3 --seconds 10",
     "bench": "strandline bench --seconds 30",
     "sustained": "compare sustained",
     "large": "compare sustained --data-mib 15360 --value-bytes 800 --overwrite-percent 10 --memory-mib 1024",

@@ -51,7 +51,7 @@ fn run(cli: &Cli) -> Result<ExitCode> {
     })?;
 
     if is_empty {
-        let message = "no row matches --workload, --peer and --concurrency";
+        let message = "no row matches --workload, --peer, --concurrency and --pipeline";
         Cli::command().error(ErrorKind::InvalidValue, message).exit();
     }
     if is_all_skipped {

@@ -293,20 +293,27 @@ pub struct Filter {
     /// Only these numbers of threads or connections.
     #[arg(long, global = true, value_delimiter = ',', value_name = "N,...")]
     pub concurrency: Vec<usize>,
+    /// Only the rows of `server` with this many requests in a pipeline.
+    #[arg(long, global = true, value_name = "N")]
+    pub pipeline: Option<usize>,
 }
 
 impl Filter {
     /// Returns true if no row is left out.
     pub fn selects_everything(&self) -> bool {
-        self.workloads.is_empty() && self.peers.is_empty() && self.concurrency.is_empty()
+        self.workloads.is_empty()
+            && self.peers.is_empty()
+            && self.concurrency.is_empty()
+            && self.pipeline.is_none()
     }
 
     /// Returns true if this row is selected.
-    pub fn selects(&self, workload: &str, peer: &str, concurrency: usize) -> bool {
+    pub fn selects(&self, subject: &Subject, peer: &str) -> bool {
         let has = |names: &[String], name| names.is_empty() || names.iter().any(|n| n == name);
-        has(&self.workloads, workload)
+        has(&self.workloads, subject.workload)
             && has(&self.peers, peer)
-            && (self.concurrency.is_empty() || self.concurrency.contains(&concurrency))
+            && (self.concurrency.is_empty() || self.concurrency.contains(&subject.concurrency))
+            && self.pipeline.is_none_or(|depth| subject.pipeline == Some(depth))
     }
 }
 

@@ -19,8 +19,11 @@ pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
         plan.durable_writes(subject, strandline::ENGINE, &stores::put_peers(), |w| w, output)?;
     }
 
-    let settings =
-        Settings { pairs: plan.pairs.unwrap_or(PAIRS_DEFAULT), duration: plan.duration() };
+    let settings = Settings {
+        pairs: plan.pairs.unwrap_or(PAIRS_DEFAULT),
+        duration: plan.duration(),
+        workloads: usize::MAX,
+    };
     for scenario in SCENARIOS {
         run_scenario(plan, scenario, settings, output)?;
     }
@@ -46,10 +49,14 @@ fn run_scenario(
     let subjects: Vec<_> = scenario.workloads.iter().map(subject).collect();
     let Some(openers) = select_stores(plan, &subjects, output) else { return Ok(()) };
 
+    let is_wanted = |subject| openers.iter().any(|peer| plan.filter.selects(subject, peer.name));
+    let workloads = subjects.iter().rposition(is_wanted).map_or(0, |last| last + 1);
+    let settings = Settings { workloads, ..settings };
+
     let run = |opener| ScenarioRun { scenario, opener, settings, parent: &plan.dir };
     let mut runs: Vec<_> = openers.into_iter().map(run).collect();
     let rounds = plan.interleave(&mut runs)?;
-    for (index, subject) in subjects.into_iter().enumerate() {
+    for (index, subject) in subjects.into_iter().take(workloads).enumerate() {
         report(plan, subject, &rounds.map(|turns| turns[index].clone()), output);
     }
     Ok(())
@@ -60,7 +67,8 @@ fn run_scenario(
 fn select_stores(plan: &Plan, subjects: &[Subject], output: Output<'_>) -> Option<Vec<MapOpener>> {
     let mut openers = vec![strandline::MAP];
     for peer in stores::map_peers() {
-        let mut selected = subjects.iter().filter(|subject| is_selected(plan, subject, peer.name));
+        let mut selected =
+            subjects.iter().filter(|subject| plan.filter.selects(subject, peer.name));
         match peer.opener {
             Ok(opener) => openers.extend(selected.next().map(|_| opener)),
             Err(reason) => {
@@ -73,14 +81,10 @@ fn select_stores(plan: &Plan, subjects: &[Subject], output: Output<'_>) -> Optio
 
 fn report(plan: &Plan, subject: Subject, rounds: &Rounds, output: Output<'_>) {
     let peers = rounds.scores[1..].iter();
-    for peer in peers.filter(|peer| is_selected(plan, &subject, peer.name)) {
+    for peer in peers.filter(|peer| plan.filter.selects(&subject, peer.name)) {
         output(match embedded::unit(subject.workload) {
             Some(unit) => Row::counted(subject, rounds, peer, unit),
             None => Row::timed(subject, rounds, peer),
         });
     }
-}
-
-fn is_selected(plan: &Plan, subject: &Subject, peer: &str) -> bool {
-    plan.filter.selects(subject.workload, peer, subject.concurrency)
 }

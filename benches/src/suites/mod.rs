@@ -141,9 +141,9 @@ impl Plan {
         configure: fn(DurableWrites) -> DurableWrites,
         output: Output<'_>,
     ) -> Result<()> {
-        let Subject { workload, concurrency: threads, value_bytes: value_len, .. } = subject;
+        let Subject { concurrency: threads, value_bytes: value_len, .. } = subject;
         let mut openers = vec![ours];
-        for peer in peers.iter().filter(|peer| self.filter.selects(workload, peer.name, threads)) {
+        for peer in peers.iter().filter(|peer| self.filter.selects(&subject, peer.name)) {
             match peer.opener {
                 Ok(opener) => openers.push(opener),
                 Err(reason) => output(Row::skipped(subject, peer.name, reason)),

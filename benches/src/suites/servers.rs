@@ -82,8 +82,7 @@ fn compare(
     shape: redis::Shape,
     output: Output<'_>,
 ) -> Result<()> {
-    let is_selected =
-        |peer: &&str| plan.filter.selects(subject.workload, peer, subject.concurrency);
+    let is_selected = |peer: &&str| plan.filter.selects(&subject, peer);
     let mut servers = Vec::new();
     for peer in PEERS.into_iter().filter(is_selected) {
         let started = match (missing_program(peer, shape.request), program) {

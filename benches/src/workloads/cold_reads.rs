@@ -25,7 +25,7 @@ const COMPACTION_TIME_FACTOR: u32 = 120;
 
 /// Loads ten times as much as fits in the cache, and reads random keys with an empty page cache.
 pub(crate) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
-    let Settings { pairs, duration } = settings;
+    let Settings { pairs, duration, .. } = settings;
     let cache_size = usize::try_from(pairs / DATA_PER_CACHE)? * (KEY_LEN + COLD_VALUE_LEN);
     let map = (opener.open)(dir, cache_size)?;
     load_pairs(&*map, pairs, COLD_VALUE_LEN)?;

@@ -89,6 +89,8 @@ pub struct Settings {
     pub pairs: u64,
     /// The duration of each read measurement.
     pub duration: Duration,
+    /// A scenario may stop after this many of its workloads.
+    pub workloads: usize,
 }
 
 /// A sequence of operations on a new store that yields one or more rows.
@@ -165,7 +167,7 @@ impl Contestant<Vec<Turn>> for ScenarioRun<'_> {
 
 /// Loads the store, then measures synced writes, point reads, range reads and disk usage.
 fn load_and_read(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
-    let Settings { pairs, duration } = settings;
+    let Settings { pairs, duration, .. } = settings;
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let load = load_pairs(&*map, pairs, VALUE_LEN)?;
     let mut values = Load::new(2, VALUE_LEN);
@@ -397,7 +399,8 @@ mod tests {
         }
     }
 
-    const SETTINGS: Settings = Settings { pairs: 10_001, duration: Duration::from_millis(1) };
+    const SETTINGS: Settings =
+        Settings { pairs: 10_001, duration: Duration::from_millis(1), workloads: usize::MAX };
 
     #[test]
     fn each_scenario_returns_one_result_per_workload() {

@@ -134,6 +134,10 @@ pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
 
     let mut turns = Vec::new();
     for mix in MIXES {
+        if turns.len() >= settings.workloads {
+            break;
+        }
+
         let start = Instant::now();
         let tallies = std::thread::scope(|scope| {
             let map = &*map;
