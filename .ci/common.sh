@@ -43,6 +43,9 @@ unoptimised=(
     --config 'profile.dev.package.strandline-replication.opt-level=0'
 )
 
+# Arguments of a test program that add the slow tests. The other ignored tests write golden files.
+with_slow=(--include-ignored --skip write_missing)
+
 # Naming a test makes cargo choose the same features as for `test_simulators`.
 build_release() {
     cargo build "${release[@]}" --bins --test seeds

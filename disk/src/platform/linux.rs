@@ -169,9 +169,10 @@ mod tests {
 
     #[test]
     fn log_files_on_btrfs_disable_copy_on_write() {
-        let dir = tempfile::tempdir().unwrap();
+        let parent = std::env::var_os("STRANDLINE_TEST_BTRFS");
+        let dir = parent.map_or_else(tempfile::tempdir, tempfile::tempdir_in).unwrap();
         if file_system_magic(dir.path()) != Some(BTRFS) {
-            return eprintln!("skipped: the temporary directory is not on btrfs");
+            return eprintln!("skipped: STRANDLINE_TEST_BTRFS does not name a directory on btrfs");
         }
         let access = Access::of(SyncMethod::BufferedFdatasync, 1);
         let file = RealFile::open(&dir.path().join("log"), OpenMode::CreateLog, access).unwrap();
