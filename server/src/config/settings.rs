@@ -367,7 +367,7 @@ table! {
         .needs(Need::CLUSTER) => groups_per_node: u8,
     startup("rebuild-after-ms", COUNT, "600000",
         "Time for which a node must be down before its replicas are rebuilt elsewhere. 0 disables \
-         it. It does not apply to the default database of a cluster that is not sharded. Change it \
+         it. It does not apply to a default database that is neither sharded nor spread. Change it \
          later with `cluster set`.")
         .needs(Need::CLUSTER) => rebuild_after_ms: u64,
     startup("peer-listen", Address, "",
