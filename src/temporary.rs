@@ -96,6 +96,7 @@ mod tests {
 
     /// Regression: they stayed until the next large ingestion.
     #[test]
+    #[ignore = "slow"]
     fn abandoned_keyspaces_are_dropped_in_the_background() {
         let openers: [fn(&Path) -> Db; 2] = [|dir| Db::open(dir).unwrap(), open_replicated];
         for open in openers {

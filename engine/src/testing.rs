@@ -135,7 +135,7 @@ pub(crate) fn restart(disk: &SimulatedDisk) {
 }
 
 /// Enables the canary (injected bug) named by an environment variable. The tests must then fail:
-/// `STRANDLINE_CANARY=30 cargo test -p strandline-engine`.
+/// `STRANDLINE_CANARY=30 cargo test -p strandline-engine -- --include-ignored`.
 pub(crate) fn switch_on_canary() {
     #[cfg(any(feature = "canary", debug_assertions))]
     if let Ok(number) = std::env::var("STRANDLINE_CANARY") {

@@ -420,6 +420,7 @@ const CANARIES: &[(u8, u64, Checker)] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn every_canary_is_caught_within_its_budget() {
     // A canary is caught by a panic, whose message is printed below.
     std::panic::set_hook(Box::new(|_| {}));

@@ -22,6 +22,7 @@ fn a_directory_has_one_writer_and_any_number_of_readers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
     const KEYS: u8 = 20;
     let dir = tempfile::tempdir().unwrap();

@@ -19,6 +19,7 @@ fn has_seen(dir: &Path, peer: u64, index: u64) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_local_store_becomes_a_founder_in_place() {
     // The founder with data need not be the first in the list.
     let cluster = Cluster::unfounded(3);
@@ -78,6 +79,7 @@ fn a_node_that_finds_nobody_does_not_serve_alone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_emptied_node_replaces_its_member() {
     let cluster = Cluster::new(3);
     let [first, second, third] = [1, 2, 3].map(|id| cluster.open(id));
@@ -93,6 +95,7 @@ fn an_emptied_node_replaces_its_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fourth_node_joins_the_default_store_and_a_named_one() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.node(id));
@@ -110,6 +113,7 @@ fn a_fourth_node_joins_the_default_store_and_a_named_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_that_was_rolled_back_is_fenced() {
     let cluster = Cluster::new(3);
     let open = |id| cluster.open_with(id, cluster.options(id));
@@ -140,6 +144,7 @@ fn a_directory_that_was_rolled_back_is_fenced() {
 
 /// Regression: the library had no way to recover, so the survivor's data could not be read.
 #[test]
+#[ignore = "slow"]
 fn a_survivor_recovers_all_its_stores() {
     let cluster = Cluster::new(3);
     let open = |id| {

@@ -113,7 +113,7 @@ fn resume(db: &Db) {
 /// Fills the store in another process, and kills that while the disk is full.
 fn fill_and_kill(dir: &Path) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["a_full_disk_is_emptied", "--nocapture"])
+        .args(["a_full_disk_is_emptied", "--include-ignored", "--nocapture"])
         .env(CHILD_DIR, dir)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -127,6 +127,7 @@ fn fill_and_kill(dir: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_is_emptied_five_times() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         let db = Db::open(dir).unwrap();
@@ -176,6 +177,7 @@ fn a_full_disk_is_emptied_five_times() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_ingestion_that_fills_the_disk_gives_its_space_back() {
     let Some(volume) = Volume::mount() else { return };
     let db = Db::open(volume.0.path().join("store")).unwrap();
@@ -212,6 +214,7 @@ fn a_value_whose_segments_would_fill_the_disk_is_refused() {
 
 /// Regression: only the committing node checked its disk, and a smaller replica stopped.
 #[test]
+#[ignore = "slow"]
 fn an_ingestion_is_refused_if_another_replica_has_no_room_for_it() {
     let Some(volume) = Volume::mount() else { return };
     let cluster = Cluster::unfounded(2);

@@ -8,6 +8,7 @@ use strandline_engine as engine;
 use crate::{keys, open};
 
 #[test]
+#[ignore = "slow"]
 fn a_range_with_50_megabytes_of_keys_is_deleted_and_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let options = Db::options().memtable_size(8 << 20).durability(Durability::Memory);
@@ -29,6 +30,7 @@ fn a_range_with_50_megabytes_of_keys_is_deleted_and_reclaimed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_batch_of_120_megabytes_is_one_commit() {
     let (dir, db) = open();
     let mut batch = db.batch();

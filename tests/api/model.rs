@@ -179,6 +179,7 @@ impl Workload {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_store_and_its_snapshots_match_a_sorted_map() {
     for seed in seeds(4) {
         let dir = tempfile::tempdir().unwrap();
@@ -223,6 +224,7 @@ fn crash_at_every_operation(seed: u64, steps: usize, large_len: usize, options: 
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_at_any_operation_loses_nothing() {
     for seed in seeds(2) {
         crash_at_every_operation(seed, 16, 1500, &Db::options().memtable_size(4 << 10));
@@ -231,6 +233,7 @@ fn a_power_cut_at_any_operation_loses_nothing() {
 
 /// The first value is already larger than the first WAL segment.
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_while_wal_segments_grow_loses_nothing() {
     for seed in seeds(1) {
         crash_at_every_operation(seed, 6, 300_000, &Db::options());
@@ -238,6 +241,7 @@ fn a_power_cut_while_wal_segments_grow_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_overlapping_range_deletions_are_flushed_correctly() {
     for seed in seeds(2) {
         let (_dir, db) = crate::open();

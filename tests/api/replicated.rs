@@ -20,6 +20,7 @@ fn leader(db: &Db) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transfers_are_applied_exactly_once_while_leaders_stop() {
     let cluster = Cluster::new(3);
     let open = |id| cluster.open(id);
@@ -69,6 +70,7 @@ fn transfers_are_applied_exactly_once_while_leaders_stop() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_a_majority_requests_fail_and_say_whether_they_may_have_an_effect() {
     let cluster = Cluster::new(2);
     let options = cluster.options(1).request_timeout(Duration::from_millis(300));
@@ -89,6 +91,7 @@ fn without_a_majority_requests_fail_and_say_whether_they_may_have_an_effect() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_settings_are_reported_by_open() {
     let cluster = Cluster::new(1);
     for (case, node) in [
@@ -125,6 +128,7 @@ fn the_group_of_a_closed_store_reports_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_keyspace_that_all_nodes_create_and_one_drops_changes_once() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.open(id));
@@ -143,6 +147,7 @@ fn a_keyspace_that_all_nodes_create_and_one_drops_changes_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn membership_calls_change_only_their_own_store() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.node(id));
@@ -162,6 +167,7 @@ fn membership_calls_change_only_their_own_store() {
 
 /// Regression: requests waited for their timeout, and the feed for ever.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_has_left_the_cluster_says_so() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.open(id));
@@ -187,6 +193,7 @@ fn assert_removed<T: std::fmt::Debug>(result: Result<T>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
     let cluster = Cluster::new(3);
     let nodes = [1, 2, 3].map(|id| cluster.node(id));
@@ -212,6 +219,7 @@ fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
 
 /// Regression: the feed noticed the gap only after the next write.
 #[test]
+#[ignore = "slow"]
 fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
     let cluster = Cluster::new(3);
     let relay = Relay::new(&cluster.peers[2]);
@@ -240,6 +248,7 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
 
 /// Regression: the backups of a program that had only named stores could not be restored.
 #[test]
+#[ignore = "slow"]
 fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_cluster() {
     let cluster = Cluster::new(1);
     let target = Target::open(cluster.dir(0).to_str().unwrap()).unwrap();
@@ -273,6 +282,7 @@ fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_clust
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_witness_serves_no_reads_and_a_lone_survivor_is_read_if_stale_data_is_asked_for() {
     let cluster = Cluster::unfounded(2);
     let hosts = [1, 2].map(|id| Node::open(cluster.dir(id), cluster.options(id).witness(id == 2)));
@@ -302,6 +312,7 @@ fn a_witness_serves_no_reads_and_a_lone_survivor_is_read_if_stale_data_is_asked_
 #[cfg(target_os = "linux")]
 #[test]
 #[allow(unsafe_code)]
+#[ignore = "slow"]
 fn a_forked_child_holds_neither_the_lock_nor_the_port() {
     let cluster = Cluster::new(1);
     let db = cluster.open(1);

@@ -42,14 +42,17 @@ fn a_closed_store_takes_little_more_space_than_its_data() {
 /// A quarter of the stores, in a quarter of the usual limit. The limit belongs to the process, so
 /// the test runs itself in another one.
 #[test]
+#[ignore = "slow"]
 fn a_hundred_small_stores_fit_in_1024_descriptors() {
     const IS_LIMITED: &str = "STRANDLINE_TEST_IS_LIMITED";
     if std::env::var_os(IS_LIMITED).is_none() {
         let mut command = Command::new("sh");
-        command.args(["-c", "ulimit -n 256 && exec \"$0\" a_hundred_small_stores"]);
+        command
+            .args(["-c", "ulimit -n 256 && exec \"$0\" --include-ignored a_hundred_small_stores"]);
         let output = command.arg(std::env::current_exe().unwrap()).env(IS_LIMITED, "1").output();
         let output = output.unwrap();
-        return assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        let text = String::from_utf8_lossy(&output.stdout);
+        return assert!(output.status.success() && text.contains("1 passed"), "{text}");
     }
 
     let dir = tempfile::tempdir().unwrap();

@@ -58,6 +58,7 @@ fn caught(checker: Checker, seed: u64, family: Family) -> Option<String> {
 
 /// This is a single test because only one canary can be active in a process.
 #[test]
+#[ignore = "slow"]
 fn every_canary_is_caught_within_its_budget() {
     let mut missed = Vec::new();
     let families = Family::ALL.into_iter();

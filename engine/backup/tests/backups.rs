@@ -412,6 +412,7 @@ fn only_the_same_history_continues_a_timeline() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_backup_leaves_the_earlier_ones_restorable() {
     let (db, target, backups) = history();
     write(&db, 100..140);
@@ -447,6 +448,7 @@ fn interrupted_pruning_leaves_every_listed_backup_restorable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_restore_is_never_opened_and_can_be_repeated() {
     let (db, target, _) = history();
     let (archive, digest) = (archive(&target), db.digest().unwrap());

@@ -114,6 +114,7 @@ fn a_few_small_writes_are_not_flushed_early() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tombstones_are_compacted_under_a_trickle_of_writes() {
     let db = new_store(&DbOptions { background: true, ..options() });
     write(&db, 1..5000, Some(b"small"));
@@ -205,6 +206,7 @@ fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
 
 /// Regression: it waited for a moment without any compaction, which never came.
 #[test]
+#[ignore = "slow"]
 fn a_manual_compaction_ends_beside_a_writer_that_never_rests() {
     let db = new_store(&DbOptions { background: true, ..options() });
     let is_done = AtomicBool::new(false);

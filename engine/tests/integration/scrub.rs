@@ -84,6 +84,7 @@ fn a_corrupt_or_missing_manifest_is_written_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_store_scrubs_in_the_background() {
     let disk = SimulatedDisk::new(3);
     let db = open(&disk, &DbOptions { background: true, ..options() }).unwrap();

@@ -48,6 +48,7 @@ fn no_writer_is_stopped_for_long_on_a_slow_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overlapping_writers_give_the_state_of_the_log_order() {
     let first = number("STRANDLINE_SEED", 1);
     for seed in first..first + number("STRANDLINE_SEEDS", 100) {

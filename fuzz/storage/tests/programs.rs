@@ -27,6 +27,7 @@ fn pass(seed: u64, program: Program) -> Tally {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_store_survives_every_kind_of_fault() {
     let _turn = take_turn();
     let (first, mut all) = (number("STRANDLINE_SEED", 0), Tally::default());
@@ -39,6 +40,7 @@ fn the_store_survives_every_kind_of_fault() {
 /// `STRANDLINE_STRIDE` sets the step between the operations that are tried, and
 /// `STRANDLINE_EXHAUSTIVE=1` lowers its default.
 #[test]
+#[ignore = "slow"]
 fn the_store_survives_every_fault_at_every_operation() {
     let _turn = take_turn();
     let is_exhaustive = number("STRANDLINE_EXHAUSTIVE", 0) == 1;

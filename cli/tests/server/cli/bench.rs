@@ -34,6 +34,7 @@ fn acknowledged_writes_survive_a_kill_at_every_store_size() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).display().to_string();
@@ -83,6 +84,7 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_run_leaves_no_file() {
     [Signal::INT, Signal::HUP].into_iter().for_each(interrupt_a_run);
 }

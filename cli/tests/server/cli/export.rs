@@ -83,6 +83,7 @@ impl Drop for Export {
 pub(super) const WITH_HANGUP: &str = "--default-signal=HUP";
 
 #[test]
+#[ignore = "slow"]
 fn an_export_continues_through_another_node() {
     let (mut cluster, target) = (Cluster::start(3), Node::standalone(""));
     let given = cluster.leader();
@@ -98,6 +99,7 @@ fn an_export_continues_through_another_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sharded_export_is_compared_through_another_node() {
     let (nodes, mut given, target) = (three_nodes(), Node::sharded(""), Node::standalone(""));
     assert_eq!(given.meet(&nodes[0]), "OK");
@@ -112,6 +114,7 @@ fn a_sharded_export_is_compared_through_another_node() {
 
 /// Regression: the export emptied the target, which was the last copy.
 #[test]
+#[ignore = "slow"]
 fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
     // Each case says whether the source is a cluster, and whether it is rolled back or emptied.
     for (is_cluster, is_rolled_back) in [(false, false), (false, true), (true, false), (true, true)]
@@ -172,6 +175,7 @@ fn an_export_continues_after_a_restart_of_the_source() {
 
 /// Regression: the export gave up at the first connection that was refused.
 #[test]
+#[ignore = "slow"]
 fn an_export_waits_for_a_source_that_is_down() {
     let [mut source, target] = [""; 2].map(Node::standalone);
     source.run("set a 1");
@@ -189,6 +193,7 @@ fn an_export_waits_for_a_source_that_is_down() {
 
 /// The export keeps reading its stream while its target hangs, and another export is healthy.
 #[test]
+#[ignore = "slow"]
 fn an_export_whose_target_hangs_makes_no_progress() {
     let [source, hung, healthy] = [""; 3].map(Node::standalone);
     let _exports = [&hung, &healthy].map(|target| Export::start(WITH_HANGUP, source.port, target));
@@ -298,6 +303,7 @@ fn a_hangup_does_not_switch_over_and_nohup_ignores_it() {
 /// Regression: the switch scanned one node after another. The keys of a slot that moved meanwhile
 /// kept their postponed times, and never expired.
 #[test]
+#[ignore = "slow"]
 fn an_import_sets_the_expiry_times_of_slots_that_move() {
     const TIME: &str = "4102444800000";
     let mut nodes = [Node::sharded(""), Node::sharded("")];

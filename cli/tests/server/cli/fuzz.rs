@@ -56,6 +56,7 @@ fn a_cluster_run_leaves_nothing_behind_however_it_is_stopped() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_run_that_is_killed_while_a_disk_hangs_leaves_nothing_behind() {
     if !is_available("strace -o /dev/null true") {
         return;

@@ -101,6 +101,7 @@ fn breaking_relay(port: u16, transactions: Arc<AtomicUsize>) -> u16 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_write_with_an_unknown_outcome_takes_effect_once() {
     let target = Node::standalone("");
     let lines = ["incr n", "rpush l a", "select 1", "incr n", "select 0", "incr n"];
@@ -121,6 +122,7 @@ fn a_write_with_an_unknown_outcome_takes_effect_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_import_continues_through_another_node_of_the_destination() {
     let mut cluster = Cluster::start(3);
     let source = Node::standalone("");
@@ -138,6 +140,7 @@ fn an_import_continues_through_another_node_of_the_destination() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_killed_import_resumes_only_from_its_own_source_and_writes_only_what_differs() {
     let [source, other, target] = [""; 3].map(Node::standalone);
     fill(&source, 100, 1);
@@ -154,6 +157,7 @@ fn a_killed_import_resumes_only_from_its_own_source_and_writes_only_what_differs
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failed_import_of_commands_is_repeated_without_running_them_twice() {
     for flags in ["", "--merge"] {
         let target = Node::standalone("");
@@ -175,6 +179,7 @@ fn a_failed_import_of_commands_is_repeated_without_running_them_twice() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_import_stops_when_another_takes_over() {
     let [source, target] = [""; 2].map(Node::standalone);
     let first = Import::follow(&source, target.port);
@@ -212,6 +217,7 @@ fn a_difference_that_is_found_ahead_of_the_switch_is_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_in_the_order_of_the_slots_fills_all_groups_from_the_start() {
     let source = Node::standalone("");
     fill(&source, 400, 10_000);
@@ -231,6 +237,7 @@ fn a_snapshot_in_the_order_of_the_slots_fills_all_groups_from_the_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_named_databases_that_are_left_out_are_named() {
     let source = Node::sole_master("");
     let target = Node::standalone("");

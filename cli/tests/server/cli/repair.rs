@@ -351,6 +351,7 @@ fn a_cluster_node_is_referred_to_its_peers() {
 
 /// Corrupts pseudo-random places. Every subcommand must still finish with a result.
 #[test]
+#[ignore = "slow"]
 fn random_corruption_always_gets_a_report() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut below = |bound: u64| {

@@ -52,6 +52,7 @@ fn restore(source: &str, dir: &Path, flags: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_stage_of_a_spread_can_be_restored() {
     let target = Directory::new();
     let url = target.0.display().to_string();
@@ -143,6 +144,7 @@ fn every_stage_of_a_spread_can_be_restored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     let mut cluster = Cluster::start_with(3, |_| "cluster-copies = 1");
     let copy = Node::standalone("");

@@ -255,6 +255,7 @@ fn a_silent_node_prevents_a_complete_result(ports: [u16; 2], silent: &Node) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_nodes_behind_a_balancer_are_one_server() {
     let ports = [(); 3].map(|()| own_port());
     let settings = |index: usize| format!("forward-port = {}\nelection-ms = 2000", ports[index]);
@@ -278,6 +279,7 @@ fn three_nodes_behind_a_balancer_are_one_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shards_behind_a_balancer_are_one_server() {
     let ports = [(); 3].map(|()| own_port());
     let flags = ports.map(|port| format!("--forward-port {port}"));

@@ -158,6 +158,7 @@ fn unread_replies_are_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_values_pass_and_too_large_ones_are_refused() {
     with_client(&[], |client, _| {
         let value = "v".repeat(20 << 20);
@@ -275,6 +276,7 @@ fn replies_are_sent_before_the_next_request_blocks() {
 
 /// Many clients write a whole pipeline before reading any reply, which must not deadlock.
 #[test]
+#[ignore = "slow"]
 fn a_pipeline_of_any_length_is_answered() {
     with_client(&[], |client, _| {
         let text = "x".repeat(1000);
@@ -312,6 +314,7 @@ fn commands_inside_an_http_request_are_not_executed() {
 
 /// A reply that timed out halfway must not be sent again from its beginning.
 #[test]
+#[ignore = "slow"]
 fn a_stalled_client_gets_no_reply_twice() {
     with_client(&[("stall-timeout-ms", "600")], |client, _| {
         // This is more than the socket buffers hold.
@@ -331,6 +334,7 @@ fn a_stalled_client_gets_no_reply_twice() {
 
 /// Clients that do not read their replies must not exhaust the server's memory.
 #[test]
+#[ignore = "slow"]
 fn a_slow_reader_is_evicted_at_maxmemory_clients() {
     with_client(&[("maxmemory-clients", "20mb")], |client, node| {
         let value = "x".repeat(28 << 20);

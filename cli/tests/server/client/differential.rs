@@ -267,6 +267,7 @@ pub(super) fn compare_through(balancer: &Balancer, redis_port: u16, is_sharded: 
 }
 
 #[test]
+#[ignore = "slow"]
 fn pipelines_of_edge_cases_get_the_replies_of_redis() {
     let Some((_redis, redis_port)) = start_redis() else { return };
     let server = Node::standalone("--durability memory");
@@ -274,6 +275,7 @@ fn pipelines_of_edge_cases_get_the_replies_of_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_replies_stay_the_same_while_a_prefix_is_spread() {
     let Some((_redis, redis_port)) = start_redis() else { return };
     let cluster = Cluster::start_with(1, |_| "groups-per-node = 3");

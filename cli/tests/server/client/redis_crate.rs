@@ -115,6 +115,7 @@ fn counters_and_expiry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scan_returns_every_key_once() {
     in_both_protocols(|connection| {
         let mut pipe = redis::pipe();

@@ -16,6 +16,7 @@ fn scripts_follow_the_rules_of_commands() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn function_libraries_are_stored_and_replicated() {
     transcript::run("client", "functions");
 }

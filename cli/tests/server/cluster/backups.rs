@@ -9,6 +9,7 @@ use crate::common::process::await_true;
 
 /// Regression: the node stayed responsible, so nothing was archived while it was being rebuilt.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_has_lost_its_disk_leaves_the_backups_to_an_older_replica() {
     let mut cluster = Cluster::start(3);
     let [log, target] = ["log", "backups"].map(|name| cluster.dir.0.join(name));
@@ -33,6 +34,7 @@ fn a_node_that_has_lost_its_disk_leaves_the_backups_to_an_older_replica() {
 
 /// Regression: the other node stopped as soon as the responsible one was up again.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_returns_is_relied_on_only_once_it_archives() {
     let mut cluster = Cluster::start(3);
     let target = cluster.dir.0.join("backups");
@@ -63,6 +65,7 @@ fn archive(target: &Path, group: u64) -> PathBuf {
 
 /// Regression: if a slot had just moved, no moment was left to which all groups could be restored.
 #[test]
+#[ignore = "slow"]
 fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
     let node = Node::sole_master("--backup-keep 1");
     let target = node.dir.sibling("backups");

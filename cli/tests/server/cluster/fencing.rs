@@ -42,6 +42,7 @@ fn assert_undisturbed(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_that_was_rolled_back_is_fenced_until_it_is_emptied() {
     let mut cluster = start();
     let earlier = cluster.dir.0.join("earlier");
@@ -72,6 +73,7 @@ fn a_directory_that_was_rolled_back_is_fenced_until_it_is_emptied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_clone_of_a_running_node_is_fenced() {
     let mut cluster = start();
     let clone = cluster.prepare_another();
@@ -87,6 +89,7 @@ fn a_clone_of_a_running_node_is_fenced() {
 
 /// A cluster of one has no peer either, and a peer that starts later would know neither process.
 #[test]
+#[ignore = "slow"]
 fn a_clone_finds_its_original_without_the_help_of_a_peer() {
     let mut cluster = start();
     let clone = cluster.prepare_another();
@@ -101,6 +104,7 @@ fn a_clone_finds_its_original_without_the_help_of_a_peer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_that_has_been_replaced_is_fenced_when_it_returns() {
     let mut cluster = start();
     let old = cluster.prepare_another();
@@ -116,6 +120,7 @@ fn a_directory_that_has_been_replaced_is_fenced_when_it_returns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_cluster_is_fenced_when_the_first_returns() {
     let mut cluster = start();
     (1..3).for_each(|index| cluster.kill(index));
@@ -165,6 +170,7 @@ impl CountingRelay {
 
 /// Regression: a node took the call for another address as proof that it was listed there.
 #[test]
+#[ignore = "slow"]
 fn a_relay_on_the_port_of_another_cluster_neither_fences_nor_adds_a_node() {
     let mut staging = start();
     let production = Cluster::start(1);
@@ -182,6 +188,7 @@ fn a_relay_on_the_port_of_another_cluster_neither_fences_nor_adds_a_node() {
 
 /// Regression: the same `join` in a larger cluster fenced all nodes of the listed one.
 #[test]
+#[ignore = "slow"]
 fn a_cluster_with_a_copy_of_the_list_fences_nobody() {
     let (ports, list) = node_list(1);
     let production = Cluster::prepare((ports, list.clone()));
@@ -201,6 +208,7 @@ fn a_cluster_with_a_copy_of_the_list_fences_nobody() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_with_another_name_neither_fences_nor_admits_a_node() {
     let cluster = Cluster::prepare(node_list(3));
     (0..3).for_each(|index| cluster.configure(index, "cluster-name = 'staging'"));

@@ -4,6 +4,7 @@ use super::harness::{Cluster, refused_start};
 use crate::common::process::{assert_has, await_answer, own_port};
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_runs_only_as_what_it_was_created() {
     let mut cluster = Cluster::start(3);
     cluster.client(0).await_answer("set a 1", "OK");
@@ -30,6 +31,7 @@ fn a_directory_runs_only_as_what_it_was_created() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tls_cluster_rejects_a_node_without_a_certificate() {
     let mut cluster = Cluster::start_with_tls(3);
     cluster.client(0).await_answer("set a 1", "OK");
@@ -54,6 +56,7 @@ fn a_tls_cluster_rejects_a_node_without_a_certificate() {
 
 /// Regression: `FAILOVER` replied `OK` although Raft then abandoned the transfer.
 #[test]
+#[ignore = "slow"]
 fn failover_replies_ok_only_when_the_target_leads() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
@@ -72,6 +75,7 @@ fn failover_replies_ok_only_when_the_target_leads() {
 /// Only a majority can change the stored peer addresses. If all nodes move, they must use the
 /// configured addresses to find each other.
 #[test]
+#[ignore = "slow"]
 fn nodes_announce_their_new_addresses_also_if_all_have_moved() {
     let mut cluster = Cluster::start(3);
     cluster.client(0).await_answer("set a 1", "OK");

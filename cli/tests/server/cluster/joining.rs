@@ -23,6 +23,7 @@ pub(super) fn give_data(cluster: &Cluster, index: usize, key: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
     let mut cluster = prepare(3);
     (0..2).for_each(|index| cluster.restart(index));
@@ -54,6 +55,7 @@ fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_node_gets_the_next_id_and_cuts_off_no_running_node() {
     let mut cluster = Cluster::start(3);
     cluster.await_answer(0, "set a 1", "OK");
@@ -72,6 +74,7 @@ fn a_new_node_gets_the_next_id_and_cuts_off_no_running_node() {
 
 /// Regression: the first node founded a second cluster, and granted a lock that was held.
 #[test]
+#[ignore = "slow"]
 fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
     let mut cluster = Cluster::prepare(node_list(3)).with_tls();
     cluster.restart(0);
@@ -125,6 +128,7 @@ fn init_is_refused_while_a_listed_node_rejects_the_credential() {
 
 /// Regression: the new nodes joined the cluster that still had one of their addresses in its map.
 #[test]
+#[ignore = "slow"]
 fn new_nodes_do_not_join_a_cluster_that_still_expects_a_member_at_one_of_their_addresses() {
     let (ports, list) = node_list(4);
     let entries: Vec<_> = list.split(',').collect();
@@ -144,6 +148,7 @@ fn new_nodes_do_not_join_a_cluster_that_still_expects_a_member_at_one_of_their_a
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_with_other_settings_is_told_which_and_changes_nothing() {
     let mut cluster = prepare(2);
     cluster.configure(1, "cluster-enabled = true");
@@ -171,6 +176,7 @@ fn a_node_with_other_settings_is_told_which_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_one_founder_may_have_data() {
     let mut cluster = prepare(3);
     give_data(&cluster, 1, "kept");
@@ -198,6 +204,7 @@ fn only_one_founder_may_have_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restored_directory_founds_a_new_cluster() {
     let mut cluster = Cluster::start(2);
     cluster.await_answer(0, "set a 1", "OK");
@@ -218,6 +225,7 @@ fn a_restored_directory_founds_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn shared_settings_are_kept_in_the_cluster_map() {
     let mut cluster = Cluster::start_with(2, |_| "rebuild-after-ms = 700000");
     assert_eq!(cluster.status(1)["rebuild_after_ms"], 700_000);

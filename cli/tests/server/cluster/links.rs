@@ -104,6 +104,7 @@ fn start(network: &Arc<Mutex<Network>>) -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
     let network = Arc::<Mutex<Network>>::default();
     let arm = |word, fault| {

@@ -7,6 +7,7 @@ use crate::common::process::{assert_has, await_file};
 
 /// Regression: the node reopened itself on a new directory and served an empty database.
 #[test]
+#[ignore = "slow"]
 fn a_node_stays_stopped_until_its_directory_is_back() {
     let mut cluster = Cluster::start(1);
     let dir = cluster.data(0);

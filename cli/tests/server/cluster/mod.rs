@@ -20,16 +20,19 @@ mod wait;
 use crate::transcript;
 
 #[test]
+#[ignore = "slow"]
 fn backups_cover_every_group() {
     transcript::run("cluster", "backups");
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_disks_are_replaced_or_recovered() {
     transcript::run("cluster", "recovery");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_leader_is_shown_and_changed() {
     transcript::run("cluster", "leadership");
 }

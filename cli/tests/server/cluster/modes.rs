@@ -30,6 +30,7 @@ fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_running_cluster_becomes_a_chain() {
     let cluster = Cluster::start_with(3, |_| "election-ms = 1500");
     let (code, text) = cluster.admin(1, "set --route chain --commit all --json");

@@ -53,6 +53,7 @@ fn assert_no_job_is_lost(mut producer: Client, ports: [u16; 2], depart: impl FnO
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_stops_or_is_removed_loses_no_job() {
     let forward = [own_port(), own_port(), own_port()];
     let mut cluster = Cluster::start_with(3, |index| format!("forward-port = {}", forward[index]));
@@ -87,6 +88,7 @@ fn a_node_that_stops_or_is_removed_loses_no_job() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_pause_stops_the_writes_of_all_nodes_and_expiry() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
@@ -133,6 +135,7 @@ pub(super) fn await_readiness(port: u16, expected: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restarted_node_is_not_ready_until_it_has_caught_up() {
     let https = [own_port(), own_port(), own_port()];
     let mut cluster = Cluster::launch(3, |index| {

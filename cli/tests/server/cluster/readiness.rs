@@ -14,6 +14,7 @@ use crate::common::process::{assert_exit, assert_has, own_port};
 use crate::common::relay::{pass_through, relay};
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_cut_off_lets_its_waiting_clients_go_and_loses_no_job() {
     let [http, forward] = [own_port(), own_port()];
     let cluster = Cluster::prepare(node_list(3));
@@ -113,6 +114,7 @@ fn the_status_says_why_a_node_with_another_cluster_name_is_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_is_well_only_if_the_announced_address_leads_to_its_node() {
     let announced = own_port();
     let owner = Node::sharded(&format!("--cluster-announce-port {announced}"));

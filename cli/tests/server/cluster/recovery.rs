@@ -6,6 +6,7 @@ use super::harness::Cluster;
 use crate::common::process::{await_answer, await_true};
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_is_not_open_is_not_taken_for_lost() {
     let mut cluster = Cluster::start(3);
     (0..3).for_each(|index| cluster.client(index).await_answer("set kept 1", "OK"));

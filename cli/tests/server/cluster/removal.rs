@@ -16,6 +16,7 @@ fn start_and_kill_one() -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removing_the_leader_changes_the_map_and_its_acceptors() {
     let cluster = Cluster::start(3);
     let leader = cluster.leader();
@@ -36,6 +37,7 @@ fn removing_the_leader_changes_the_map_and_its_acceptors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removal_that_costs_the_majority_or_the_last_spare_copy_needs_force() {
     let cluster = start_and_kill_one();
     let assert_refused = || {
@@ -54,6 +56,7 @@ fn a_removal_that_costs_the_majority_or_the_last_spare_copy_needs_force() {
 
 /// Regression: after a timeout the node kept no copy, and the status said that all was well.
 #[test]
+#[ignore = "slow"]
 fn a_removal_that_times_out_is_shown_as_pending_and_can_be_cancelled() {
     let cluster = start_and_kill_one();
     let text = assert_exit(cluster.admin(0, "remove 2 --force --seconds 1"), 1, "pending");
@@ -68,6 +71,7 @@ fn a_removal_that_times_out_is_shown_as_pending_and_can_be_cancelled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_was_removed_while_it_was_down_says_so_and_its_id_is_not_used_again() {
     let mut cluster = start_and_kill_one();
     cluster.run(0, "remove 3");

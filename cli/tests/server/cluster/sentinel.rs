@@ -22,6 +22,7 @@ fn write_ten(client: &mut SentinelClient, next: &mut u64, acknowledged: &mut Vec
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_sentinel_client_writes_through_ten_failovers() {
     // This client insists that ROLE says "sentinel", which it does only on the Sentinel port.
     let ports = [(); 3].map(|()| own_port());
@@ -45,6 +46,7 @@ fn a_sentinel_client_writes_through_ten_failovers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_the_sentinel_port_describes_itself_as_a_sentinel() {
     let [sentinel, forward] = [own_port(), own_port()];
     let ports = format!("sentinel-port = {sentinel}\nforward-port = {forward}");

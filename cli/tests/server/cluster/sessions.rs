@@ -43,6 +43,7 @@ fn a_retry_after_the_leader_died_gets_the_cached_reply() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_request_to_a_paused_leader_and_its_retry_count_once() {
     let cluster = Cluster::start(3);
     let session = retry(&cluster, &[0, 1, 2], "strandline session open");
@@ -73,6 +74,7 @@ fn a_request_to_a_paused_leader_and_its_retry_count_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invalid_session_and_request_numbers_are_rejected() {
     let cluster = Cluster::start(3);
     let never = retry(&cluster, &[1], "strandline session do 999999 1 incr n");
@@ -89,6 +91,7 @@ fn invalid_session_and_request_numbers_are_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_user_who_opens_too_many_sessions_loses_only_its_own() {
     fn log_in(cluster: &Cluster, index: usize, user: &str) -> Client {
         let mut client = cluster.client(index);

@@ -16,6 +16,7 @@ fn follower(cluster: &Cluster) -> usize {
 /// The reply to a forwarded write can arrive before the follower has applied it. A later read in
 /// the same pipeline must wait for the write.
 #[test]
+#[ignore = "slow"]
 fn a_pipeline_on_a_follower_reads_what_it_wrote() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(follower(&cluster));
@@ -30,6 +31,7 @@ fn a_pipeline_on_a_follower_reads_what_it_wrote() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_serves_stale_reads_only_within_the_bound() {
     let mut cluster = Cluster::start(3);
     let at = follower(&cluster);

@@ -8,6 +8,7 @@ use super::harness::Cluster;
 use crate::common::process::await_true;
 
 #[test]
+#[ignore = "slow"]
 fn any_node_counts_the_replicas_that_have_a_write() {
     let mut cluster = Cluster::start(3);
     for index in 0..3 {

@@ -125,6 +125,7 @@ fn a_readable_file_with_the_password_of_a_user_causes_a_warning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_files_with_data_are_private() {
     let primary = Node::standalone("--logfile log");
     let replica = Node::standalone("--masterauth tide");

@@ -30,6 +30,7 @@ fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
 
 /// Regression: the backup never ended, and all later ones were refused.
 #[test]
+#[ignore = "slow"]
 fn a_backup_whose_target_hangs_fails_and_blocks_no_later_one() {
     let server = Node::standalone("--backup-to backups");
     let mut client = server.client();
@@ -72,6 +73,7 @@ fn resp(lines: &str) -> String {
 
 /// Regression: the backup succeeded without the new group, and could not be restored.
 #[test]
+#[ignore = "slow"]
 fn a_backup_during_which_a_group_is_created_can_be_restored() {
     let server = Node::sole_master("");
     let (mut client, backups) = (server.client(), server.dir.sibling("backups"));

@@ -16,6 +16,7 @@ pub(super) fn start_with_proxy(budget: &str) -> (Node, Client, u16) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_class_of_client_has_its_output_limit() {
     let server = Node::standalone("");
     let mut admin = server.client();
@@ -44,6 +45,7 @@ fn each_class_of_client_has_its_output_limit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
     let (server, mut admin, port) = start_with_proxy("8mb");
     assert_eq!(admin.ask("setrange large 11999999 x"), "12000000");
@@ -60,6 +62,7 @@ fn the_budget_drops_stalled_clients_but_not_a_prompt_reader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_budget_covers_short_requests_even_if_they_trickle_in() {
     let server = Node::standalone("--maxmemory-clients 200kb");
     let (mut admin, mut sender) = (server.client(), server.client());
@@ -71,6 +74,7 @@ fn the_budget_covers_short_requests_even_if_they_trickle_in() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_budget_covers_blocked_clients() {
     let (server, mut admin, port) = start_with_proxy("200kb");
     let mut modest = server.client();
@@ -114,6 +118,7 @@ fn the_budget_covers_paused_clients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_budget_of_a_leader_covers_the_blocked_clients_of_other_nodes() {
     let cluster = Cluster::start(3);
     let (leader, key) = (cluster.leader(), "x".repeat(60_000));

@@ -188,11 +188,13 @@ fn exercise(mut front: Fronted) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn settings_hold_on_replicas_a_witness_and_a_proxy() {
     exercise(Fronted::start("timeout = 700", &["", "", "witness = true"]));
 }
 
 #[test]
+#[ignore = "slow"]
 fn settings_hold_on_all_shards() {
     exercise(Fronted::start("timeout = 700\ncluster-enabled = true", &["", "", ""]));
 }
@@ -217,6 +219,7 @@ fn the_file_of_one_node_does_not_defeat_a_change_for_all() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restored_cluster_has_the_settings() {
     let mut front = Fronted::start("cluster-enabled = true", &[""]);
     front.client(0).check(&[("config set timeout 900", "OK")]);

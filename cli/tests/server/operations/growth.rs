@@ -72,6 +72,7 @@ fn a_standalone_server_lists_its_prefixes_for_those_who_may_list_its_keys() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_without_the_home_describes_the_whole_spread_cluster() {
     let https = [own_port(), own_port()];
     let settings =

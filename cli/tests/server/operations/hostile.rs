@@ -28,6 +28,7 @@ fn subcommands(server: &Node, name: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_server_command_answers_or_refuses_the_most_arguments() {
     let server = Node::standalone("");
     let numbers: Vec<_> = (1..SERVER_ARGS_MAX - 1).map(|number| number.to_string()).collect();
@@ -78,6 +79,7 @@ fn a_script_that_is_being_compiled_delays_no_read_and_can_be_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_requests_leave_their_thread_and_end_with_their_client() {
     let server = Node::standalone("--io-threads 1");
     let mut client = server.client();
@@ -106,6 +108,7 @@ fn slow_requests_leave_their_thread_and_end_with_their_client() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_write_that_a_follower_has_forwarded_ends_with_its_client() {
     let cluster = Cluster::start_with(2, |_| "logfile = \"log\"");
     let leader = cluster.leader();

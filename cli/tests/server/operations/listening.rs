@@ -37,6 +37,7 @@ fn port_0_is_the_same_free_port_on_every_host() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_starts_with_an_advertised_address_that_it_does_not_have() {
     for (host, has_peer_listen) in [("203.0.113.1", false), ("not-yet.invalid", true)] {
         let (dir, port) = (Directory::new(), own_port());

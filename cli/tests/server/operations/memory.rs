@@ -23,6 +23,7 @@ fn skip_bulk(client: &mut Client) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_command_that_would_keep_too_much_gets_the_error() {
     let (server, mut admin, port) = start_with_proxy("200kb");
     // The command that begins, the one that is repeated with other keys, and one with its reply.
@@ -113,6 +114,7 @@ fn scripts_count_in_the_cache_and_in_transactions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_running_request_holds_no_more_than_maxmemory() {
     let server = Node::standalone("--maxmemory 16mb");
     let mut client = server.client();
@@ -145,6 +147,7 @@ fn the_messages_of_all_subscribers_have_one_bound() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_requests_take_turns_and_all_succeed() {
     let (server, mut admin, port) = start_with_proxy("200kb");
     std::thread::scope(|scope| {
@@ -173,6 +176,7 @@ fn idle_connections_give_their_buffers_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_long_reply_is_never_in_memory_as_a_whole() {
     const LEN: u64 = 48 << 20;
     let (_server, mut admin, port) = start_with_proxy("4mb");
@@ -193,6 +197,7 @@ fn a_long_reply_is_never_in_memory_as_a_whole() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_streamed_reply_equals_a_buffered_one() {
     let (_server, mut admin, port) = start_with_proxy("0");
     let long = "x".repeat(50_000);
@@ -253,6 +258,7 @@ fn a_replica_gets_a_large_value_as_one_argument() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_import_compares_a_large_value_through_a_file() {
     let (source, destination) = (Node::standalone(""), Node::standalone(""));
     source.client().run(&["setrange large 17000000 x", "set small 1"]);
@@ -263,6 +269,7 @@ fn an_import_compares_a_large_value_through_a_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_that_do_not_log_in_get_no_memory_no_slots_and_a_deadline() {
     let (forward, sentinel) = (own_port(), own_port());
     let server = Node::sharded(&format!(

@@ -23,11 +23,13 @@ mod users;
 use crate::transcript;
 
 #[test]
+#[ignore = "slow"]
 fn administrative_commands_are_logged() {
     transcript::run("operations", "audit");
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_get_only_what_their_rules_allow() {
     transcript::run("operations", "users");
 }
@@ -38,12 +40,14 @@ fn settings_take_effect_or_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backups_and_exports_hold_the_data() {
     transcript::run("operations", "backups");
 }
 
 #[cfg(feature = "tls")]
 #[test]
+#[ignore = "slow"]
 fn redis_cli_connects_with_tls() {
     transcript::run("operations", "tls");
 }

@@ -128,6 +128,7 @@ fn notify_test_reports_each_channel_without_revealing_the_url() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_leader_is_reported_once_and_a_hanging_script_stalls_no_write() {
     let (scripts, https) = (Directory::new(), [own_port(), own_port(), own_port()]);
     let script = script(&scripts, "cat >>alerts; while [ ! -e resume ]; do sleep 0.05; done");

@@ -176,6 +176,7 @@ fn only_the_handshake_needs_no_permission() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_command_is_refused_to_users_who_lack_a_permission_for_it() {
     let proxy_port = own_port();
     let server = Node::sole_master(&format!("--forward-port {proxy_port}"));

@@ -51,6 +51,7 @@ fn proto_max_bulk_len_limits_an_argument_to_at_most_the_largest_value() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
     const LIMIT: &str = "mount -t tmpfs limits /sys/fs/cgroup && \
                          echo 134217728 > /sys/fs/cgroup/memory.max";

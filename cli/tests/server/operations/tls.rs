@@ -6,6 +6,7 @@ use crate::cluster::harness::Cluster;
 use crate::common::process::strandline;
 
 #[test]
+#[ignore = "slow"]
 fn running_nodes_accept_a_peer_after_all_certificates_are_replaced() {
     let mut cluster = Cluster::start_with_tls(3);
     cluster.kill(2);

@@ -241,6 +241,7 @@ fn a_replica_follows_and_takes_over_with_tls_and_a_user() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_port_has_tls_and_redirections_fit_the_connection() {
     let site = Site::elsewhere();
     let [plain, forward, sentinel, http] = [(); 4].map(|()| own_port());
@@ -284,6 +285,7 @@ fn every_port_has_tls_and_redirections_fit_the_connection() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_with_both_ports_keep_a_tls_client_on_tls() {
     let site = Site::new();
     let (plain, forward) = ([own_port(), own_port()], own_port());

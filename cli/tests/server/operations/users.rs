@@ -23,6 +23,7 @@ fn assert_restricted(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_user_is_restricted_on_every_node_and_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let follower = (cluster.leader() + 1) % 3;
@@ -94,6 +95,7 @@ fn a_witness_requires_the_password_too() {
 
 /// Regression: such a node executed the writes of any client until it had caught up.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     let mut cluster = Cluster::start(3);
     let mut admin = cluster.client(2);
@@ -133,6 +135,7 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
     let mut cluster = Cluster::start(3);
     cluster.client(2).await_answer("get key", "(nil)");

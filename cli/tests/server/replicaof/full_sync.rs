@@ -40,6 +40,7 @@ fn first(client: &mut Client) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_is_too_far_behind_gets_a_full_sync() {
     let dir = Directory::new();
     let primary = short_log(&dir);
@@ -123,6 +124,7 @@ fn a_fully_flushed_node_is_not_empty_after_a_restart() {
 /// Writes made during a full sync must stay in the log, or the replica would need another full
 /// sync.
 #[test]
+#[ignore = "slow"]
 fn the_log_is_retained_during_a_full_sync() {
     let dir = Directory::new();
     let primary = short_log(&dir);

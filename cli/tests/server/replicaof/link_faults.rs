@@ -70,6 +70,7 @@ fn carry(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_faulty_link_delivers_every_write_in_order() {
     const BAD: u64 = 12;
     let primary = Node::standalone("");

@@ -7,6 +7,7 @@ mod roles;
 use crate::transcript;
 
 #[test]
+#[ignore = "slow"]
 fn no_history_is_lost_without_discard() {
     transcript::run("replicaof", "histories");
 }

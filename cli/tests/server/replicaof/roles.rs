@@ -26,6 +26,7 @@ fn write_until_refused(node: &Node, prefix: &str) -> JoinHandle<(u64, String)> {
 /// Kills three password-protected nodes and restarts them in every order. Redis without persistence
 /// loses both keys here.
 #[test]
+#[ignore = "slow"]
 fn data_survives_restarts_in_every_order() {
     let mut nodes = vec![Node::protected(""), Node::protected("")];
     nodes.push(Node::protected(&format!("--masterauth tide --slaveof {}", nodes[0].address())));
@@ -154,6 +155,7 @@ fn await_path(node: &Node, chain: &[&Node]) {
 /// The end of a chain used to remember the servers above it as they were when it connected. It then
 /// let a cycle form, or refused a node that was no longer above it.
 #[test]
+#[ignore = "slow"]
 fn cycle_detection_follows_restarts_and_promotions_higher_up_the_chain() {
     let [mut first, middle, last] = [""; 3].map(Node::standalone);
     assert_eq!(follow(&middle, &first), "OK");

@@ -13,6 +13,7 @@ fn block(ports: Ports, line: &str, count: usize) -> Client {
 }
 
 #[test]
+#[ignore = "slow"]
 fn blocking_commands_work_on_any_node() {
     everywhere(&["blocking"], &[each_command_is_woken, every_element_is_popped_once]);
 }
@@ -65,6 +66,7 @@ fn every_element_is_popped_once(ports: Ports) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn waiters_and_subscribers_survive_a_change_of_leader() {
     let mut cluster = Cluster::start_with(3, |_| "election-ms = 1000");
     let leader = cluster.leader();

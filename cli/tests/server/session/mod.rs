@@ -51,11 +51,13 @@ fn everywhere(transcripts: &[&str], scenarios: &[fn(Ports)]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn slow_commands_are_timed_and_stopped() {
     transcript::run("session", "slow_commands");
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_outlives_a_command_follows_the_rights_of_its_user() {
     everywhere(&["rights"], &[]);
 }

@@ -66,6 +66,7 @@ fn mixed_with_connection_commands(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pipelines_keep_their_order_on_any_node() {
     let scenarios: [fn(Ports); _] = [
         |ports| mixed(&mut ports.near()),
@@ -100,6 +101,7 @@ fn a_mixed_pipeline_is_a_few_entries_and_one_without_changes_is_none() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_that_leaves_during_a_slow_script_takes_no_element() {
     let cluster = Cluster::start_with(3, |_| "election-ms = 2000\nstall-max-ms = 0");
     let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);

@@ -11,11 +11,13 @@ use crate::common::client::Client;
 use crate::common::node::{Node, primary_and_replica};
 
 #[test]
+#[ignore = "slow"]
 fn pubsub_works_on_any_node() {
     everywhere(&["pubsub"], &[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_subscriber_that_does_not_read_is_disconnected() {
     let process = Node::standalone("");
     let (mut slow, mut publisher) = (process.client(), process.client());
@@ -63,6 +65,7 @@ fn publishing_alone_logs_nothing(mut publisher: Client, mut subscriber: Client) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn messages_need_no_entry_and_keep_their_order() {
     let scenarios: [fn(Ports); _] = [
         |ports| publishing_alone_logs_nothing(ports.far(), ports.near()),
@@ -77,6 +80,7 @@ fn messages_need_no_entry_and_keep_their_order() {
 
 /// The follower used to repeat the command, although the leader might have sent the message.
 #[test]
+#[ignore = "slow"]
 fn a_message_whose_leader_has_failed_is_not_published_again() {
     let cluster = Cluster::start(3);
     // On a loaded machine, the election can be over before the commands are forwarded.

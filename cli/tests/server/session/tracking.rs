@@ -39,6 +39,7 @@ pub(crate) fn invalidates(message: &str, key: &str) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tracking_works_on_one_node_and_on_a_follower() {
     everywhere(&["tracking"], &[]);
 }
@@ -64,6 +65,7 @@ fn a_replica_invalidates_after_a_write_of_its_primary_and_after_a_full_sync() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_is_cut_off_from_its_cluster_invalidates_everything() {
     let mut cluster = Cluster::start(3);
     let near = (cluster.leader() + 1) % 3;

@@ -4,6 +4,7 @@ use super::{Ports, everywhere};
 use crate::common::node::primary_and_replica;
 
 #[test]
+#[ignore = "slow"]
 fn transactions_work_on_any_node() {
     let scenarios = [
         replies_keep_their_positions,

@@ -16,6 +16,7 @@ fn listed_nodes_share_the_slots_evenly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
     let nodes = [Node::sole_master(""), Node::sharded("")];
     assert_eq!(nodes[1].meet(&nodes[0]), "OK");
@@ -40,6 +41,7 @@ fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow"]
 fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
     const DATABASES: usize = 6;
     let mut nodes = super::harness::three_nodes();

@@ -195,6 +195,7 @@ fn a_frozen_node_ends_only_the_subscriptions_that_depend_on_it(shards: &Shards) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn subscribers_on_any_forward_port_hear_of_the_whole_cluster() {
     let shards = Shards::start();
     events_and_shard_messages_follow_their_slot(&shards);

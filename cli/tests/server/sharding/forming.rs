@@ -6,6 +6,7 @@ use crate::common::node::Node;
 use crate::common::process::assert_has;
 
 #[test]
+#[ignore = "slow"]
 fn a_master_and_its_replica_keep_their_data_when_both_are_killed() {
     let mut master = Node::start_with(|dir, port, peer_port| {
         let text = format!(

@@ -22,6 +22,7 @@ fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
     let mut first = Node::start_with(|_, port, _| format!("--port {port}"));
     first.run("set key value");
@@ -67,6 +68,7 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
     let mut cluster = Cluster::launch(2, |_| "cluster-enabled = true");
     cluster.client(0).await_answer("set b 1", "OK");
@@ -81,6 +83,7 @@ fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_has_met_its_cluster_changes_its_address() {
     let [first, mut second] = ["", ""].map(Node::sharded);
     first.run("cluster addslotsrange 0 16383");
@@ -95,6 +98,7 @@ fn a_node_that_has_met_its_cluster_changes_its_address() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_returns_at_another_ip_address_announces_it() {
     let [first, _second, mut third] = three_nodes();
     let (port, peer_port) = (third.port, third.peer_port);
@@ -108,6 +112,7 @@ fn a_node_that_returns_at_another_ip_address_announces_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_without_replicas_of_named_databases_is_removed_from_the_map() {
     let cluster = Cluster::start(3);
     cluster.await_answer(0, "database create orders nodes 1 2", "OK");

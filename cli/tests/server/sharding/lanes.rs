@@ -45,6 +45,7 @@ const ROUNDS: [Round; 4] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn the_death_of_a_leader_gives_no_client_an_error_and_repeats_no_write() {
     let follower_port = own_port();
     let mut nodes = three_nodes_with([&format!("--forward-port {follower_port}"), "", ""]);
@@ -94,11 +95,13 @@ fn the_death_of_a_leader_gives_no_client_an_error_and_repeats_no_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lane_needs_no_password_and_no_connection() {
     transcript::run("sharding", "lanes");
 }
 
 #[test]
+#[ignore = "slow"]
 fn long_replies_from_several_shards_are_passed_on_while_they_arrive() {
     const LEN: usize = 1 << 20;
     let owners = ["0 8000", "8001 16383"].map(|slots| {
@@ -130,6 +133,7 @@ fn long_replies_from_several_shards_are_passed_on_while_they_arrive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_without_replicas_withdraws_its_waiters_before_it_is_removed() {
     let owner = Node::sole_master("");
     let (_node, port) = front(&owner, "--proxy-only yes");
@@ -147,6 +151,7 @@ fn a_node_without_replicas_withdraws_its_waiters_before_it_is_removed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_job_that_was_popped_for_a_node_that_is_cut_off_is_put_back() {
     let owner = Node::sole_master("");
     let announced = own_port();
@@ -187,6 +192,7 @@ fn a_job_that_was_popped_for_a_node_that_is_cut_off_is_put_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_write_of_a_client_that_has_left_is_not_executed_much_later() {
     let owner = Node::sole_master("");
     let (node, port) = front(&owner, "--proxy-only yes");

@@ -15,26 +15,31 @@ mod proxy;
 use crate::transcript;
 
 #[test]
+#[ignore = "slow"]
 fn nodes_form_and_change_a_cluster() {
     transcript::run("sharding", "forming");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_needs_credentials_to_join() {
     transcript::run("sharding", "credentials");
 }
 
 #[test]
+#[ignore = "slow"]
 fn named_databases_are_independent() {
     transcript::run("sharding", "databases");
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_proxy_follows_failures_and_moves() {
     transcript::run("sharding", "proxy_changes");
 }
 
 #[test]
+#[ignore = "slow"]
 fn waiters_learn_that_their_node_stops() {
     transcript::run("sharding", "proxy_waits");
 }

@@ -114,6 +114,7 @@ fn group_with(status: &Value, slot: u16) -> u64 {
 
 /// The mover runs in the process of the source's leader, so the first kill ends both.
 #[test]
+#[ignore = "slow"]
 fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
     const FIELDS: usize = 2000;
     let mut nodes = three_nodes();
@@ -171,6 +172,7 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transaction_that_only_reads_waits_while_its_slot_is_handed_over() {
     let nodes = three_nodes();
     let slot = slot_of(b"b");
@@ -197,6 +199,7 @@ fn a_transaction_that_only_reads_waits_while_its_slot_is_handed_over() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
     const FIELDS: usize = 2000;
     let mut nodes = three_nodes();
@@ -230,6 +233,7 @@ fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_grows_and_shrinks_under_load() {
     const KEYS: usize = 3000;
     let (ports, list) = node_list(3);

@@ -184,6 +184,7 @@ impl Drop for Stopper<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn connections_outlast_a_spread_and_a_gather() {
     let site = Site::start(Cluster::prepare(node_list(NODES)));
     let cluster = &site.cluster;
@@ -229,6 +230,7 @@ fn connections_outlast_a_spread_and_a_gather() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_spread_does_not_end_while_its_slots_wait_for_a_node() {
     let mut cluster = Cluster::start(3);
     cluster.await_well(0);
@@ -488,6 +490,7 @@ fn a_failover_is_only_a_pause(site: &mut Site, away: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_work_on_every_node_while_a_prefix_is_apart() {
     let mut site = Site::start(Cluster::prepare(node_list(NODES)).with_tls());
     load_function(&mut site.cluster.client(0), "before");

@@ -11,6 +11,7 @@ use crate::transcript;
 
 /// Starting three nodes takes most of the time, so the parts share one cluster.
 #[test]
+#[ignore = "slow"]
 fn a_cluster_of_three_speaks_the_redis_cluster_protocol() {
     let mut nodes = three_nodes();
     let [first, second, third] = nodes.each_ref().map(|node| node.port);

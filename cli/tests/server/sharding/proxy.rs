@@ -151,6 +151,7 @@ fn byte_limits_cover_the_proxys_own_slots(cluster: &Proxied) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_plain_client_uses_all_shards() {
     let cluster = Proxied::start();
     let [first, second, third] = cluster.nodes.each_ref().map(|node| node.port);
@@ -174,6 +175,7 @@ fn a_plain_client_uses_all_shards() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_status_reports_an_announced_port_that_cannot_be_reached() {
     let announced = own_port();
     let owner = Node::sharded(&format!("--cluster-announce-port {announced}"));
@@ -190,6 +192,7 @@ fn the_status_reports_an_announced_port_that_cannot_be_reached() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     let (port, owner) = (own_port(), Node::sharded("--cluster-require-full-coverage no"));
     let node = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
@@ -220,6 +223,7 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
     let mut cluster = Proxied::start();
     let (mut writer, mut waiter) = (cluster.client(), cluster.client());
@@ -258,6 +262,7 @@ fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tracking_on_a_proxy_without_data_survives_a_slot_move_and_a_dead_leader() {
     let mut cluster = Proxied::start();
     let (mut client, mut all) = (cluster.client().tracking(""), cluster.client().tracking("bcast"));

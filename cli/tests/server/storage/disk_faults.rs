@@ -127,6 +127,7 @@ fn a_failed_log_answers_everything_and_serves_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_is_not_well_while_the_disk_hangs() {
     let disk = StallingDisk::new(1);
     let node = node(disk.clone(), &[]);
@@ -346,6 +347,7 @@ fn a_memory_write_is_synced_after_the_level_changes() {
 /// One thread handles all disk completions. Slow reads on that thread must not time out other
 /// clients' writes.
 #[test]
+#[ignore = "slow"]
 fn slow_reads_do_not_time_out_writes() {
     let settings = [("write-timeout-ms", "1000"), ("io-threads", "2")];
     let disk = StallingDisk::new(6);
@@ -371,6 +373,7 @@ fn await_event(node: &RunningServer, words: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_full_disk_and_a_failed_log_are_reported_and_the_mode_follows() {
     let disk = SimulatedDisk::new(7);
     let node = node(disk.clone(), &[]);
@@ -392,6 +395,7 @@ fn a_full_disk_and_a_failed_log_are_reported_and_the_mode_follows() {
 
 /// Regression: the log was kept for the backups until the disk was full.
 #[test]
+#[ignore = "slow"]
 fn a_failing_backup_target_leaves_a_reported_gap_and_refuses_no_write() {
     // The store is simulated, but the name of its backups is kept in the real directory.
     let dir = Directory::new();

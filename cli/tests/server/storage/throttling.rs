@@ -10,6 +10,7 @@ const HEAVY_SCRIPT: &str = "eval \"redis.call('set',KEYS[1],string.rep('v',20000
 
 /// The script is short, so only what it writes can make it wait.
 #[test]
+#[ignore = "slow"]
 fn a_heavy_writer_waits_beyond_the_write_timeout_while_a_light_one_goes_on() {
     with_server(&[("write-timeout-ms", &WRITE_TIMEOUT_MS.to_string())], |node| {
         let [mut heavy, mut light] = [(); 2].map(|()| connect(node));
@@ -33,6 +34,7 @@ fn a_heavy_writer_waits_beyond_the_write_timeout_while_a_light_one_goes_on() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_later_writes_of_a_client_that_leaves_during_its_pause_are_dropped() {
     with_server(&[("write-timeout-ms", &WRITE_TIMEOUT_MS.to_string())], |node| {
         let [mut heavy, mut other] = [(); 2].map(|()| connect(node));

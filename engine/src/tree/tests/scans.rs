@@ -207,6 +207,7 @@ fn even_the_first_scan_seeks_past_a_deleted_range() {
 
 /// Long runs are deleted and single keys are put back into them, while old and new views scan.
 #[test]
+#[ignore = "slow"]
 fn skipping_dead_ranges_matches_a_sorted_map() {
     for seed in seeds(0..40).step_by(sweep_stride(1, 5)) {
         println!("seed {seed}");

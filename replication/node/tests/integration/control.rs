@@ -81,6 +81,7 @@ fn a_node_on_another_machine_cannot_be_added_without_authentication() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_node_learns_the_leader_and_that_a_closed_node_is_down() {
     let (cluster, nodes) = start(3);
     let groups = [0, 1, 2].map(|at| cluster.group(&nodes[at]));

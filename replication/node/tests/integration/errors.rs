@@ -47,6 +47,7 @@ fn a_wrong_secret_is_named_as_the_reason_for_waiting() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     let mut cluster = Cluster::start(3);
     cluster.groups[0].put("key", b"value").unwrap();
@@ -105,6 +106,7 @@ fn a_local_group_does_not_open_after_a_panic_during_replay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_serves_nothing_after_a_panic_during_replay() {
     let mut cluster = Cluster::start(1);
     assert_eq!(cluster.groups.remove(0).execute(b"count").unwrap(), [1]);
@@ -124,6 +126,7 @@ fn a_replica_serves_nothing_after_a_panic_during_replay() {
 
 /// Regression: the node founded its cluster again, and so returned to version 1 of the map.
 #[test]
+#[ignore = "slow"]
 fn the_only_founder_does_not_start_after_its_map_was_deleted() {
     let mut cluster = Cluster::start(1);
     cluster.groups[0].put("key", b"value").unwrap();

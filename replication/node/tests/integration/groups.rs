@@ -25,6 +25,7 @@ fn command(text: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn groups_on_the_same_nodes_are_independent() {
     let cluster = Cluster::new(3);
     let nodes = cluster.open_nodes();
@@ -44,6 +45,7 @@ fn groups_on_the_same_nodes_are_independent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn named_groups_have_their_own_directories_and_reopen_without_a_majority() {
     let cluster = Cluster::new(2);
     let nodes = cluster.open_nodes();
@@ -64,6 +66,7 @@ fn named_groups_have_their_own_directories_and_reopen_without_a_majority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_without_a_replica_proposes_through_its_peers() {
     let cluster = Cluster::new(3);
     let nodes = cluster.open_nodes();

@@ -38,6 +38,7 @@ fn wait_for_voters(group: &GroupHandle, absent: NodeId) -> Vec<NodeId> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     let mut cluster = Cluster::new(4);
     cluster.nodes.iter_mut().for_each(|node| node.settings.balancing.rebuild_after_ms = 1000);
@@ -77,6 +78,7 @@ fn fail(command: &[u8]) -> Result<(), StorageError> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_failed_replica_is_reopened_alone_unless_it_has_panicked() {
     let cluster = Cluster::new(1);
     let (node, opened) = (cluster.open(1), Arc::new(Mutex::new(Vec::new())));

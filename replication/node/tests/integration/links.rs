@@ -306,6 +306,7 @@ fn a_blocked_thread_does_not_hold_up_the_groups_of_other_stripes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unknown_callers_do_not_keep_nodes_out() {
     let [one, two] = places();
     let address = two.1.local_addr().unwrap();

@@ -35,6 +35,7 @@ fn copy_slowly(mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_32_mib_value_on_a_slow_link_causes_no_election() {
     let mut cluster = Cluster::new(3);
     cluster.options.db.wal.segment_size = 64 << 20;

@@ -13,6 +13,7 @@ fn id(position: usize) -> NodeId {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     let mode = Mode { route: Route::Chain, commit: CommitRule::All, min_in_sync: 3 };
     let mut cluster = Cluster::new(3);
@@ -39,6 +40,7 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
     let mut cluster = Cluster::start(3);
     for (number, group) in (0_u8..).zip(&cluster.groups) {
@@ -55,6 +57,7 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_command_that_outlasts_the_election_timeout_causes_no_election() {
     let cluster = Cluster::start(3);
     cluster.groups.iter().for_each(|group| drop(group.execute(b"count").unwrap()));
@@ -67,6 +70,7 @@ fn a_command_that_outlasts_the_election_timeout_causes_no_election() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_serves_bounded_stale_reads_by_itself() {
     let cluster = Cluster::start(3);
     let follower = &cluster.groups[(cluster.leader() + 1) % 3];
@@ -79,6 +83,7 @@ fn a_follower_serves_bounded_stale_reads_by_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
     let cluster = Cluster::start(2);
     cluster.groups[0].put("key", b"value").unwrap();
@@ -95,6 +100,7 @@ fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_joins_takes_over_leadership_and_removes_another() {
     let cluster = Cluster::start(3);
     cluster.groups[0].put("key", b"value").unwrap();

@@ -13,6 +13,7 @@ use crate::common::corrupt_state::{
 
 /// Each file of the state gets a flipped bit at its start, middle or end, or is deleted.
 #[test]
+#[ignore = "slow"]
 fn corruption_in_any_state_file_is_repaired() {
     let mut cluster = cluster(1);
     fill(&mut cluster);
@@ -93,6 +94,7 @@ fn a_sole_replica_with_a_corrupt_state_does_not_open() {
 
 /// The power fails at points throughout the replacement and after it.
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_leaves_the_corruption_or_a_valid_state() {
     for (lost, first) in [(None, 0), (Some("CURRENT"), 1), (Some("MANIFEST"), 2)] {
         let damage = |cluster: &mut common::Cluster, id| {

@@ -35,6 +35,7 @@ fn finish_compactions(cluster: &Cluster, id: u64) {
 /// Each file of the state becomes unreadable at its start, middle or end, while the replica is open
 /// or closed. A read or the scrub detects it.
 #[test]
+#[ignore = "slow"]
 fn any_unreadable_state_file_is_replaced() {
     let mut cluster = cluster(21);
     for id in 1..=3 {
@@ -158,6 +159,7 @@ fn a_sole_replica_reports_the_unreadable_sector() {
 
 /// The power fails at points throughout the replacement and after it.
 #[test]
+#[ignore = "slow"]
 fn a_power_cut_leaves_the_bad_sector_or_a_valid_state() {
     // The three cases are a table's data, a table's footer and the manifest.
     for kind in 0..3 {

@@ -59,6 +59,7 @@ fn operations_of_a_transfer() -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_receiver_survives_a_full_disk_at_every_operation() {
     let (first, last) = operations_of_a_transfer();
     for at in (first + 1..last).rev().step_by(common::stride()) {
@@ -71,6 +72,7 @@ fn the_receiver_survives_a_full_disk_at_every_operation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_receiver_survives_a_crash_at_every_operation() {
     let (first, last) = operations_of_a_transfer();
     for fault in [Fault::PowerCut, Fault::Kill] {

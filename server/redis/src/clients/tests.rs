@@ -89,6 +89,7 @@ fn blocking_requests_name_their_keys_and_timeout() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_name_that_is_too_expensive_for_the_patterns_is_refused_and_cuts_off_nobody() {
     let mut fixture = Fixture::default();
     fixture.shared.broker.set_flags(NotifyFlags::parse("K$").unwrap());

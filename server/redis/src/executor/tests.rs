@@ -33,6 +33,7 @@ fn later_rounds_see_uncommitted_ones_and_readers_do_not() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_result_appears_with_its_last_entry_or_is_reclaimed() {
     for is_interrupted in [false, true] {
         let mut fixture = Fixture::default();

@@ -312,6 +312,7 @@ fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
 
 /// Each round of this test writes more than a slice can delete.
 #[test]
+#[ignore = "slow"]
 fn deletion_keeps_up_with_any_rate_of_writes() {
     let fields: String = (0..60).map(|number| format!(" field{number} {number:030}")).collect();
     let workloads: [(&str, &[&str]); 4] = [

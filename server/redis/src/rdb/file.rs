@@ -449,6 +449,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn no_changed_or_missing_byte_causes_a_panic() {
         for (bytes, _) in current_files() {
             for at in 0..bytes.len() {

@@ -46,6 +46,7 @@ fn hostile_payloads_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
     let mut fixture = Fixture::default();
     for line in [

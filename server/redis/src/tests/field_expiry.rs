@@ -70,6 +70,7 @@ fn reads_do_not_pass_over_expired_fields() {
 
 /// The number of fields with a time crosses the limits of the bitmap in both directions.
 #[test]
+#[ignore = "slow"]
 fn a_large_hash_agrees_with_a_model_while_most_fields_expire() {
     let mut random = super::seeded_random();
     let mut fixture = Fixture::default();

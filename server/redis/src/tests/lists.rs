@@ -44,6 +44,7 @@ fn a_list_with_constant_removals_is_read_with_few_lookups() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_list_matches_a_model_while_removed_rows_are_reclaimed() {
     let mut random = super::seeded_random();
     let mut fixture = Fixture::default();

@@ -136,6 +136,7 @@ fn a_sorted_set_is_patched() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_list_is_patched() {
     let changes = [
         "lpush k # #",

@@ -57,7 +57,7 @@ fn rerun_in_child(wrapper: &[&str]) -> io::Result<Output> {
     Command::new(wrapper[0])
         .args(&wrapper[1..])
         .arg(std::env::current_exe()?)
-        .args(["--exact", std::thread::current().name().unwrap()])
+        .args(["--include-ignored", "--exact", std::thread::current().name().unwrap()])
         .env(CHILD_DIRECTORY, dir.path())
         .output()
 }

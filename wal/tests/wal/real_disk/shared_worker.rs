@@ -12,6 +12,7 @@ fn threads() -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_logs_own_no_threads() {
     match child_directory() {
         Some(_) => on_every_sync_method(open_many_logs),

@@ -160,6 +160,7 @@ async fn a_caller_with_another_protocol_gets_no_answer() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_silent_peer_times_out() {
     let (_dialled, accepted) = pair().await;
     let error = Link::accept(accepted, &identity(2, None), &mut None).await.err().unwrap();

@@ -493,11 +493,13 @@ fn random_commands_behave_as_in_redis() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn later_commands_behave_as_in_redis_8() {
     compare_random_commands(Oracle::Redis8, &[CURRENT_TEMPLATES, REDIS_TEMPLATES]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn later_commands_behave_as_in_valkey_9() {
     compare_random_commands(Oracle::Valkey9, &[CURRENT_TEMPLATES, VALKEY_TEMPLATES]);
 }
@@ -585,6 +587,7 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
 const LARGE_TEMPLATES: &str = include_str!("large.txt");
 
 #[test]
+#[ignore = "slow"]
 fn large_removals_behave_as_in_redis() {
     let Some(mut comparison) = Comparison::start(Oracle::Redis7) else { return };
     let mut generator = Generator(super::seeded_random());

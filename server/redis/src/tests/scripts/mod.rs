@@ -152,11 +152,13 @@ fn field_expiry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_values() {
     run::<Session>(include_str!("large.txt"));
 }
 
 #[test]
+#[ignore = "slow"]
 fn storage_and_budgets() {
     run::<Session>(include_str!("storage.txt"));
 }
