@@ -123,7 +123,11 @@ impl Default for RoundLimits {
 fn reply_with_error(result: Result, reply: &mut Reply<'_>) -> Result {
     match result {
         Err(Failure::Refused(error)) if !error.aborts_request() => {
-            reply.error(&error.to_string());
+            // A script chooses the length of its error, and a transaction can run many scripts.
+            let text = error.to_string();
+            reply.charge(text.len());
+            reply.check_limit()?;
+            reply.error(&text);
             Ok(())
         }
         result => result,
