@@ -71,7 +71,7 @@ impl Converter {
             _ => reply.null(),
         }
         // Tables that share their elements can describe an exponentially large reply.
-        reply.check_limit().map_err(|_| Error::runtime("the reply of the script is too large"))
+        reply.check_limit().map_err(|_| too_large())
     }
 
     fn write_table(
@@ -84,10 +84,10 @@ impl Converter {
         // The size of the reply does not bound the time, since even an emptied map is slow to visit.
         self.run.spend(1)?;
 
-        let one_line = |text: LuaString| text.to_string_lossy().replace(['\r', '\n'], " ");
+        let one_line = |text: LuaString| to_text(&text).map(|text| text.replace(['\r', '\n'], " "));
         if let Value::String(text) = table.raw_get(&self.err)? {
-            reply.charge(text.as_bytes().len());
-            let line = one_line(text);
+            let line = one_line(text)?;
+            reply.charge(line.len());
             let line = line.trim_start_matches('-');
             host.note_returned_error(line);
 
@@ -98,14 +98,15 @@ impl Converter {
                 reply.error(line)
             }
         } else if let Value::String(text) = table.raw_get(&self.ok)? {
-            reply.charge(text.as_bytes().len());
-            reply.simple(&one_line(text));
+            let line = one_line(text)?;
+            reply.charge(line.len());
+            reply.simple(&line);
         } else if let Some(number) = crate::libraries::number(&table.raw_get(&self.double)?) {
             reply.double(number);
         } else if let Value::String(digits) = table.raw_get(&self.big_number)? {
-            reply.big_number(&one_line(digits));
+            reply.big_number(&one_line(digits)?);
         } else if let Value::Table(verbatim) = table.raw_get(&self.verbatim_string)? {
-            reply.verbatim(&verbatim.raw_get::<LuaString>("string")?.to_string_lossy());
+            reply.verbatim(&to_text(&verbatim.raw_get("string")?)?);
         } else if let Value::Table(map) = table.raw_get(&self.map)? {
             reply.map(map.pairs::<Value, Value>().count());
             map.for_each(|key: Value, value: Value| {
@@ -124,4 +125,24 @@ impl Converter {
         }
         Ok(())
     }
+}
+
+/// Converts a string to UTF-8, unless the result cannot fit into a reply. An invalid byte becomes
+/// three, outside Lua's memory limit.
+fn to_text(text: &LuaString) -> Result<String> {
+    let mut len = 0;
+    for chunk in text.as_bytes().utf8_chunks() {
+        len += chunk.valid().len();
+        if !chunk.invalid().is_empty() {
+            len += char::REPLACEMENT_CHARACTER.len_utf8();
+        }
+        if len > OUTPUT_LEN_MAX {
+            return Err(too_large());
+        }
+    }
+    Ok(text.to_string_lossy())
+}
+
+fn too_large() -> Error {
+    Error::runtime("the reply of the script is too large")
 }

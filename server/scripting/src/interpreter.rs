@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use mlua::{Function, Lua, LuaOptions, StdLib, Table, Value};
+use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 use strandline_redis::commands::functions;
 use strandline_redis::resp::Reply;
 use strandline_redis::state::kill_switch::KillSwitch;
@@ -24,6 +24,9 @@ pub const MEMORY_MAX: usize = 128 << 20;
 
 /// Compiled scripts and libraries are discarded when their sources add up to this many bytes.
 const COMPILED_LEN_MAX: usize = 16 << 20;
+
+/// The rest of a longer error message is dropped. Its copies are outside Lua's memory limit.
+const ERROR_LEN_MAX: usize = 1 << 20;
 
 /// The name of a script in error messages.
 const CHUNK_NAME: &str = "@user_script";
@@ -181,6 +184,13 @@ impl Interpreter {
         name: &str,
         globals: Table,
     ) -> Result<Result<Function, String>, Error> {
+        // Compiled code can be many times larger than its source, and `SCRIPT LOAD` has no run
+        // after which memory is freed.
+        if self.lua.used_memory() > self.run.memory_max.get() / 2 {
+            self.discard_compiled();
+            let _ = self.lua.gc_collect();
+        }
+
         // The fixed part bounds the number of tiny scripts, since each holds a slot in Lua's stack.
         let len = code.len() + 4096;
         if self.compiled_len + len > COMPILED_LEN_MAX {
@@ -390,12 +400,17 @@ fn out_of_memory(run: &Run) -> String {
 
 /// Returns the message of a raised value: a string, a number, `{err = ...}` or a native error.
 fn error_text(problem: &Value) -> Option<String> {
+    let shortened = |text: &LuaString| {
+        let bytes = text.as_bytes();
+        String::from_utf8_lossy(&bytes[..bytes.len().min(ERROR_LEN_MAX)]).into_owned()
+    };
+
     match problem {
-        Value::String(text) => Some(text.to_string_lossy()),
+        Value::String(text) => Some(shortened(text)),
         Value::Integer(_) | Value::Number(_) => problem.to_string().ok(),
         Value::Error(error) => Some(message(error)),
         Value::Table(table) => match table.raw_get("err") {
-            Ok(Value::String(text)) => Some(text.to_string_lossy()),
+            Ok(Value::String(text)) => Some(shortened(&text)),
             _ => None,
         },
         _ => None,

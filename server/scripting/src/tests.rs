@@ -150,3 +150,33 @@ fn a_panic_of_the_host_reaches_the_caller_and_the_interpreter_stays_usable() {
     assert!(std::panic::catch_unwind(attempt).is_err());
     assert_eq!(run(&mut interpreter, "return 1").as_deref(), Ok(":1"));
 }
+
+#[test]
+fn a_long_error_is_shortened() {
+    for source in ["error(('x'):rep(2^21))", "error({err = ('x'):rep(2^21)})"] {
+        let outcome = run(&mut interpreter(), source);
+        assert!(matches!(outcome, Err(Error::Raised(text)) if text.len() < 1 << 21), "{source}");
+    }
+}
+
+/// Regression: once they had filled the interpreter, valid scripts failed to compile.
+#[test]
+fn scripts_that_are_never_run_make_room_for_others() {
+    let mut interpreter = interpreter();
+    interpreter.limit_memory(1 << 20);
+    for number in 0..200 {
+        let source = format!("local f {} return {number}", "f = function() end ".repeat(100));
+        interpreter.check(&Script::parse(source.as_bytes()).unwrap()).unwrap();
+    }
+}
+
+#[test]
+fn a_replacement_stops_at_a_lowered_memory_limit() {
+    let mut interpreter = interpreter();
+    interpreter.limit_memory(1 << 20);
+    // The invalid capture is reached only if the buffer outgrows the limit.
+    match run(&mut interpreter, "return ('a'):rep(1e4):gsub('.+', ('%0'):rep(200) .. '%2')") {
+        Err(Error::Aborted(text)) if text.contains("memory limit") => {}
+        other => panic!("{other:.80?}"),
+    }
+}

@@ -9,7 +9,6 @@ use std::rc::Rc;
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
-use crate::MEMORY_MAX;
 use crate::run::Run;
 
 /// The limit of Lua 5.1.
@@ -382,7 +381,7 @@ impl<'a> Matcher<'a> {
             }
 
             // The buffer is outside Lua's memory limit.
-            if out.len() > MEMORY_MAX {
+            if out.len() > self.run.memory_max.get() {
                 return Err(Error::MemoryError("not enough memory".into()));
             }
         }
