@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Error, Progress};
 use strandline_node::clock::Randomness;
-use strandline_node::{GroupId, NodeId, service};
+use strandline_node::{GroupId, Node, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
 use crate::backup::state::{Backups, JobState, SharedArchiver, Summary, Task, TaskState};
@@ -29,8 +29,10 @@ const TASKS_MAX: usize = 64;
 const JOBS_MAX: usize = 8;
 /// How often a job is attempted while groups are being created.
 const ATTEMPTS_MAX: u64 = 5;
-/// The time that a new group gets to open its replicas.
+/// The pause before another attempt, because groups are often created one after another.
 const NEW_GROUP_PAUSE: Duration = Duration::from_secs(1);
+/// The time that a new group gets to open its replica and to elect its first leader.
+const OPENING_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Poll {
@@ -196,6 +198,24 @@ pub(super) fn poll(backups: &Arc<Backups>, poll: &Poll) -> Result<TaskState, Str
     Ok(TaskState { done_bytes, total_bytes, ..lock(&task.state).clone() })
 }
 
+/// Waits while this node's replica of a new group is opening. If it stays unavailable, the backup
+/// reports why.
+fn await_opening(backups: &Backups, group: GroupId) {
+    let core = &backups.core;
+    let is_opening = || {
+        let Some(map) = core.node().and_then(Node::map) else { return false };
+        // The node of the job may have a newer map.
+        let exists = map.groups.contains_key(&group) || group.0 > map.last_group;
+        let has_leader = core.routing().leader(group).is_some();
+        exists && core.store(group).is_none_or(|store| !has_leader && store.db().applied().0 == 0)
+    };
+
+    let began = Instant::now();
+    while is_opening() && began.elapsed() < OPENING_MAX && !core.shutdown.is_asked() {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
 impl Task {
     fn start(backups: Arc<Backups>, poll: Poll) -> Result<Arc<Task>, String> {
         let polled = Mutex::new((Instant::now(), false));
@@ -205,6 +225,7 @@ impl Task {
         let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
             let group = GroupId(poll.group);
             let url = &poll.url;
+            await_opening(&backups, group);
             let scheduled = schedule::archiver_of(&backups, group, url);
             let error = running.run(&backups, &scheduled.clone().unwrap_or_default(), group, url);
             let error = error.err();

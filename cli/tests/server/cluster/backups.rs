@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use super::harness::Cluster;
 use crate::common::node::Node;
-use crate::common::process::await_true;
+use crate::common::process::{PATIENCE, await_true};
 
 /// Regression: the node stayed responsible, so nothing was archived while it was being rebuilt.
 #[test]
@@ -92,4 +93,25 @@ fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
     node.run("config set backup-every 1d");
     node.client().await_word("info persistence", "rdb_last_bgsave_status:err");
     assert!(backups().len() > 1);
+}
+
+/// Regression: it failed because the node had no replica of the group yet.
+#[test]
+fn a_backup_waits_for_a_group_that_is_opening() {
+    let node = Node::sole_master("");
+    let [mut creator, mut client] = [node.client(), node.client()];
+    client.await_answer("set a 1", "OK");
+
+    // The group would open during a pause between two requests.
+    creator.send("database create other");
+    let began = Instant::now();
+    while !client.ask("database list").contains("other") {
+        assert!(began.elapsed() < PATIENCE, "the database was not created");
+    }
+
+    let job = client.ask(&format!("backup create {}", node.dir.sibling("backups").display()));
+    let parse = |reply: &str| serde_json::from_str::<serde_json::Value>(reply).unwrap();
+    let is_finished = |reply: &str| parse(reply)["is_finished"] == true;
+    let state = parse(&client.await_reply(&format!("backup status {job}"), is_finished));
+    assert!(state["error"].is_null() && state["groups"][1]["backup"].is_object(), "{state}");
 }
