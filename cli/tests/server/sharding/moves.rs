@@ -277,3 +277,11 @@ fn a_cluster_grows_and_shrinks_under_load() {
     let values = ask_owners(&nodes[..3], KEYS, |number| format!("get old{number}"));
     assert!(values.into_iter().eq((0..KEYS).map(|number| number.to_string())));
 }
+
+#[test]
+fn assigning_a_slot_to_its_owner_leaves_balancing_on() {
+    let node = Node::sole_master("");
+    node.client().await_answer("database balance default on", "OK");
+    node.take_slot_of("a");
+    assert!(node.ask("database list").contains("balanced yes"));
+}

@@ -142,7 +142,13 @@ impl Assignment<'_> {
     async fn move_now(&self, node: &Node) -> Result {
         let Assignment { cluster, database, to, .. } = *self;
 
-        // The planner would undo the move. This also fetches the newest map.
+        // The change itself does not matter. It returns the newest map.
+        let newest = change_map(node, MapChange::ReviewAcceptors).await?;
+        if self.is_assigned(&newest) {
+            return Ok(());
+        }
+
+        // The planner would undo the move.
         let manual = DatabaseChange::SetBalanced { name: database.to_owned(), is_balanced: false };
         change_map(node, MapChange::Database(manual)).await?;
 
