@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
+use strandline_replication::cluster::planner::POSTPONED;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage};
 use strandline_server::monitor::status::{BlockReport, PrefixStatus, Snapshot};
 
@@ -165,7 +166,10 @@ impl Prefix<'_> {
                 Some(_) => Err(self.overruled("spread again")),
                 None if !was_apart => Ok(Progress::Ended(())),
                 None => {
-                    Ok(self.planner_work(snapshot)?.map_or(Progress::Ended(()), Progress::Waiting))
+                    // Work that is postponed belongs to another prefix.
+                    let left =
+                        self.planner_work(snapshot)?.filter(|left| !left.ends_with(POSTPONED));
+                    Ok(left.map_or(Progress::Ended(()), Progress::Waiting))
                 }
             }
         })
@@ -308,8 +312,8 @@ impl Spreading<'_> {
     }
 }
 
-/// Describes the moves that the planner cannot start yet, and therefore does not report. It gives no
-/// slots to a group that would have too few running copies.
+/// Describes the moves that the planner cannot start yet, and may not report. It gives no slots
+/// to a group that would have too few running copies.
 fn postponed_work(snapshot: &Snapshot, status: &PrefixStatus) -> Option<String> {
     let has_share = |id: u64| status.groups.iter().any(|share| share.group == id);
     let mut groups = snapshot.groups.iter().filter(|group| group.database == status.database);
@@ -318,7 +322,7 @@ fn postponed_work(snapshot: &Snapshot, status: &PrefixStatus) -> Option<String> 
 
     match snapshot.nodes.iter().find(|node| !node.is_proxy && (!node.is_up || node.is_suspected)) {
         Some(node) if is_at_home || has_empty_group => {
-            Some(format!("waiting for node {}, which is down; start it or remove it", node.id))
+            Some(format!("waiting for node {}, {POSTPONED}", node.id))
         }
         _ => is_at_home.then(|| "waiting for a group that can take the slots".into()),
     }

@@ -40,7 +40,7 @@ use super::{ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, RuleStage, SlotSe
 use crate::ReplicaId;
 use crate::ids::{GroupId, NodeId};
 
-pub use progress::progress;
+pub use progress::{POSTPONED, progress};
 
 /// The state of the cluster beyond its map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,17 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use super::{Cluster, Observations, holders, next_step};
+use super::{Cluster, Observations, Scope, groups, holders, next_step, slots};
 use crate::cluster::{ClusterMap, SlotMove, SlotSet};
 use crate::ids::NodeId;
 
 /// The most tasks that one description names.
 const TASKS_MAX: usize = 3;
 
+/// The end of a description if all that is left is to spread a prefix once a node returns.
+pub const POSTPONED: &str = "which is down; start it or remove it";
+
 /// Describes in one line what `node` holds and what the cluster is waiting for. Returns `None` once
 /// the node has been removed, or is running in a cluster that has nothing left to do.
 ///
-/// A new node does not wait for the other nodes that are `down`, which may never return.
+/// A new node does not wait for the other nodes that are `down`, which may never return, unless
+/// they keep a prefix from being spread.
 pub fn progress(
     map: &ClusterMap,
     seen: &Observations,
@@ -47,7 +51,7 @@ pub fn progress(
         tasks.push(match next_step(map, seen, groups_per_node) {
             Some(step) => format!("about to {step}"),
             None if entry.is_draining => "no other node can take them at present".into(),
-            None => return None,
+            None => format!("waiting for node {}, {POSTPONED}", spread_blocker(&cluster, down)?),
         });
     }
     let more = tasks.len().saturating_sub(TASKS_MAX);
@@ -60,4 +64,30 @@ pub fn progress(
     let slots: usize = owned.map(|slots: SlotSet| slots.len()).sum();
     let replicas = cluster.replica_counts[&node];
     Some(format!("node {node}: slots {slots}, replicas {replicas}; {}", tasks.join(", ")))
+}
+
+/// Returns a node that is `down`, if the planner would spread a prefix further with those nodes.
+fn spread_blocker(cluster: &Cluster<'_>, down: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let nodes = cluster.map.nodes.iter();
+    let awaited =
+        nodes.filter(|(id, node)| down.contains(id) && !node.is_proxy && !cluster.is_lost(**id));
+    let (&blocker, _) = awaited.clone().next()?;
+
+    // Assume that they have returned, and have received the replicas that wait for them.
+    let mut map = cluster.map.clone();
+    let mut seen = cluster.seen.clone();
+    seen.running.extend(awaited.map(|(id, node)| (*id, node.zone.clone())));
+    for (id, plan) in &mut map.groups {
+        plan.leaving.clear();
+        seen.groups.entry(*id).or_default().voters =
+            plan.replicas.iter().map(|placement| placement.replica).collect();
+    }
+
+    let healed = Cluster::new(&map, &seen, cluster.groups_per_node);
+    let mut spread = map.databases.iter().filter(|(_, database)| database.is_spread());
+    let has_work = spread.any(|(name, database)| {
+        let scope = Scope::new(&healed, name, database);
+        groups::create(&scope).or_else(|| slots::balance(&scope)).is_some()
+    });
+    has_work.then_some(blocker)
 }

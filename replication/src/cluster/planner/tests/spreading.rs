@@ -239,3 +239,28 @@ fn spreads_and_gathers_that_overlap_with_changes_of_nodes_come_to_an_end() {
         model.assert_ordinary();
     }
 }
+
+/// Regression: `cluster spread` succeeded once the group of a new node had its first slots.
+#[test]
+fn a_node_that_is_down_is_awaited_only_while_a_prefix_is_uneven() {
+    let mut model = Model::ordinary(3);
+    let block = model.spread("s:", "", MIB);
+    model.settle();
+    model.join();
+    while !model.map.groups.contains_key(&GroupId(5)) || model.slots(GroupId(5)).is_empty() {
+        assert!(model.round());
+    }
+
+    let describe_without_new_node = |model: &mut Model| {
+        model.down.insert(NodeId(4));
+        model.settle();
+        let seen = model.observe();
+        progress(&model.map, &seen, &std::mem::take(&mut model.down), 1, NodeId(1))
+    };
+    let left = describe_without_new_node(&mut model).unwrap();
+    assert!(left.ends_with(&format!("waiting for node 4, {POSTPONED}")), "{left}");
+
+    model.settle();
+    model.assert_even(&block);
+    assert_eq!(describe_without_new_node(&mut model), None);
+}
