@@ -98,7 +98,12 @@ struct Pending {
 impl Pending {
     fn begin(port: u16, key: String) -> Self {
         let mut tracker = connect(port, &["hello 3", "client tracking on"]);
-        tracker.check(&[(&format!("exists {key}"), "0")]);
+        let mut reply = tracker.ask(&format!("exists {key}"));
+        // A slot move or a late heartbeat invalidates everything, also before the first read.
+        while reply == "(push) invalidate _" {
+            reply = tracker.reply();
+        }
+        assert_eq!(reply, "0", "exists {key}");
 
         let counter = format!("incr {key}:counter");
         Self {
