@@ -71,10 +71,10 @@ pub(crate) enum Task {
 }
 
 impl Task {
-    pub(crate) fn has_input_in_level_0(&self) -> bool {
-        let (Task::Remove(tables) | Task::Move { tables, .. } | Task::Merge(Inputs { tables, .. })) =
-            self;
-        tables.iter().any(|(level, _)| *level == 0)
+    /// Whether this merges tables below level 0 only, which may keep them claimed for a long time.
+    pub(crate) fn merges_lower_levels(&self) -> bool {
+        let Task::Merge(Inputs { tables, .. }) = self else { return false };
+        tables.iter().all(|(level, _)| (1..LEVELS).contains(&usize::from(*level)))
     }
 }
 

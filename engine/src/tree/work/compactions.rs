@@ -422,8 +422,8 @@ impl Engine {
             }
         }
 
-        // Regular compactions could keep a manual one waiting for ever. Until that runs, only level 0
-        // is merged, and only if writers are slowed down for it.
+        // Regular compactions could keep a manual one waiting for ever. Until that runs, the lower
+        // levels are not merged, and other tasks start only if writers are slowed down.
         let is_manual_running =
             running.iter().any(|job| std::ptr::eq(Arc::as_ptr(job), picking.manual_job.as_ptr()));
         let is_manual_waiting = picking.manual > 0 && !is_manual_running;
@@ -444,7 +444,7 @@ impl Engine {
         let corrupt = picking.corrupt.keys().copied().collect();
         let claims = self.compactions.claims().avoiding(corrupt);
         match picking.scheduler.pick(version, load, &self.options, claims) {
-            Some(task) if is_manual_waiting && !task.has_input_in_level_0() => Ok(Worked::Idle),
+            Some(task) if is_manual_waiting && task.merges_lower_levels() => Ok(Worked::Idle),
             Some(task) => self.start(picking, version, task).map(|_| Worked::Done),
             None => {
                 // A rewrite takes long, and the garbage that arrives meanwhile must not stay hidden.
@@ -500,5 +500,38 @@ impl Engine {
         self.install(Edit { removed, added, ..Edit::default() }, &[], |_| ())?;
         self.counters().moves += count;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+    use crate::Options;
+    use crate::testing::{KEYSPACE, batch, key};
+
+    /// Regression: the removal of a dead value file was picked first and then refused, so level 0
+    /// filled up. Value files were not rewritten either.
+    #[test]
+    fn writers_go_on_while_a_manual_compaction_waits_for_its_turn() {
+        for keeps_a_value in [false, true] {
+            let options = Options { memtable_size: 64 << 10, ..Options::default() };
+            let engine = Engine::open(SimulatedDisk::new(1), Path::new("/db"), options).unwrap();
+            engine.compactions.picking().manual = 1;
+
+            for round in 1..=60 {
+                let mut writes = batch(&key(0), &[7; 8000]);
+                if keeps_a_value {
+                    writes.put(KEYSPACE, &key(round), &[7; 1100]).unwrap();
+                }
+                engine.apply(Index(round), &writes);
+                engine.seal(Vec::new());
+                while engine.work(Index(round)).unwrap() == Worked::Done {}
+            }
+            assert_eq!(engine.write_limit(), None, "{:?}", engine.stats());
+        }
     }
 }
