@@ -22,6 +22,10 @@ pub(crate) const WINDOW: Duration = Duration::from_secs(1);
 /// The weight of past slices is halved whenever they add up to this time.
 const WORK_HALF_LIFE: Duration = Duration::from_secs(4);
 
+/// A longer slice has only the weight of this time. One that spans a hang of the disk or of the
+/// process would otherwise displace all others, and slow writers down after the hang has ended.
+const SLICE_WEIGHT_MAX: Duration = Duration::from_secs(1);
+
 /// The recent speed of one store.
 pub(crate) struct Speed {
     /// The bytes that recent slices have processed, and the time that they took.
@@ -46,8 +50,10 @@ impl Speed {
             *all_bytes /= 2;
             *time /= 2;
         }
-        *all_bytes += bytes as u64;
-        *time += took;
+
+        let within_weight = per_second(bytes as u64 * SLICE_WEIGHT_MAX.as_secs(), took);
+        *all_bytes += within_weight.min(bytes as u64);
+        *time += took.min(SLICE_WEIGHT_MAX);
     }
 
     /// Returns the bytes that so many `threads` can flush or merge per second.
@@ -95,6 +101,17 @@ mod tests {
         assert_eq!([ratio(0, 0), ratio(1, 40), ratio(2, 80)], [SIZE_RATIO_MIN; 3]);
         assert_eq!([ratio(3, 80), ratio(4, 80), ratio(5, 80)], [200, 800, SIZE_RATIO_MAX]);
         assert_eq!(ratio(6, 120), SIZE_RATIO_MIN);
+    }
+
+    #[test]
+    fn the_capacity_survives_one_hang_of_two_threads() {
+        let mut speed = Speed::new(Duration::ZERO);
+        for (count, ms) in [(1000, 10), (2, 60_000), (10, 10)] {
+            for _ in 0..count {
+                speed.record_slice(1 << 20, Duration::from_millis(ms));
+            }
+        }
+        assert!(speed.capacity(1) > 40 * MIB, "{}", speed.capacity(1));
     }
 
     #[test]
