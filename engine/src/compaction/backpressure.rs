@@ -43,6 +43,10 @@ const RATE_MIN: u64 = 4 << 10;
 /// A backlog that costs only space or read time slows writers down, but never stops them.
 const SOFT_PRESSURE_MAX: u32 = 900;
 
+/// One large deletion can make most of a store garbage. At this pressure writers get less than one
+/// percent of the capacity, so slowing them further would not collect it any sooner.
+const GARBAGE_PRESSURE_MAX: u32 = 600;
+
 /// The range tombstones at which pressure starts to rise and at which it peaks, in percent of the
 /// memory from which compaction purges them.
 const TOMBSTONES_FROM: u64 = 200;
@@ -115,8 +119,8 @@ pub(crate) fn pressure(
     let causes = [
         (of_memtables, ThrottleCause::Memtables),
         (of_level_0, ThrottleCause::Level0),
-        (of_debt.min(SOFT_PRESSURE_MAX), ThrottleCause::Debt),
-        (of_values.min(SOFT_PRESSURE_MAX), ThrottleCause::ValueGarbage),
+        (of_debt.min(GARBAGE_PRESSURE_MAX), ThrottleCause::Debt),
+        (of_values.min(GARBAGE_PRESSURE_MAX), ThrottleCause::ValueGarbage),
         (of_tombstones.min(SOFT_PRESSURE_MAX), ThrottleCause::RangeTombstones),
     ];
     causes.into_iter().max_by_key(|(pressure, _)| *pressure).expect("there are causes")
@@ -175,10 +179,10 @@ mod tests {
     fn garbage_slows_writers_before_it_doubles_the_store_and_never_stops_them() {
         let usage = |gib: u64| Usage { bytes: (100 + gib) << 30, garbage: gib << 30 };
         let of_values = |gib| pressure_of(Backlog { values: usage(gib), ..Backlog::default() });
-        assert_eq!([60, 99, 10_000].map(of_values), [0, 900, 900]);
+        assert_eq!([60, 99, 10_000].map(of_values), [0, 600, 600]);
 
         let of_tables = |gib| pressure_of(Backlog { tables: usage(gib), ..Backlog::default() });
-        assert_eq!([60, 90, 10_000].map(of_tables), [0, 493, 900]);
+        assert_eq!([60, 90, 10_000].map(of_tables), [0, 493, 600]);
     }
 
     #[test]
