@@ -145,6 +145,8 @@ pub(super) struct Forwarded {
     pub(super) waiting_since_us: u64,
     /// How long after that time it is queried next.
     pub(super) query_age_us: u64,
+    /// Until this time, its size explains why it has not reached the leader. It is 0 if it is small.
+    pub(super) arrival_us: u64,
     /// When the outcome is reported as unknown, on the steady clock.
     pub(super) deadline_us: u64,
     /// Whether this replica will see the entries if they are committed. A witness does not, and a
@@ -425,6 +427,7 @@ mod tests {
                 sequence: id,
                 waiting_since_us: 0,
                 query_age_us: 0,
+                arrival_us: 0,
                 deadline_us: 0,
                 is_traceable: true,
                 canary_entries: None,

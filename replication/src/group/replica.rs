@@ -766,9 +766,12 @@ impl GroupMember {
         // after the megabytes that were sent earlier, although their writes are long committed.
         let is_reply_queued =
             self.throttle.has_applied_bulk(&self.replica) && self.forwarding.has_unanswered();
-        if has_slow_entry || is_reply_queued {
+        let is_sending =
+            self.followed().is_some() && now_us < self.forwarding.last_arrival_us(self.term);
+        if has_slow_entry || is_reply_queued || is_sending {
             self.note_busy();
         }
+        self.forwarding.announce_replies(now_us, effects);
 
         let is_executing = self.execution().is_some_and(|execution| execution.check_busy(now_us));
         if is_executing || has_slow_entry && self.is_leader() {
@@ -1185,7 +1188,7 @@ impl GroupMember {
 
     fn reply_to_peers(&mut self, effects: &mut Effects) {
         // A broadcast is released before the replies of its round, and must be sent before them.
-        let replies = self.forwarding.take_replies();
+        let replies = self.forwarding.take_replies(self.now.steady_us);
         self.send_broadcasts(effects);
         effects.messages.extend(replies);
     }

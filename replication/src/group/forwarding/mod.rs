@@ -18,6 +18,7 @@
 
 mod received;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
@@ -46,6 +47,20 @@ const TRACE_ELECTIONS: u64 = 12;
 /// a few copies of a reply.
 const QUERY_AFTER_US: u64 = 80_000;
 
+/// A proposal or a reply of this many bytes gets extra time to travel.
+const LARGE_LEN: usize = 256 << 10;
+
+/// That time assumes this rate, which is below that of the slowest link that the defaults support.
+const TRANSIT_BYTES_PER_US: u64 = 2;
+
+/// The limit of that time, so that a leader with a hung disk is still noticed.
+const TRANSIT_US_MAX: u64 = 30_000_000;
+
+/// Returns when `len` bytes should have arrived, if the earlier ones take until `earlier_us`.
+fn arrival_us(len: usize, earlier_us: u64, now_us: u64) -> u64 {
+    (earlier_us.max(now_us) + len as u64 / TRANSIT_BYTES_PER_US).min(now_us + TRANSIT_US_MAX)
+}
+
 /// Both sides of forwarding on one member.
 #[derive(Debug)]
 pub(super) struct Forwarding {
@@ -58,6 +73,8 @@ pub(super) struct Forwarding {
     /// Receives the completions of proposals that peers forwarded.
     remote: Arc<Mutex<Vec<Completion>>>,
     received: ReceivedForwards,
+    /// The time by which each peer should have the large replies that were sent to it.
+    reply_arrivals_us: BTreeMap<NodeId, u64>,
 }
 
 impl Forwarding {
@@ -70,6 +87,7 @@ impl Forwarding {
             forwards_sent: 0,
             remote: Arc::default(),
             received: ReceivedForwards::default(),
+            reply_arrivals_us: BTreeMap::new(),
         }
     }
 
@@ -81,6 +99,21 @@ impl Forwarding {
     /// Whether a proposal that this node has sent still waits for its outcome.
     pub(super) fn has_unanswered(&self) -> bool {
         self.registry.with_forwarded(|all| !all.is_empty())
+    }
+
+    /// The time by which the large unanswered proposals of `term` should have reached the leader,
+    /// or 0 if there are none. The leader cannot report that it is busy with them before then.
+    pub(super) fn last_arrival_us(&self, term: u64) -> u64 {
+        self.registry.with_forwarded(|all| {
+            let of_term = all.values().filter(|sent| sent.term == term);
+            of_term.map(|sent| sent.arrival_us).max().unwrap_or(0)
+        })
+    }
+
+    /// Tells the peers to keep waiting whose large replies may still be on their way.
+    pub(super) fn announce_replies(&mut self, now_us: u64, effects: &mut Effects) {
+        self.reply_arrivals_us.retain(|_, arrival_us| now_us < *arrival_us);
+        effects.messages.extend(self.reply_arrivals_us.keys().map(|to| (*to, PeerMessage::Busy)));
     }
 
     /// Sends a well-formed proposal to the leader of `term`. `is_traceable` says whether this
@@ -102,6 +135,10 @@ impl Forwarding {
         entries[0][..ENTRY_HEADER_LEN]
             .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
 
+        let len = entries.iter().map(Vec::len).sum();
+        let arrival_us =
+            if len < LARGE_LEN { 0 } else { arrival_us(len, self.last_arrival_us(term), now_us) };
+
         let format = waiter.format;
         let sent = Forwarded {
             waiter,
@@ -111,6 +148,7 @@ impl Forwarding {
             sequence: number.sequence,
             waiting_since_us: now_us,
             query_age_us: QUERY_AFTER_US,
+            arrival_us,
             deadline_us: now_us + FORWARD_TIMEOUT_US,
             is_traceable,
             canary_entries: canary::is_on(canary::FORWARD_RESENT).then(|| entries.clone()),
@@ -258,11 +296,16 @@ impl Forwarding {
     }
 
     /// Removes the outcomes of the peers' proposals, and returns the replies to send.
-    pub(super) fn take_replies(&mut self) -> Vec<(NodeId, PeerMessage)> {
+    pub(super) fn take_replies(&mut self, now_us: u64) -> Vec<(NodeId, PeerMessage)> {
         let completions = std::mem::take(&mut *lock(&self.remote));
         let mut messages = Vec::with_capacity(completions.len());
         for Completion { tag, replies, executed, last, failure } in completions {
             let to = NodeId(tag.client);
+            if replies.len() >= LARGE_LEN {
+                let last_us = self.reply_arrivals_us.entry(to).or_default();
+                *last_us = arrival_us(replies.len(), *last_us, now_us);
+            }
+
             let id = tag.sequence;
             let reply = PeerMessage::ForwardReply { id, executed, last, failure, replies };
             self.received.keep_reply(to, &reply);
@@ -319,5 +362,22 @@ mod tests {
         forwarding.note_outage(LEADER, 700_000);
         assert_eq!(query_times(&forwarding, 1, 700..900), [780, 860]);
         assert!(query_times(&forwarding, 2, 900..2000).is_empty(), "the term has ended");
+    }
+
+    #[test]
+    fn a_large_reply_is_announced_for_a_limited_time() {
+        for (len, expected) in [(LARGE_LEN - 1, [0, 0]), (2_000_000, [1, 0])] {
+            let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
+            let waiter = Waiter { replies: vec![0; len], ..forwarding.waiter(NodeId(2), 0, 0) };
+            waiter.complete(1, crate::group::LogId::default(), None);
+            assert_eq!(forwarding.take_replies(0).len(), 1);
+
+            let counts = [999_999, 1_000_000].map(|now_us| {
+                let mut effects = Effects::default();
+                forwarding.announce_replies(now_us, &mut effects);
+                effects.messages.len()
+            });
+            assert_eq!(counts, expected);
+        }
     }
 }

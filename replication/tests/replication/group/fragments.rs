@@ -90,3 +90,24 @@ fn a_deposed_leader_refuses_its_large_entry_and_the_next_term_discards_the_fragm
     groups.settle();
     assert!((1..=3).all(|id| !groups.has(id, LARGE) && stored_fragments(&groups, id) == 0));
 }
+
+#[test]
+fn a_follower_gives_a_large_proposal_a_limited_time_to_travel() {
+    let key = vec![7; 50_000];
+    let mut groups = Groups::start_with(3, &[], Mode::default(), |_| {});
+    groups.transfer(1);
+    groups.rounds(10);
+
+    groups.drops = Box::new(|_, _, message| {
+        matches!(message, PeerMessage::Forward { .. } | PeerMessage::ForwardQuery { .. })
+    });
+    groups.propose(2, &[&key[..]; 16]);
+
+    let waits = [2, 100].map(|rounds| {
+        groups.rounds(rounds);
+        let before = groups.running[&2].shared().busy_us();
+        groups.rounds(2);
+        groups.running[&2].shared().busy_us() > before
+    });
+    assert_eq!(waits, [true, false]);
+}
