@@ -33,6 +33,10 @@ use crate::proxy::{Stamp, encode_error};
 /// round that is simply too large for the remaining space would be refused for ever.
 const FULL_RETRIES_MAX: u32 = 3;
 
+/// How often the timeout of a batch starts again because it was spent behind slow work. A batch
+/// that deposes every leader would otherwise be repeated for ever.
+const EXTENSIONS_MAX: u32 = 2;
+
 /// A batch of this many bytes waits for its turn among the other large ones.
 const LARGE_BATCH_LEN: usize = 32 << 10;
 
@@ -534,8 +538,8 @@ impl Connection {
             began = Instant::now();
         }
 
-        // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
-        let retry_until = began + timeout * 2 / 3;
+        let first_began = began;
+        let mut extensions = 0;
         let mut full_refusals = 0;
         loop {
             // The caller checks the batch again, and then proposes what is still allowed.
@@ -577,6 +581,17 @@ impl Connection {
                 _ => false,
             };
 
+            // The time behind a large write or a script must not be missing for the election.
+            if is_transient
+                && extensions < EXTENSIONS_MAX
+                && group.since_busy().is_some_and(|since| since < began.elapsed())
+            {
+                extensions += 1;
+                began = Instant::now();
+            }
+
+            // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
+            let retry_until = began + timeout * 2 / 3;
             let is_repeated = is_transient
                 && Instant::now() < retry_until
                 && !self.server.shutdown.is_asked()
@@ -598,7 +613,8 @@ impl Connection {
 
             // A client that has timed out may send its requests again, so these must not run much
             // later.
-            if began.elapsed() > self.server.write_timeout() && self.stream.has_closed().await {
+            if first_began.elapsed() > self.server.write_timeout() && self.stream.has_closed().await
+            {
                 return (completion, None);
             }
         }

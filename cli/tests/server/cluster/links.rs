@@ -152,3 +152,27 @@ fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
         }
     }
 }
+
+#[cfg(feature = "lua")]
+#[test]
+#[ignore = "slow"]
+fn a_write_that_has_waited_behind_slow_work_is_repeated_after_a_failover() {
+    let mut cluster = Cluster::start(3);
+    cluster.await_well(0);
+    let leader = cluster.leader();
+    let mut follower = cluster.client((leader + 1) % 3);
+    follower.await_answer("set count 0", "OK");
+    follower.await_answer("config set write-timeout-ms 6000", "OK");
+
+    // The script uses up the two thirds of the timeout in which a write is repeated.
+    let mut slow = cluster.client(leader);
+    slow.send("eval \"while true do redis.call('ping') end\" 0");
+    std::thread::sleep(std::time::Duration::from_millis(200));
+    follower.send("incr count");
+    std::thread::sleep(std::time::Duration::from_millis(4100));
+    cluster.kill(leader);
+
+    // If the kill comes a second late, the write has been refused because of the script.
+    let reply = follower.reply();
+    assert!(reply == "1" || reply.starts_with("-BUSY"), "{reply}");
+}
