@@ -49,6 +49,8 @@ const RELEASE_MIN: u64 = 64 << 10;
 const MOVE_MARGIN_DIVISOR: u64 = 16;
 /// The [loan](Reserve::admit_move) ends this long after a move has last asked for room.
 const LOAN_TIME: Duration = Duration::from_secs(10);
+/// It also ends when writes have taken this fraction of the required space.
+const BORROWED_DIVISOR: u64 = 8;
 
 /// A ballast that is too large shrinks only after this time, because memtables soon fill again.
 const SHRINK_AFTER: Duration = Duration::from_secs(5);
@@ -83,6 +85,8 @@ pub struct Reserve {
     required: AtomicU64,
     /// The part of `required` that writes may use while data moves.
     lent: AtomicU64,
+    /// What writes have taken of it since a move has last found room.
+    borrowed: AtomicU64,
     floor: AtomicU64,
     log_share: AtomicU64,
     is_full: AtomicBool,
@@ -164,6 +168,9 @@ impl Reserve {
         // The write that fills the disk may cross the limit, but must leave most of the reserve.
         let kept = || self.required().saturating_sub(self.lent.load(Ordering::Relaxed)) / 2;
         let is_admitted = !self.is_full() && len <= self.spare().saturating_sub(kept());
+        if is_admitted && self.is_lending() && self.surplus() == 0 {
+            self.borrowed.fetch_add(len, Ordering::Relaxed);
+        }
         is_admitted || canary::is_on(canary::RESERVE_SPENT_ON_GROWTH)
     }
 
@@ -173,6 +180,9 @@ impl Reserve {
     /// Such a move takes all the surplus, and the compactions that return it then run in the
     /// required space. That would make the disk count as full. While a move goes on, other writes
     /// may therefore borrow three quarters of the space for compactions besides the ballast.
+    ///
+    /// No compaction returns what those writes add themselves, and deleting it needs the reserve.
+    /// The loan therefore ends once they have added a little, until the move finds room again.
     pub fn admit_move(&self, need: u64) -> Option<u64> {
         // Within the interval between measurements, a move can write more than a small disk has left.
         self.measure();
@@ -180,6 +190,9 @@ impl Reserve {
 
         let mut state = self.lock();
         let now = self.disk.now();
+        if left.is_some() {
+            self.borrowed.store(0, Ordering::Relaxed);
+        }
         if left.is_some() || now < state.lent_until {
             state.lent_until = now + LOAN_TIME;
         }
@@ -259,7 +272,8 @@ impl Reserve {
         let required = working.min(BALLAST_MIN + stored + unflushed) + unflushed;
         let target = usage.ballast_target(working);
         let loan = (required - unflushed).saturating_sub(target) / 4 * 3;
-        let lent = if now < state.lent_until { loan } else { 0 };
+        let is_used_up = self.borrowed.load(Ordering::Relaxed) > required / BORROWED_DIVISOR;
+        let lent = if now < state.lent_until && !is_used_up { loan } else { 0 };
 
         let ballast = self.open_ballast();
         let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
@@ -400,6 +414,7 @@ impl ReservedDisk {
             spare: AtomicU64::new(u64::MAX),
             required: AtomicU64::new(0),
             lent: AtomicU64::new(0),
+            borrowed: AtomicU64::new(0),
             floor: AtomicU64::new(0),
             log_share: AtomicU64::new(u64::MAX),
             is_full: AtomicBool::new(false),

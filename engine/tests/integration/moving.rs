@@ -79,6 +79,27 @@ fn a_compaction_beside_a_move_gets_no_write_refused() {
     assert!(store.put(0).unwrap_err().is_full());
 }
 
+/// Regression: clients filled the loan with new data, and the log then had no room for deletions.
+#[test]
+fn new_data_cannot_take_the_reserve_while_a_move_waits() {
+    let store = Store::filled();
+    let working = store.reserve().working_space();
+    store.take_room(working / 12);
+
+    let mut added = 0;
+    while store.reserve().admit_move(1).is_none() && store.put(KEYS + added).is_ok() {
+        added += 1;
+    }
+    assert!(store.reserve().is_full());
+    assert!((1..working / 10).contains(&(added * VALUE_LEN as u64)), "{added} values");
+
+    // The next loan is whole again.
+    store.disk.remove(Path::new("/copies")).unwrap();
+    store.take_room(working / 4);
+    assert_eq!(store.reserve().admit_move(1), None);
+    store.put(0).unwrap();
+}
+
 /// Regression: a relocation waited for ever when its room was less than the tolerated garbage.
 #[test]
 fn a_few_percent_of_garbage_in_every_value_file_can_be_freed() {
