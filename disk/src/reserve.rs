@@ -85,7 +85,7 @@ pub struct Reserve {
     required: AtomicU64,
     /// The part of `required` that writes may use while data moves.
     lent: AtomicU64,
-    /// What writes have taken of it since a move has last found room.
+    /// The bytes that writes have taken of it since a move has last found room.
     borrowed: AtomicU64,
     floor: AtomicU64,
     log_share: AtomicU64,
