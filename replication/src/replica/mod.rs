@@ -571,7 +571,7 @@ impl RaftReplica {
 
     fn tick_full_disks(&mut self, output: &mut Output) {
         let core = &mut self.core;
-        self.full_disks.tick(core, output);
+        self.full_disks.tick(core, &self.receiver, output);
 
         for (peer, matched) in self.full_disks.awaiting_snapshot(core) {
             // The peer's log may reach beyond `matched`, and then needs a later snapshot.

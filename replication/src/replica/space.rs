@@ -26,7 +26,8 @@ use strandline_engine::Index;
 use crate::consensus::Progress;
 use crate::message::Body;
 use crate::replica_core::Core;
-use crate::{MemberRole, Output, ReplicaId};
+use crate::snapshot::receive::Receiver;
+use crate::{MemberRole, Output, PeerState, ReplicaId};
 
 /// A report is forgotten after this many election timeouts.
 const REPORT_TIMEOUTS: u64 = 2;
@@ -49,16 +50,17 @@ pub(super) struct FullDisks {
 }
 
 impl FullDisks {
-    pub(super) fn tick(&mut self, core: &Core, output: &mut Output) {
+    pub(super) fn tick(&mut self, core: &Core, receiver: &Receiver, output: &mut Output) {
         self.ticks += 1;
         let oldest = self.ticks.saturating_sub(core.election_timeouts(REPORT_TIMEOUTS));
         self.reports.retain(|_, report| core.consensus.is_leader() && report.tick >= oldest);
         self.withheld_after.retain(|peer, _| self.reports.contains_key(peer));
 
+        let is_snapshot_too_large = receiver.lacks_room() && receiver.sender().is_none();
         if self.ticks.is_multiple_of(u64::from(core.options.heartbeat_ticks))
             && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
             && let Some(reserve) = core.db().reserve()
-            && (reserve.is_full() || is_log_stuck(core))
+            && (reserve.is_full() || is_log_stuck(core) || is_snapshot_too_large)
         {
             let room = if is_log_stuck(core) { 0 } else { reserve.room() };
             let report = Body::DiskFull { room, spare: reserve.spare() };
@@ -147,9 +149,11 @@ pub(super) fn is_log_stuck(core: &Core) -> bool {
     core.pipeline.is_stalled() && core.db().log().stats().is_full
 }
 
-/// Whether the leader and its active followers are a quorum without the `excluded` ones.
+/// Whether the leader and its active followers are a quorum without the `excluded` ones. A follower
+/// that waits for a snapshot stores no entries, and the snapshot may never fit.
 fn is_quorum_without(core: &Core, excluded: impl Fn(&Progress) -> bool) -> bool {
-    let counts = |peer: &Progress| peer.id == core.id() || peer.is_active && !excluded(peer);
+    let takes_entries = |peer: &Progress| peer.is_active && peer.state != PeerState::Snapshotting;
+    let counts = |peer: &Progress| peer.id == core.id() || takes_entries(peer) && !excluded(peer);
     core.consensus
         .is_quorum(core.consensus.progress().into_iter().filter(counts).map(|peer| peer.id))
 }

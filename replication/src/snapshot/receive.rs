@@ -294,9 +294,30 @@ impl Receiver {
         }
 
         validate_files(&files)?;
+        if !self.has_room_for(core, &files)? {
+            // A part of a snapshot would only take the reserve from the other groups on this disk.
+            self.clear()?;
+            self.wait_for_room();
+            return Ok(());
+        }
+
         let started =
             self.start(core, (from, id), index, files).and_then(|()| self.proceed(core, output));
         self.tolerate_full_disk(started)
+    }
+
+    /// Whether the disk could hold those of the offered files that it does not have yet.
+    fn has_room_for(&self, core: &Core, files: &[FileOffer]) -> Result<bool> {
+        let Some(reserve) = core.db().reserve() else { return Ok(true) };
+
+        let mut present: BTreeSet<String> = core.db().files().into_keys().collect();
+        if self.disk.exists(&self.dir)? {
+            present.extend(self.disk.list(&self.dir)?);
+        }
+        let missing = files.iter().filter(|file| !present.contains(&file.name));
+
+        reserve.measure();
+        Ok(missing.map(|file| file.len).sum::<u64>() <= reserve.spare())
     }
 
     /// Prepares the staging directory, keeping the offered files that it already holds.
@@ -499,8 +520,7 @@ impl Receiver {
         match core.db().install(&install) {
             Err(error) if error.is_full() && core.db().applied() < index => {
                 drop(install);
-                self.abandon();
-                self.lacks_room = true;
+                self.wait_for_room();
                 // A restart reads only the durable part of the log.
                 core.db().log().sync().map_err(strandline_engine::Error::from)?;
                 return Ok(None);
@@ -575,13 +595,17 @@ impl Receiver {
         self.leftovers_until = Some(u64::MAX);
     }
 
+    fn wait_for_room(&mut self) {
+        self.abandon();
+        self.lacks_room = true;
+    }
+
     /// A full disk ends the transfer but not the replica. The leader repeats its offer, and the
-    /// transfer resumes from the staged files.
+    /// transfer resumes from the staged files if the rest fits by then.
     fn tolerate_full_disk<T: Default>(&mut self, result: Result<T>) -> Result<T> {
         match result {
             Err(error) if error.is_full() => {
-                self.abandon();
-                self.lacks_room = true;
+                self.wait_for_room();
                 Ok(T::default())
             }
             result => result,

@@ -287,6 +287,7 @@ impl PlanFollower {
         if !is_due
             || !is_map_current
             || peer.role != MemberRole::Voter
+            || peer.is_disk_full
             || !steps::is_caught_up(peer)
         {
             return None;

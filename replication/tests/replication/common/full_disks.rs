@@ -113,6 +113,31 @@ pub fn spend_the_reserve_of_a_follower(seed: u64) {
     cluster.converge();
 }
 
+/// Offers a follower a snapshot that is larger than its disk, and then enlarges the disk.
+pub fn offer_too_large_a_snapshot(seed: u64) {
+    let mut cluster = start(&[3], seed);
+    cluster.converge();
+    cluster.node(1).options.retention_bytes_max = 128 << 10;
+    cluster.node(2).options.retention_bytes_max = 128 << 10;
+    cluster.isolate(3);
+    cluster.reopen(1, false);
+    cluster.reopen(2, false);
+    assert!((0..KEY_COUNT).all(|key| put(&mut cluster, key)));
+    idle(&mut cluster);
+
+    cluster.heal();
+    cluster.until("the leader learns that 3 has no room", |cluster| {
+        assert!(cluster.disk(3).used() < SMALL / 2, "the transfer fills the disk");
+        let peers = cluster.leader().map(|id| cluster.status(id).peers).unwrap_or_default();
+        cluster.status(3).lacks_room && peers.iter().any(|peer| peer.is_disk_full)
+    });
+
+    cluster.disk(3).set_capacity(Some(LARGE));
+    idle(&mut cluster);
+    cluster.converge();
+    assert!(!cluster.status(3).lacks_room);
+}
+
 /// Writes more than the replicas in `small` can store, deletes it, and checks that all replicas
 /// take writes again. Returns whether writes were refused in between.
 pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {

@@ -3,7 +3,7 @@
 use strandline_engine::DbOptions;
 use strandline_replication::cluster::{CommitRule, MapChange, Mode, ModeChange, Route};
 use strandline_replication::group::{Failure, Input, NodeId, PeerMessage, Refusal};
-use strandline_replication::{Event, Options, ReplicaId};
+use strandline_replication::{Body, Envelope, Event, Message, Options, ReplicaId};
 
 use crate::common::groups::{GROUP, Groups};
 
@@ -191,6 +191,26 @@ fn a_new_group_returns_at_once_to_a_leader_that_was_not_preferred_when_it_resign
     groups.change(&MapChange::PreferLeader { group: GROUP, node, instead_of: None });
     groups.rounds(2 * ELECTION_TICKS);
     assert!(groups.running[&2].is_leader());
+}
+
+/// Regression test: the node resigned because of its disk, and got the leadership back each time.
+#[test]
+fn a_preferred_leader_does_not_lead_while_its_disk_is_full() {
+    let mut groups = start(3, &[], Mode::default());
+    let node = NodeId(2);
+    let message =
+        Message { term: groups.status(1).term, body: Body::DiskFull { room: 0, spare: 0 } };
+    let cluster = groups.map.cluster.0;
+    let report = Envelope { from: ReplicaId(2), to: ReplicaId(1), cluster, message };
+
+    groups.change(&MapChange::PreferLeader { group: GROUP, node, instead_of: None });
+    for _ in 0..30 * ELECTION_TICKS {
+        groups.step(1, Input::Received(node, PeerMessage::Raft(report.clone())));
+        groups.rounds(1);
+        assert!(groups.running[&1].is_leader());
+    }
+
+    groups.until("2 leads once the reports end", |groups| groups.running[&2].is_leader());
 }
 
 #[test]

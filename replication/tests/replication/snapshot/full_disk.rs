@@ -1,8 +1,9 @@
 //! Groups whose own data fills the disks of some or all replicas.
 
-use strandline_replication::{Body, Event, PeerStatus};
+use strandline_replication::{Body, Event, PeerState, PeerStatus, Refusal};
 
 use crate::common::full_disks::{self, fill_and_empty, spend_the_reserve_of_a_follower};
+use crate::common::transfers::{cluster_with, left_behind};
 use crate::common::{Cluster, IDLE};
 
 #[test]
@@ -41,6 +42,31 @@ fn a_stalled_follower_keeps_its_leader_in_office() {
 #[test]
 fn a_stalled_follower_fetches_a_snapshot() {
     full_disks::a_stalled_follower_fetches_a_snapshot(1);
+}
+
+/// Regression test: the leader accepted growth that no quorum could store, and deletions then
+/// waited behind it.
+#[test]
+fn a_follower_that_awaits_a_snapshot_does_not_stand_in_for_a_full_one() {
+    let mut cluster = cluster_with(1, |_| {});
+    cluster.drops = |body| matches!(body, Body::Snapshot(_));
+    let (leader, away) = left_behind(&mut cluster);
+    cluster.until("a snapshot is offered", |cluster| {
+        let awaits_it = |peer: &PeerStatus| peer.is_active && peer.state == PeerState::Snapshotting;
+        cluster.status(leader).peers.iter().any(awaits_it)
+    });
+
+    let full = cluster.others(leader).into_iter().find(|id| *id != away).unwrap();
+    let term = cluster.status(leader).term;
+    cluster.forge(full, leader, term, Body::DiskFull { room: 0, spare: 0 });
+
+    let token = cluster.propose(leader, &[b"more"]);
+    assert_eq!(cluster.refusal(leader, token), Some(Refusal::DiskFull));
+}
+
+#[test]
+fn a_snapshot_that_cannot_fit_leaves_the_reserve_alone() {
+    full_disks::offer_too_large_a_snapshot(1);
 }
 
 /// Regression test: for each answer to a heartbeat, the leader read an append from its disk and
