@@ -37,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a stopped writer waits for a slice to end before it looks at the backlog anyway.
 const STOP_RECHECK: Duration = Duration::from_millis(50);
+/// How long a job rests after a failure. Every refused write wakes it.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Schedules flushes and compactions for one store.
 pub(crate) struct Background {
@@ -68,6 +70,18 @@ struct Jobs {
     /// One job for each slot of the engine.
     compactions: Vec<Job>,
     scrub: Option<Job>,
+}
+
+/// Decides when one job may run its next slice.
+pub(super) struct Pace {
+    pacer: Pacer,
+    failed_at: Option<Instant>,
+}
+
+impl Pace {
+    pub(super) fn new(pacer: Pacer) -> Self {
+        Self { pacer, failed_at: None }
+    }
 }
 
 /// The state of the periodic check for space that can be reclaimed.
@@ -145,8 +159,7 @@ impl Background {
         let kept = self.kept.load(Ordering::Acquire);
         let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
         let last = self.holds.limit(last, &self.wal, &self.engine);
-        let is_closing = self.is_closing.load(Ordering::Acquire);
-        Lsn(if is_closing { self.holds.limit_at_close(last) } else { last }.0)
+        Lsn(if self.is_closing() { self.holds.limit_at_close(last) } else { last }.0)
     }
 
     /// Records that the store is closing. Returns false if that was known.
@@ -183,23 +196,22 @@ impl Background {
     pub(crate) fn start(self: &Arc<Self>, scrub_bytes_per_second: u64) -> Result<()> {
         let due = Instant::now() + POLL_INTERVAL;
         let mut poll = Poll { due, sealed_at_last_poll: None, applied_at_last_estimate: Index(0) };
-        let first =
-            self.job(Lane::Flush, move |this, pacer| this.periodic_turn(pacer, &mut poll))?;
+        let first = self.job(Lane::Flush, move |this, pace| this.periodic_turn(pace, &mut poll))?;
 
         let mut flushes = vec![first];
         let mut compactions = Vec::new();
         for slot in 0..self.engine.slots {
             if slot > 0 {
-                flushes
-                    .push(self.job(Lane::Flush, move |this, pacer| this.flush_turn(pacer, slot))?);
+                flushes.push(self.job(Lane::Flush, move |this, pace| this.flush_turn(pace, slot))?);
             }
-            let turn = move |this: &Self, pacer: &mut Pacer| this.compaction_turn(pacer, slot);
+            let turn = move |this: &Self, pace: &mut Pace| this.compaction_turn(pace, slot);
             compactions.push(self.job(Lane::Compaction, turn)?);
         }
 
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
-            self.job(Lane::Compaction, move |this, pacer| {
-                let next = rate.turn(pacer, |len| this.scrubber.step(&this.engine, &this.wal, len));
+            self.job(Lane::Compaction, move |this, pace| {
+                let next = rate
+                    .turn(&mut pace.pacer, |len| this.scrubber.step(&this.engine, &this.wal, len));
                 // After a failure the corruption is still reported, and the next turn tries again.
                 let _ = this.replace_corrupt_segments();
                 next
@@ -217,11 +229,11 @@ impl Background {
     fn job(
         self: &Arc<Self>,
         lane: Lane,
-        mut turn: impl FnMut(&Background, &mut Pacer) -> Next + Send + 'static,
+        mut turn: impl FnMut(&Background, &mut Pace) -> Next + Send + 'static,
     ) -> Result<Job> {
         let this = Arc::downgrade(self);
-        let mut pacer = Pacer::new(&*self.engine.storage.disk);
-        let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| turn(&this, &mut pacer));
+        let mut pace = Pace::new(Pacer::new(&*self.engine.storage.disk));
+        let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| turn(&this, &mut pace));
         Ok(Job::new(lane, slice)?)
     }
 
@@ -236,7 +248,7 @@ impl Background {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn periodic_turn(&self, pacer: &mut Pacer, poll: &mut Poll) -> Next {
+    fn periodic_turn(&self, pace: &mut Pace, poll: &mut Poll) -> Next {
         if Instant::now() >= poll.due {
             self.poll(poll);
         }
@@ -246,26 +258,26 @@ impl Background {
             let _ = self.wal.sync();
         }
 
-        match self.flush_turn(pacer, 0) {
+        match self.flush_turn(pace, 0) {
             Next::WhenWoken => Next::After(poll.due.saturating_duration_since(Instant::now())),
             sooner => sooner,
         }
     }
 
-    fn flush_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+    fn flush_turn(&self, pace: &mut Pace, slot: usize) -> Next {
         if self.engine.state().sealed.is_empty() || self.leaves_retry_to_first(slot) {
             return Next::WhenWoken;
         }
-        self.paced(pacer, || self.flush_slice(slot))
+        self.paced(pace, || self.flush_slice(slot))
     }
 
-    pub(super) fn compaction_turn(&self, pacer: &mut Pacer, slot: usize) -> Next {
+    pub(super) fn compaction_turn(&self, pace: &mut Pace, slot: usize) -> Next {
         if self.leaves_retry_to_first(slot) {
             return Next::WhenWoken;
         }
 
         let offers = self.engine.work_offers();
-        let next = self.paced(pacer, || self.engine.compact_in(slot, None, SLICE_LEN));
+        let next = self.paced(pace, || self.engine.compact_in(slot, None, SLICE_LEN));
 
         // The other slots may have been waiting for a part, for this one's claim or for its output.
         if self.engine.work_offers() != offers {
@@ -290,8 +302,12 @@ impl Background {
         slot > 0 && self.lock().error.is_some()
     }
 
-    /// Runs one slice for a job, unless the I/O budget requires a pause first.
-    fn paced(&self, pacer: &mut Pacer, slice: impl FnOnce() -> Result<Worked>) -> Next {
+    /// Runs one slice for a job, unless a failure or the I/O budget requires a pause first.
+    fn paced(&self, pace: &mut Pace, slice: impl FnOnce() -> Result<Worked>) -> Next {
+        if let Some(rest) = pace.failed_at.and_then(|at| RETRY_PAUSE.checked_sub(at.elapsed())) {
+            return Next::After(rest);
+        }
+
         // On a full disk, a pause holds up writers whatever the backlog is.
         let (pressure, cause) = self.engine.pressure();
         let is_urgent = backpressure::is_urgent(pressure, cause)
@@ -300,10 +316,10 @@ impl Background {
 
         let worked = if is_urgent {
             slice()
-        } else if let Some(pause) = pacer.pause() {
+        } else if let Some(pause) = pace.pacer.pause() {
             return Next::After(pause);
         } else {
-            pacer.run(SLICE_LEN / WRITE_AMPLIFICATION, slice)
+            pace.pacer.run(SLICE_LEN / WRITE_AMPLIFICATION, slice)
         };
 
         match worked {
@@ -314,6 +330,7 @@ impl Background {
             }
             Ok(Worked::Idle) => Next::WhenWoken,
             Err(error) => {
+                pace.failed_at = Some(Instant::now());
                 self.note_failure(error);
                 Next::WhenWoken
             }
@@ -425,7 +442,11 @@ impl Background {
 
     /// Returns whether the backlog cannot shrink, because work has failed or the store is closing.
     pub(crate) fn is_failing_or_closing(&self) -> bool {
-        self.is_closing.load(Ordering::Acquire) || self.lock().error.is_some()
+        self.is_closing() || self.lock().error.is_some()
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Acquire)
     }
 
     /// Makes the job for flushes sync the WAL.
@@ -548,7 +569,7 @@ impl Background {
             if let Some(error) = &self.lock().error {
                 return Err(Error::Stalled { reason: error.to_string() });
             }
-            if self.is_closing.load(Ordering::Acquire) {
+            if self.is_closing() {
                 return Err(Error::Closed);
             }
             assert!(!self.engine.has_work_panicked(), "a flush or compaction panicked");

@@ -53,15 +53,15 @@ impl Throttle {
     /// Returns the lowest rate that is in force, in bytes per second, and its cause.
     fn limit(&self) -> Option<(u64, ThrottleCause)> {
         let rate = self.replica_rate.load(Ordering::Relaxed);
-        let of_replica = (rate > 0).then_some((rate, ThrottleCause::Replica));
-        let limits = self.engine.write_limit().into_iter().chain(of_replica);
-        self.unless_futile(limits.min_by_key(|(rate, _)| *rate)?)
+        let is_in_force = rate > 0 && !self.background.is_closing();
+        let of_replica = is_in_force.then_some((rate, ThrottleCause::Replica));
+        self.own_limit().into_iter().chain(of_replica).min_by_key(|(rate, _)| *rate)
     }
 
-    /// Drops a limit if writes are about to fail or stop. Waiting would only delay that answer, and
-    /// the deletions that a full disk needs.
-    fn unless_futile<T>(&self, limit: T) -> Option<T> {
-        (!self.background.is_failing_or_closing()).then_some(limit)
+    /// Returns the limit that the store's backlog demands, unless writes are about to fail or stop.
+    /// Waiting would only delay that answer, and the deletions that a full disk needs.
+    fn own_limit(&self) -> Option<(u64, ThrottleCause)> {
+        self.engine.write_limit().filter(|_| !self.background.is_failing_or_closing())
     }
 
     /// Records that a writer was stopped at the limit of the backlog.
@@ -185,8 +185,7 @@ impl Db {
 
     /// Returns the bytes per second that this store's own backlog allows, or `None` without a limit.
     pub fn write_rate(&self) -> Option<u64> {
-        let (rate, _) = self.inner.engine.write_limit()?;
-        self.inner.throttle.unless_futile(rate)
+        self.inner.throttle.own_limit().map(|(rate, _)| rate)
     }
 
     /// Also limits writers to `rate` bytes per second, or ends that limit. A leader passes on what

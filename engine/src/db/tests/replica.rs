@@ -7,6 +7,7 @@ use strandline_disk::simulated::Fault;
 
 use super::*;
 use crate::CheckpointInstall;
+use crate::db::background::{Pace, RETRY_PAUSE};
 
 /// Appends one entry for each value, which it puts under the same key. Returns the last index.
 fn append(db: &Db, values: &[&[u8]]) -> Index {
@@ -222,6 +223,31 @@ fn writers_do_not_pause_while_flushes_fail() {
     setup.disk.fail_writes_from(setup.disk.operations(), u64::MAX);
     background.note_failure(background.flush().unwrap_err());
     assert_eq!((pause.next_sleep(), db.write_rate()), (None, None));
+
+    // The other replicas still take this node's writes, so their limit still applies.
+    db.limit_write_rate(Some(1000));
+    assert!(pause.next_sleep().is_some());
+}
+
+/// Regression: every refused write woke the jobs, which then repeated the work at once.
+#[test]
+fn a_job_rests_between_failures_however_often_it_is_woken() {
+    let setup = Setup::replica();
+    let disk = Arc::clone(&setup.disk);
+    let db = flushed_each(setup, &[b"1", b"2", b"3", b"4"]);
+    disk.fail_writes_from(disk.operations(), u64::MAX);
+
+    let mut pace = Pace::new(db.pacer());
+    let began = std::time::Instant::now();
+    let mut attempts = 0;
+    while attempts < 3 {
+        let before = disk.operations();
+        while db.inner.background.compaction_turn(&mut pace, 0) == Next::Now {}
+        attempts += u32::from(disk.operations() > before);
+    }
+
+    // A lower bound holds on a machine of any speed.
+    assert!(began.elapsed() >= 2 * RETRY_PAUSE);
 }
 
 /// Regression: each slot that failed woke the others, so they repeated the merge without a pause.
@@ -230,10 +256,10 @@ fn only_the_first_slot_retries_a_failed_merge() {
     let setup = Setup::replica();
     let disk = Arc::clone(&setup.disk);
     let db = flushed_each(setup, &[b"1", b"2", b"3", b"4"]);
-    let mut pacer = db.pacer();
-    let mut operations_of_slot = |slot| {
+    let operations_of_slot = |slot| {
+        let mut pace = Pace::new(db.pacer());
         let before = disk.operations();
-        while db.inner.background.compaction_turn(&mut pacer, slot) == Next::Now {}
+        while db.inner.background.compaction_turn(&mut pace, slot) == Next::Now {}
         disk.operations() - before
     };
 
