@@ -100,11 +100,20 @@ pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
         problems.iter().for_each(|problem| outln!("{problem}"));
         let verdict = match problems.len() {
             0 => "all are intact".into(),
+            1 => "1 is damaged or missing".into(),
             count => format!("{count} are damaged or missing"),
         };
-        outln!("checked {objects} objects of {backups} backups: {verdict}");
+        outln!(
+            "checked {} of {}: {verdict}",
+            counted(objects, "object"),
+            counted(backups, "backup")
+        );
     }
     Ok(problems.is_empty())
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 /// Describes the damage to one store's archives, and the groups that a restore would lack.
@@ -148,7 +157,9 @@ pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
         let objects = pruned.objects;
         if !target.json {
             let verb = if *dry_run { "would delete" } else { "deleted" };
-            outln!("{url}: {verb} {} backups and {objects} objects, {kept} remain", expired.len());
+            let backups = counted(expired.len(), "backup");
+            let remain = if kept == 1 { "remains" } else { "remain" };
+            outln!("{url}: {verb} {backups} and {}, {kept} {remain}", counted(objects, "object"));
             expired.iter().for_each(|name| outln!("  {name}"));
         }
         archives.push(json!({ "url": url, "expired": expired, "kept": kept, "objects": objects }));
