@@ -157,22 +157,26 @@ fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
 #[test]
 #[ignore = "slow"]
 fn a_write_that_has_waited_behind_slow_work_is_repeated_after_a_failover() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, |_| "election-ms = 1500");
     cluster.await_well(0);
     let leader = cluster.leader();
     let mut follower = cluster.client((leader + 1) % 3);
     follower.await_answer("set count 0", "OK");
-    follower.await_answer("config set write-timeout-ms 6000", "OK");
+    follower.await_answer("config set write-timeout-ms 1400", "OK");
 
-    // The script uses up the two thirds of the timeout in which a write is repeated.
-    let mut slow = cluster.client(leader);
-    slow.send("eval \"while true do redis.call('ping') end\" 0");
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    follower.send("incr count");
-    std::thread::sleep(std::time::Duration::from_millis(4100));
+    // The write is in the slow script, because a queued one could be refused with `BUSY`. A script
+    // has ten times the timeout and is repeated for two thirds of that, which ends before `end`.
+    let seconds = |time: &str| time.split(' ').next().unwrap().parse::<u64>().unwrap();
+    let end = seconds(&follower.ask("time")) + 11;
+    follower.send(&format!(
+        "eval \"local is_early = tonumber(redis.call('time')[1]) < {end} \
+         while is_early do redis.call('ping') end return redis.call('incr', KEYS[1])\" 1 count"
+    ));
+
+    let mut observer = cluster.client(leader);
+    observer.await_word("set other 1", "-BUSY");
+    observer.await_reply("time", |time| seconds(time) >= end);
     cluster.kill(leader);
 
-    // If the kill comes a second late, the write has been refused because of the script.
-    let reply = follower.reply();
-    assert!(reply == "1" || reply.starts_with("-BUSY"), "{reply}");
+    assert_eq!(follower.reply(), "1");
 }
