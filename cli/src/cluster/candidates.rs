@@ -53,7 +53,7 @@ pub(super) fn list(target: &Target, database: &str) -> Result<bool> {
     } else if !commands.is_empty() {
         let first = if is_standalone { "restart this server with --join, and then " } else { "" };
         outln!("\nto spread a prefix, {first}run:");
-        commands.iter().for_each(|command| outln!("  {command}"));
+        commands.iter().for_each(|command| outln!("  {command}{}", target.flags()));
     }
     Ok(true)
 }

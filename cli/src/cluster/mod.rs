@@ -11,6 +11,7 @@ mod set;
 mod slots;
 mod spread;
 mod status;
+mod suggest;
 mod transfer;
 mod upgrade;
 
@@ -23,6 +24,8 @@ use super::harness::access::Access;
 
 pub(crate) use certificates::make_in as make_certificates;
 pub(crate) use query::{decode_snapshot, slots_of};
+
+const DEFAULT_NODE: &str = "127.0.0.1:6379";
 
 /// The longest timeout: one day.
 const SECONDS_MAX: u64 = 86_400;
@@ -58,7 +61,7 @@ pub(crate) enum Command {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Target {
     /// The client address of any node of the cluster.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
+    #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_NODE)]
     pub(crate) node: String,
     #[command(flatten)]
     pub(crate) access: Access,

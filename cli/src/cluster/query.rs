@@ -16,8 +16,11 @@ impl Target {
     /// Sends one command on a new connection.
     pub(super) fn ask(&self, words: &[&str]) -> Result<Reply> {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let reply = self.access.connect(&self.node)?.ask(&words);
-        reply.map_err(|source| Error::Connection { address: self.node.clone(), source })
+        match self.access.connect(&self.node)?.ask(&words) {
+            Ok(Reply::Error(text)) => Ok(Reply::Error(self.complete_commands(&text))),
+            Ok(reply) => Ok(reply),
+            Err(source) => Err(Error::Connection { address: self.node.clone(), source }),
+        }
     }
 
     /// Sends a command that must reply `OK`.
@@ -28,7 +31,9 @@ impl Target {
     }
 
     pub(super) fn snapshot(&self) -> Result<Snapshot> {
-        decode_snapshot(&self.ask(&["STATUS"])?)
+        let mut snapshot = decode_snapshot(&self.ask(&["STATUS"])?)?;
+        snapshot.summary = self.complete_commands(&snapshot.summary);
+        Ok(snapshot)
     }
 
     /// Like [`snapshot`](Self::snapshot), for a command that cannot work on a standalone server.

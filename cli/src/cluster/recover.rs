@@ -158,6 +158,6 @@ fn print_outcome(args: &RecoverArgs, plan: &Plan, is_needed: bool) {
             format!(" --lost {}", list(&plan.silent_nodes))
         };
         outln!("nothing was changed; if the missing data cannot come back, run:");
-        outln!("  strandline cluster recover --node {}{lost} --accept-data-loss", args.target.node);
+        outln!("  strandline cluster recover{}{lost} --accept-data-loss", args.target.flags());
     }
 }

@@ -187,13 +187,15 @@ impl Removal<'_> {
             return;
         }
 
+        let flags = target.flags();
         outln!("not done in {seconds} s: {reason}");
         if self.is_pending {
             outln!("the removal of node {id} is pending, and the cluster completes it by itself");
         } else {
-            outln!("the removal of node {id} may be pending; `strandline cluster status` shows it");
+            let status = format!("strandline cluster status{flags}");
+            outln!("the removal of node {id} may be pending; `{status}` shows it");
         }
-        outln!("to keep the node: strandline cluster remove {id} --cancel --node {}", target.node);
+        outln!("to keep the node: strandline cluster remove {id} --cancel{flags}");
     }
 }
 

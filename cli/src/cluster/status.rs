@@ -65,7 +65,9 @@ pub(super) fn run(args: &StatusArgs) -> Result<bool> {
         outln!("{}", String::from_utf8_lossy(json));
     } else {
         let Problems { problems } = serde_json::from_slice(json).unwrap_or_default();
-        lines(&snapshot, &problems).iter().for_each(|line| outln!("{line}"));
+        for line in lines(&snapshot, &problems) {
+            outln!("{}", args.target.complete_commands(&line));
+        }
     }
     Ok(if args.wait { is_well(&snapshot) } else { snapshot.has_leader })
 }

@@ -5,8 +5,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use strandline_client::{ConnectError, Connection, Login, NameCheck, Options, Tls, TlsFiles};
+use strandline_server::config::quoted;
 
 use crate::error::{Error, Result};
+
+const PASSWORD_VARIABLE: &str = "STRANDLINE_REQUIREPASS";
 
 /// Credentials and TLS.
 #[derive(Clone, Debug, Default, Args)]
@@ -15,12 +18,7 @@ pub(crate) struct Access {
     #[arg(long)]
     user: Option<String>,
     /// The user's password.
-    #[arg(
-        long,
-        env = "STRANDLINE_REQUIREPASS",
-        hide_env_values = true,
-        allow_hyphen_values = true
-    )]
+    #[arg(long, env = PASSWORD_VARIABLE, hide_env_values = true, allow_hyphen_values = true)]
     password: Option<String>,
     /// Connect with TLS.
     #[arg(long)]
@@ -61,6 +59,24 @@ impl Access {
             password: self.password.clone().unwrap_or_default().into(),
         });
         Ok(Options { tls, login, ..Options::default() })
+    }
+
+    /// Returns these flags for a shell, each after a space. A placeholder replaces the password.
+    pub(crate) fn flags(&self) -> String {
+        let Access { user, password, tls, certificates } = self;
+        let Certificates { cacert, cert, key, insecure } = certificates;
+        let is_password_inherited = *password == std::env::var(PASSWORD_VARIABLE).ok();
+
+        let flags = [
+            user.as_ref().map(|user| format!(" --user {}", quoted(user.as_ref()))),
+            (!is_password_inherited).then(|| " --password PASSWORD".to_owned()),
+            tls.then(|| " --tls".to_owned()),
+            cacert.as_ref().map(|path| format!(" --cacert {}", quoted(path))),
+            cert.as_ref().map(|path| format!(" --cert {}", quoted(path))),
+            key.as_ref().map(|path| format!(" --key {}", quoted(path))),
+            insecure.then(|| " --insecure".to_owned()),
+        ];
+        flags.into_iter().flatten().collect()
     }
 
     /// Connects to `HOST:PORT` and logs in.

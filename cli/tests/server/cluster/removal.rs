@@ -59,8 +59,10 @@ fn a_removal_that_costs_the_majority_or_the_last_spare_copy_needs_force() {
 #[ignore = "slow"]
 fn a_removal_that_times_out_is_shown_as_pending_and_can_be_cancelled() {
     let cluster = start_and_kill_one();
-    let text = assert_exit(cluster.admin(0, "remove 2 --force --seconds 1"), 1, "pending");
-    assert_has(text, "cluster remove 2 --cancel");
+    let outcome = cluster.admin(0, "remove 2 --force --seconds 1 --user default");
+    let text = assert_exit(outcome, 1, "pending");
+    let flags = format!("--node 127.0.0.1:{} --user default", cluster.ports[0]);
+    assert_has(text, &format!("cluster remove 2 --cancel {flags}"));
     await_true("the status", || cluster.admin(0, "status").1.contains("being removed"));
 
     cluster.run(0, "remove 2 --cancel");

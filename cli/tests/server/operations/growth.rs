@@ -43,8 +43,9 @@ fn a_standalone_server_lists_its_prefixes_for_those_who_may_list_its_keys() {
     assert!((600_000..900_000).contains(&sessions["bytes"].as_u64().unwrap()), "{sessions}");
 
     let text = assert_exit(server.admin("cluster spread"), 0, "restart this server with --join");
-    assert_has(text.clone(), "  strandline cluster spread sess:\n");
-    assert_has(text, "  strandline cluster spread bull: --until :\n");
+    let node = format!("--node 127.0.0.1:{}", server.port);
+    assert_has(text.clone(), &format!("  strandline cluster spread sess: {node}\n"));
+    assert_has(text, &format!("  strandline cluster spread bull: --until : {node}\n"));
     assert_exit(server.admin("cluster spread --database none"), 2, "no database none");
     assert_exit(server.admin("cluster status"), 0, "'tiny-': about");
     let metrics = get(http, "/metrics", "").1;
@@ -83,7 +84,8 @@ fn a_node_without_the_home_describes_the_whole_spread_cluster() {
     fill(&mut client, "sess:", 500, 10);
 
     client.run(&["database spread default sess: try"]);
-    assert_has(cluster.run(0, "status"), "`strandline cluster spread sess:` continues");
+    let command = format!("strandline cluster spread sess: --node 127.0.0.1:{}", cluster.ports[0]);
+    assert_has(cluster.run(0, "status"), &format!("`{command}` continues"));
 
     // One node gets an executor for each group.
     cluster.run(0, "set --groups-per-node 2");

@@ -17,7 +17,7 @@ const ATTEMPTS_MAX: usize = 5;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NOT_TRANSFERRED: &str = "TRYAGAIN leadership has not been transferred; the other nodes may \
-     be down, lagging or recovering: see 'strandline cluster status'";
+     be down, lagging or recovering: see `strandline cluster status`";
 
 /// Replies with each group and its new leader.
 pub(super) async fn execute(core: &Core, args: Args<'_>, reply: &mut Reply<'_>) -> Result {

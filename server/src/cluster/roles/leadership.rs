@@ -13,7 +13,7 @@ const COMMAND_MAX: Duration = Duration::from_secs(30);
 
 /// The reply after that timeout.
 const COMMAND_TIMED_OUT: &str =
-    "UNKNOWN no result after 30 s: see 'strandline cluster status' and check this node's disk";
+    "UNKNOWN no result after 30 s: see `strandline cluster status` and check this node's disk";
 
 /// How long a leadership transfer may take, and how often it is requested again. Raft abandons a
 /// transfer after an election timeout, for example if the target is still recovering. Writes pause
@@ -23,7 +23,7 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reply when a transfer has not finished in that time.
 const NOT_TRANSFERRED: &str = "TRYAGAIN leadership has not been transferred within 3 s; the target \
-     may be down, lagging or recovering: see 'strandline cluster status'";
+     may be down, lagging or recovering: see `strandline cluster status`";
 
 /// The interval between checks of a leadership transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

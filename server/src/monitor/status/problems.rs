@@ -183,7 +183,9 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
         return format!("{}{rest}.", first.to_uppercase());
     }
     if let Some(NodeStatus { id, .. }) = snapshot.nodes.iter().find(|node| node.is_draining) {
-        return format!("Node {id} is being removed; `cluster remove {id} --cancel` keeps it.");
+        return format!(
+            "Node {id} is being removed; `strandline cluster remove {id} --cancel` keeps it."
+        );
     }
     if let Some(sentence) = shortfall(snapshot).or_else(|| transition(snapshot)) {
         return sentence;
