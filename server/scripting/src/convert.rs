@@ -56,6 +56,9 @@ impl Converter {
         reply: &mut Reply<'_>,
         depth: usize,
     ) -> Result<()> {
+        // The size of the reply does not bound the time, since even an emptied map is slow to visit.
+        self.run.spend(1)?;
+
         if !matches!(value, Value::String(_)) {
             reply.charge(0);
         }
@@ -74,6 +77,11 @@ impl Converter {
         reply.check_limit().map_err(|_| too_large())
     }
 
+    /// Counts the elements of a table, unless the run is stopped meanwhile.
+    fn count(&self, mut elements: impl Iterator) -> Result<usize> {
+        Ok(elements.try_fold(0, |count, _| self.run.spend(0).map(|()| count + 1))?)
+    }
+
     fn write_table(
         &self,
         table: &Table,
@@ -81,9 +89,6 @@ impl Converter {
         reply: &mut Reply<'_>,
         depth: usize,
     ) -> Result<()> {
-        // The size of the reply does not bound the time, since even an emptied map is slow to visit.
-        self.run.spend(1)?;
-
         let one_line = |text: LuaString| to_text(&text).map(|text| text.replace(['\r', '\n'], " "));
         if let Value::String(text) = table.raw_get(&self.err)? {
             let line = one_line(text)?;
@@ -108,17 +113,17 @@ impl Converter {
         } else if let Value::Table(verbatim) = table.raw_get(&self.verbatim_string)? {
             reply.verbatim(&to_text(&verbatim.raw_get("string")?)?);
         } else if let Value::Table(map) = table.raw_get(&self.map)? {
-            reply.map(map.pairs::<Value, Value>().count());
+            reply.map(self.count(map.pairs::<Value, Value>())?);
             map.for_each(|key: Value, value: Value| {
                 self.write_value(&key, host, reply, depth)?;
                 self.write_value(&value, host, reply, depth)
             })?;
         } else if let Value::Table(set) = table.raw_get(&self.set)? {
-            reply.set(set.pairs::<Value, Value>().count());
+            reply.set(self.count(set.pairs::<Value, Value>())?);
             set.for_each(|member: Value, _: Value| self.write_value(&member, host, reply, depth))?;
         } else {
             // An array ends at its first nil.
-            reply.array(table.sequence_values::<Value>().count());
+            reply.array(self.count(table.sequence_values::<Value>())?);
             table
                 .sequence_values()
                 .try_for_each(|value| self.write_value(&value?, host, reply, depth))?;

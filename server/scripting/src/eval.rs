@@ -5,8 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::ThreadId;
 use std::time::Instant;
 
@@ -21,6 +20,7 @@ use strandline_redis::resp::{Args, Reply, parse_integer};
 use strandline_redis::state::kill_switch::{Cause, KillSwitch};
 
 use crate::cache::Cache;
+use crate::memory::Pool;
 use crate::{Error, Host, Interpreter, Script};
 
 /// The reply to `EVALSHA` with a digest that is not in the cache.
@@ -93,8 +93,7 @@ impl std::fmt::Debug for Observer {
 pub struct Scripts {
     cache: Mutex<Cache>,
     observer: OnceLock<Observer>,
-    /// The bytes that an interpreter may hold, or 0 for its own limit.
-    heap_len_max: AtomicUsize,
+    memory: Arc<Pool>,
     /// The scripts that are running or being compiled, by thread.
     running: Mutex<HashMap<ThreadId, Progress>>,
 }
@@ -124,9 +123,9 @@ impl Scripts {
         lock(&self.cache).set_len_max(len);
     }
 
-    /// Limits each interpreter to `len` bytes, if that is less than its own limit.
+    /// Limits the scripts that need much memory to `len` bytes together.
     pub fn limit_heap(&self, len: usize) {
-        self.heap_len_max.store(len, Ordering::Relaxed);
+        self.memory.set_len_max(len);
     }
 
     /// Returns whether the script with this digest is in the cache.
@@ -250,13 +249,11 @@ impl Scripts {
         let existing = INTERPRETER.take().map_or_else(Interpreter::new, Ok);
         let mut interpreter = existing.map_err(|failed| error(failed.to_string()))?;
         interpreter.set_kill_switch(switch.clone());
-        if let len @ 1.. = self.heap_len_max.load(Ordering::Relaxed) {
-            interpreter.limit_memory(len);
-        }
+        interpreter.join(&self.memory);
 
         let _running = Running::new(self, switch, call);
         let result = action(&mut interpreter);
-        INTERPRETER.set(Some(interpreter));
+        INTERPRETER.set(interpreter.into_idle());
         result
     }
 

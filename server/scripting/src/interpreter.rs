@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 use strandline_redis::commands::functions;
@@ -11,6 +12,7 @@ use strandline_redis::state::kill_switch::KillSwitch;
 use crate::convert::Converter;
 use crate::libraries::{self, JsonSettings};
 use crate::library::Library;
+use crate::memory::Pool;
 use crate::run::Run;
 use crate::stack::{self, Buffers};
 use crate::{Error, Script};
@@ -152,6 +154,25 @@ impl Interpreter {
             self.free_memory();
             self.lua.set_memory_limit(len).expect("the interpreter has its own allocator");
         }
+    }
+
+    /// Makes this interpreter share the limit of `pool`. Each use must end with
+    /// [`into_idle`](Self::into_idle).
+    pub(crate) fn join(&mut self, pool: &Arc<Pool>) {
+        self.run.share.borrow_mut().join(pool);
+        self.limit_memory(pool.len_max());
+    }
+
+    /// Ends the turn of this interpreter, and returns it unless it holds too much to be kept.
+    pub(crate) fn into_idle(self) -> Option<Self> {
+        let keep = || self.run.share.borrow_mut().keep(self.lua.used_memory());
+        let has_grown = self.run.share.borrow().has_turn();
+        if !has_grown && keep() {
+            return Some(self);
+        }
+
+        let _ = self.lua.gc_collect();
+        keep().then_some(self)
     }
 
     /// Checks the syntax of a script without running it.

@@ -40,6 +40,7 @@ mod eval;
 mod interpreter;
 mod libraries;
 mod library;
+mod memory;
 mod run;
 mod script;
 mod stack;

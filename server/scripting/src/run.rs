@@ -6,6 +6,10 @@ use std::cell::{Cell, RefCell};
 use strandline_redis::state::kill_switch::KillSwitch;
 
 use crate::INSTRUCTIONS_MAX;
+use crate::memory::Share;
+
+/// Buffers and sources of at most this many bytes need no check of the memory.
+pub(crate) const SHORT_LEN_MAX: usize = 64 << 10;
 
 /// The run must end. The reason is in [`Run`].
 #[derive(Debug)]
@@ -24,6 +28,7 @@ pub(crate) struct Run {
     instructions_left: Cell<u64>,
     /// The bytes that the interpreter may hold.
     pub(crate) memory_max: Cell<usize>,
+    pub(crate) share: RefCell<Share>,
     abort_reason: RefCell<Option<String>>,
     /// A panic of the host, which continues after Lua has unwound.
     pub(crate) panic: RefCell<Option<Box<dyn Any + Send>>>,
@@ -52,6 +57,31 @@ impl Run {
         };
         self.instructions_left.set(left);
         Ok(())
+    }
+
+    /// Returns the bytes that a run may allocate without a [turn](crate::memory).
+    pub(crate) fn growth_max(&self) -> usize {
+        self.memory_max.get() / 32
+    }
+
+    /// Waits until the run may fill its interpreter.
+    pub(crate) fn take_turn(&self) -> Result<(), Stop> {
+        self.share.borrow_mut().take_turn(|| self.spend(0))
+    }
+
+    /// Fails unless the memory limit has room for a native buffer of `len` bytes, and for the Lua
+    /// string to which it will be copied.
+    pub(crate) fn check_buffer(&self, lua: &mlua::Lua, len: usize) -> mlua::Result<()> {
+        if len <= SHORT_LEN_MAX {
+            return Ok(());
+        }
+        if lua.used_memory() + 2 * len > self.memory_max.get() {
+            return Err(mlua::Error::MemoryError("not enough memory".into()));
+        }
+        if len > self.growth_max() {
+            self.take_turn()?;
+        }
+        Ok(self.spend(0)?)
     }
 
     /// Records why the run must end, unless there is an earlier reason.

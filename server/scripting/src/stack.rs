@@ -19,7 +19,7 @@ use std::ptr::NonNull;
 use mlua::{Function, Lua, LuaString, Table, Value, ffi, lua_State};
 use strandline_redis::resp::{Protocol, Reply, format_double, parse_integer};
 
-use crate::run::{Run, Stop};
+use crate::run::{Run, SHORT_LEN_MAX, Stop};
 use crate::{Host, OUTPUT_LEN_MAX};
 
 /// The number of instructions between two checks of the limit and of the kill switch. It is small
@@ -150,6 +150,11 @@ unsafe fn load(state: *mut lua_State, code: &[u8], name: &CStr, run: &Run) -> c_
 
 /// Compiles source code within the limits of `run`. Each byte counts as an instruction.
 pub(crate) fn compile(lua: &Lua, code: &[u8], name: &str, run: &Run) -> mlua::Result<Function> {
+    // A connection's thread, which must not wait, compiles only short sources.
+    if code.len() > SHORT_LEN_MAX {
+        run.take_turn()?;
+    }
+
     let name = CString::new(name).map_err(mlua::Error::external)?;
     // SAFETY: The closure runs in a protected call, where Lua guarantees 20 slots. It owns nothing.
     let (function, problem): (Option<Function>, Option<LuaString>) =
@@ -171,6 +176,84 @@ unsafe extern "C-unwind" fn load_string(state: *mut lua_State) -> c_int {
     }
 }
 
+/// Wraps the allocator of `mlua` until a run needs a [turn](crate::memory). The hook would notice
+/// that too late, because one instruction can fill the interpreter.
+///
+/// `mlua` suspends its limit where an allocation must not fail, but cannot while its allocator is
+/// wrapped. Such an allocation is smaller than the heap. The limit is therefore at least twice
+/// `len_max`.
+struct Gate<'a> {
+    lua: &'a Lua,
+    run: &'a Run,
+    /// The size of the heap, and the size above which the run needs a turn.
+    len: Cell<usize>,
+    len_max: usize,
+    /// The main state with its own allocator, while that is wrapped.
+    wrapped: Cell<Option<(*mut lua_State, ffi::lua_Alloc, *mut c_void)>>,
+}
+
+impl<'a> Gate<'a> {
+    /// Takes a turn instead if the interpreter is half full.
+    fn new(lua: &'a Lua, run: &'a Run) -> Result<Option<Self>, Stop> {
+        let len = lua.used_memory();
+        let len_max = len + run.growth_max();
+        if 2 * len_max > run.memory_max.get() {
+            return run.take_turn().map(|()| None);
+        }
+        Ok(Some(Self { lua, run, len: Cell::new(len), len_max, wrapped: Cell::new(None) }))
+    }
+
+    /// # Safety
+    ///
+    /// `state` must be the main state of `self.lua`. The gate must be dropped without being moved.
+    unsafe fn install(&self, state: *mut lua_State) {
+        let mut data = std::ptr::null_mut();
+        // SAFETY: The state is valid, and dropping the gate takes the pointer back.
+        unsafe {
+            let allocator = ffi::lua_getallocf(state, &raw mut data);
+            self.wrapped.set(Some((state, allocator, data)));
+            ffi::lua_setallocf(state, allocate, std::ptr::from_ref(self).cast_mut().cast());
+        }
+    }
+
+    fn remove(&self) {
+        if let Some((state, allocator, data)) = self.wrapped.take() {
+            // SAFETY: `self.lua` keeps the state alive. All its blocks come from this allocator.
+            unsafe { ffi::lua_setallocf(state, allocator, data) };
+        }
+    }
+}
+
+impl Drop for Gate<'_> {
+    fn drop(&mut self) {
+        self.remove();
+        let _ = self.lua.set_memory_limit(self.run.memory_max.get());
+    }
+}
+
+/// Lua's allocator while a [`Gate`] is installed.
+unsafe extern "C" fn allocate(
+    gate: *mut c_void,
+    block: *mut c_void,
+    old_len: usize,
+    new_len: usize,
+) -> *mut c_void {
+    // SAFETY: Lua has this pointer only while the gate is alive.
+    let gate = unsafe { &*gate.cast::<Gate<'_>>() };
+    let (_, allocator, data) = gate.wrapped.get().expect("the gate is installed");
+    gate.len.update(|len| len.saturating_add(new_len).saturating_sub(old_len));
+    if gate.len.get() > gate.len_max {
+        gate.remove();
+        if gate.run.take_turn().is_err() {
+            // The script continues until the next hook. This call does not touch Lua's stack.
+            let _ = gate.lua.set_memory_limit(2 * gate.len_max);
+        }
+    }
+
+    // SAFETY: These are Lua's arguments for the allocator that owns the block.
+    unsafe { allocator(data, block, old_len, new_len) }
+}
+
 /// Calls `runner` with a script and tables of its keys and arguments, and returns its two results.
 pub(crate) fn call_script(
     lua: &Lua,
@@ -188,12 +271,16 @@ pub(crate) fn call_script(
         }
     }
 
+    let gate = Gate::new(lua, run)?;
     let mut context = Context { run, host, buffers };
     let restore = Restore(CONTEXT.replace(Some(NonNull::from(&mut context).cast())));
     // SAFETY: The closure runs in a protected call with the two functions on the stack. It owns
-    // nothing, and uses three of the 20 stack slots that Lua guarantees.
+    // nothing, and uses three of the 20 stack slots that Lua guarantees. The gate stays in place.
     let results = unsafe {
         lua.exec_raw((runner, script), |state| {
+            if let Some(gate) = &gate {
+                gate.install(state);
+            }
             for list in lists {
                 ffi::lua_createtable(state, c_int::try_from(list.len()).unwrap_or(0), 0);
                 for (position, item) in (1..).zip(list) {

@@ -1,7 +1,10 @@
+use std::sync::Arc;
+
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::state::kill_switch::{Cause, KillSwitch};
 use strandline_test_script::{Test, fits, parse};
 
+use crate::memory::Pool;
 use crate::{Error, Host, Interpreter, Script};
 
 /// Answers `RAW bytes` with those bytes, and `ECHO ...` with its arguments.
@@ -31,6 +34,12 @@ impl Host for TestHost {
             self.0.stop_current(Cause::Killed);
         }
         Some(command[0] == b"ECHO")
+    }
+
+    fn note_returned_error(&mut self, text: &str) {
+        if text == "KILL" {
+            self.0.stop_current(Cause::Killed);
+        }
     }
 }
 
@@ -179,4 +188,88 @@ fn a_replacement_stops_at_a_lowered_memory_limit() {
         Err(Error::Aborted(text)) if text.contains("memory limit") => {}
         other => panic!("{other:.80?}"),
     }
+}
+
+#[test]
+fn the_buffers_of_libraries_count_against_the_memory_limit() {
+    // Each call ends with another error, unless its buffer is refused first.
+    for call in [
+        "cjson.encode({s, s, s, s, s, s, s, s, type})",
+        "struct.pack('sssssssss', s, s, s, s, s, s, s, s, type)",
+        "local t = s for i = 1, 10 do t = {t, t} end cmsgpack.pack(t)",
+    ] {
+        let mut interpreter = interpreter();
+        interpreter.limit_memory(1 << 20);
+        run(&mut interpreter, "local s = ('x'):rep(1e5)").unwrap();
+        match run(&mut interpreter, &format!("local s = ('x'):rep(1e5) {call}")) {
+            Err(Error::Aborted(text)) if text.contains("memory limit") => {}
+            other => panic!("{call}: {other:.80?}"),
+        }
+    }
+}
+
+fn pool_of(len: usize) -> Arc<Pool> {
+    let pool = Arc::<Pool>::default();
+    pool.set_len_max(len);
+    pool
+}
+
+fn member_of(pool: &Arc<Pool>) -> Interpreter {
+    let mut interpreter = interpreter();
+    interpreter.join(pool);
+    interpreter
+}
+
+#[test]
+fn scripts_that_need_much_memory_take_turns() {
+    const LARGE: &str = "return #('x'):rep(1e3):rep(2e3)";
+    let pool = pool_of(16 << 20);
+    let mut first = member_of(&pool);
+    run(&mut first, LARGE).unwrap();
+    assert_eq!(pool.queue_len(), 1);
+
+    let shared = pool.clone();
+    let second = std::thread::spawn(move || run(&mut member_of(&shared), LARGE));
+    while pool.queue_len() < 2 {
+        assert!(!second.is_finished());
+        std::thread::yield_now();
+    }
+
+    // A small script does not wait, and a large one can be stopped while it does.
+    let shared = pool.clone();
+    let third = std::thread::spawn(move || {
+        let mut interpreter = member_of(&shared);
+        assert_eq!(run(&mut interpreter, "return 1").as_deref(), Ok(":1"));
+        let doubling = "s = s .. s .. s .. s ".repeat(5);
+        let source = format!("local s = ('x'):rep(1e4) redis.acl_check_cmd('KILL') {doubling}");
+        assert_eq!(run(&mut interpreter, &source), Err(Error::Aborted(Cause::Killed.to_string())));
+
+        interpreter.join(&pool_of(16 << 20));
+        run(&mut interpreter, LARGE).unwrap();
+    });
+    third.join().unwrap();
+    assert_eq!(pool.queue_len(), 2);
+
+    let _idle = first.into_idle().unwrap();
+    assert_eq!(second.join().unwrap().as_deref(), Ok(":2000000"));
+    assert_eq!(pool.queue_len(), 0);
+}
+
+#[test]
+fn idle_interpreters_share_one_limit() {
+    let pool = pool_of(16 << 20);
+    let library = b"#!lua name=kept
+        local kept = {} for i = 1, 600 do kept[i] = ('0123456789'):rep(1e3) .. i end
+        redis.register_function('count', function() return #kept end)";
+    let load = || {
+        let mut interpreter = member_of(&pool);
+        interpreter.load_library(library).unwrap();
+        interpreter.into_idle()
+    };
+
+    let first = load().unwrap();
+    assert!(load().is_none());
+    assert!(member_of(&pool).into_idle().is_some());
+    drop(first);
+    assert!(load().is_some());
 }

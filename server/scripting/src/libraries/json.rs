@@ -58,18 +58,19 @@ pub(crate) type JsonSettings = Cell<Settings>;
 pub(super) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Result<Table> {
     let format: Function = lua.globals().get::<Table>("string")?.get("format")?;
     let shared = settings.clone();
-    let run = run.clone();
+    let state = run.clone();
     let encode = lua.create_function(move |lua, value: Value| {
         let mut encoder =
-            Encoder { lua, run: &run, format: &format, settings: shared.get(), out: Vec::new() };
+            Encoder { lua, run: &state, format: &format, settings: shared.get(), out: Vec::new() };
         encoder.value(&value, 0)?;
         lua.create_string(encoder.out)
     })?;
 
     let shared = settings.clone();
+    let run = run.clone();
     let decode = lua.create_function(move |lua, text: LuaString| {
         let text = text.as_bytes();
-        let mut decoder = Decoder { lua, settings: shared.get(), text: &text, at: 0 };
+        let mut decoder = Decoder { lua, run: &run, settings: shared.get(), text: &text, at: 0 };
         let value = decoder.value(0)?;
         if decoder.peek().is_some() { Err(decoder.expected("the end")) } else { Ok(value) }
     })?;
@@ -160,14 +161,14 @@ impl Encoder<'_> {
             Value::Table(table) => self.table(table, depth + 1)?,
             _ => self.scalar(value)?,
         }
-        check_len(self.out.len())
+        check_len(self.lua, self.run, self.out.len())
     }
 
     fn scalar(&mut self, value: &Value) -> Result<()> {
         match (value, number(value)) {
             (Value::Nil | Value::LightUserData(_), _) => self.out.extend(b"null"),
             (Value::Boolean(flag), _) => self.out.extend(flag.to_string().bytes()),
-            (Value::String(text), _) => encode_string(&text.as_bytes(), &mut self.out),
+            (Value::String(text), _) => self.string(&text.as_bytes())?,
             (_, Some(number)) if !number.is_finite() && !self.settings.encodes_invalid_numbers => {
                 return Err(Error::runtime("Cannot serialise number: must not be NaN or Inf"));
             }
@@ -240,14 +241,26 @@ impl Encoder<'_> {
             || Error::runtime("Cannot serialise table: table key must be a number or string");
         let key = self.lua.coerce_string(key)?.ok_or_else(invalid)?;
         self.out.extend((!is_first).then_some(b','));
-        encode_string(&key.as_bytes(), &mut self.out);
+        self.string(&key.as_bytes())?;
         self.out.push(b':');
+        Ok(())
+    }
+
+    fn string(&mut self, text: &[u8]) -> Result<()> {
+        /// The bytes between two checks of the limits.
+        const PIECE_LEN: usize = 4096;
+
+        self.out.push(b'"');
+        for piece in text.chunks(PIECE_LEN) {
+            escape(piece, &mut self.out);
+            check_len(self.lua, self.run, self.out.len())?;
+        }
+        self.out.push(b'"');
         Ok(())
     }
 }
 
-fn encode_string(text: &[u8], out: &mut Vec<u8>) {
-    out.push(b'"');
+fn escape(text: &[u8], out: &mut Vec<u8>) {
     for &byte in text {
         match byte {
             b'"' | b'\\' | b'/' => out.extend([b'\\', byte]),
@@ -257,16 +270,13 @@ fn encode_string(text: &[u8], out: &mut Vec<u8>) {
             ..0x20 | 0x7f => out.extend(format!("\\u{byte:04x}").bytes()),
             _ => out.push(byte),
         }
-        if check_len(out.len()).is_err() {
-            return; // The caller makes the same check and reports it.
-        }
     }
-    out.push(b'"');
 }
 
 /// Builds Lua values while parsing, so that they count against the interpreter's memory limit.
 struct Decoder<'a> {
     lua: &'a Lua,
+    run: &'a Run,
     settings: Settings,
     text: &'a [u8],
     at: usize,
@@ -394,10 +404,12 @@ impl Decoder<'_> {
             let rest = &self.text[self.at..];
             let plain = &rest[..memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len())];
             self.at += plain.len();
+
             match self.text.get(self.at) {
                 Some(b'"') => {
                     self.at += 1;
                     if !unescaped.is_empty() {
+                        self.run.check_buffer(self.lua, unescaped.len() + plain.len())?;
                         unescaped.extend_from_slice(plain);
                     }
                     let bytes = if unescaped.is_empty() { plain } else { &unescaped };
@@ -407,6 +419,7 @@ impl Decoder<'_> {
                     let escape = unescape(&self.text[self.at..]);
                     let (character, len) =
                         escape.ok_or_else(|| self.error("value", "invalid escape code"))?;
+                    self.run.check_buffer(self.lua, unescaped.len() + plain.len())?;
                     unescaped.extend_from_slice(plain);
                     unescaped.extend(character.encode_utf8(&mut [0; 4]).bytes());
                     self.at += len;

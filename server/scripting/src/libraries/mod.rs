@@ -30,7 +30,7 @@ pub(crate) fn load(lua: &Lua, run: &Rc<Run>, settings: &Rc<JsonSettings>) -> Res
         ("bit", bit::load(lua)?),
         ("cjson", json::load(lua, run, settings)?),
         ("cmsgpack", msgpack::load(lua, run.clone())?),
-        ("struct", structure::load(lua)?),
+        ("struct", structure::load(lua, run.clone())?),
         ("pattern", pattern::load(lua, run)?),
         ("random", random::load(lua)?),
         ("redis", load_redis(lua, run.clone())?),
@@ -125,12 +125,12 @@ fn measure(table: &Table, run: &Run) -> Result<(usize, Option<usize>)> {
     Ok((count, highest))
 }
 
-/// Fails if an encoder has produced too much. Its buffer is outside Lua's memory limit.
-fn check_len(len: usize) -> Result<()> {
+/// Fails if an encoder may not hold `len` bytes.
+fn check_len(lua: &Lua, run: &Run, len: usize) -> Result<()> {
     if len > OUTPUT_LEN_MAX {
         Err(Error::runtime("the encoded value is too large"))
     } else {
-        Ok(())
+        run.check_buffer(lua, len)
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
         if count == 0 {
             return Err(Error::runtime("MessagePack pack needs input."));
         }
-        (1..=count).try_for_each(|at| pack(&run, &arguments.raw_get(at)?, &mut out, 0))?;
+        (1..=count).try_for_each(|at| pack(lua, &run, &arguments.raw_get(at)?, &mut out, 0))?;
         Results::one(lua, &out)
     })?;
     let unpack = lua.create_function(|lua, arguments: Table| {
@@ -55,21 +55,24 @@ fn unpack_limit(lua: &Lua, arguments: Table) -> Result<Table> {
     Ok(results)
 }
 
-fn pack(run: &Run, value: &Value, out: &mut Vec<u8>, depth: usize) -> Result<()> {
+fn pack(lua: &Lua, run: &Run, value: &Value, out: &mut Vec<u8>, depth: usize) -> Result<()> {
     match value {
         Value::Boolean(flag) => encode::write_bool(out, *flag)?,
         Value::String(text) => {
             let bytes = text.as_bytes();
+            check_len(lua, run, out.len() + bytes.len())?;
             encode::write_str_len(out, bytes.len() as u32).into_lua_err()?;
             out.extend_from_slice(&bytes);
         }
-        Value::Table(table) if depth < PACK_DEPTH_MAX => pack_table(run, table, out, depth + 1)?,
+        Value::Table(table) if depth < PACK_DEPTH_MAX => {
+            pack_table(lua, run, table, out, depth + 1)?
+        }
         _ => match number(value) {
             Some(number) => pack_number(number, out).into_lua_err()?,
             None => encode::write_nil(out)?,
         },
     }
-    check_len(out.len())
+    check_len(lua, run, out.len())
 }
 
 /// Packs a number in the shortest form that keeps its value.
@@ -83,16 +86,16 @@ fn pack_number(number: f64, out: &mut Vec<u8>) -> std::result::Result<(), encode
     }
 }
 
-fn pack_table(run: &Run, table: &Table, out: &mut Vec<u8>, depth: usize) -> Result<()> {
+fn pack_table(lua: &Lua, run: &Run, table: &Table, out: &mut Vec<u8>, depth: usize) -> Result<()> {
     let (count, highest) = measure(table, run)?;
     if highest == Some(count) {
         encode::write_array_len(out, count as u32).into_lua_err()?;
-        return table.sequence_values().try_for_each(|value| pack(run, &value?, out, depth));
+        return table.sequence_values().try_for_each(|value| pack(lua, run, &value?, out, depth));
     }
     encode::write_map_len(out, count as u32).into_lua_err()?;
     table.for_each(|key: Value, value: Value| {
-        pack(run, &key, out, depth)?;
-        pack(run, &value, out, depth)
+        pack(lua, run, &key, out, depth)?;
+        pack(lua, run, &value, out, depth)
     })
 }
 

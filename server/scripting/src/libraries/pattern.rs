@@ -75,7 +75,7 @@ pub(super) fn load(lua: &Lua, run: &Rc<Run>) -> Result<Table> {
         let pattern = pattern.as_bytes();
         let mut matcher = Matcher::new(&replacing, &subject, &pattern);
         let limit = limit.map_or(usize::MAX, |limit| limit as usize);
-        let (result, count) = matcher.replace(&with.as_bytes(), limit)?;
+        let (result, count) = matcher.replace(lua, &with.as_bytes(), limit)?;
         Ok((lua.create_string(result)?, count))
     })?;
 
@@ -335,7 +335,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// Replaces up to `limit` matches with a template, and returns the result and their number.
-    fn replace(&mut self, template: &[u8], limit: usize) -> Result<(Vec<u8>, usize)> {
+    fn replace(&mut self, lua: &Lua, template: &[u8], limit: usize) -> Result<(Vec<u8>, usize)> {
         let limit = if self.pattern.starts_with(b"^") { limit.min(1) } else { limit };
         let mut result = Vec::new();
         let mut count = 0;
@@ -344,19 +344,22 @@ impl<'a> Matcher<'a> {
         while count < limit
             && let Some(found) = self.search(from, true)?
         {
+            self.run.check_buffer(lua, result.len() + found.start - copied)?;
             result.extend_from_slice(&self.subject[copied..found.start]);
-            self.expand(template, &found, &mut result)?;
+            self.expand(lua, template, &found, &mut result)?;
             self.captures.clear();
             count += 1;
             copied = found.end;
             from = found.end.max(found.start + 1);
         }
+        self.run.check_buffer(lua, result.len() + self.subject.len() - copied)?;
         result.extend_from_slice(&self.subject[copied..]);
         Ok((result, count))
     }
 
     fn expand(
         &mut self,
+        lua: &Lua,
         mut template: &[u8],
         found: &Range<usize>,
         out: &mut Vec<u8>,
@@ -380,10 +383,7 @@ impl<'a> Matcher<'a> {
                 _ => out.push(escaped.unwrap_or(byte)),
             }
 
-            // The buffer is outside Lua's memory limit.
-            if out.len() > self.run.memory_max.get() {
-                return Err(Error::MemoryError("not enough memory".into()));
-            }
+            self.run.check_buffer(lua, out.len())?;
         }
         Ok(())
     }

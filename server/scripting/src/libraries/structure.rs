@@ -11,9 +11,12 @@
 //! | `s` | string that ends with a zero byte |
 //! | `cn` | string of `n` bytes; `c0` packs a whole string, and unpacks as many bytes as the previous value says |
 
+use std::rc::Rc;
+
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use super::{Results, check_len, number};
+use crate::run::Run;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
@@ -35,9 +38,9 @@ struct Field {
     is_big_endian: bool,
 }
 
-pub(super) fn load(lua: &Lua) -> Result<Table> {
+pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
     lua.create_table_from([
-        ("pack", lua.create_function(pack)?),
+        ("pack", lua.create_function(move |lua, arguments| pack(lua, &run, arguments))?),
         ("unpack", lua.create_function(unpack)?),
         ("size", lua.create_function(size)?),
     ])
@@ -100,7 +103,7 @@ fn take_count(format: &mut &[u8], default: usize) -> Result<usize> {
     count.map(|count| count as usize).map_err(|_| Error::runtime("integral size overflow"))
 }
 
-fn pack(lua: &Lua, arguments: Table) -> Result<Table> {
+fn pack(lua: &Lua, run: &Run, arguments: Table) -> Result<Table> {
     let mut out = Vec::new();
     let mut position = 1;
     for field in parse(&arguments.raw_get(1)?)? {
@@ -111,12 +114,14 @@ fn pack(lua: &Lua, arguments: Table) -> Result<Table> {
             Kind::Bytes | Kind::Terminated => {
                 let text = arguments.raw_get::<LuaString>(position)?.as_bytes();
                 let len = if field.size == 0 { text.len() } else { field.size };
-                out.extend(text.get(..len).ok_or(Error::runtime("string too short"))?);
+                let bytes = text.get(..len).ok_or(Error::runtime("string too short"))?;
+                check_len(lua, run, out.len() + len)?;
+                out.extend(bytes);
                 out.extend((field.kind == Kind::Terminated).then_some(0));
             }
             _ => pack_number(field, arguments.raw_get(position)?, &mut out),
         }
-        check_len(out.len())?;
+        check_len(lua, run, out.len())?;
     }
     Results::one(lua, &out)
 }
