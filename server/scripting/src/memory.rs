@@ -49,7 +49,7 @@ impl Pool {
     }
 }
 
-/// What the interpreter of one thread has taken from a pool. Dropping it gives that back.
+/// The part of a pool that the interpreter of one thread has taken. Dropping it gives that back.
 #[derive(Debug, Default)]
 pub(crate) struct Share {
     pool: Arc<Pool>,
