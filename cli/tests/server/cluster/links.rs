@@ -170,11 +170,12 @@ fn a_write_that_has_waited_behind_slow_work_is_repeated_after_a_failover() {
     let end = seconds(&follower.ask("time")) + 11;
     follower.send(&format!(
         "eval \"local is_early = tonumber(redis.call('time')[1]) < {end} \
-         while is_early do redis.call('ping') end return redis.call('incr', KEYS[1])\" 1 count"
+         redis.call('strlen', KEYS[1]) while is_early do redis.call('ping') end \
+         return redis.call('incr', KEYS[1])\" 1 count"
     ));
 
     let mut observer = cluster.client(leader);
-    observer.await_word("set other 1", "-BUSY");
+    observer.await_word("info commandstats", "cmdstat_strlen");
     observer.await_reply("time", |time| seconds(time) >= end);
     cluster.kill(leader);
 

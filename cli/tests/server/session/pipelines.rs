@@ -7,7 +7,8 @@ use crate::common::node::Node;
 
 const INCREMENT: &str = r#"eval "return redis.call('incr', 'n')" 0"#;
 /// It takes hours to reach the limit on instructions.
-const ENDLESS: &str = r#"eval "local s = ('x'):rep(1e4) while true do redis.sha1hex(s) end" 0"#;
+const ENDLESS: &str = "eval \"redis.call('strlen', 'n') local s = ('x'):rep(1e4) \
+                       while true do redis.sha1hex(s) end\" 0";
 
 fn mixed(client: &mut Client) {
     let exchanges = [
@@ -109,8 +110,10 @@ fn a_client_that_leaves_during_a_slow_script_takes_no_element() {
     waiter.send("blpop q 0");
     other.await_word("info clients", "blocked_clients:1");
 
+    // A write that ran before the script in the same round would wait for it, and not be refused.
     let mut slow = cluster.client(leader);
     slow.send(ENDLESS);
+    cluster.client(leader).await_word("info commandstats", "cmdstat_strlen");
     other.await_word("incr n", "-BUSY");
     drop(waiter);
     other.await_word("info clients", "blocked_clients:0");
