@@ -162,12 +162,13 @@ fn a_write_that_has_waited_behind_slow_work_is_repeated_after_a_failover() {
     let leader = cluster.leader();
     let mut follower = cluster.client((leader + 1) % 3);
     follower.await_answer("set count 0", "OK");
-    follower.await_answer("config set write-timeout-ms 1400", "OK");
+    follower.await_answer("config set write-timeout-ms 1000", "OK");
 
     // The write is in the slow script, because a queued one could be refused with `BUSY`. A script
     // has ten times the timeout and is repeated for two thirds of that, which ends before `end`.
+    // The default `stall-max-ms` would stop the script after ten seconds.
     let seconds = |time: &str| time.split(' ').next().unwrap().parse::<u64>().unwrap();
-    let end = seconds(&follower.ask("time")) + 11;
+    let end = seconds(&follower.ask("time")) + 8;
     follower.send(&format!(
         "eval \"local is_early = tonumber(redis.call('time')[1]) < {end} \
          redis.call('strlen', KEYS[1]) while is_early do redis.call('ping') end \
