@@ -445,6 +445,13 @@ async fn await_entries(
         }
         let route = &connection.state.route;
         if route.store().group().is_closed() && !route.is_sharded() {
+            // The keys may have moved to another group before this one was retired.
+            if connection.state.is_proxied {
+                lanes::end(connection, WITHDRAWN).await;
+            }
+            if forwarding::may_borrow_proxy(connection) {
+                return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
+            }
             return Err(CLOSED.into());
         }
 
