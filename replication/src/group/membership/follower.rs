@@ -188,7 +188,7 @@ impl PlanFollower {
         let read = self.report_departures(plan, status, changes);
         let step = match steps::next(plan, status, suspected) {
             Some(Step::Change(mut changes)) => {
-                self.postpone_removals(map, status, &mut changes);
+                self.postpone_removals(map, status, suspected, &mut changes);
                 let has_changes = !changes.is_empty();
                 has_changes.then_some(Event::ChangeMembership { token: CHANGE_TOKEN, changes })
             }
@@ -206,6 +206,7 @@ impl PlanFollower {
         &mut self,
         map: &ClusterMap,
         status: &Status,
+        suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MembershipChange>,
     ) {
         if self.grace_ticks == 0 {
@@ -216,7 +217,9 @@ impl PlanFollower {
         let has_additions = changes.iter().any(|change| matches!(change, MembershipChange::Set(_)));
         let may_have_clients = |id: ReplicaId| {
             let peer = status.peers.iter().find(|peer| peer.id == id);
-            peer.is_some_and(|peer| peer.is_active && peer.role == MemberRole::Voter)
+            // A new leader may not have heard yet from the node that has made way for it.
+            let is_up = !suspected.contains(&NodeId::hosting(id));
+            peer.is_some_and(|peer| (peer.is_active || is_up) && peer.role == MemberRole::Voter)
                 && plan.placement_on(NodeId::hosting(id)).is_none()
         };
 

@@ -1,5 +1,6 @@
 //! A member that resigns, stops, leaves or is deposed. Node 1 leads at first.
 
+use strandline_replication::ReplicaId;
 use strandline_replication::group::{Input, NodeId};
 
 use crate::common::member_rules::{self, start};
@@ -17,6 +18,25 @@ fn a_leader_closes_only_when_it_has_a_successor() {
 #[test]
 fn a_node_that_leaves_the_cluster_refuses_writes() {
     member_rules::write_on_a_leaving_node();
+}
+
+/// Regression test: the successor took it for dead, so it had no time to hand over its clients.
+#[test]
+fn a_leader_that_leaves_gets_its_grace_period_before_its_successor_has_heard_it() {
+    let mut groups = start();
+    for member in groups.running.values_mut() {
+        member.set_removal_grace_ticks(100);
+    }
+
+    groups.remove(1);
+    while groups.running[&1].is_leader() {
+        groups.advance();
+    }
+    groups.frozen.insert(1);
+    groups.rounds(50);
+    assert!(groups.status(2).membership.contains(ReplicaId(1)));
+
+    groups.until("1 is removed", |groups| !groups.status(2).membership.contains(ReplicaId(1)));
 }
 
 #[test]
