@@ -3,12 +3,15 @@
 //! Broadcasts are not logged, so nothing repairs the loss of one. The sender numbers them from 1 for
 //! each recipient and term, which reveals a gap. It also repeats the last number regularly, even
 //! when it no longer leads, which reveals the loss of the last ones.
+//!
+//! The numbers belong to one replica. A later one on the same node has missed none of them.
 
 use std::collections::BTreeMap;
 
 use strandline_disk::canary;
 
 use super::{Effects, Execution, NodeId, NodeList, PeerMessage};
+use crate::ReplicaId;
 
 /// The interval at which the last numbers are repeated.
 const COUNT_INTERVAL_US: u64 = 200_000;
@@ -19,6 +22,8 @@ type Counts = BTreeMap<NodeId, (u64, u64)>;
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
     sent: Counts,
+    /// The replica that the numbers in `sent` belong to.
+    recipients: BTreeMap<NodeId, ReplicaId>,
     received: Counts,
     repeated_at_us: Option<u64>,
     /// The term, number and bytes of a broadcast that waits until a loss before it is reported.
@@ -26,9 +31,14 @@ pub(super) struct Broadcasts {
 }
 
 impl Broadcasts {
-    /// Numbers a broadcast for `to`. The serial numbers of rounds have gaps.
-    pub(super) fn number(&mut self, to: NodeId, message: &mut PeerMessage) {
+    /// Numbers a broadcast for `replica`. The serial numbers of rounds have gaps.
+    pub(super) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
+            let to = NodeId::hosting(replica);
+            if self.recipients.insert(to, replica) != Some(replica) {
+                self.sent.remove(&to);
+            }
+
             *serial = count_in(&self.sent, to, *term) + 1;
             self.sent.insert(to, (*term, *serial));
         }
@@ -77,7 +87,14 @@ impl Broadcasts {
     }
 
     /// Repeats the last numbers, if that is due. `term` is this replica's.
-    pub(super) fn tick(&mut self, term: u64, nodes: &NodeList, now_us: u64, effects: &mut Effects) {
+    pub(super) fn tick(
+        &mut self,
+        term: u64,
+        nodes: &NodeList,
+        is_member: impl Fn(ReplicaId) -> bool,
+        now_us: u64,
+        effects: &mut Effects,
+    ) {
         if self.repeated_at_us.is_some_and(|at_us| now_us < at_us + COUNT_INTERVAL_US) {
             return;
         }
@@ -85,8 +102,16 @@ impl Broadcasts {
 
         // A member can be missing from the list, and its numbers must not start again in a term.
         self.sent.retain(|node, (sent_in, _)| *sent_in == term || nodes.get(*node).is_some());
+        self.recipients.retain(|node, _| self.sent.contains_key(node));
+        self.repeat(is_member, effects);
+    }
+
+    /// Repeats the last numbers now.
+    pub(super) fn repeat(&self, is_member: impl Fn(ReplicaId) -> bool, effects: &mut Effects) {
         for (&to, &(term, count)) in &self.sent {
-            effects.messages.push((to, PeerMessage::BroadcastCount { term, count }));
+            if is_member(self.recipients[&to]) {
+                effects.messages.push((to, PeerMessage::BroadcastCount { term, count }));
+            }
         }
     }
 }
@@ -119,6 +144,25 @@ mod tests {
         ] {
             assert_eq!(broadcasts.reveals_loss(NodeId(from), &message), is_loss, "{message:?}");
         }
+    }
+
+    /// Regression test: a node whose replica had left and returned disconnected its subscribers.
+    #[test]
+    fn a_new_replica_gets_no_numbers_of_an_earlier_one_on_its_node() {
+        let nodes = NodeList::parse_peers(1, "1=host:1,2=host:2").unwrap();
+        let [old, new] = [2, (1 << 32) | 2].map(ReplicaId);
+        let mut message = PeerMessage::Broadcast { term: 1, serial: 0, bytes: Vec::new() };
+        let mut sender = Broadcasts::default();
+        sender.number(old, &mut message);
+
+        for (member, now_us, counts) in [(old, 0, 1), (new, COUNT_INTERVAL_US, 0)] {
+            let mut effects = Effects::default();
+            sender.tick(1, &nodes, |id| id == member, now_us, &mut effects);
+            assert_eq!(effects.messages.len(), counts);
+        }
+
+        sender.number(new, &mut message);
+        assert!(!Broadcasts::default().reveals_loss(NodeId(1), &message));
     }
 
     #[test]

@@ -733,7 +733,8 @@ impl GroupMember {
 
         self.forwarding.expire(self.term, self.leader.is_some(), steady_us);
         self.forwarding.query(self.term, steady_us, effects);
-        self.broadcasts.tick(self.term, &self.nodes, steady_us, effects);
+        let is_member = |id| self.replica.status().membership.contains(id);
+        self.broadcasts.tick(self.term, &self.nodes, is_member, steady_us, effects);
 
         if self.is_leader() && self.clock.lead(steady_us) {
             self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
@@ -866,9 +867,19 @@ impl GroupMember {
     fn follow_map(&mut self, effects: &mut Effects) {
         let Some(map) = self.map.as_ref().filter(|_| !self.replica.has_stopped()) else { return };
         let changes = &mut effects.map_changes;
-        match self.follower.review(&mut self.replica, map, &self.suspected, changes) {
-            Ok(events) => events.into_iter().for_each(|event| self.step_replica(event, effects)),
-            Err(error) => self.note(Err(error)),
+        let events = match self.follower.review(&mut self.replica, map, &self.suspected, changes) {
+            Ok(events) => events,
+            Err(error) => return self.note(Err(error)),
+        };
+
+        for event in events {
+            // A learner has missed the broadcasts from before it was opened. It must find that out
+            // before it votes, because it then gets subscribers, which the report would disconnect.
+            if matches!(event, Event::ChangeMembership { .. }) {
+                let membership = self.replica.status().membership;
+                self.broadcasts.repeat(|id| membership.contains(id), effects);
+            }
+            self.step_replica(event, effects);
         }
     }
 
@@ -1178,9 +1189,11 @@ impl GroupMember {
         {
             let status = self.replica.status();
             let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
-            for node in other_hosts(status.id, peers.map(|peer| peer.id)) {
+            let ids = peers.map(|peer| peer.id);
+            for node in other_hosts(status.id, ids.clone()) {
+                let newest = ids.clone().filter(|id| NodeId::hosting(*id) == node).max();
                 let mut copy = message.clone();
-                self.broadcasts.number(node, &mut copy);
+                self.broadcasts.number(newest.expect("the node hosts a peer"), &mut copy);
                 effects.messages.push((node, copy));
             }
         }
