@@ -313,7 +313,13 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
         } else {
             "role:slave\r\nmaster_host:\r\nmaster_port:0\r\nmaster_link_status:down"
         };
-        return write!(out, "{role}\r\nconnected_slaves:0\r\n");
+        write!(out, "{role}\r\nconnected_slaves:0\r\n")?;
+
+        // An import recognises the members of its destination by this field.
+        if let Some(node) = core.node() {
+            write!(out, "cluster_id:{}\r\n", node.cluster_id())?;
+        }
+        return Ok(());
     };
     let group = store.group();
     let applied = group.db().applied();
