@@ -3,9 +3,11 @@
 use clap::Subcommand;
 use strandline_server::core::events::{Event, Record};
 use strandline_server::monitor::alerts::Channel;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
 
 use super::config::flags::SettingFlags;
-use super::error::{Error, Result};
+use super::server_error::explain;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -24,8 +26,8 @@ pub(super) enum Command {
 
 /// Makes one attempt per channel. Returns whether all of them succeeded.
 pub(super) fn run(Command::Test { json, settings }: &Command) -> Result<bool> {
-    let config = settings.load()?;
-    let channels = Channel::all(&config)?;
+    let config = settings.load().map_err(explain)?;
+    let channels = Channel::all(&config).map_err(explain)?;
     if channels.is_empty() {
         let reason = "no channel is configured: pass the server's --config, or --notify-script or \
                       --notify-webhook";

@@ -1,6 +1,6 @@
 //! Checks that the simulation finds each canary (injected bug) within its budget of seeds.
 //!
-//! The programs of `strandline fuzz` check the engine's other canaries, in `fuzz/storage`.
+//! The programs of `strandline fuzz` check the engine's other canaries, in `fuzz/crash`.
 //!
 //! Release builds have no canaries, so this file is then empty.
 #![cfg(any(feature = "canary", debug_assertions))]

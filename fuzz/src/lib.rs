@@ -15,8 +15,8 @@ mod seeds;
 mod store;
 mod targets;
 
+pub use crash_fuzzer::Choices;
 pub use seeds::seeds;
-pub use strandline_storage_fuzzer::Choices;
 
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]

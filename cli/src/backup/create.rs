@@ -4,12 +4,12 @@ use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use strandline_client::Reply;
 use strandline_server::backup::state::{JobState, Summary};
+use strandline_toolkit::access::Access;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::{outln, progress_bar};
 
 use super::TICK;
 use crate::cluster::Target;
-use crate::error::{Error, Result};
-use crate::harness::access::Access;
-use crate::harness::progress_bar;
 
 /// Take a backup of a running server or cluster now.
 #[derive(Debug, Args)]
@@ -50,7 +50,7 @@ pub(super) fn run(args: &CreateArgs) -> Result<bool> {
 }
 
 /// Makes the server at `address` take a backup, and returns the result for each group.
-pub(crate) fn take(
+fn take(
     address: &str,
     access: &Access,
     url: Option<&str>,

@@ -5,9 +5,10 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
 use strandline_node::backup::{self, Archive, Backup, Catalog, Layout, Point, Progress, Verified};
+use strandline_toolkit::error::Result;
+use strandline_toolkit::outln;
 
 use super::{TargetArgs, with_progress};
-use crate::error::Result;
 
 /// Delete old backups and the objects that only they need.
 #[derive(Debug, Args)]

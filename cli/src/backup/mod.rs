@@ -3,6 +3,7 @@
 //! Only `backup create` talks to a server. The other subcommands work on the target alone.
 
 mod create;
+mod dump;
 mod inspect;
 mod restore;
 
@@ -12,11 +13,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use strandline_node::backup::{self, Progress, Target};
+use strandline_toolkit::error::{self, Error, Result};
+use strandline_toolkit::{interrupt, progress_bar};
 
-use super::error::{self, Error, Result};
-use super::harness::{interrupt, progress_bar};
-
-pub(super) use create::take;
+pub(crate) use dump::dump;
 pub(crate) use restore::RestoreArgs;
 
 /// How often a progress bar is updated.
@@ -57,7 +57,7 @@ impl TargetArgs {
 }
 
 /// Opens a target whose backups are encrypted with the key in `key_file`, if there is one.
-pub(crate) fn open_target(url: &str, key_file: Option<&Path>) -> backup::Result<Target> {
+fn open_target(url: &str, key_file: Option<&Path>) -> backup::Result<Target> {
     Ok(Target::open(url)?.with_key(key_file.map(backup::read_key).transpose()?))
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn restore(args: &RestoreArgs) -> ExitCode {
 }
 
 /// Runs an operation on another thread, shows its progress, and cancels it on a signal.
-pub(crate) fn with_progress<T: Send>(
+fn with_progress<T: Send>(
     activity: &'static str,
     is_json: bool,
     operation: impl FnOnce(&Progress) -> backup::Result<T> + Send,

@@ -10,10 +10,10 @@ use strandline_node::backup::{Point, Restored};
 use strandline_replication::cluster::joining::Part;
 use strandline_server::backup::restore::{self, Kept, Outcome};
 use strandline_server::config::quoted;
+use strandline_toolkit::error::Result;
+use strandline_toolkit::{outln, temp_dir};
 
 use super::{TargetArgs, with_progress};
-use crate::error::Result;
-use crate::harness::temp_dir;
 
 /// The arguments that select a state to restore.
 #[derive(Debug, Args)]

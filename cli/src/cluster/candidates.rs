@@ -6,9 +6,10 @@ use indicatif::{HumanBytes, HumanCount};
 use serde_json::json;
 use strandline_replication::cluster::RuleStage;
 use strandline_server::monitor::status::{PrefixUsage, Snapshot};
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
 
 use super::Target;
-use crate::error::{Error, Result};
 
 /// How long to wait for nodes that are still reading their samples from a slow disk.
 const SAMPLE_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-
-use crate::error::{Error, Result};
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
 
 /// Generate a certificate authority and a TLS certificate for the nodes.
 #[derive(Debug, Args)]
@@ -57,7 +57,7 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
 
 /// Generates the certificate `name` for `hosts` in `dir` and returns the paths of the files.
 #[cfg(feature = "tls")]
-pub(crate) fn make_in(dir: &Path, name: &str, hosts: &[&str]) -> Result<Vec<PathBuf>> {
+fn make_in(dir: &Path, name: &str, hosts: &[&str]) -> Result<Vec<PathBuf>> {
     std::fs::create_dir_all(dir).map_err(Error::path("create directory", dir))?;
     let now_s = strandline_node::clock::now_ms() / 1000;
     let made = strandline_node::transport::tls::make_certificates(dir, name, hosts, now_s);
@@ -66,6 +66,6 @@ pub(crate) fn make_in(dir: &Path, name: &str, hosts: &[&str]) -> Result<Vec<Path
 
 /// Fails, because this build has no TLS support.
 #[cfg(not(feature = "tls"))]
-pub(crate) fn make_in(_: &Path, _: &str, _: &[&str]) -> Result<Vec<PathBuf>> {
+fn make_in(_: &Path, _: &str, _: &[&str]) -> Result<Vec<PathBuf>> {
     Err(Error::Refused { reason: "this program was built without TLS".into() })
 }

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use strandline_server::monitor::status::Snapshot;
+use strandline_toolkit::error::Result;
+use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::is_transient;
-use crate::error::Result;
 
 /// How long to wait for the first election. The node may have to convert its data first.
 const FOUNDING_MAX: Duration = Duration::from_secs(120);

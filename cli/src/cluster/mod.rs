@@ -18,14 +18,8 @@ mod upgrade;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-
-use super::error;
-use super::harness::access::Access;
-
-pub(crate) use certificates::make_in as make_certificates;
-pub(crate) use query::{decode_snapshot, slots_of};
-
-const DEFAULT_NODE: &str = "127.0.0.1:6379";
+use strandline_toolkit::access::{Access, DEFAULT_NODE};
+use strandline_toolkit::error;
 
 /// The longest timeout: one day.
 const SECONDS_MAX: u64 = 86_400;

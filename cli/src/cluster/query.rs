@@ -3,9 +3,9 @@
 use strandline_client::{Failure, Reply};
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use strandline_server::monitor::status::{GroupStatus, Snapshot};
+use strandline_toolkit::error::{Error, Result};
 
 use super::Target;
-use crate::error::{Error, Result};
 
 impl Target {
     /// Returns the same target with another node.
@@ -74,7 +74,7 @@ pub(super) fn is_transient(error: &Error) -> bool {
 }
 
 /// Decodes the reply to `STATUS`.
-pub(crate) fn decode_snapshot(reply: &Reply) -> Result<Snapshot> {
+pub(super) fn decode_snapshot(reply: &Reply) -> Result<Snapshot> {
     let unexpected = |reply| Error::UnexpectedReply { command: "STATUS", reply };
     let json = match reply {
         Reply::Bulk(json) => json,
@@ -103,7 +103,7 @@ pub(super) fn slot_set(ranges: &[[u16; 2]]) -> SlotSet {
 }
 
 /// Returns the slots of a group, which are none if its database is not sharded.
-pub(crate) fn slots_of(group: &GroupStatus) -> SlotSet {
+pub(super) fn slots_of(group: &GroupStatus) -> SlotSet {
     slot_set(group.slots.as_deref().unwrap_or_default())
 }
 

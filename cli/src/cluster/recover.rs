@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use strandline_client::Reply;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
 
 use super::Target;
-use crate::error::{Error, Result};
 
 /// How long to wait for the rebuilt groups. Each survivor must first apply its whole log.
 const RESUME_MAX: Duration = Duration::from_secs(120);

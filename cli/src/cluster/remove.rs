@@ -11,11 +11,11 @@ use clap::Args;
 use serde_json::json;
 use strandline_client::Reply;
 use strandline_server::monitor::status::{GroupStatus, Snapshot};
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::{outln, output};
 
 use super::Target;
 use super::query::{has_planned_groups, refusal};
-use crate::error::{Error, Result};
-use crate::output;
 
 /// How often to poll the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

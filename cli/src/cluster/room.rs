@@ -3,8 +3,7 @@
 use indicatif::HumanBytes;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_server::monitor::status::{GroupStatus, PrefixStatus, Snapshot};
-
-use crate::error::{Error, Result};
+use strandline_toolkit::error::{Error, Result};
 
 /// Fails if a node would need more space than it has. The servers pace a gather by their free
 /// space anyway, but would then stop halfway, with little room left for clients.

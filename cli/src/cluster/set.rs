@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 use strandline_server::monitor::status::GroupStatus;
+use strandline_toolkit::error::Result;
+use strandline_toolkit::outln;
 
 use super::Target;
 use super::status::{describe_mode, describe_settings, in_sync};
-use crate::error::Result;
 
 /// How long to wait for all replicas to confirm the commit rule `all`.
 const CONFIRM_MAX: Duration = Duration::from_secs(15);

@@ -7,11 +7,12 @@ use indicatif::ProgressBar;
 use strandline_replication::cluster::SlotSet;
 use strandline_server::cluster::moves::parse_slots;
 use strandline_server::monitor::status::{GroupStatus, Snapshot};
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::{slot_set, slots_of};
 use super::status::{describe_slots, move_line};
-use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

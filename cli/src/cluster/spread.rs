@@ -11,12 +11,13 @@ use serde_json::json;
 use strandline_replication::cluster::planner::POSTPONED;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage};
 use strandline_server::monitor::status::{BlockReport, PrefixStatus, Snapshot};
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
+use strandline_toolkit::output::print_error;
 
 use super::Target;
 use super::query::is_transient;
 use super::status::describe_prefix;
-use crate::error::{Error, Result};
-use crate::output::print_error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The least time between two lines of progress.

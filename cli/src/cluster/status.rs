@@ -15,10 +15,11 @@ use strandline_server::monitor::status::{
     Backlog, GroupStatus, LoadReport, Member, MoveStatus, NodeStatus, PrefixStatus, PrefixUsage,
     Snapshot, VersionStatus,
 };
+use strandline_toolkit::error::Result;
+use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::{decode_snapshot, is_transient, slot_set, slots_of};
-use crate::error::Result;
 
 /// More ranges than this are left out of a line.
 const RANGES_SHOWN_MAX: usize = 6;

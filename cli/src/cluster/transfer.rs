@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use strandline_client::Reply;
 use strandline_server::monitor::status::Snapshot;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::{has_planned_groups, refusal};
-use crate::error::{Error, Result};
 
 /// How long to wait for a leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(10);

@@ -1,7 +1,9 @@
 //! `strandline cluster upgrade`: raises the cluster version at the end of a rolling upgrade.
 
+use strandline_toolkit::error::Result;
+use strandline_toolkit::outln;
+
 use super::Target;
-use crate::error::Result;
 
 pub(super) fn run(target: &Target) -> Result<bool> {
     let before = target.member_snapshot()?.cluster_version.unwrap_or_default().active;

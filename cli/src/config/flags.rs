@@ -8,9 +8,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint, value_parser};
 use strandline_server::config::{
     self, Config, ConfigError, Kind, OLD_NAMES, Origin, SECTIONS, Setting,
 };
-
-use crate::error::{Error, Result};
-use crate::harness::process::program;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::program;
 
 /// The settings that `--help` shows.
 const COMMON_SETTINGS: [&str; 12] = [

@@ -5,8 +5,10 @@ pub(super) mod flags;
 use clap::Subcommand;
 use strandline_server::config::{self, Config, Kind};
 use strandline_server::runtime::start;
+use strandline_toolkit::error::Result;
+use strandline_toolkit::outln;
 
-use super::error::Result;
+use super::server_error::explain;
 use flags::SettingFlags;
 
 #[derive(Debug, Subcommand)]
@@ -34,14 +36,16 @@ pub(super) enum Command {
 
 pub(super) fn run(command: &Command) -> Result<()> {
     match command {
-        Command::Check { settings, json } => check(&settings.load()?, *json)?,
-        Command::Show { settings, origin, json } => show(&settings.load()?, *origin, *json),
+        Command::Check { settings, json } => check(&settings.load().map_err(explain)?, *json)?,
+        Command::Show { settings, origin, json } => {
+            show(&settings.load().map_err(explain)?, *origin, *json)
+        }
     }
     Ok(())
 }
 
 fn check(config: &Config, json: bool) -> Result<()> {
-    start::check(config)?;
+    start::check(config).map_err(explain)?;
     let mut ignored = config.without_effect();
     ignored.extend(config.unused().map(|(name, _)| name));
     if json {

@@ -12,8 +12,8 @@ use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
 use strandline_disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 use strandline_node::memory;
-
-use crate::error::{self, Error, Result};
+use strandline_toolkit::error::{self, Error, Result};
+use strandline_toolkit::{out, outln};
 
 /// Every connection, table and segment needs a file descriptor.
 const DESCRIPTORS_MIN: u64 = 10_240;

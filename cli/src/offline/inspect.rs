@@ -11,8 +11,8 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_server::replicaof::store::state_file;
-
-use crate::error::{self, Error, Result};
+use strandline_toolkit::error::{self, Error, Result};
+use strandline_toolkit::{out, outln};
 
 /// Print a file of the store as annotated text.
 #[derive(Debug, Args)]

@@ -17,11 +17,12 @@ use clap::Args;
 use serde_json::{Value, json};
 use strandline_server::config::quoted;
 use strandline_server::replicaof::store::state_file;
+use strandline_toolkit::error::{self, Error, Result};
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::store::{OfflineStore, StoreArgs};
 use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
-use crate::error::{self, Error, REPLACE_NODE, Result};
+use crate::server_error::REPLACE_NODE;
 
 /// Report corruption in the log of a stopped store, and repair it.
 #[derive(Clone, Debug, Args)]

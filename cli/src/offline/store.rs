@@ -12,9 +12,10 @@ use strandline_disk::Disk;
 use strandline_engine::GroupId;
 use strandline_replication::cluster::check_cluster_version;
 use strandline_server::config::quoted;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::{out, outln};
 
 use super::inspect::reading_disk;
-use crate::error::{Error, Result};
 
 /// The name of the log's lock file.
 const LOCK_FILE: &str = "LOCK";

@@ -17,10 +17,10 @@ use strandline_disk::Disk;
 use strandline_engine::{Db, ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
 use strandline_server::replicaof::store::state_file;
+use strandline_toolkit::error::{self, Result};
 use strandline_wal::Tail;
 
 use super::store::{OfflineStore, StoreArgs};
-use crate::error::{self, Result};
 
 /// The file next to the log that holds a cluster node's identity, term and vote.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
@@ -419,9 +419,9 @@ pub(crate) fn describe_flushed(flushed: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
     use std::os::unix::fs::FileExt;
     use strandline_engine::{DbOptions, GroupId, KeyspaceId, state_dir};
+    use strandline_toolkit::error::Error;
     use strandline_wal::Lsn;
     use tempfile::TempDir;
 

@@ -11,18 +11,15 @@ use strandline_server::config::Config;
 use strandline_server::config::logging;
 use strandline_server::connection::descriptors;
 use strandline_server::runtime::start;
+use strandline_toolkit::error::{self, Error, Result};
 
 use super::config::flags::SettingFlags;
-use super::error::{self, Error, Result};
+use super::server_error::explain;
 use service::RuntimeFiles;
 use signals::SignalHandler;
 
-/// The environment variable with which `fuzz cluster` switches on a deliberate bug. Only a build
-/// with the feature `canary` reads it. It is not a setting, so it lacks their prefix.
-pub(super) const CANARY_VARIABLE: &str = "CANARY_OF_STRANDLINE";
-
 pub(super) fn run(settings: &SettingFlags) -> ExitCode {
-    let outcome = settings.load().map_err(Error::from).and_then(|config| {
+    let outcome = settings.load().map_err(explain).and_then(|config| {
         if service::should_detach(&config) {
             return service::detach();
         }
@@ -46,7 +43,10 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
         source,
     })?;
     #[cfg(feature = "canary")]
-    if let Some(number) = std::env::var(CANARY_VARIABLE).ok().and_then(|text| text.parse().ok()) {
+    if let Some(number) = std::env::var(strandline_cluster_fuzzer::CANARY_VARIABLE)
+        .ok()
+        .and_then(|text| text.parse().ok())
+    {
         tracing::warn!("canary {number} is on: this server has a deliberate bug");
         strandline_disk::canary::switch_on(number);
     }
@@ -59,7 +59,7 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     preflight::run(&config)?;
     descriptors::raise(config.maxclients);
 
-    let mut node = start::start(config.clone())?;
+    let mut node = start::start(config.clone()).map_err(explain)?;
     signals.attach(node.server());
     let _files = RuntimeFiles::create(&config);
     announce_ready(&config, &node);
@@ -67,11 +67,11 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
         runtime.block_on(node.server().shutdown.asked());
         if signals.is_stopping() || !node.server().shutdown.is_restart() {
             service::notify("STOPPING=1");
-            node.finish()?;
+            node.finish().map_err(explain)?;
             tracing::info!("stopped");
             return Ok(());
         }
-        node = node.restart()?;
+        node = node.restart().map_err(explain)?;
         signals.attach(node.server());
     }
 }

@@ -4,8 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use strandline_engine::Durability;
 use strandline_server::config::{Config, Deployment};
-
-use crate::error::{Error, Result};
+use strandline_toolkit::error::{Error, Result};
 
 /// Logs warnings about `config`. Fails if the server would come up empty next to Redis's data.
 pub(super) fn run(config: &Config) -> Result<()> {

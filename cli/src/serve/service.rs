@@ -12,9 +12,8 @@ use std::process::{Command, ExitCode, Stdio};
 
 use rustix::net::{SendFlags, SocketAddrUnix};
 use strandline_server::config::Config;
-
-use crate::error::{EXIT_CANNOT, Error, Result};
-use crate::harness::process::program;
+use strandline_toolkit::error::{EXIT_CANNOT, Error, Result};
+use strandline_toolkit::{out, program};
 
 /// The environment variable that marks the background copy of the process.
 const DETACHED: &str = "_STRANDLINE_DETACHED";

@@ -11,10 +11,10 @@ use rustix::process::{WaitOptions, wait};
 use strandline_server::config::logging;
 use strandline_server::connection::Server;
 use strandline_server::runtime::start;
+use strandline_toolkit::error::{Error, Result};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::flags::SettingFlags;
-use crate::error::{Error, Result};
 
 /// How often PID 1 reaps orphans. Reacting to SIGCHLD instead would race with any thread that is
 /// waiting for its own child.

@@ -1,6 +1,6 @@
 //! Runs the programs of `strandline fuzz`, which compare the public store with a model.
 
-use strandline_storage_fuzzer::{Program, Tally, run_here};
+use crash_fuzzer::{Program, Tally, run_here};
 
 /// Runs the `store_model` target on one input.
 pub(crate) fn run(input: &[u8]) {

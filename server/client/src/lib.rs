@@ -23,3 +23,7 @@ pub use failure::{Cause, Failure};
 pub use reply::Reply;
 pub use scanner::{REPLY_LEN_MAX, Scanner, split_array, split_replies};
 pub use tls::{NameCheck, Tls, TlsError, TlsFiles};
+
+/// The name of the library with which an import introduces itself. The trial of a prefix does not
+/// count its requests, because it learns a new rule only after a moment, and then follows it.
+pub const IMPORT_LIBRARY: &str = "strandline-import";

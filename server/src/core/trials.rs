@@ -14,10 +14,6 @@ use super::Core;
 use super::routing::Slots;
 use crate::sync::lock;
 
-/// The name of the library with which an import introduces itself. Its requests are not counted,
-/// because it learns a new rule only after a moment, and then follows it.
-pub const IMPORT_LIBRARY: &str = "strandline-import";
-
 /// An example shows at most this many commands, keys of a command and bytes of a key.
 const COMMANDS_MAX: usize = 12;
 const KEYS_MAX: usize = 6;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use strandline_client::{Cause, Failure, split_array};
+use strandline_client::{Cause, Failure, IMPORT_LIBRARY, split_array};
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::resp::Args;
@@ -28,7 +28,7 @@ use crate::connection::{Connection, Step, admission};
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Division, refusal_text};
-use crate::core::trials::{Example, IMPORT_LIBRARY};
+use crate::core::trials::Example;
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
 use crate::proxy::{Caller, Cluster, OK, Opening, OwnCommands, Piece, Proxy, Scope, encode_error};

@@ -1,0 +1,182 @@
+//! The durability benchmark, which is also `strandline bench`: measures this build on this machine.
+//!
+//! Without a subcommand it reports what durability costs, and the scaling with threads.
+//! `recovery` measures how fast a store opens after a crash.
+//!
+//! Each run uses a new temporary directory under `--dir`. Compare only results from the same
+//! machine, directory and minute. `strandline doctor` shows what the disk can do.
+
+#![deny(clippy::print_stdout)]
+
+mod data_set;
+mod disk;
+mod durability;
+mod facts;
+mod kv;
+mod measure;
+mod recovery;
+mod scaling;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use strandline_disk::SyncMethod;
+use strandline_disk::real::probe::PREFERENCE_ORDER;
+use strandline_disk::simulated::Random;
+use strandline_toolkit::error::{self, Error, Result};
+use strandline_toolkit::output::print_error;
+use strandline_toolkit::{interrupt, out, outln, require_free_space, temp_dir};
+use tempfile::TempDir;
+
+/// The maximum duration of a run.
+const SECONDS_MAX: u64 = 3600;
+/// The maximum value size. Larger values would mostly measure memory bandwidth.
+const VALUE_BYTES_MAX: u64 = 16 << 20;
+
+/// The room that a store needs apart from its data: the WAL's segments and the reserve.
+const OVERHEAD_BYTES: u64 = 256 << 20;
+/// The data for which a benchmark needs room if it writes for a time, and not a known amount.
+const TIMED_DATA_BYTES: u64 = 128 << 20;
+
+/// Flags of `bench`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct BenchArgs {
+    /// The one layer to measure.
+    #[command(subcommand)]
+    target: Option<Target>,
+    /// The flags without a subcommand.
+    #[command(flatten)]
+    durability: durability::DurabilityArgs,
+}
+
+/// Flags of every benchmark.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CommonArgs {
+    /// Where to create the temporary directory. The default is the system's temporary directory,
+    /// or /var/tmp if that is in memory.
+    #[arg(long)]
+    dir: Option<PathBuf>,
+    /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
+    /// default is to probe the disk.
+    #[arg(long = "wal-sync-method", value_parser = parse_sync_method)]
+    sync_method: Option<SyncMethod>,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+impl CommonArgs {
+    /// Returns the directory whose disk is measured.
+    fn dir(&self) -> PathBuf {
+        self.dir.clone().unwrap_or_else(|| {
+            // Many distributions keep /tmp in memory, but /var/tmp must survive a reboot.
+            let usual = std::env::temp_dir();
+            let persistent = PathBuf::from("/var/tmp");
+            let is_chosen = std::env::var_os("TMPDIR").is_some();
+            if !is_chosen && is_tmpfs(&usual) && persistent.is_dir() { persistent } else { usual }
+        })
+    }
+
+    /// Creates a temporary directory, if there is room for a store with `data_bytes` of data.
+    fn temp_dir(&self, data_bytes: u64) -> Result<TempDir> {
+        let dir = self.dir();
+        let temp = temp_dir(Some(&dir), "bench")?;
+
+        // Data can be in the WAL, in a table and in the output of a compaction at once.
+        require_free_space(&dir, OVERHEAD_BYTES + 3 * data_bytes)?;
+        Ok(temp)
+    }
+
+    fn warn_if_in_memory(&self) {
+        if is_tmpfs(&self.dir()) {
+            print_error(format_args!("warning: {}", in_memory_warning(&self.dir())));
+        }
+    }
+
+    /// Returns the options of a store that syncs with the chosen method.
+    fn store_options(&self) -> strandline::Options {
+        strandline::Db::options().with_engine(|engine| engine.sync_method = self.sync_method)
+    }
+}
+
+/// The available benchmarks.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Target {
+    /// Measure how long opening takes after a crash.
+    Recovery(recovery::RecoveryArgs),
+    /// The child process that `recovery` kills.
+    #[command(hide = true)]
+    RecoveryWriter(recovery::WriterArgs),
+}
+
+/// Returns incompressible bytes, which are the same in every run.
+fn noise(len: u64) -> Vec<u8> {
+    let mut bytes = vec![0; to_usize(len)];
+    Random::new(1).fill(&mut bytes);
+    bytes
+}
+
+/// Converts a number that the argument parser has already bounded.
+fn to_usize(number: u64) -> usize {
+    usize::try_from(number).expect("bounded by the parser of arguments")
+}
+
+/// Parses the name of a sync method.
+fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
+    let found = PREFERENCE_ORDER.into_iter().find(|sync_method| sync_method.name() == name);
+    found.ok_or_else(|| {
+        let names: Vec<&str> =
+            PREFERENCE_ORDER.iter().map(|sync_method| sync_method.name()).collect();
+        Error::Usage { reason: format!("unknown sync method; choose one of {}", names.join(", ")) }
+    })
+}
+
+/// Runs a benchmark. Exits with 0 on success, 1 if data read back was wrong, and 3 if it could not
+/// run.
+pub fn run(args: BenchArgs) -> ExitCode {
+    let outcome = interrupt::watch().and_then(|()| match &args.target {
+        None => durability::run(&args.durability),
+        Some(Target::Recovery(args)) => report_recovery(args),
+        Some(Target::RecoveryWriter(args)) => Err(recovery::write_and_wait(args)),
+    });
+    error::exit("bench", outcome)
+}
+
+fn report_recovery(args: &recovery::RecoveryArgs) -> Result<bool> {
+    let facts = recovery::run(args)?;
+    if args.common.json {
+        outln!("{}", facts.json())
+    } else {
+        out!("{}", facts.table())
+    }
+
+    args.common.warn_if_in_memory();
+    Ok(facts.good)
+}
+
+fn in_memory_warning(dir: &Path) -> String {
+    format!(
+        "{} is in memory, so a sync proves nothing and no write survives a power cut. Use --dir to \
+         name a directory on a disk.",
+        dir.display()
+    )
+}
+
+fn is_tmpfs(dir: &Path) -> bool {
+    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+    rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sync_methods_are_found_by_name() {
+        assert_eq!(parse_sync_method("pwritev2").unwrap(), SyncMethod::Pwritev2);
+        let error = parse_sync_method("simulated").expect_err("only for tests");
+        assert!(error.to_string().contains("io_uring"), "{error}");
+    }
+}

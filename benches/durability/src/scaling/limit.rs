@@ -1,0 +1,235 @@
+//! Concludes from the measurements of a step which stage limits it.
+//!
+//! The kernel counts how long the threads ran and how long they were queued for a processor. The
+//! store counts how long it throttled them, how long they waited for room in the WAL, and how long
+//! its syncs took. Any other sleep is taken to be a wait for another thread, in the part of the
+//! work that only one thread can do.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::measure::ThreadTime;
+
+/// Writers are throttled only while background work is behind, so a small share already shows that.
+const THROTTLED_SHARE_MIN: f64 = 0.2;
+/// The processors or the disk are saturated from this share of their limit.
+const SATURATED_SHARE: f64 = 0.85;
+/// Threads get in each other's way if a key takes this many times the processor time that it takes
+/// one thread. Two threads that share a physical core stay below that.
+const CONTENDED_COST_GROWTH: f64 = 2.5;
+/// More threads would help if each spends this share of its time on the work itself.
+const WORKING_SHARE_MIN: f64 = 0.8;
+
+/// Where the time of the threads went. The shares add up to 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Shares {
+    pub running: f64,
+    /// Ready to run, without a processor.
+    pub queued: f64,
+    pub throttled_by_flushes: f64,
+    pub throttled_by_compaction: f64,
+    /// Waiting for room in the WAL.
+    pub wal: f64,
+    /// Waiting for a sync of the WAL.
+    pub syncs: f64,
+    /// Asleep for any other reason.
+    pub serial: f64,
+}
+
+/// The waits that the store has counted, added up over all threads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Waits {
+    pub flushes: Duration,
+    pub compaction: Duration,
+    pub wal: Duration,
+    /// An upper bound.
+    pub syncs: Duration,
+}
+
+impl Shares {
+    /// Divides the time.
+    pub(super) fn of(time: &ThreadTime, waits: Waits) -> Shares {
+        // The parts come from different clocks, and the last is only an upper bound, so each gets
+        // no more than the earlier ones have left.
+        let total = time.total.max(Duration::from_nanos(1));
+        let mut left = total;
+        let mut take = |wanted: Duration| {
+            let part = wanted.min(left);
+            left -= part;
+            part.div_duration_f64(total)
+        };
+
+        Shares {
+            running: take(time.running),
+            queued: take(time.queued),
+            throttled_by_flushes: take(waits.flushes),
+            throttled_by_compaction: take(waits.compaction),
+            wal: take(waits.wal),
+            syncs: take(waits.syncs),
+            serial: take(Duration::MAX),
+        }
+    }
+
+    pub(crate) fn throttled(&self) -> f64 {
+        self.throttled_by_flushes + self.throttled_by_compaction
+    }
+}
+
+/// The measurements that decide the limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Evidence {
+    pub threads: usize,
+    pub time: Shares,
+    pub share_of_disk: f64,
+    pub share_of_processors: f64,
+    /// The threads' processor time for a key, divided by that of one thread.
+    pub cost_growth: f64,
+}
+
+/// The stage that limits throughput.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Limit {
+    Flushes,
+    Compaction,
+    Disk,
+    Wal,
+    Processors,
+    Contention,
+    TooFewThreads,
+    Syncs,
+    SerialPart,
+}
+
+impl Limit {
+    pub(super) fn of(evidence: &Evidence) -> Limit {
+        let time = evidence.time;
+        if time.throttled() >= THROTTLED_SHARE_MIN {
+            let is_for_flushes = time.throttled_by_flushes > time.throttled_by_compaction;
+            return if is_for_flushes { Limit::Flushes } else { Limit::Compaction };
+        }
+        if evidence.share_of_disk >= SATURATED_SHARE {
+            return Limit::Disk;
+        }
+
+        // Threads that spin keep processors as busy as threads that work.
+        if evidence.share_of_processors >= SATURATED_SHARE {
+            let is_contended = evidence.cost_growth >= CONTENDED_COST_GROWTH;
+            return if is_contended { Limit::Contention } else { Limit::Processors };
+        }
+        Limit::of_largest_loss(evidence)
+    }
+
+    /// Names what takes most of the threads' time apart from the work, while processors are idle.
+    fn of_largest_loss(evidence: &Evidence) -> Limit {
+        let time = evidence.time;
+        let working = time.running / evidence.cost_growth.max(1.0);
+        // A lone thread has no other to wait for.
+        let unexplained = if evidence.threads == 1 { time.serial } else { 0.0 };
+        if working + unexplained >= WORKING_SHARE_MIN {
+            return Limit::TooFewThreads;
+        }
+
+        let losses = [
+            (time.throttled_by_flushes, Limit::Flushes),
+            (time.throttled_by_compaction, Limit::Compaction),
+            (time.wal, Limit::Wal),
+            (time.syncs, Limit::Syncs),
+            (time.serial - unexplained, Limit::SerialPart),
+            (time.running - working, Limit::Contention),
+            (time.queued, Limit::Processors),
+        ];
+        let largest = losses.into_iter().max_by(|a, b| a.0.total_cmp(&b.0));
+        largest.expect("there are losses").1
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Limit::Flushes => "flushes",
+            Limit::Compaction => "compaction",
+            Limit::Disk => "disk",
+            Limit::Wal => "WAL",
+            Limit::Processors => "processors",
+            Limit::Contention => "contention",
+            Limit::TooFewThreads => "too few threads",
+            Limit::Syncs => "syncs",
+            Limit::SerialPart => "serial part",
+        }
+    }
+
+    pub(crate) fn explanation(self) -> &'static str {
+        match self {
+            Limit::Flushes => "Flushes are the limit: writers are slowed down until they keep up.",
+            Limit::Compaction => {
+                "Compaction is the limit: writers are slowed down until it keeps up."
+            }
+            Limit::Disk => "The disk is the limit: it syncs or writes as fast as it can.",
+            Limit::Wal => {
+                "The WAL is the limit: writers wait while it fills new segments with zeros, as it \
+                 does in a new store, or writes their records. A faster disk would help."
+            }
+            Limit::Processors => "The processors are the limit: all of them are busy.",
+            Limit::Contention => {
+                "Contention is the limit: a key takes more processor time than on one thread. \
+                 Larger batches or several stores would help."
+            }
+            Limit::TooFewThreads => {
+                "The threads hardly wait, and processors are idle. More would help."
+            }
+            Limit::Syncs => "The latency of a sync is the limit: the threads mostly wait for one.",
+            Limit::SerialPart => {
+                "The serial part of the work is the limit: the threads wait for each other. \
+                 Larger batches or several stores would help."
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Divides 100 ms of which the threads ran, were queued, were throttled for flushes and for
+    /// compaction, waited for the WAL, and can have waited for syncs.
+    fn shares(millis: [u64; 6]) -> Shares {
+        let [running, queued, flushes, compaction, wal, syncs] = millis.map(Duration::from_millis);
+        let time = ThreadTime { total: Duration::from_millis(100), running, queued };
+        Shares::of(&time, Waits { flushes, compaction, wal, syncs })
+    }
+
+    #[test]
+    fn only_sleep_that_nothing_else_explains_is_serial() {
+        assert_eq!(shares([25, 0, 0, 25, 0, 0]).serial, 0.5);
+
+        let synced = shares([25, 25, 0, 0, 0, 500]);
+        assert_eq!((synced.syncs, synced.serial), (0.5, 0.0));
+    }
+
+    #[test]
+    fn each_limit_is_named_from_its_symptoms() {
+        for (threads, millis, share_of_disk, share_of_processors, cost_growth, expected) in [
+            (4, [60, 0, 30, 10, 0, 0], 0.1, 0.3, 1.0, Limit::Flushes),
+            (4, [40, 10, 10, 40, 0, 0], 0.1, 1.0, 1.0, Limit::Compaction),
+            (4, [10, 0, 0, 0, 0, 90], 0.9, 0.1, 1.0, Limit::Disk),
+            (4, [95, 5, 0, 0, 0, 0], 0.1, 0.95, 1.6, Limit::Processors),
+            (4, [3, 10, 0, 0, 0, 90], 0.1, 0.95, 0.3, Limit::Processors),
+            (4, [30, 70, 0, 0, 0, 0], 0.1, 0.3, 1.0, Limit::Processors),
+            (4, [95, 5, 0, 0, 0, 0], 0.1, 0.95, 9.0, Limit::Contention),
+            (4, [90, 0, 5, 0, 0, 0], 0.1, 0.2, 1.1, Limit::TooFewThreads),
+            (4, [10, 5, 0, 0, 0, 70], 0.3, 0.2, 0.5, Limit::Syncs),
+            (4, [10, 5, 0, 0, 0, 20], 0.3, 0.2, 0.5, Limit::SerialPart),
+            (4, [20, 0, 0, 0, 0, 0], 0.1, 0.2, 3.0, Limit::SerialPart),
+            (1, [70, 0, 0, 0, 0, 0], 0.1, 0.4, 1.0, Limit::TooFewThreads),
+            // Regression: these gained nothing from a second thread, yet were told to add more.
+            (2, [74, 6, 0, 0, 0, 0], 0.1, 0.8, 1.6, Limit::Contention),
+            (2, [44, 17, 0, 0, 30, 0], 0.7, 0.6, 1.2, Limit::Wal),
+            (1, [67, 2, 0, 0, 30, 0], 0.7, 0.5, 1.0, Limit::Wal),
+        ] {
+            let time = shares(millis);
+            let evidence =
+                Evidence { threads, time, share_of_disk, share_of_processors, cost_growth };
+            assert_eq!(Limit::of(&evidence), expected, "{evidence:?}");
+        }
+    }
+}

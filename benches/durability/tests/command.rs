@@ -1,0 +1,17 @@
+//! Runs the benchmark as a program of its own. The tests of `strandline bench` cover its flags.
+
+use std::process::Command;
+
+#[test]
+#[ignore = "slow"]
+fn measures_each_level_of_this_build_and_a_recovery() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
+    let output = command.args(["--seconds", "1", "--json"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let results: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let has = |level| results["rows"].as_array().unwrap().iter().any(|row| row["level"] == level);
+    assert!(has("memory") && has("disk"), "{results}");
+    assert_eq!(has("replicated"), cfg!(feature = "replicated"));
+    assert_eq!(results["recovery"]["lost"], 0);
+}

@@ -1,0 +1,39 @@
+//! `strandline fuzz`: injects faults, and checks that every acknowledged write survives them.
+//!
+//! Without a subcommand it runs the [`crash_fuzzer`] on a simulated disk. The [`cluster`] fuzzer
+//! attacks real server processes, briefly or as a soak test.
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use crash_fuzzer::campaign::{self, CampaignArgs};
+use strandline_cluster_fuzzer as cluster;
+use strandline_toolkit::{error, interrupt};
+
+/// Flags of `fuzz`.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct FuzzArgs {
+    #[command(subcommand)]
+    target: Option<Target>,
+    #[command(flatten)]
+    campaign: CampaignArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Target {
+    /// Check the history of real server processes under faults.
+    Cluster(cluster::ClusterArgs),
+    /// Do so for an hour with much data and backups, and chart the use of resources.
+    Soak(cluster::soak::SoakArgs),
+}
+
+/// Exits with 0 if everything survived, with 1 after a failure, and with 3 if it could not run.
+pub(crate) fn run(args: &FuzzArgs) -> ExitCode {
+    let outcome = interrupt::watch().and_then(|()| match &args.target {
+        Some(Target::Cluster(args)) => cluster::run(args),
+        Some(Target::Soak(args)) => cluster::soak::run(args),
+        None => campaign::run(&args.campaign, "strandline fuzz"),
+    });
+    error::exit("fuzz", outcome)
+}

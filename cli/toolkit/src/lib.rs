@@ -1,0 +1,90 @@
+//! The shared parts of Strandline's commands: errors and exit codes, output, signals and reports.
+//!
+//! Without the feature `network` it needs only the library, so that the benchmark and the crash
+//! fuzzer build quickly and without a C compiler.
+
+#[cfg(feature = "network")]
+pub mod access;
+pub mod error;
+mod exit_codes;
+pub mod interrupt;
+pub mod output;
+pub mod report;
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tempfile::TempDir;
+
+use error::{Error, Result};
+
+/// Creates a private temporary directory in `parent`, or in the system's temporary directory.
+///
+/// Its name contains `purpose`, which identifies a directory left behind by SIGKILL.
+pub fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_path_buf);
+    tempfile::Builder::new()
+        .prefix(&format!("strandline-{purpose}-"))
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(&parent)
+        .map_err(Error::path("create a directory in", &parent))
+}
+
+/// Refuses to start work that needs `bytes` in `dir` if its file system has less.
+pub fn require_free_space(dir: &Path, bytes: u64) -> Result<()> {
+    let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from);
+    let found = found.map_err(Error::path("find the free space of", dir))?;
+    let free = found.f_bavail.saturating_mul(found.f_frsize);
+    if free >= bytes {
+        return Ok(());
+    }
+
+    let dir = dir.display();
+    let free = free >> 20;
+    let needed = bytes.div_ceil(1 << 20);
+    let reason = format!(
+        "{dir} has {free} MiB free, but this run needs {needed} MiB; free some space or choose \
+         another directory"
+    );
+    Err(Error::Refused { reason })
+}
+
+/// Returns a progress bar on standard error. It is hidden with `--json` or without a terminal.
+pub fn progress_bar(json: bool) -> ProgressBar {
+    let bar = ProgressBar::new(1);
+    if json {
+        bar.set_draw_target(ProgressDrawTarget::hidden());
+    }
+    if let Ok(style) = ProgressStyle::with_template("[{elapsed_precise}] {bar:40} {msg}") {
+        bar.set_style(style);
+    }
+    bar
+}
+
+/// Returns the path of this executable. If an upgrade has replaced the file, it is still reachable
+/// through `/proc`.
+pub fn program() -> Result<PathBuf> {
+    let path = std::env::current_exe()
+        .map_err(|source| Error::System { what: "the path of this executable", source })?;
+    if path.exists() { Ok(path) } else { Ok(PathBuf::from("/proc/self/exe")) }
+}
+
+/// Returns `path` as a single shell word, for a command that is suggested to the user.
+pub fn quoted(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    // Only a zero byte cannot be quoted, and no argument of a program contains one.
+    shlex::try_quote(&text).unwrap_or_default().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_a_missing_parent_directory() {
+        let error = temp_dir(Some(Path::new("/nowhere/at/all")), "test").unwrap_err();
+        assert!(error.to_string().contains("/nowhere/at/all"), "{error}");
+    }
+}

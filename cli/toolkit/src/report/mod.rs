@@ -1,0 +1,102 @@
+//! The self-contained HTML page that `--report` writes, and the wording of figures.
+//!
+//! A page has no scripts and loads nothing. Its charts are inline SVG, and its colours follow the
+//! reader's light or dark theme.
+
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+use indicatif::HumanCount;
+
+use crate::error::{Error, Result};
+
+/// The start of every report, by which a later run recognises it.
+const HEAD: &str = "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\">\n\
+                    <meta name=\"generator\" content=\"strandline\">\n";
+
+/// The file of a report, which gets its name only when it is complete.
+pub struct ReportFile {
+    file: tempfile::NamedTempFile,
+    path: PathBuf,
+}
+
+impl ReportFile {
+    /// Checks that the report can be written, so that a mistake shows before a long run.
+    ///
+    /// # Errors
+    ///
+    /// Refuses to replace any file other than an earlier report.
+    pub fn prepare(path: &Path) -> Result<ReportFile> {
+        if path.exists() && !is_report(path) {
+            let reason = format!("{} exists and is not a report; choose another", path.display());
+            return Err(Error::Usage { reason });
+        }
+
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+        let file = tempfile::Builder::new().permissions(mode).tempfile_in(path.with_file_name(""));
+        let refused = |source| Error::Path { operation: "create", path: path.into(), source };
+        Ok(ReportFile { file: file.map_err(refused)?, path: path.into() })
+    }
+
+    /// Writes the page. `style` is added to the common style sheet, and `body` follows the title.
+    pub fn write(self, title: &str, style: &str, body: &str) -> Result<()> {
+        let ReportFile { mut file, path } = self;
+        let common_style = include_str!("page.css");
+        let page = format!(
+            "{HEAD}<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+             <link rel=\"icon\" href=\"data:,\">\n<title>{title}</title>\n\
+             <style>\n{common_style}{style}</style>\n<h1>{title}</h1>\n{body}</html>\n"
+        );
+
+        let written = file.write_all(page.as_bytes());
+        let named = written.and_then(|()| Ok(file.persist(&path).map(drop)?));
+        named.map_err(|source| Error::Path { operation: "write", path, source })
+    }
+}
+
+fn is_report(path: &Path) -> bool {
+    let mut start = [0; HEAD.len()];
+    path.is_file()
+        && std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        && start == HEAD.as_bytes()
+}
+
+/// Returns a list of facts, each after its label.
+pub fn facts(facts: &[(&str, String)]) -> String {
+    let items =
+        facts.iter().map(|(name, fact)| format!("<dt>{name}</dt><dd>{}</dd>", escape(fact)));
+    format!("<dl>{}</dl>\n", items.collect::<String>())
+}
+
+/// Returns a table whose first row is the header.
+pub fn table(rows: &[Vec<String>]) -> String {
+    let rows = rows.iter().enumerate().map(|(number, cells)| {
+        format!("<tr>{}</tr>\n", elements(if number == 0 { "th" } else { "td" }, cells))
+    });
+    format!("<table>\n{}</table>\n", rows.collect::<String>())
+}
+
+/// Returns each text in an element of its own.
+pub fn elements(tag: &str, texts: &[String]) -> String {
+    texts.iter().map(|text| format!("<{tag}>{}</{tag}>", escape(text))).collect()
+}
+
+/// Escapes the content of an element. The result is not safe in an attribute.
+pub fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+/// Rounds a number, and separates its thousands.
+pub fn count(number: f64) -> String {
+    HumanCount(number.round() as u64).to_string()
+}
+
+/// Returns a time with two or three digits and its unit.
+pub fn duration(micros: f64) -> String {
+    let (number, unit) = match micros {
+        ..1e3 => (micros, "us"),
+        ..1e6 => (micros / 1e3, "ms"),
+        _ => (micros / 1e6, "s"),
+    };
+    format!("{number:.*} {unit}", usize::from(number < 10.0))
+}

@@ -1,0 +1,60 @@
+//! Schedules backups, and replaces the cluster with what they hold.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use strandline_toolkit::error::Error;
+use strandline_toolkit::program;
+
+use super::{Administration, Nodes};
+
+impl Nodes<'_> {
+    /// Turns scheduled backups on, in the running nodes and in those that start later.
+    pub(crate) fn start_backups(&mut self, every: Duration) -> Result<(), String> {
+        let every = format!("{}s", every.as_secs());
+        let target = self.backups().display().to_string();
+        for (name, value) in
+            [("backup-every", &*every), ("backup-keep", "1"), ("backup-to", &target)]
+        {
+            self.settings.extend([format!("--{name}"), value.into()]);
+            for id in self.ids() {
+                let reply = self.ask_words(id, &["CONFIG", "SET", name, value])?;
+                if !reply.is_ok() {
+                    return Err(format!("node {id} answers CONFIG SET {name} with {reply:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every node reports all writes before this Unix time as archived.
+    pub(crate) fn check_archived(&self, time: u64) -> Result<(), String> {
+        for id in self.ids() {
+            let archived = self.info(id, "backup_archived_time")?.parse().unwrap_or(0);
+            if archived < time {
+                let error = self.info(id, "backup_last_error").unwrap_or_default();
+                return Err(format!("node {id} has archived until {archived}, not {time} {error}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes all nodes, and starts to restore the directory of the only founder of a new cluster.
+    /// Returns its id.
+    pub(crate) fn restore(&mut self) -> Result<(u64, Administration), Error> {
+        let ids = self.ids();
+        ids.iter().try_for_each(|id| self.kill(*id))?;
+        ids[1..].iter().try_for_each(|id| self.discard(*id))?;
+
+        let id = ids[0];
+        self.wipe(id)?;
+        self.settings.clear();
+        self.announce(None);
+
+        Ok((id, self.spawn(program()?, ["restore".into(), self.backups(), self.dir(id)])?))
+    }
+
+    fn backups(&self) -> PathBuf {
+        self.sandbox.path().join("backups")
+    }
+}

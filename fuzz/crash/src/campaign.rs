@@ -1,0 +1,199 @@
+//! The command of the fuzzer: runs random programs on a simulated disk, and prints the result.
+//!
+//! Each processor takes the next seed until the time is up or a program fails. Of several failures
+//! the one with the earliest seed is reported, so the result does not depend on the scheduling.
+//! Nothing is written to a real disk.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use clap::Args;
+use indicatif::HumanCount;
+use serde_json::{Value, json};
+use strandline_toolkit::error::Result;
+use strandline_toolkit::{interrupt, outln, progress_bar};
+
+use crate::{Failure, FailureKind, Program, TIMEOUT, Tally};
+
+/// The flags of the crash fuzzer.
+#[derive(Debug, Args)]
+pub struct CampaignArgs {
+    /// Stop after this many seconds.
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
+    seconds: u64,
+    /// The seed of the first program. Each further program has the next seed. The default is
+    /// taken from the clock.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Stop after this many programs, if the time is not up before.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    programs: Option<u64>,
+    /// Simulate a disk that ignores fsync, to see the fuzzer find a real loss.
+    #[arg(long)]
+    ignore_fsync: bool,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The counts and failures of a set of programs.
+#[derive(Default)]
+struct Campaign {
+    programs: u64,
+    tally: Tally,
+    /// Each failure, after the number of its program in the campaign.
+    failures: Vec<(u64, Failure)>,
+}
+
+/// A failure, reduced to the steps that cause it.
+struct Finding {
+    seed: u64,
+    failure: Failure,
+    steps: Vec<String>,
+    original_steps: usize,
+    replay: String,
+}
+
+/// Returns whether every program passed. `command` is how the user starts the fuzzer again.
+pub fn run(args: &CampaignArgs, command: &str) -> Result<bool> {
+    let clock = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos().into();
+    let seed = args.seed.unwrap_or_else(clock);
+    let started = Instant::now();
+    let campaign = explore(args, seed);
+    let took = started.elapsed();
+
+    let rank = |(number, failure): &&(u64, Failure)| (!ends_search(args, failure), *number);
+    let first = campaign.failures.iter().min_by_key(rank).cloned();
+    let finding =
+        first.map(|(number, failure)| reduce(args, command, seed.wrapping_add(number), failure));
+    if args.json {
+        outln!("{}", to_json(seed, took, &campaign, finding.as_ref()))
+    } else {
+        print(seed, took, &campaign, finding.as_ref())
+    }
+    match finding {
+        Some(_) => Ok(false),
+        None => interrupt::check().map(|()| true),
+    }
+}
+
+/// A disk that ignores fsync breaks a store in many ways, but the point is to show a lost write. Its
+/// other effects are reported only if none is found. It excuses no panic and no hang.
+fn ends_search(args: &CampaignArgs, failure: &Failure) -> bool {
+    !args.ignore_fsync
+        || matches!(failure.kind, FailureKind::LostWrite | FailureKind::Panic | FailureKind::Hang)
+}
+
+fn explore(args: &CampaignArgs, first_seed: u64) -> Campaign {
+    let started = Instant::now();
+    let time = Duration::from_secs(args.seconds);
+    let next = AtomicU64::new(0);
+    let has_failed = AtomicBool::new(false);
+    let bar = progress_bar(args.json);
+    bar.set_length(args.seconds);
+
+    let work = || {
+        let mut campaign = Campaign::default();
+        while started.elapsed() < time && !has_failed.load(Ordering::Relaxed) {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            if args.programs.is_some_and(|count| number >= count) || interrupt::check().is_err() {
+                break;
+            }
+            bar.set_position(started.elapsed().as_secs());
+            bar.set_message(format!("{} programs", HumanCount(number)));
+
+            let program = Program::from_seed(first_seed.wrapping_add(number));
+            let (tally, failure) = crate::run(&program.ignoring_fsync(args.ignore_fsync), TIMEOUT);
+            let is_final = failure.as_ref().is_some_and(|failure| ends_search(args, failure));
+            has_failed.fetch_or(is_final, Ordering::Relaxed);
+            campaign.programs += 1;
+            campaign.tally += tally;
+            campaign.failures.extend(failure.map(|failure| (number, failure)));
+        }
+        campaign
+    };
+
+    let mut all = Campaign::default();
+    std::thread::scope(|scope| {
+        let count = std::thread::available_parallelism().map_or(1, usize::from);
+        for worker in (0..count).map(|_| scope.spawn(work)).collect::<Vec<_>>() {
+            let campaign = worker.join().expect("programs panic only on their own threads");
+            all.programs += campaign.programs;
+            all.tally += campaign.tally;
+            all.failures.extend(campaign.failures);
+        }
+    });
+    bar.finish_and_clear();
+    all
+}
+
+fn reduce(args: &CampaignArgs, command: &str, seed: u64, failure: Failure) -> Finding {
+    let program = Program::from_seed(seed).ignoring_fsync(args.ignore_fsync);
+    let original_steps = program.lines().len();
+
+    let bar = progress_bar(args.json).with_message("shrinking a failure");
+    bar.enable_steady_tick(Duration::from_millis(200));
+    // A panic has been printed once, and shrinking would repeat it hundreds of times.
+    let hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(|_| {}));
+    let (program, failure) = crate::shrink(program, failure, || interrupt::check().is_err());
+    std::panic::set_hook(hook);
+    bar.finish_and_clear();
+
+    let flag = if args.ignore_fsync { " --ignore-fsync" } else { "" };
+    let replay = format!("{command} --seed {seed} --programs 1{flag}");
+    Finding { seed, failure, steps: program.lines(), original_steps, replay }
+}
+
+/// Returns each count with its name in the JSON and its label in the table.
+fn counts(campaign: &Campaign) -> [(&'static str, &'static str, u64); 13] {
+    let tally = &campaign.tally;
+    [
+        ("programs", "programs", campaign.programs),
+        ("steps", "steps", tally.steps),
+        ("commits", "commits acknowledged", tally.commits),
+        ("power_cuts", "power cuts", tally.power_cuts),
+        ("torn_power_cuts", "  with torn or reordered writes", tally.torn_power_cuts),
+        ("kills", "killed processes", tally.kills),
+        ("crashes_in_recovery", "crashes during recovery", tally.crashes_in_recovery),
+        ("io_errors", "failed syncs, writes and reads", tally.io_errors),
+        ("refused_when_full", "calls refused by a full disk", tally.refused_when_full),
+        ("corruptions", "bit rot and other corruption", tally.corruptions),
+        ("corruptions_reported", "  stores that reported it", tally.corruptions_reported),
+        ("reads", "reads compared with the model", tally.reads),
+        ("recoveries", "recoveries compared with it", tally.recoveries),
+    ]
+}
+
+fn print(seed: u64, took: Duration, campaign: &Campaign, finding: Option<&Finding>) {
+    for (_, label, count) in counts(campaign) {
+        outln!("  {label:<32} {:>11}", HumanCount(count).to_string());
+    }
+    let Some(Finding { seed, failure, steps, original_steps, replay }) = finding else {
+        outln!("{} s from seed {seed}: no lost write and no wrong answer", took.as_secs());
+        return;
+    };
+
+    outln!("\nFAILED with seed {seed}, shrunk from {original_steps} steps to {}:", steps.len());
+    for (number, step) in (1..).zip(steps) {
+        outln!("{number:>4}. {step}");
+    }
+    outln!("{failure}\nreplay it with: {replay}");
+}
+
+fn to_json(seed: u64, took: Duration, campaign: &Campaign, finding: Option<&Finding>) -> Value {
+    let failure = finding.map(|Finding { seed, failure, steps, replay, .. }| {
+        json!({
+            "seed": seed,
+            "kind": failure.kind.to_string(),
+            "message": failure.message,
+            "steps": steps,
+            "replay": replay,
+        })
+    });
+    let mut object = json!({ "seed": seed, "seconds": took.as_secs_f64(), "failure": failure });
+    for (name, _, count) in counts(campaign) {
+        object[name] = count.into();
+    }
+    object
+}

@@ -1,0 +1,216 @@
+//! `strandline export`: copies the data of a server, a cluster or a backup to an RDB file or to a
+//! running Redis or Valkey.
+//!
+//! Every node can answer `PSYNC`, so an export to a server is an [`import`] with the roles
+//! exchanged. A backup is restored into a temporary directory, and then yields the same snapshot.
+
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use strandline_node::backup::Point;
+use strandline_redis::rdb::{Family, Format, Writer};
+use strandline_replication::cluster::DEFAULT_DATABASE;
+use strandline_toolkit::error::{self, Error, Result};
+use strandline_toolkit::{interrupt, outln, temp_dir};
+
+use crate::Target;
+use crate::import::{self, Endpoint, Options, Progress, Snapshot, databases};
+
+/// Copy data to an RDB file or to a running Redis or Valkey.
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// An RDB file, or a URL like those of `strandline import`.
+    #[arg(value_name = "TARGET")]
+    to: String,
+    /// Read the password for the URL from this file, which keeps it out of the list of processes.
+    /// The URL can still name a user, as redis://USER@HOST.
+    #[arg(long, value_name = "FILE")]
+    url_password_file: Option<PathBuf>,
+    #[command(flatten)]
+    from: Target,
+    /// Keep the target server up to date. To switch over, stop writing to Strandline and press
+    /// Ctrl-C, or send SIGTERM.
+    #[arg(long)]
+    follow: bool,
+    /// Allow a target server that already has keys. Keys with the same name are replaced.
+    #[arg(long)]
+    merge: bool,
+    /// Do not compare the target server with the source.
+    #[arg(long)]
+    no_compare: bool,
+    /// Write the expiry times of hash fields for Valkey 9, and not for Redis 7.4 or later. A target
+    /// server is recognized without this.
+    #[arg(long)]
+    valkey: bool,
+    /// Export the backup in this directory or at s3://BUCKET/PREFIX, instead of --node.
+    #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node", "user"])]
+    backup: Option<String>,
+    /// The file with the key of an encrypted backup. The export itself is not encrypted.
+    #[arg(long, value_name = "FILE", requires = "backup")]
+    backup_key_file: Option<PathBuf>,
+    /// The state of the backup, as for `strandline restore`. The default is the latest.
+    #[arg(long, value_name = "TIME|INDEX|BACKUP", requires = "backup")]
+    at: Option<Point>,
+    /// The named database in the backup. On a running cluster, use --user USER@DATABASE.
+    #[arg(long, value_name = "NAME", requires = "backup")]
+    database: Option<String>,
+    /// The directory for the snapshots, the changes and a restored backup. The default is TMPDIR.
+    #[arg(long, value_name = "DIR")]
+    temp_dir: Option<PathBuf>,
+}
+
+/// One database in a backup.
+#[derive(Debug)]
+pub struct BackupSource<'a> {
+    /// A directory, or `s3://BUCKET/PREFIX`.
+    pub url: &'a str,
+    /// The file with the key, if the backup is encrypted.
+    pub key_file: Option<&'a Path>,
+    /// The state to restore.
+    pub point: &'a Point,
+    /// The name of the database.
+    pub database: &'a str,
+    /// Whether to hide the progress.
+    pub is_quiet: bool,
+}
+
+/// Writes a database of a backup to an RDB file in a temporary directory, and returns the names of
+/// the other databases. The caller supplies it, because only the server can restore its backups.
+pub type Dump = fn(&BackupSource<'_>, &Path) -> Result<Vec<String>>;
+
+/// Runs the subcommand. Exits with 1 if a target server differs from the source.
+pub fn run(args: &ExportArgs, dump: Dump) -> ExitCode {
+    error::exit("export", export(args, dump))
+}
+
+fn export(args: &ExportArgs, dump: Dump) -> Result<bool> {
+    let server = Endpoint::parse(
+        &args.to,
+        &args.from.access.certificates,
+        args.url_password_file.as_deref(),
+    )?;
+    if server.is_none() && (args.follow || args.merge) {
+        let reason = "--follow and --merge need a server, such as redis://127.0.0.1:6379".into();
+        return Err(Error::Usage { reason });
+    }
+    let node = Endpoint::of_node(&args.from, server.as_ref())?;
+    let options = Options {
+        json: args.from.json,
+        follow: args.follow,
+        merge: args.merge,
+        no_compare: args.no_compare,
+        temp_dir: args.temp_dir.clone(),
+        ..Options::default()
+    };
+    interrupt::watch()?;
+
+    let Some(server) = server else {
+        return export_file(args, &options, &node, dump).map(|()| true);
+    };
+    let mut destination = import::connect(&server)?;
+    let mut progress = Progress::default();
+    import::prepare(&options, &progress, &mut destination)?;
+    if args.valkey && destination.family() != Family::Valkey {
+        let reason = format!("{server} is not Valkey; leave out --valkey");
+        return Err(Error::Usage { reason });
+    }
+    let report = match &args.backup {
+        Some(url) => {
+            let (snapshot, others) = read_backup(args, url, dump)?;
+            let mut report = import::copy_snapshot(&options, snapshot, &mut destination)?;
+            report.other_databases = others;
+            report
+        }
+        None => import::copy_server(&options, &node, &mut progress, &mut destination)?,
+    };
+    Ok(import::print(&report, "exported", how_to_select(args), options.json))
+}
+
+/// Returns the flag that selects a named database.
+fn how_to_select(args: &ExportArgs) -> &'static str {
+    if args.backup.is_some() { "--database NAME" } else { "--user USER@DATABASE" }
+}
+
+fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump) -> Result<()> {
+    let path = Path::new(&args.to);
+    let failed = |source| Error::Path { operation: "write", path: path.into(), source };
+    // The file gets its name only when it is complete and durable.
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let file = tempfile::Builder::new().prefix(".strandline-export-").tempfile_in(dir);
+    let file = file.map_err(failed)?;
+
+    let (snapshots, others) = match &args.backup {
+        Some(url) => {
+            read_backup(args, url, dump).map(|(snapshot, others)| (vec![snapshot], others))?
+        }
+        None => {
+            let others = databases::find_others(node)?;
+            (import::fetch(options, node)?, others)
+        }
+    };
+
+    let format = choose_format(args, options, &snapshots)?;
+    let mut out = BufWriter::new(file.as_file());
+    let mut keys = 0_u64;
+    let mut writer = Writer::new(&mut out, format).map_err(failed)?;
+    for snapshot in &snapshots {
+        let read = snapshot.read("writing", options, |record| {
+            keys += 1;
+            writer.key(record.database, &record.key, record.expire_ms, record.value).map_err(failed)
+        })?;
+        read.libraries().iter().try_for_each(|code| writer.library(code)).map_err(failed)?;
+    }
+    writer.finish().and_then(|()| out.flush()).map_err(failed)?;
+    drop(out);
+
+    file.as_file().sync_all().map_err(failed)?;
+    file.persist(path).map_err(|error| failed(error.error))?;
+    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+
+    if options.json {
+        outln!("{}", serde_json::json!({ "keys": keys, "other_databases": others }));
+        return Ok(());
+    }
+    outln!("exported {keys} keys to {}", path.display());
+    if let Format::FieldExpiry(family) = format {
+        let servers = match family {
+            Family::Redis => "Redis 7.4 or later; for Valkey 9, export with --valkey",
+            Family::Valkey => "Valkey 9 or later",
+        };
+        outln!("some hash fields have an expiry time, so the file needs {servers}");
+    }
+    databases::print_others(&others, how_to_select(args));
+    Ok(())
+}
+
+/// Returns the oldest format that can hold the keys.
+fn choose_format(args: &ExportArgs, options: &Options, snapshots: &[Snapshot]) -> Result<Format> {
+    let mut has_field_times = false;
+    for snapshot in snapshots {
+        snapshot.read("checking", options, |record| {
+            has_field_times |= record.value.has_field_times();
+            Ok(())
+        })?;
+    }
+
+    let family = if args.valkey { Family::Valkey } else { Family::Redis };
+    Ok(if has_field_times { Format::FieldExpiry(family) } else { Format::Redis7 })
+}
+
+/// Returns a snapshot of one database of a backup, and the names of the others.
+fn read_backup(args: &ExportArgs, url: &str, dump: Dump) -> Result<(Snapshot, Vec<String>)> {
+    let dir = temp_dir(args.temp_dir.as_deref(), "export")?;
+    let path = dir.path().join("snapshot.rdb");
+    let source = BackupSource {
+        url,
+        key_file: args.backup_key_file.as_deref(),
+        point: args.at.as_ref().unwrap_or(&Point::Latest),
+        database: args.database.as_deref().unwrap_or(DEFAULT_DATABASE),
+        is_quiet: args.from.json,
+    };
+
+    let others = dump(&source, &path)?;
+    Ok((Snapshot::open(&path, "the backup")?, others))
+}
