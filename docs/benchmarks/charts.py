@@ -74,6 +74,7 @@ SUMMARY = {
     ("engine", "ycsb-a", 8, 1): "Library: YCSB A with syncs",
     ("engine", "read", 1, 1): "Library: random reads",
     ("engine", "range", 1, 1): "Library: range scans",
+    ("large", "cold-read", 1, 1): "Library: cold reads",
     ("sustained-server", "load", 1, 1): "Server: sustained load",
     ("server", "set", 64, 1): "Server: SET",
     ("server", "get", 64, 1): "Server: GET",
@@ -406,18 +407,24 @@ def sustained_servers(name, runs):
 
 
 def sustained_ratios(name):
-    """Returns the rates of a sustained load in keys per second, as rows of a comparison with one round."""
-    rates = {}
+    """Returns the rates of a sustained run in keys per second, as rows of a comparison with one round."""
+    loads, reads = {}, {}
     for run in load(name):
         if phase := run.get("load"):
-            rates[run["store"]] = phase["pairs"] / phase["seconds"]
+            loads[run["store"]] = phase["pairs"] / phase["seconds"]
         elif "heavy" in run:
-            rates[run["store"]] = MSET_KEYS * run["heavy"]["writes"] / run["seconds"]
+            loads[run["store"]] = MSET_KEYS * run["heavy"]["writes"] / run["seconds"]
+        # A store whose load was stopped has less data to read from.
+        if run.get("cold_reads") and phase["is_complete"]:
+            reads[run["store"]] = run["cold_reads"]["reads_per_s"]
 
-    ours = rates.pop("strandline", None)
-    row = {"suite": name, "workload": "load", "concurrency": 1, "ours_ops_per_s": ours}
+    rows = []
     ratios = ("ratio_median", "ratio_min", "ratio_max")
-    return [row | {"peer": peer} | dict.fromkeys(ratios, ours / rate) for peer, rate in rates.items() if ours]
+    for workload, rates in (("load", loads), ("cold-read", reads)):
+        ours = rates.pop("strandline", None)
+        row = {"suite": name, "workload": workload, "concurrency": 1, "ours_ops_per_s": ours}
+        rows += [row | {"peer": peer} | dict.fromkeys(ratios, ours / rate) for peer, rate in rates.items() if ours]
+    return rows
 
 
 def scaling(steps):

@@ -25,9 +25,6 @@ sys.path.insert(0, str(ROOT / "tests/system/processes"))
 from harness import PATIENT_FLAGS, READY_MAX_S, Server, arguments, main, skip, wait_for  # noqa: E402
 
 COMMAND_MAX_S = 120
-# Other steps run the examples and the benchmark, which take too long here.
-OMITTED = ("cargo", "strandline bench")
-SHORTENED = {"strandline fuzz": " --seconds 1"}
 # For each language: the interpreter with its flag for a program, and a program that loads the client.
 CLIENTS = {"python": ([sys.executable, "-c"], "import redis"), "js": (["node", "-e"], "require('ioredis')")}
 
@@ -46,9 +43,10 @@ def commands(page, until=None):
         else:
             found = [(text.strip(), "")] if language == "sh" else []
         for command, output in found:
-            command = command.replace("cargo run --release -- ", "strandline ")
-            if not command.startswith(OMITTED):
-                yield command + SHORTENED.get(command, ""), output
+            command = command.replace("cargo run -- ", "strandline ")
+            # The first command and the two tools have tests in their own packages.
+            if not command.startswith("cargo"):
+                yield command, output
 
 
 def is_listening(port):
