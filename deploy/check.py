@@ -46,6 +46,7 @@ exec "$@"
 MISTAKES = {
     "replicas=2": "at least 3",
     "tls.enabled=true": "enabled",
+    "settings.cluster-tls-stage=dial": "needs tls.secret",
     "settings.dir=/tmp": "the chart decides",
     "backup.to=/backups": "backup.claim",
     "metrics.podMonitor=true": "metrics.secret",
@@ -168,15 +169,21 @@ class Release:
         self.template = None
         self.port = None
 
-    def apply(self, values):
-        """Starts the missing pods, runs the Jobs, and waits until all pods pass their probes."""
+    def apply(self, values, restart=False):
+        """Starts the missing pods, runs the Jobs, and waits until all pods pass their probes.
+
+        With `restart`, it first replaces the running pods one at a time.
+        """
         rendered = render(self.name, values)
         assert rendered.returncode == 0, rendered.stderr
         documents = list(filter(None, yaml.safe_load_all(rendered.stdout)))
         of_kind = lambda kind: {one["metadata"]["name"]: one["spec"] for one in documents if one["kind"] == kind}
         [(name, spec)] = of_kind("StatefulSet").items()
-        assert self.template in (None, spec["template"]), "the change would restart the pods"
+        assert restart or self.template in (None, spec["template"]), "the change would restart the pods"
         self.template = spec["template"]
+
+        if restart:
+            self.restart_each()
 
         pods = [f"{name}-{ordinal}" for ordinal in range(len(self.nodes), spec["replicas"])]
         started = [self.start(f"{pod}.{spec['serviceName']}.check.svc", self.template["spec"]) for pod in pods]
@@ -188,7 +195,24 @@ class Release:
         [container] = self.template["spec"]["containers"]
         ports = {port["name"]: port["containerPort"] for port in container["ports"]}
         self.port = ports[of_kind("Service")[name]["ports"][0]["targetPort"]]
-        for node, kind in itertools.product(self.nodes, ("startup", "liveness", "readiness")):
+        for node in self.nodes:
+            self.await_probes(node)
+
+    def restart_each(self):
+        for ordinal, old in reversed(list(enumerate(self.nodes))):
+            old.stop()
+            hosts = Path(self.work, "hosts")
+            hosts.write_text(hosts.read_text().replace(f"{old.address} {old.host}\n", ""))
+
+            new = self.start(old.host, self.template["spec"])
+            self.nodes[ordinal] = new
+            publish_names(self.work, [new])
+            self.await_probes(new)
+
+    def await_probes(self, node):
+        [container] = self.template["spec"]["containers"]
+        ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+        for kind in ("startup", "liveness", "readiness"):
             # The kubelet connects from outside the pod, and does not check its certificate.
             request = container[f"{kind}Probe"]["httpGet"]
             url = f"{request['scheme']}://{node.address}:{ports[request['port']]}{request['path']}"
@@ -238,25 +262,32 @@ def fetch(url, *flags):
     return subprocess.run(["curl", "--fail", "--noproxy", "*", "--max-time", "10", *flags, url], capture_output=True).stdout
 
 
+def tls_secret(directory, hosts=""):
+    sh(f"strandline cluster certificates --dir {directory} --host 127.0.0.1 {hosts}")
+    files = {"tls.crt": "node.pem", "tls.key": "node.key", "ca.crt": "authority.pem"}
+    return {key: Path(directory, name).read_text() for key, name in files.items()}
+
+
 def check_chart_defaults(work):
     version = subprocess.check_output(["strandline", "--version"], text=True).split()[1]
     assert yaml.safe_load((HERE / "chart/Chart.yaml").read_text())["appVersion"] == version, "update Chart.yaml"
     for values, error in MISTAKES.items():
         assert error in render("mistake", values).stderr, f"the chart accepts {values}"
 
-    release = Release(work, "strandline", {})
+    release = Release(work, "strandline", {"tls": tls_secret(f"{work}/peer-tls")})
     release.apply("")
     release.expect("SET key value", "+OK")
+    for stage in ("accept", "dial", "complete"):
+        release.apply(f"tls.secret=tls,tls.peersOnly=true,settings.cluster-tls-stage={stage}", restart=True)
+        release.expect(f"SET key {stage}", "+OK")
     release.stop()
-    return "chart: three nodes became healthy, accepted writes and stopped on SIGTERM"
+    return "chart: three nodes became healthy, accepted writes, turned on TLS one by one and stopped on SIGTERM"
 
 
 def check_chart_growth(work):
     hosts = " ".join(f"'*.{name}-strandline-peers.check.svc'" for name in ("grown", "restored"))
-    sh(f"strandline cluster certificates --dir {work}/tls --host 127.0.0.1 {hosts}")
-    files = {"tls.crt": "node.pem", "tls.key": "node.key", "ca.crt": "authority.pem"}
     secrets = {
-        "tls": {key: Path(work, "tls", name).read_text() for key, name in files.items()},
+        "tls": tls_secret(f"{work}/tls", hosts),
         "metrics": {"username": "prometheus", "password": "ebb"},
     }
     authority = f"{work}/tls/authority.pem"

@@ -28,6 +28,8 @@ settings:
 tls:
   # A Secret with the keys `tls.crt`, `tls.key` and `ca.crt`. With it, all ports require TLS.
   secret: ""
+  # Uses it only between the nodes. A running release turns that on with the setting `cluster-tls-stage`.
+  peersOnly: false
 
 backup:
   # Either s3://BUCKET/PREFIX, or a directory in /backups together with `claim`.

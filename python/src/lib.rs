@@ -18,7 +18,7 @@ use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::{PyBytes, PyMemoryView};
 use strandline::backup::{Key, Point, Progress, Target};
-use strandline::replicated::{self, NodeOptions, Tls};
+use strandline::replicated::{self, NodeOptions, Tls, TlsStage};
 use strandline::{Change, Db, Durability, Error, MemoryBudget, Position, Readable};
 use strandline_disk::sync::lock;
 
@@ -154,10 +154,19 @@ impl Node {
         Ok(Self(node.request_timeout(seconds(request_timeout)?)))
     }
 
-    fn with_tls(&self, certificate: PathBuf, key: PathBuf, authority: PathBuf) -> Result<Self> {
+    fn with_tls(
+        &self,
+        certificate: PathBuf,
+        key: PathBuf,
+        authority: PathBuf,
+        stage: &str,
+    ) -> Result<Self> {
+        let stage = stage.parse::<TlsStage>();
+        let stage = stage.map_err(|error| Error::InvalidArgument(error.to_string()))?;
+
         let tls = Tls::load(&certificate, &key, &authority);
         let tls = tls.map_err(|error| Error::InvalidArgument(error.to_string()))?;
-        Ok(Self(self.0.clone().tls(tls)))
+        Ok(Self(self.0.clone().tls(tls.in_stage(stage))))
     }
 }
 

@@ -505,6 +505,7 @@ class Node:
 
     Nodes that other machines can reach need the same `secret_file`, or `tls`: the files of the node's
     certificate, its key and the authority. A node talks only to peers with the same `cluster_name`.
+    To turn TLS on in a running cluster, restart all nodes with `tls_stage` "accept", then "dial", then "complete".
     `request_timeout` is in seconds.
     """
 
@@ -516,12 +517,15 @@ class Node:
         cluster_name: str = "",
         secret_file: str | PathLike[str] | None = None,
         tls: tuple[str | PathLike[str], str | PathLike[str], str | PathLike[str]] | None = None,
+        tls_stage: str = "complete",
         init: bool = False,
         request_timeout: float = 10.0,
     ) -> None:
         self._node = _native.Node(address, join, cluster_name, secret_file, init, request_timeout)
         if tls is not None:
-            self._node = self._node.with_tls(*tls)
+            self._node = self._node.with_tls(*tls, tls_stage)
+        elif tls_stage != "complete":
+            raise ValueError("tls_stage needs tls")
 
 
 def open(

@@ -40,8 +40,8 @@ pub use group::{Group, Status};
 pub use node::{Node, Recovery};
 pub use options::NodeOptions;
 pub use restore::restore;
+pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};
 /// Needs the feature `tls`.
 ///
 #[cfg(feature = "tls")]
-pub use strandline_node::Tls;
-pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};
+pub use strandline_node::{Tls, TlsStage, UnknownTlsStage};

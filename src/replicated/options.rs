@@ -81,6 +81,7 @@ impl NodeOptions {
     }
 
     /// Authenticates and encrypts peer connections with mutual TLS. Needs the feature `tls`.
+    /// A running cluster turns it on in [stages](super::TlsStage).
     #[cfg(feature = "tls")]
     pub fn tls(self, tls: super::Tls) -> Self {
         self.with(|node| node.security.tls = Some(tls))

@@ -23,9 +23,14 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ if kindIs "bool" . }}{{ ternary "yes" "no" . }}{{ else if kindIs "string" . }}{{ . }}{{ else }}{{ int64 . }}{{ end }}
 {{- end }}
 
+{{/* The name of the Secret if clients must use TLS, and otherwise nothing. */}}
+{{- define "strandline.clientTls" -}}
+{{- if not .Values.tls.peersOnly }}{{ .Values.tls.secret | default "" }}{{ end }}
+{{- end }}
+
 {{/* The flags with which a subcommand in a pod connects to a node. */}}
 {{- define "strandline.access" -}}
-{{- if .Values.tls.secret }} --tls --cacert=/run/secrets/tls/ca.crt
+{{- if include "strandline.clientTls" . }} --tls --cacert=/run/secrets/tls/ca.crt
 {{- if hasKey .Values.settings "tls-auth-clients" }} --cert=/run/secrets/tls/tls.crt --key=/run/secrets/tls/tls.key{{ end }}
 {{- end }}
 {{- end }}

@@ -10,17 +10,19 @@ join: {{ $name }}-0.{{ $domain }}:6379,{{ $name }}-1.{{ $domain }}:6379,{{ $name
 cluster-announce-ip: $(POD_NAME).{{ $domain }}
 forward-port: 6380
 http: 0.0.0.0:9121
-{{- if .Values.tls.secret }}
+{{- if include "strandline.clientTls" . }}
 port: 0
 tls-port: 6379
 tls-cert-file: /run/secrets/tls/tls.crt
 tls-key-file: /run/secrets/tls/tls.key
 tls-ca-cert-file: /run/secrets/tls/ca.crt
+{{- else }}
+port: 6379
+{{- end }}
+{{- if .Values.tls.secret }}
 cluster-tls-cert: /run/secrets/tls/tls.crt
 cluster-tls-key: /run/secrets/tls/tls.key
 cluster-tls-ca: /run/secrets/tls/ca.crt
-{{- else }}
-port: 6379
 {{- end }}
 {{- if .Values.backup.to }}
 backup-to: {{ quote .Values.backup.to }}
@@ -36,7 +38,7 @@ backup-key-file: /run/secrets/strandline/backup-key
 {{- define "strandline.defaultSettings" -}}
 cluster-name: {{ include "strandline.name" . }}.{{ .Release.Namespace }}
 cluster-secret-file: /run/secrets/strandline/cluster-secret
-{{- if .Values.tls.secret }}
+{{- if include "strandline.clientTls" . }}
 tls-auth-clients: "no"
 {{- end }}
 {{- end }}
@@ -76,6 +78,9 @@ tls-auth-clients: "no"
 {{- end }}
 {{- if and .Values.restore.from .Release.IsUpgrade }}
   {{- fail "restore.from is only for helm install; to start the restored nodes, add --set restore.from=" }}
+{{- end }}
+{{- if and (has (get .Values.settings "cluster-tls-stage") (list "accept" "dial")) (not .Values.tls.secret) }}
+  {{- fail "cluster-tls-stage needs tls.secret; when you remove that, set the stage to complete" }}
 {{- end }}
 {{- if and .Values.metrics.podMonitor (not .Values.metrics.secret) }}
   {{- fail "metrics.podMonitor needs metrics.secret" }}

@@ -15,7 +15,7 @@ spec:
       basicAuth:
         username: {name: {{ quote .Values.metrics.secret }}, key: username}
         password: {name: {{ quote .Values.metrics.secret }}, key: password}
-      {{- with .Values.tls.secret }}
+      {{- with include "strandline.clientTls" . }}
       scheme: https
       tlsConfig:
         serverName: node.strandline

@@ -44,7 +44,7 @@ spec:
           lifecycle:
             preStop:
               exec: {command: [sleep, "3"]}
-          {{- $scheme := empty .Values.tls.secret | ternary "HTTP" "HTTPS" }}
+          {{- $scheme := empty (include "strandline.clientTls" .) | ternary "HTTP" "HTTPS" }}
           # HTTP is served only after recovery, which must not be interrupted. This allows an hour.
           startupProbe:
             httpGet: {path: /livez, port: http, scheme: {{ $scheme }}}

@@ -35,7 +35,7 @@ pub enum Error {
     /// The nodes are reachable from other machines, but there is neither a secret nor TLS.
     #[error(
         "the nodes can be reached from other machines, so they must authenticate each other; give \
-         all of them the same cluster secret, or TLS certificates"
+         all of them the same cluster secret, or TLS certificates in the stage `complete`"
     )]
     Unauthenticated,
     /// No leader was found, and this peer has a different secret.

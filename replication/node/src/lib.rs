@@ -79,4 +79,4 @@ pub use strandline_replication::group::{Hop, ModeStatus};
 pub use strandline_replication::{MemberRole, PeerState, PeerStatus, Request, Role, Status};
 #[cfg(feature = "tls")]
 pub use transport::tls::Tls;
-pub use transport::{DatagramStats, Secret};
+pub use transport::{DatagramStats, Secret, TlsStage, UnknownTlsStage};

@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../testdata/format/v10/backup-service.txt");
+        let golden = include_str!("../../testdata/format/v11/backup-service.txt");
         assert_json::<Message>(golden, "request");
         assert_json::<TaskState>(golden, "poll-reply");
     }

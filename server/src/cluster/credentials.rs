@@ -19,7 +19,7 @@ pub(crate) fn add(mut options: NodeOptions, config: &Config) -> Result<NodeOptio
     let files = tls_files(config)?;
     #[cfg(feature = "tls")]
     if let Some(files) = files {
-        options.security.tls = Some(load_tls(files)?);
+        options.security.tls = Some(load_tls(files)?.in_stage(config.cluster_tls_stage));
     }
     Ok(options)
 }

@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 
 use strandline_client::{NameCheck, Tls, TlsError, TlsFiles};
 use strandline_engine::VALUE_LEN_MAX;
-use strandline_node::Secret;
+use strandline_node::{Secret, TlsStage};
 
 pub use deployment::Deployment;
 pub use output_limits::{OutputLimit, OutputLimits};
@@ -421,6 +421,9 @@ impl Config {
         if is_changed("cluster-other-secret-file") && !is_changed("cluster-secret-file") {
             return Err(self.invalid("cluster-other-secret-file", "set cluster-secret-file too"));
         }
+        if is_changed("cluster-tls-stage") && !is_changed("cluster-tls-cert") {
+            return Err(self.invalid("cluster-tls-stage", "remove it, or set cluster-tls-cert too"));
+        }
         // A restarted node does not vote for one minimal election timeout. That must cover the
         // lease of any leader.
         if self.leases && is_changed("election-ms") {
@@ -463,7 +466,9 @@ impl Config {
 
     /// Returns whether the nodes authenticate each other, with a secret or with certificates.
     pub(crate) fn authenticates_peers(&self) -> bool {
-        self.cluster_secret_file.is_some() || self.cluster_tls_cert.is_some()
+        let requires_tls =
+            self.cluster_tls_cert.is_some() && self.cluster_tls_stage == TlsStage::Complete;
+        self.cluster_secret_file.is_some() || requires_tls
     }
 
     /// Reads the secret with which the nodes authenticate each other, if there is one.

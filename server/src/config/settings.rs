@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strandline_disk::SyncMethod;
 use strandline_engine::Durability;
-use strandline_node::{CommitRule, Route};
+use strandline_node::{CommitRule, Route, TlsStage};
 use strandline_redis::clients::NotifyFlags;
 
 use super::OutputLimits;
@@ -389,6 +389,9 @@ table! {
         .needs(Need::CLUSTER) => cluster_tls_key: Option<PathBuf>,
     startup("cluster-tls-ca", Path, "", "Authorities that sign the nodes' certificates, in PEM.")
         .needs(Need::CLUSTER) => cluster_tls_ca: Option<PathBuf>,
+    startup("cluster-tls-stage", Choice(&["accept", "dial", "complete"]), "complete",
+        "Turns `cluster-tls-cert` on or off in a running cluster. Only the last stage refuses \
+         peers without TLS.") => cluster_tls_stage: TlsStage,
     startup("route", Choice(&["star", "chain"]), "star",
         "Path of writes from the leader in a new cluster. Change it later with `cluster set`.")
         .only(Scope::CLUSTER) => route: Route,

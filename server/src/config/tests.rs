@@ -84,6 +84,7 @@ fn errors_name_the_line_and_the_alternative() {
         ("user-rate-limits app", "line 1: user-rate-limits cannot be 'app': expected NAME="),
         ("maxmemory 1mb", "at least 16mb"),
         ("maxmemory 100mb\ncache-bytes 1gb", "raise maxmemory"),
+        ("join a:1\ncluster-tls-stage dial", "set cluster-tls-cert too"),
         ("witness yes", "only to a node of a cluster"),
         ("join a:1\nmin-replicas-to-write 1", "line 2: min-replicas-to-write"),
     ] {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use strandline_disk::SyncMethod;
 use strandline_engine::Durability;
-use strandline_node::{CommitRule, Route};
+use strandline_node::{CommitRule, Route, TlsStage};
 use strandline_redis::clients::NotifyFlags;
 
 use super::{OutputLimits, value};
@@ -30,7 +30,7 @@ macro_rules! from_text {
 }
 
 from_text! {
-    u8, u16, i32, i64, u64, String, PathBuf, Route, CommitRule => |text| text.parse().ok();
+    u8, u16, i32, i64, u64, String, PathBuf, Route, CommitRule, TlsStage => |text| text.parse().ok();
     usize => |text| Some(usize::try_from(u64::from_text(text)?).unwrap_or(usize::MAX));
     bool => |text| Some(text == "yes");
     Duration => value::parse_interval;

@@ -89,7 +89,8 @@ pub fn peer_address(config: &Config, advertised: &str) -> Result<SocketAddr> {
             None => Err(config.invalid("peer-listen", format!("{host} does not resolve"))),
             Some(address) if is_public(address.ip()) && !is_authenticated => Err(config.invalid(
                 "peer-listen",
-                "other machines could join the cluster: set cluster-secret-file or cluster-tls-cert",
+                "other machines could join the cluster: set cluster-secret-file, or \
+                 cluster-tls-cert with cluster-tls-stage complete",
             )),
             Some(address) => Ok(address),
         };

@@ -8,6 +8,7 @@ mod joining;
 mod links;
 mod missing_directory;
 mod modes;
+mod peer_tls;
 mod planned_work;
 mod readiness;
 mod recovery;

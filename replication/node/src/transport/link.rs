@@ -44,7 +44,7 @@ use handshake::{
     decode_answer, encode_answer,
 };
 pub(crate) use handshake::{Identity, VERSION};
-use stream::Stream;
+use stream::{Stream, TLS_HANDSHAKE};
 pub(crate) use writer::Writer;
 
 use crate::transport::Stripe;
@@ -58,6 +58,8 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub const MISSED_KEEPALIVES_MAX: u32 = 5;
 /// The timeout for each step of the handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
+/// The most bytes of a refused TLS handshake that are discarded: one record.
+const DISCARDED_LEN_MAX: u64 = 16 << 10;
 /// The least free space in the buffer for one read.
 const READ_LEN: usize = 64 << 10;
 /// A read buffer that has grown beyond this is freed when it is empty.
@@ -95,10 +97,11 @@ impl Link {
         let dialer = Hello { stripe, ..own }.encode();
         write(&mut stream, &dialer, "send a hello").await?;
         let acceptor: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
-        identity.check_acceptor(&Hello::decode(&acceptor, Role::Acceptor)?, called)?;
+        let hello = Hello::decode(&acceptor, Role::Acceptor)?;
+        identity.check_acceptor(&hello, called, stream.has_tls())?;
 
         let transcript = Transcript { dialer, acceptor };
-        let secret = identity.secret();
+        let secret = if hello.is_protected { identity.secret() } else { None };
         let proof = transcript.proof(secret, Role::Dialer);
         write(&mut stream, &proof, "send a proof").await?;
         let answer: [u8; ANSWER_LEN] = read(&mut stream, "read the answer to a proof").await?;
@@ -125,15 +128,29 @@ impl Link {
         let mut stream = set_up(stream, Role::Acceptor, identity).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let hello = match Hello::decode(&dialer, Role::Dialer) {
+            Err(Error::Magic { found: [TLS_HANDSHAKE, 3, ..] }) => {
+                return Err(refuse(stream, identity, Error::UnexpectedTls).await);
+            }
             // A caller that does not speak this protocol gets no answer.
             Err(error @ (Error::Magic { .. } | Error::Hello { .. })) => return Err(error),
             hello => hello,
         };
 
+        // The connection decides, because the stage in the hello is only a claim.
+        if identity.security.requires_tls() && !stream.has_tls() {
+            let error = match hello {
+                Ok(hello) => {
+                    Error::TlsStage { own: identity.security.tls_stage(), peer: hello.tls_stage }
+                }
+                Err(error) => error,
+            };
+            return Err(refuse(stream, identity, error).await);
+        }
+
         let is_call = hello.as_ref().is_ok_and(|hello| hello.cluster == NO_CLUSTER);
         let checked = hello.and_then(|hello| {
             *caller = identity.nodes().get(hello.from).map(|node| node.id);
-            identity.check_dialer(&hello)?;
+            identity.check_dialer(&hello, stream.has_tls())?;
             if stream.is_from_node() == Some(false) {
                 return Err(Error::Certificate);
             }
@@ -149,15 +166,16 @@ impl Link {
         }
         let acceptor = hello.encode();
         write(&mut stream, &acceptor, "send a hello").await?;
-        let Hello { from: peer, stripe, .. } = checked?;
+        let Hello { from: peer, stripe, is_protected, .. } = checked?;
 
         let transcript = Transcript { dialer, acceptor };
+        let secret = if is_protected { identity.secret() } else { None };
         let proof: [u8; PROOF_LEN] = read(&mut stream, "read a proof").await?;
 
         // The rest of the connection uses the secret that the dialer has proved.
         let is_proved =
             |secret: &&Secret| transcript.verify(Some(secret), Role::Dialer, &proof).is_ok();
-        let secret = identity.secret().map(|own| own.accepted().find(is_proved).unwrap_or(own));
+        let secret = secret.map(|own| own.accepted().find(is_proved).unwrap_or(own));
         let verified = transcript.verify(secret, Role::Dialer, &proof);
         if matches!(verified, Err(Error::Secret)) {
             tokio::time::sleep(identity.security.logins.fail("peer", remote.ip())).await;
@@ -187,7 +205,7 @@ impl Link {
         };
         let datagram_key = transcript.datagram_key(secret);
         // TLS authenticates the data itself.
-        let secret = secret.filter(|_| stream.is_from_node().is_none());
+        let secret = if stream.has_tls() { None } else { secret };
         let sealer = Sealer::new(transcript.key(secret, role));
         let opener = Opener::new(transcript.key(secret, other));
         let stripe = Stripe::ONLY;
@@ -312,7 +330,27 @@ async fn receive(
 
 async fn set_up(socket: TcpStream, role: Role, identity: &Identity) -> Result<Stream> {
     socket.set_nodelay(true).map_err(io_error("set up the connection"))?;
-    in_time(HANDSHAKE_MAX, "negotiate TLS", stream::wrap(socket, role, &identity.security)).await
+    let wrapped = stream::wrap(socket, role, &identity.security);
+    match in_time(HANDSHAKE_MAX, "negotiate TLS", wrapped).await {
+        Err(error) if role == Role::Dialer && error.is_plain_answer() => {
+            Err(Error::TlsStage { own: identity.security.tls_stage(), peer: None })
+        }
+        stream => stream,
+    }
+}
+
+/// Tells a dialer that it must use TLS, or must not, and returns `error`.
+async fn refuse(mut stream: Stream, identity: &Identity, error: Error) -> Error {
+    let answer = async {
+        stream.write_all(&identity.tls_refusal().encode()).await?;
+        stream.shutdown().await?;
+        // Closing with unread bytes resets the connection, which can discard the answer.
+        tokio::io::copy(&mut stream.take(DISCARDED_LEN_MAX), &mut tokio::io::sink()).await
+    };
+
+    // The dialer is refused whether or not it listens.
+    let _ = timeout(HANDSHAKE_MAX, answer).await;
+    error
 }
 
 async fn write(stream: &mut Stream, bytes: &[u8], operation: &'static str) -> Result<()> {
@@ -340,6 +378,8 @@ async fn in_time<T>(
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(Error::Closed { operation })
         }
+        #[cfg(feature = "tls")]
+        Ok(Err(error)) if super::tls::cause(&error).is_some() => Err(Error::Tls(error)),
         Ok(stepped) => stepped.map_err(io_error(operation)),
     }
 }

@@ -5,6 +5,7 @@ mod datagrams;
 pub mod link;
 pub mod peers;
 pub mod secret;
+mod stage;
 mod stripe;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -14,4 +15,5 @@ pub use datagrams::DatagramStats;
 pub use link::{Frame, FrameKind};
 pub use peers::{Inbox, Peers, Security};
 pub use secret::Secret;
+pub use stage::{TlsStage, UnknownTlsStage};
 pub use stripe::Stripe;

@@ -42,6 +42,7 @@ use super::calls::{self, Greeter};
 use super::datagrams::{DatagramStats, Datagrams};
 use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
+use super::stage::TlsStage;
 use super::stripe::{Stripe, StripeThreads};
 use crate::clock::Randomness;
 use crate::sync::lock;
@@ -81,13 +82,22 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether peers must prove their identity.
+    /// Whether peers must prove their identity. Certificates count only if TLS cannot be avoided.
     pub fn is_authenticated(&self) -> bool {
+        self.secret.is_some() || self.requires_tls()
+    }
+
+    pub(super) fn requires_tls(&self) -> bool {
+        self.tls_stage() == Some(TlsStage::Complete)
+    }
+
+    /// The stage of TLS, if the node has certificates.
+    pub(super) fn tls_stage(&self) -> Option<TlsStage> {
         #[cfg(feature = "tls")]
-        if self.tls.is_some() {
-            return true;
+        if let Some(tls) = &self.tls {
+            return Some(tls.stage());
         }
-        self.secret.is_some()
+        None
     }
 
     /// Whether a node may use this `HOST:PORT`. Without a credential, it talks only to its own
@@ -182,6 +192,10 @@ impl Peers {
     ) -> io::Result<(Peers, JoinHandle<io::Result<()>>)> {
         if !security.is_authenticated() && !nodes.is_loopback() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, crate::Error::Unauthenticated));
+        }
+
+        if let Some(stage @ (TlsStage::Accept | TlsStage::Dial)) = security.tls_stage() {
+            tracing::warn!(%stage, "this node accepts peers without TLS until the stage is complete");
         }
 
         let identity = Identity::new(&nodes, security);

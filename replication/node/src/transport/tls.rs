@@ -2,7 +2,8 @@
 //!
 //! Both ends of a peer connection present a certificate signed by the cluster's authority. The
 //! certificate names `node.strandline` instead of a host or an id, so nodes can move, and can get
-//! their certificates before they join. If a shared secret is also configured, both checks must pass.
+//! their certificates before they join. If a shared secret is also configured, both checks must
+//! pass, except while TLS is being turned on or off.
 //!
 //! Changed certificate files take effect at the next handshake, without a restart.
 //!
@@ -24,6 +25,7 @@ use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use super::TlsStage;
 pub use certificates::make as make_certificates;
 pub use expiry::expiry;
 use files::{Reloading, read_authorities, read_certificates, read_key};
@@ -71,7 +73,10 @@ pub enum Error {
 
 /// A node's certificate and the authorities that it trusts for peer connections.
 #[derive(Clone, Debug)]
-pub struct Tls(Arc<Reloading<(Arc<ClientConfig>, Arc<ServerConfig>)>>);
+pub struct Tls {
+    configs: Arc<Reloading<(Arc<ClientConfig>, Arc<ServerConfig>)>>,
+    stage: TlsStage,
+}
 
 impl Tls {
     /// Reads a node's certificate and key, and the certificates of the cluster's authorities. There
@@ -99,17 +104,27 @@ impl Tls {
                 .with_single_cert(chain, key)?;
             Ok((Arc::new(client), Arc::new(server)))
         });
-        Ok(Tls(Arc::new(configs?)))
+        Ok(Tls { configs: Arc::new(configs?), stage: TlsStage::Complete })
+    }
+
+    /// Sets the stage, while a running cluster turns TLS on or off. By default only TLS is used.
+    #[must_use]
+    pub fn in_stage(self, stage: TlsStage) -> Tls {
+        Tls { stage, ..self }
+    }
+
+    pub(super) fn stage(&self) -> TlsStage {
+        self.stage
     }
 
     /// Performs the client handshake and verifies that the other end is a node.
     pub(super) async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        Ok(TlsConnector::from(self.0.get().0).connect(node_name(), stream).await?.into())
+        Ok(TlsConnector::from(self.configs.get().0).connect(node_name(), stream).await?.into())
     }
 
     /// Performs the server handshake. The caller must check the peer's identity with [`is_from_node`].
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        Ok(TlsAcceptor::from(self.0.get().1).accept(stream).await?.into())
+        Ok(TlsAcceptor::from(self.configs.get().1).accept(stream).await?.into())
     }
 }
 
@@ -208,8 +223,12 @@ impl ClientAcceptor {
 /// Returns whether a handshake has failed because the other end has no valid certificate.
 pub fn rejects_certificate(error: &io::Error) -> bool {
     use rustls::Error::{InvalidCertificate, NoCertificatesPresented};
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
-    matches!(cause, Some(InvalidCertificate(_) | NoCertificatesPresented))
+    matches!(cause(error), Some(InvalidCertificate(_) | NoCertificatesPresented))
+}
+
+/// Returns the error of TLS in `error`, unless the connection itself has failed.
+pub(super) fn cause(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// Makes our cryptography the default of the process, which HTTP clients use. A default that the

@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../../testdata/format/v10/status-service.txt");
+        let golden = include_str!("../../../testdata/format/v11/status-service.txt");
         assert_json::<Request>(golden, "request");
         assert_json::<NodeReport>(golden, "report-reply");
         assert_json::<Vec<Sample>>(golden, "history-reply");

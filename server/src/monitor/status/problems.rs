@@ -113,6 +113,13 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
                     "Correct the setting, and restart the node that had it wrong.".into();
             }
         }
+        // This is the summary on a node that its settings cut off from the others.
+        Event::QuorumLost { .. } => {
+            let own = snapshot.node(snapshot.node_id).and_then(|node| node.report.as_ref());
+            if let Some((node, reason)) = own.and_then(|own| own.mismatches.first_key_value()) {
+                problem.description += &format!("; node {node} has other settings: {reason}");
+            }
+        }
         // Deletions need a majority that can store them.
         Event::DiskFull { .. } | Event::DiskLow { .. }
             if snapshot.nodes.iter().any(|node| !node.is_up) =>
@@ -198,6 +205,14 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
     // Operators must be able to restart and to add nodes while they follow this advice.
     if let Some(Problem { description, .. }) = snapshot.problems.first() {
         return format!("All is well for now, but {description}.");
+    }
+    for NodeStatus { id, report, .. } in &snapshot.nodes {
+        if let Some(NodeReport { tls_stage: Some(stage), .. }) = report {
+            return format!(
+                "All is well for now, but node {id} accepts peers without TLS: its \
+                 cluster-tls-stage is {stage}."
+            );
+        }
     }
 
     let nodes = snapshot.nodes.len();

@@ -63,6 +63,9 @@ pub struct NodeReport {
     /// The nodes that refuse its peer connections because their settings differ, with the reasons.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub mismatches: BTreeMap<u64, String>,
+    /// Its `cluster-tls-stage`, if it has certificates but also accepts peers without TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_stage: Option<String>,
     /// Why it cannot serve clients, if that is so.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unready: Option<String>,
@@ -259,6 +262,9 @@ impl NodeReport {
 
         let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();
         report.mismatches = mismatches.map(|(peer, reason)| (peer.0, reason)).collect();
+        let stage = monitor.core.config().cluster_tls_stage;
+        report.tls_stage =
+            (stage != strandline_node::TlsStage::Complete).then(|| stage.to_string());
         report.moves = monitor.cluster.move_progress();
         report.map_version = monitor.core.routing().map().map(|map| map.version);
         report.findings = monitor.core.findings();

@@ -4,6 +4,13 @@ use std::io;
 
 use strandline_replication::group::NodeId;
 
+use crate::transport::TlsStage;
+
+/// The advice for nodes that disagree about TLS.
+const TLS_ROUNDS: &str = "give both the same TLS settings; to turn TLS on in a running cluster, \
+    restart all nodes with cluster-tls-stage accept, then dial, then complete, and reverse that \
+    to turn it off";
+
 /// Why a connection could not be established, or has ended.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -23,7 +30,7 @@ pub enum Error {
         operation: &'static str,
     },
     /// The peer closed the connection.
-    #[error("the connection was closed while trying to {operation}{}", closed_hint(operation))]
+    #[error("the connection was closed while trying to {operation}")]
     Closed {
         /// The operation that was interrupted.
         operation: &'static str,
@@ -32,7 +39,10 @@ pub enum Error {
     #[error("the peer has been silent for too long")]
     Idle,
     /// The peer does not speak this protocol.
-    #[error("{}", wrong_magic(*found))]
+    #[error(
+        "the peer is not a Strandline node: it sent \"{}\"; check the peer port",
+        found.escape_ascii()
+    )]
     Magic {
         /// Its first bytes.
         found: [u8; 4],
@@ -96,6 +106,20 @@ pub enum Error {
         "the caller's certificate lacks the name node.strandline, which every node's must have"
     )]
     Certificate,
+    /// One node uses or requires TLS, and the other is not ready for that.
+    #[error("this node has {}, and the peer has {}; {TLS_ROUNDS}", tls_in(*own), tls_in(*peer))]
+    TlsStage {
+        /// This node's stage, if it has certificates.
+        own: Option<TlsStage>,
+        /// The peer's stage, if it has certificates.
+        peer: Option<TlsStage>,
+    },
+    /// The dialer uses TLS, and this node has no certificates.
+    #[error("the peer uses TLS and this node does not; {TLS_ROUNDS}")]
+    UnexpectedTls,
+    /// One end has rejected the other's TLS handshake.
+    #[error("TLS has failed: {0}; check the certificates and the authorities of both nodes")]
+    Tls(#[source] io::Error),
     /// The peer is on another machine, and this node has no credential.
     #[error("nodes on different machines must authenticate; give all a cluster secret or TLS")]
     Unauthenticated,
@@ -148,9 +172,19 @@ impl Error {
         match self {
             Error::Protection { is_ours: true } | Error::Certificate => true,
             #[cfg(feature = "tls")]
-            Error::Io { source, .. } => crate::transport::tls::rejects_certificate(source),
+            Error::Tls(source) => crate::transport::tls::rejects_certificate(source),
             _ => false,
         }
+    }
+
+    /// Whether the other end has answered a TLS handshake with something that is not TLS.
+    pub(super) fn is_plain_answer(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if let Error::Tls(source) = self {
+            let plain = rustls::InvalidMessage::InvalidContentType.into();
+            return crate::transport::tls::cause(source) == Some(&plain);
+        }
+        false
     }
 
     /// Whether the error is expected when a node stops or the network fails, as opposed to a
@@ -163,22 +197,6 @@ impl Error {
     }
 }
 
-/// A peer with TLS hangs up on a plain hello.
-fn closed_hint(operation: &str) -> &'static str {
-    if operation == "read a hello" {
-        "; if the peer uses TLS, give this node its TLS files"
-    } else {
-        ""
-    }
-}
-
-fn wrong_magic(found: [u8; 4]) -> String {
-    match found {
-        // A TLS handshake record starts with these bytes.
-        [22, 3, ..] => "the peer uses TLS and this node does not; give it its TLS files".into(),
-        _ => format!(
-            "the peer is not a Strandline node: it sent \"{}\"; check the peer port",
-            found.escape_ascii()
-        ),
-    }
+fn tls_in(stage: Option<TlsStage>) -> String {
+    stage.map_or("no TLS".into(), |stage| format!("TLS in stage {stage}"))
 }

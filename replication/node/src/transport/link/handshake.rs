@@ -23,10 +23,10 @@ use strandline_replication::group::{ClusterId, NodeId, NodeList};
 use super::error::{Error, Result};
 use crate::sync::lock;
 use crate::transport::secret::{self, MAC_LEN, Secret};
-use crate::transport::{Security, Stripe};
+use crate::transport::{Security, Stripe, TlsStage};
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 10;
+pub(crate) const VERSION: u16 = 11;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;
@@ -94,6 +94,7 @@ pub(crate) enum HelloStatus {
     Secret = 6,
     Certificate = 7,
     ClusterName = 8,
+    TlsStage = 9,
 }
 
 impl HelloStatus {
@@ -107,6 +108,7 @@ impl HelloStatus {
             Error::Secret => HelloStatus::Secret,
             Error::Certificate => HelloStatus::Certificate,
             Error::ClusterName { .. } => HelloStatus::ClusterName,
+            Error::TlsStage { .. } => HelloStatus::TlsStage,
             _ => HelloStatus::UnknownPeer,
         }
     }
@@ -116,6 +118,7 @@ impl HelloStatus {
         match self {
             HelloStatus::Accepted => Ok(()),
             HelloStatus::UnknownPeer => Err(Error::UnknownPeer { found: own }),
+            HelloStatus::Protection => Err(Error::Protection { is_ours: false }),
             HelloStatus::Secret => Err(Error::Secret),
             HelloStatus::Certificate => Err(Error::Certificate),
             _ => Err(Error::Hello { reason: "the peer rejects this node for no apparent reason" }),
@@ -134,6 +137,7 @@ impl HelloStatus {
             Secret,
             Certificate,
             ClusterName,
+            Self::TlsStage,
         ];
         let status = all.into_iter().find(|status| *status as u8 == number);
         status.ok_or(Error::Hello { reason: "the status is unknown" })
@@ -150,6 +154,8 @@ pub(crate) struct Hello {
     pub(crate) stripe: Stripe,
     pub(crate) role: Role,
     pub(crate) is_protected: bool,
+    /// It is `None` if the sender has no certificates.
+    pub(crate) tls_stage: Option<TlsStage>,
     pub(crate) status: HelloStatus,
     /// The digest of the sender's cluster name.
     pub(crate) name: [u8; NAME_LEN],
@@ -165,7 +171,7 @@ impl Hello {
         bytes[..VERSION_AT].copy_from_slice(&MAGIC);
         bytes[VERSION_AT..ROLE].copy_from_slice(&self.version.to_le_bytes());
         bytes[ROLE] = self.role as u8;
-        bytes[PROTECTION] = u8::from(self.is_protected);
+        bytes[PROTECTION] = u8::from(self.is_protected) | (TlsStage::encode(self.tls_stage) << 1);
         bytes[STATUS] = self.status as u8;
         bytes[OLDER] = self.older_versions;
         bytes[STRIPE..NAME].copy_from_slice(&self.stripe.encode());
@@ -199,11 +205,10 @@ impl Hello {
         if bytes[ROLE] != role as u8 {
             return Err(Error::Hello { reason: "the hello has the wrong role" });
         }
-        let is_protected = match bytes[PROTECTION] {
-            0 => false,
-            1 => true,
-            _ => return Err(Error::Hello { reason: "the protection is unknown" }),
-        };
+        let stage = bytes[PROTECTION] >> 1;
+        if stage > TlsStage::Complete as u8 {
+            return Err(Error::Hello { reason: "the protection is unknown" });
+        }
 
         let stripe = Stripe::new(bytes[STRIPE], bytes[STRIPE + 1]);
         let hello = Hello {
@@ -211,7 +216,8 @@ impl Hello {
             older_versions,
             stripe: stripe.ok_or(Error::Hello { reason: "the stripe is unknown" })?,
             role,
-            is_protected,
+            is_protected: bytes[PROTECTION] & 1 == 1,
+            tls_stage: TlsStage::decode(stage),
             status: HelloStatus::decode(bytes[STATUS])?,
             name: array_at(bytes, NAME),
             cluster: number_at(bytes, CLUSTER),
@@ -261,6 +267,40 @@ impl Identity {
         Ok(())
     }
 
+    /// Nodes that are two stages apart could connect in one direction. Refusing that too lets both
+    /// of them report the cause.
+    fn check_stage(&self, hello: &Hello) -> Result<()> {
+        let own = self.security.tls_stage();
+        if TlsStage::encode(own).abs_diff(TlsStage::encode(hello.tls_stage)) > 1 {
+            return Err(Error::TlsStage { own, peer: hello.tls_stage });
+        }
+        Ok(())
+    }
+
+    /// Checks that both ends have a secret, or neither. Before the last stage of TLS a certificate
+    /// can stand in for it, because a cluster that has only certificates could otherwise never get
+    /// the secret that it needs without them. The end that has the secret decides.
+    fn check_protection(&self, hello: &Hello, has_tls: bool) -> Result<()> {
+        let is_ours = self.secret().is_some();
+        let needs_both = is_ours && self.security.requires_tls();
+        if hello.is_protected != is_ours && (needs_both || !has_tls) {
+            return Err(Error::Protection { is_ours });
+        }
+        Ok(())
+    }
+
+    /// Builds the hello for a dialer that is wrong about TLS. It has nothing that TLS would hide.
+    pub(crate) fn tls_refusal(&self) -> Hello {
+        let own = self.hello(Role::Acceptor, NodeId(0), HelloStatus::TlsStage, [0; NONCE_LEN]);
+        Hello {
+            is_protected: false,
+            name: [0; NAME_LEN],
+            cluster: NO_CLUSTER,
+            from: NodeId(0),
+            ..own
+        }
+    }
+
     /// Builds this node's hello.
     pub(crate) fn hello(
         &self,
@@ -275,6 +315,7 @@ impl Identity {
             stripe: Stripe::ONLY,
             role,
             is_protected: self.secret().is_some(),
+            tls_stage: self.security.tls_stage(),
             status,
             name: self.name_digest(),
             cluster: self.cluster,
@@ -285,15 +326,13 @@ impl Identity {
     }
 
     /// Checks that the dialer means this node and is allowed to connect.
-    pub(crate) fn check_dialer(&self, hello: &Hello) -> Result<()> {
+    pub(crate) fn check_dialer(&self, hello: &Hello, has_tls: bool) -> Result<()> {
+        self.check_stage(hello)?;
         self.check_name(hello)?;
         if hello.cluster != NO_CLUSTER {
             self.check_member(hello)?;
         }
-        if hello.is_protected != self.secret().is_some() {
-            return Err(Error::Protection { is_ours: self.secret().is_some() });
-        }
-        Ok(())
+        self.check_protection(hello, has_tls)
     }
 
     fn check_member(&self, hello: &Hello) -> Result<()> {
@@ -311,7 +350,13 @@ impl Identity {
 
     /// Checks that the acceptor is the dialed node and has accepted. The dialer's own checks come
     /// first, because the acceptor's status is not authenticated.
-    pub(crate) fn check_acceptor(&self, hello: &Hello, called: NodeId) -> Result<()> {
+    pub(crate) fn check_acceptor(
+        &self,
+        hello: &Hello,
+        called: NodeId,
+        has_tls: bool,
+    ) -> Result<()> {
+        self.check_stage(hello)?;
         self.check_name(hello)?;
         if hello.cluster != self.cluster {
             return Err(Error::Cluster { found: hello.cluster, expected: self.cluster });
@@ -319,9 +364,7 @@ impl Identity {
         if hello.from != called {
             return Err(Error::Node { found: hello.from, expected: called });
         }
-        if hello.is_protected != self.secret().is_some() {
-            return Err(Error::Protection { is_ours: self.secret().is_some() });
-        }
+        self.check_protection(hello, has_tls)?;
         hello.status.check(self.own)?;
         if hello.to != self.own {
             return Err(Error::Hello { reason: "the hello is for another node" });

@@ -220,7 +220,7 @@ async fn a_replayed_handshake_is_rejected() {
 
 /// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v10/link.txt");
+    let text = include_str!("../../../testdata/format/v11/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -276,6 +276,7 @@ fn the_bytes_are_those_of_the_golden_file() {
 #[cfg(feature = "tls")]
 mod with_tls {
     use super::*;
+    use crate::transport::TlsStage::{self, Accept, Complete, Dial};
     use crate::transport::tls::Tls;
 
     /// Returns the identity of node `own` with the given certificate and authority.
@@ -307,22 +308,85 @@ mod with_tls {
         let posing = certified(1, "client", "authority.pem");
         assert_refused!(handshake(&posing, 2, &valid(2)), Error::Certificate);
         let posing = certified(2, "client", "authority.pem");
-        assert_refused!(handshake(&valid(1), 2, &posing), Error::Io { .. });
+        assert_refused!(handshake(&valid(1), 2, &posing), Error::Tls(_));
         let elsewhere = certified(1, "other-node", "other-authority.pem");
-        assert_refused!(handshake(&elsewhere, 2, &valid(2)), Error::Io { .. }, _);
+        assert_refused!(handshake(&elsewhere, 2, &valid(2)), Error::Tls(_), _);
 
         // This node trusts the acceptor's authority, but not the other way round.
         let elsewhere = certified(1, "other-node", "authority.pem");
         let [_, accepted] = handshake(&elsewhere, 2, &valid(2)).await;
-        assert!(matches!(accepted.err().unwrap(), Error::Io { .. }));
+        assert!(matches!(accepted.err().unwrap(), Error::Tls(_)));
+    }
+
+    const STAGES: [Option<TlsStage>; 4] = [None, Some(Accept), Some(Dial), Some(Complete)];
+
+    fn staged(own: u64, stage: Option<TlsStage>, secret: Option<&[u8]>) -> Identity {
+        let mut identity = identity(own, secret);
+        identity.security.tls = stage.map(|stage| valid(own).security.tls.unwrap().in_stage(stage));
+        identity
     }
 
     #[tokio::test]
-    async fn a_node_without_tls_reports_that_its_peer_uses_it() {
-        let ends = handshake(&valid(1), 2, &identity(2, None)).await;
-        let [dialled, accepted] = ends.map(|end| end.err().unwrap());
-        assert!(accepted.to_string().contains("uses TLS"), "{accepted}");
-        assert!(dialled.is_ordinary(), "{dialled}");
-        assert_refused!(handshake(&identity(1, None), 2, &valid(2)), _);
+    async fn links_and_calls_connect_only_neighbouring_stages() {
+        for (from, to) in (0..4_usize).flat_map(|from| (0..4).map(move |to| (from, to))) {
+            let member = staged(1, STAGES[from], Some(SECRET));
+            let caller = Identity::without_cluster(NodeId(1), member.security.clone());
+            let acceptor = staged(2, STAGES[to], Some(SECRET));
+
+            // Bits 1 and 2 of this byte are the stage.
+            assert_eq!(usize::from(member.tls_refusal().encode()[7]), from << 1);
+
+            for (dialer, called) in [(&member, 2), (&caller, 0)] {
+                let ends = handshake(dialer, called, &acceptor).await;
+                if from.abs_diff(to) <= 1 {
+                    let [dialled, accepted] = ends.map(Result::unwrap);
+                    assert_eq!(accepted.stream.has_tls(), from >= 2, "{from} to {to}");
+                    assert_eq!(dialled.datagram_key, accepted.datagram_key);
+                } else {
+                    let [dialled, accepted] = ends.map(|end| end.err().unwrap().to_string());
+                    let expected = Error::TlsStage { own: STAGES[from], peer: STAGES[to] };
+                    assert_eq!(dialled, expected.to_string());
+                    assert!(accepted.contains("cluster-tls-stage"), "{accepted}");
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_last_stage_refuses_a_plain_connection_whatever_its_hello_claims() {
+        let acceptor = staged(2, Some(Complete), Some(SECRET));
+        for tls_stage in STAGES {
+            let (mut dialled, accepted) = pair().await;
+            let claim = Hello { tls_stage, ..hello(1, Role::Dialer, [0; NONCE_LEN]) };
+            dialled.write_all(&claim.encode()).await.unwrap();
+            dialled.shutdown().await.unwrap();
+            let error = Link::accept(accepted, &acceptor, &mut None).await.err().unwrap();
+            assert!(matches!(error, Error::TlsStage { .. }), "{error:?}");
+
+            let mut said = Vec::new();
+            dialled.read_to_end(&mut said).await.unwrap();
+            assert_eq!(said[12..], [0; HELLO_LEN - 12], "the name and the ids stay hidden");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_certificate_stands_in_for_the_secret_only_over_tls_and_before_the_last_stage() {
+        let bare = staged(1, Some(Complete), None);
+        let either = staged(2, Some(Dial), Some(SECRET));
+        for ends in [handshake(&bare, 2, &either).await, handshake(&either, 1, &bare).await] {
+            let [dialled, accepted] = ends.map(Result::unwrap);
+            assert_eq!(dialled.datagram_key, accepted.datagram_key);
+        }
+
+        let both = staged(2, Some(Complete), Some(SECRET));
+        assert_refused!(handshake(&bare, 2, &both), Error::Protection { .. });
+        assert_refused!(handshake(&both, 1, &bare), Error::Protection { is_ours: true }, _);
+
+        let plain = staged(1, Some(Accept), None);
+        assert_refused!(handshake(&plain, 2, &either), Error::Protection { .. });
+        assert!(bare.security.is_authenticated() && !plain.security.is_authenticated());
+
+        let wrong = staged(1, Some(Dial), Some(b"another secret of some length"));
+        assert_refused!(handshake(&wrong, 2, &either), Error::Secret);
     }
 }
