@@ -4,7 +4,7 @@
 //! relies on. A setting that only tunes an unused feature has a [`Need`] instead, and causes a
 //! warning, so that servers of several kinds can share one file.
 
-use super::{Config, settings};
+use super::{Config, Effect, Result, Setting, settings};
 
 /// Whether a server belongs to a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,10 +45,25 @@ impl Config {
     /// Returns the settings that differ from their defaults but are not used, each with the
     /// condition that it lacks, such as `with tls-port`.
     pub fn unused(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        settings().filter_map(|setting| {
+        let supported = settings().filter(|setting| setting.effect != Effect::Unsupported);
+        supported.filter_map(|setting| {
             let need = setting.need.filter(|need| !(need.is_met)(self))?;
             (self.get(setting.name) != setting.default).then_some((setting.name, need.condition))
         })
+    }
+
+    /// Refuses an unsupported setting if the other settings would make Redis use it.
+    pub(super) fn check_supported(&self, setting: &Setting) -> Result<()> {
+        match setting.need {
+            Some(need) if setting.lacks(self.get(setting.name)) && (need.is_met)(self) => {
+                let reason = format!(
+                    "not supported, and Redis would apply it {}. {}",
+                    need.condition, setting.help
+                );
+                Err(self.invalid(setting.name, reason))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Logs a warning for each of the [unused](Self::unused) settings, unless `before` had it too.
@@ -115,6 +130,8 @@ impl Need {
     pub(super) const TLS: Need = Need::new("with tls-port or tls-replication", |config| {
         config.tls_port != 0 || config.tls_replication
     });
+    pub(super) const UNIX_SOCKET: Need =
+        Need::new("with unixsocket", |config| config.unixsocket.is_some());
     pub(super) const BACKUP_TO: Need =
         Need::new("with backup-to", |config| config.backup_to.is_some());
 

@@ -315,7 +315,8 @@ impl Config {
         };
 
         let mut value = setting.kind.normalize(value).map_err(invalid)?;
-        if setting.effect == Effect::Unsupported && !value.eq_ignore_ascii_case(setting.default) {
+        // One with a need depends on settings that may follow, so `validate` decides about it.
+        if setting.lacks(&value) && setting.need.is_none() {
             return Err(invalid(format!("not supported. {}", setting.help)));
         }
 
@@ -402,8 +403,10 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Returns the first conflict.
+    /// Returns all unsupported settings, or else the first conflict.
     pub fn validate(&self) -> Result<()> {
+        ConfigError::collect(settings().map(|setting| self.check_supported(setting)))?;
+
         let is_changed = |name| find(name).is_some_and(|one| self.get(name) != one.default);
         let deployment = self.deployment();
         for setting in settings() {
@@ -559,7 +562,11 @@ impl Config {
 
     /// Returns the names of the settings that were given but have no effect.
     pub fn without_effect(&self) -> Vec<&'static str> {
-        let accepted = settings().filter(|setting| setting.effect == Effect::None);
+        let accepted = settings().filter(|setting| {
+            let is_idle =
+                setting.lacks(self.get(setting.name)) && self.check_supported(setting).is_ok();
+            setting.effect == Effect::None || is_idle
+        });
         let names = accepted.map(|setting| setting.name);
         names.filter(|name| self.texts[name].1 != Origin::Default).collect()
     }

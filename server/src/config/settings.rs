@@ -39,7 +39,7 @@ pub struct Setting {
     pub help: &'static str,
     /// The deployments in which it may differ from its default.
     pub(super) scope: Scope,
-    /// The condition under which it is used.
+    /// The condition under which it is used, or under which Redis uses an unsupported one.
     pub(super) need: Option<Need>,
 }
 
@@ -50,6 +50,11 @@ impl Setting {
 
     const fn needs(self, need: Need) -> Setting {
         Setting { need: Some(need), ..self }
+    }
+
+    /// Returns whether `value` asks for a feature of Redis that does not exist here.
+    pub(super) fn lacks(&self, value: &str) -> bool {
+        self.effect == Effect::Unsupported && !value.eq_ignore_ascii_case(self.default)
     }
 }
 
@@ -63,7 +68,8 @@ pub enum Effect {
     /// It tunes an internal of Redis that does not exist here. It is accepted so that existing
     /// files and tools work, and is listed at start-up.
     None,
-    /// It enables a Redis feature that does not exist here. Only the default value is accepted.
+    /// It enables a Redis feature that does not exist here. Another value than the default is
+    /// accepted only where Redis would not use it either.
     Unsupported,
 }
 
@@ -118,6 +124,18 @@ const SECONDS: Kind = Number(0, 2_147_483_647);
 const HOUR_MS: i64 = 3_600_000;
 const SYNC_METHODS: Kind =
     Choice(&["auto", "io_uring", "pwritev2", "direct-fdatasync", "buffered-fdatasync", "fsync"]);
+const EVICTION_POLICIES: Kind = Choice(&[
+    "noeviction",
+    "allkeys-lru",
+    "allkeys-lfu",
+    "allkeys-lrm",
+    "allkeys-random",
+    "volatile-lru",
+    "volatile-lfu",
+    "volatile-lrm",
+    "volatile-random",
+    "volatile-ttl",
+]);
 
 /// Defines [`SECTIONS`] and [`Values`] from the same rows. A row ends with the field that holds its
 /// value, unless it is a directive such as `include`.
@@ -183,7 +201,7 @@ table! {
     startup("unixsocket", Path, "", "Path of a Unix socket to listen on.")
         => unixsocket: Option<PathBuf>,
     startup("unixsocketperm", Mode, "700", "Permissions of the Unix socket.")
-        .needs(Need::new("with unixsocket", |config| config.unixsocket.is_some()))
+        .needs(Need::UNIX_SOCKET)
         => unixsocketperm: Permissions,
     startup("io-threads", Number(0, 128), "0", "Connection threads. 0 uses half of the cores.")
         => io_threads: usize,
@@ -199,7 +217,7 @@ table! {
         => proto_max_bulk_len: usize,
     shared("tcp-keepalive", SECONDS, "300", "Seconds between keepalive probes. 0 disables them.")
         => tcp_keepalive: u64,
-    startup("tcp-backlog", Number(1, 65535), "511", "Length of the accept queue.")
+    startup("tcp-backlog", Number(1, 2_147_483_647), "511", "Length of the accept queue.")
         => tcp_backlog: i32,
     shared("slowlog-log-slower-than", ANY, "10000",
         "Slow log threshold in microseconds. A negative value disables it.")
@@ -472,20 +490,27 @@ table! {
 
 #[rustfmt::skip]
 const UNSUPPORTED: &[Setting] = &[
-    unsupported("maxmemory-policy", Text, "noeviction",
-        "Keys are stored on disk and never evicted. Give them a time to live instead."),
+    unsupported("maxmemory-policy", EVICTION_POLICIES, "noeviction",
+        "Keys are stored on disk and never evicted. Give them a time to live instead.")
+        .needs(Need::new("with a maxmemory above 0", |config| config.maxmemory != 0)),
     unsupported("databases", COUNT, "16", "There are always 16 databases."),
     unsupported("replica-read-only", Switch, "yes",
         "Replicas never accept writes. Promote one with `REPLICAOF NO ONE`."),
     unsupported("cluster-allow-reads-when-down", Switch, "no",
-        "Reads need a majority of their group. `READONLY` allows reads of bounded age."),
+        "Reads need a majority of their group. `READONLY` allows reads of bounded age.")
+        .needs(Need::CLUSTER),
     unsupported("cluster-replica-no-failover", Switch, "no",
-        "Any replica of a group can be elected. A node with `proxy-only yes` holds none."),
-    unsupported("cluster-announce-hostname", Text, "", "Put the name in `cluster-announce-ip`."),
+        "Any replica of a group can be elected. A node with `proxy-only yes` holds none.")
+        .needs(Need::CLUSTER),
+    unsupported("cluster-announce-hostname", Text, "", "Put the name in `cluster-announce-ip`.")
+        .needs(Need::CLUSTER),
     unsupported("cluster-preferred-endpoint-type", Text, "ip",
-        "Clients are always given the host in `cluster-announce-ip`, which may be a name."),
-    unsupported("cluster-announce-tls-port", PORT, "0", "Put the port in `cluster-announce-port`."),
-    unsupported("tls-cluster", Switch, "no", "Use `cluster-tls-cert` for TLS between the nodes."),
+        "Clients are always given the host in `cluster-announce-ip`, which may be a name.")
+        .needs(Need::CLUSTER),
+    unsupported("cluster-announce-tls-port", PORT, "0", "Put the port in `cluster-announce-port`.")
+        .needs(Need::CLUSTER),
+    unsupported("tls-cluster", Switch, "no", "Use `cluster-tls-cert` for TLS between the nodes.")
+        .needs(Need::CLUSTER),
     unsupported("client-query-buffer-limit", Bytes, "1073741824",
         "Requests have fixed limits. Use `maxmemory-clients` to bound buffers."),
     unsupported("replica-priority", COUNT, "100",
@@ -497,24 +522,40 @@ const UNSUPPORTED: &[Setting] = &[
     unsupported("replica-announced", Switch, "yes", "A primary always lists its replicas."),
     unsupported("acl-pubsub-default", Text, "resetchannels", "Give each user `allchannels`."),
     unsupported("bind-source-addr", Text, "", "Select the source address with a route."),
-    unsupported("unixsocketgroup", Text, "", "Put the socket in a directory with the setgid bit."),
-    unsupported("cluster-databases", COUNT, "1", "Create named databases with `DATABASE CREATE`."),
+    unsupported("unixsocketgroup", Text, "", "Put the socket in a directory with the setgid bit.")
+        .needs(Need::UNIX_SOCKET),
+    unsupported("cluster-databases", COUNT, "1", "Create named databases with `DATABASE CREATE`.")
+        .needs(Need::CLUSTER),
     unsupported("import-mode", Switch, "no", "Use `strandline import --follow`."),
-    unsupported("tls-ciphers", Text, "", "Only AEAD ciphers with forward secrecy are offered."),
-    unsupported("tls-ciphersuites", Text, "", "The cipher suites of TLS 1.3 are fixed."),
-    unsupported("tls-ca-cert-dir", Text, "", "Put all authorities in `tls-ca-cert-file`."),
-    unsupported("tls-key-file-pass", Secret, "", "Decrypt the key with `openssl pkey`."),
-    unsupported("tls-auth-clients-user", Text, "off", "Clients log in with `AUTH`."),
-    unsupported("tls-client-cert-file", Text, "", "`tls-cert-file` also serves for outgoing connections."),
-    unsupported("tls-client-key-file", Text, "", "`tls-key-file` also serves for outgoing connections."),
-    unsupported("tls-client-key-file-pass", Secret, "", "Decrypt the key with `openssl pkey`."),
-    unsupported("cluster-announce-client-ipv4", Text, "", "Put the address in `cluster-announce-ip`."),
-    unsupported("cluster-announce-client-ipv6", Text, "", "Put the address in `cluster-announce-ip`."),
-    unsupported("cluster-announce-client-port", PORT, "0", "Use `cluster-announce-port`."),
-    unsupported("cluster-announce-client-tls-port", PORT, "0", "Use `cluster-announce-port`."),
-    unsupported("tls-auto-reload-interval", COUNT, "0", "Send SIGHUP to reload the certificates."),
+    unsupported("tls-ciphers", Text, "", "Only AEAD ciphers with forward secrecy are offered.")
+        .needs(Need::TLS),
+    unsupported("tls-ciphersuites", Text, "", "The cipher suites of TLS 1.3 are fixed.")
+        .needs(Need::TLS),
+    unsupported("tls-ca-cert-dir", Text, "", "Put all authorities in `tls-ca-cert-file`.")
+        .needs(Need::TLS),
+    unsupported("tls-key-file-pass", Secret, "", "Decrypt the key with `openssl pkey`.")
+        .needs(Need::TLS),
+    unsupported("tls-auth-clients-user", Text, "off", "Clients log in with `AUTH`.")
+        .needs(Need::TLS),
+    unsupported("tls-client-cert-file", Text, "", "`tls-cert-file` also serves for outgoing connections.")
+        .needs(Need::TLS),
+    unsupported("tls-client-key-file", Text, "", "`tls-key-file` also serves for outgoing connections.")
+        .needs(Need::TLS),
+    unsupported("tls-client-key-file-pass", Secret, "", "Decrypt the key with `openssl pkey`.")
+        .needs(Need::TLS),
+    unsupported("cluster-announce-client-ipv4", Text, "", "Put the address in `cluster-announce-ip`.")
+        .needs(Need::CLUSTER),
+    unsupported("cluster-announce-client-ipv6", Text, "", "Put the address in `cluster-announce-ip`.")
+        .needs(Need::CLUSTER),
+    unsupported("cluster-announce-client-port", PORT, "0", "Use `cluster-announce-port`.")
+        .needs(Need::CLUSTER),
+    unsupported("cluster-announce-client-tls-port", PORT, "0", "Use `cluster-announce-port`.")
+        .needs(Need::CLUSTER),
+    unsupported("tls-auto-reload-interval", COUNT, "0", "Send SIGHUP to reload the certificates.")
+        .needs(Need::TLS),
     unsupported("rdma-port", PORT, "0", "Clients connect with TCP or a Unix socket."),
     unsupported("socket-mark-id", COUNT, "0", "Mark the packets with a firewall rule."),
+    unsupported("gopher-enabled", Switch, "no", "Clients speak RESP."),
     unsupported("loadmodule", Text, "", "Redis modules cannot be loaded."),
     unsupported("syslog-enabled", Switch, "no", "Log to standard error or to `logfile`."),
     unsupported("oom-score-adj", Text, "no",
@@ -588,7 +629,7 @@ const NO_EFFECT: &[Setting] = &[
     no_effect("hash-seed", Text, ""),
     no_effect("hide-user-data-from-log", Switch, "yes"),
     no_effect("hll-sparse-max-bytes", Bytes, "3000"),
-    no_effect("hz", Number(1, 500), "10"),
+    no_effect("hz", COUNT, "10"),
     no_effect("ignore-warnings", Text, ""),
     no_effect("io-threads-do-reads", Switch, "no"),
     no_effect("jemalloc-bg-thread", Switch, "yes"),
@@ -605,10 +646,13 @@ const NO_EFFECT: &[Setting] = &[
     no_effect("lfu-log-factor", COUNT, "10"),
     no_effect("list-compress-depth", COUNT, "0"),
     no_effect("list-max-listpack-size", ANY, "-2"),
+    no_effect("list-max-ziplist-entries", COUNT, "512"),
     no_effect("list-max-ziplist-size", ANY, "-2"),
+    no_effect("list-max-ziplist-value", COUNT, "64"),
     no_effect("locale-collate", Text, ""),
     no_effect("log-timestamp-format", Text, "legacy"),
     no_effect("lookahead", COUNT, "16"),
+    no_effect("lua-replicate-commands", Switch, "yes"),
     no_effect("max-new-connections-per-cycle", COUNT, "10"),
     no_effect("max-new-tls-connections-per-cycle", COUNT, "1"),
     no_effect("maxmemory-eviction-tenacity", COUNT, "10"),

@@ -65,7 +65,8 @@ fn errors_name_the_line_and_the_alternative() {
         ("port 6379\nappendfsync sometimes\n", "line 2: appendfsync cannot be"),
         ("[server]\nport = 1", "line 1: server is a section"),
         ("leases yes\nelection-ms 1500", "line 2: election-ms cannot be '1500': it must be 150"),
-        ("maxmemory-policy allkeys-lru", "time to live"),
+        ("maxmemory-policy allkeys-lru\nmaxmemory 1gb", "time to live"),
+        ("maxmemory-policy lru", "line 1: maxmemory-policy cannot be"),
         ("rename-command FLUSHALL hunter2 x", "'(redacted)': a command and one word"),
         ("rename-command FLUSHALL GET", "the new name is in use"),
         ("rename-command FLUSHAL \"\"", "no such command"),
@@ -74,7 +75,7 @@ fn errors_name_the_line_and_the_alternative() {
         ("rename-command CONFIG|SET \"\"", "only a whole command"),
         ("tls-protocols \"TLSv1 TLSv1.1\"", "include TLSv1.2 or TLSv1.3"),
         ("tls-protocols \"TLSv1.2 TLS1.3\"", "must be versions of TLS"),
-        ("tls-key-file-pass hunter2", "'(redacted)': not supported"),
+        ("tls-port 1\ntls-key-file-pass hunter2", "cannot be '': not supported"),
         ("user alice on \">a nopass\"", "cannot contain a space"),
         (
             "user alice on\nuser alice off",
@@ -97,7 +98,7 @@ fn errors_name_the_line_and_the_alternative() {
 
 #[test]
 fn all_bad_lines_are_reported_at_once() {
-    let text = "prot 1\nport 1\ndir \"a\nmaxmemory-policy allkeys-lru\ntimeout x\n";
+    let text = "prot 1\nport 1\ndir \"a\nloadmodule a.so\ntimeout x\n";
     let Err(ConfigError::Several(errors)) = parse(text) else { panic!("expected several errors") };
     let lines = errors.iter().map(|error| error.to_string()[.."test.conf line 1".len()].to_owned());
     assert!(lines.eq([1, 3, 4, 5].map(|line| format!("test.conf line {line}"))), "{errors:?}");
@@ -120,6 +121,28 @@ fn lines_that_redis_and_valkey_write_are_accepted() {
     assert_eq!((config.get("slowlog-log-slower-than"), config.get("masterauth")), ("7", "tide"));
     assert!(config.read_users().unwrap().keys().eq(["app", "default"]));
     assert!(config.all().all(|(_, value, _)| !value.contains("ebb")));
+}
+
+#[test]
+fn an_unsupported_setting_is_refused_only_if_redis_would_use_it() {
+    for (line, other) in [
+        ("maxmemory-policy volatile-lru", "maxmemory 1gb"),
+        ("maxmemory-policy ALLKEYS-LFU", "maxmemory 1gb"),
+        ("tls-cluster yes", "cluster-enabled yes"),
+        ("cluster-preferred-endpoint-type hostname", "join a:1"),
+        ("tls-ciphers DEFAULT", "tls-port 1"),
+        ("unixsocketgroup wheel", "unixsocket a"),
+    ] {
+        let (name, _) = line.split_once(' ').unwrap();
+        assert_eq!(parse(line).unwrap().without_effect(), [name]);
+        for text in [format!("{line}\n{other}"), format!("{other}\n{line}")] {
+            let error = parse(&text).unwrap_err().to_string();
+            assert!(error.contains(name) && error.contains("not supported"), "{error}");
+        }
+    }
+
+    parse("maxmemory 1gb\nmaxmemory-policy allkeys-lru\nmaxmemory 0").unwrap();
+    parse("list-max-ziplist-entries 512\nlua-replicate-commands yes\nhz 1000").unwrap();
 }
 
 #[test]
@@ -210,7 +233,9 @@ fn reference() -> std::result::Result<String, fmt::Error> {
             let live = if *effect == Effect::Live { "yes " } else { "" };
             let owner = if *owner == Owner::Cluster { "cluster" } else { "node" };
             write!(text, "| `{name}` | {default} | {live}| {owner} | {help}")?;
-            if let Kind::Choice(words) = kind {
+            if let Kind::Choice(words) = kind
+                && *effect != Effect::Unsupported
+            {
                 write!(text, " One of `{}`.", words.join("`, `"))?;
             }
             writeln!(text, " |")?;

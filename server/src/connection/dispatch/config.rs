@@ -170,6 +170,11 @@ fn stored_form(server: &Server, changes: &[(String, String)]) -> Result<Vec<Stri
 
     // The other settings of a node accept only the values that they already have.
     let changed = current.with_changes(changes).map_err(refused)?;
+    let differs = |name| !changed.get(name).eq_ignore_ascii_case(current.get(name));
+    if let Some(own) = settings().find(|one| one.owner == Owner::Node && differs(one.name)) {
+        return Err(failed(own.name, NODES_OWN));
+    }
+
     let mut arguments = Vec::new();
     for setting in settings().filter(|setting| setting.owner == Owner::Cluster) {
         let value = match (setting.name, changed.get(setting.name)) {
