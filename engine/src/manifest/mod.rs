@@ -53,6 +53,8 @@ const NAME_PREFIX: &str = "MANIFEST-";
 /// A new manifest is started when the file exceeds twice its base plus this many bytes. 4 MiB is a
 /// few thousand edits, which replay in milliseconds.
 const APPENDED_LEN_MAX: u64 = 4 << 20;
+/// On a small volume the limit is lower, down to this, which is about a dozen large edits.
+const APPENDED_LEN_MIN: u64 = 64 << 10;
 
 /// Returns the file name of the manifest with this number.
 pub(crate) fn manifest_name(number: u64) -> String {
@@ -259,8 +261,7 @@ impl Manifest {
             return Ok(());
         }
 
-        let is_long = self.offset > 2 * self.base_len + APPENDED_LEN_MAX;
-        if is_long || !self.is_confirmed() {
+        if self.is_long() || !self.is_confirmed() {
             self.begin()?;
         }
 
@@ -279,6 +280,18 @@ impl Manifest {
             self.health = Health::Retired;
         }
         Ok(())
+    }
+
+    /// Returns whether a new manifest is due. No compaction reclaims old edits, so those of all
+    /// groups must fit into a small part of the reserve's working space.
+    fn is_long(&self) -> bool {
+        let appended = self.offset.saturating_sub(2 * self.base_len);
+        if appended <= APPENDED_LEN_MIN {
+            return false;
+        }
+
+        let space = self.disk.reserve().map_or(u64::MAX, |reserve| reserve.working_space());
+        appended > APPENDED_LEN_MAX.min(space / 256)
     }
 
     fn position(&self) -> RecordPosition {
