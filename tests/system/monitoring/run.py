@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -150,11 +151,10 @@ def check_isolation(binary, directory):
         server.start()
         server.connect().ask("ACL", "SETUSER", "greedy", "on", ">x", "~*", "+@all")
         alone, began = reads_per_second(server), time.monotonic()
-        thread = threading.Thread(target=flood, daemon=True)
-        thread.start()
+        flooding = ThreadPoolExecutor().submit(flood)
         beside = reads_per_second(server)
         stop.set()
-        thread.join()
+        flooding.result()
         served = replies.count("OK")
         assert 0 < served <= RATE_LIMIT * (time.monotonic() - began + 0.2), served
         assert all(reply == "OK" or "reason=limit" in reply.text for reply in replies)

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Grows a cluster whose disks are 80 % full, while a client keeps writing.
+"""Grows a cluster whose disks are 80 % full, while a client keeps overwriting its values.
 
 Each node has a small file system of its own. The status must name the next step. After a spread and
 with twice the nodes, the old disks must have room, and no write may have failed. A gather that no
 longer fits must be refused, and must wait without filling a disk if it is started anyway.
 """
 
+import collections
 import contextlib
 import json
 import os
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from full_disk import mounted
 from harness import PATIENT_FLAGS, arguments, main, wait_for
@@ -34,11 +36,12 @@ class Run:
         self.parsed, self.cluster = parsed, cluster
         self.client = cluster.client(cluster.leader(), timeout=60)
         self.count, self.failures, self.fullest = 0, [], 0
+        self.overwrites = collections.Counter()
         self.stopped = threading.Event()
 
     def value_of(self, number):
-        """Returns a value that cannot be compressed."""
-        return random.Random(number).randbytes(self.parsed.value_len)
+        """Returns the latest value of a key, which cannot be compressed."""
+        return random.Random(f"{number}/{self.overwrites[number]}").randbytes(self.parsed.value_len)
 
     def admin(self, *words):
         node = "%s:%d" % self.cluster.servers[1].address
@@ -65,7 +68,9 @@ class Run:
     def keep_writing(self):
         client = self.cluster.client(1, timeout=60)
         while not self.stopped.wait(0.02):
-            replies = client.ask_all([("SET", f"sess:small:{random.randrange(1000)}", "x"), ("INCR", "writes")])
+            number = random.randrange(self.count)
+            self.overwrites[number] += 1
+            replies = client.ask_all([("SET", f"sess:{number}", self.value_of(number)), ("INCR", "writes")])
             self.failures += [reply for reply in replies if reply != "OK" and not isinstance(reply, int)]
             self.fullest = max(self.fullest, *map(used_percent, list(self.cluster.servers.values())))
 
@@ -103,8 +108,7 @@ def work(parsed, directory):
         step = "add nodes and run `strandline cluster spread sess:`"
         wait_for("the next step", lambda: run.fill(FULL_PERCENT) or step in run.status()["summary"])
 
-        writer = threading.Thread(target=run.keep_writing, daemon=True)
-        writer.start()
+        writer = stack.enter_context(ThreadPoolExecutor()).submit(run.keep_writing)
         stack.callback(run.stopped.set)
         run.spread()
         run.note("spread")
@@ -128,15 +132,16 @@ def work(parsed, directory):
         run.note("gather waits")
 
         run.stopped.set()
-        writer.join()
+        writer.result()
         assert not run.failures, run.failures[:3]
+        assert int(run.client.ask("GET", "writes")) == run.overwrites.total()
         for first in range(0, run.count, BATCH):
             numbers = range(first, first + BATCH)
             found = run.client.ask_all([("GET", f"sess:{at}") for at in numbers])
             assert found == [run.value_of(at) for at in numbers], f"a key from {first} on is wrong"
 
-    return {"keys": run.count, "fullest_percent": run.fullest, "good": True}
+    return {"keys": run.count, "overwrites": run.overwrites.total(), "fullest_percent": run.fullest, "good": True}
 
 
 if __name__ == "__main__":
-    main(work, arguments(__doc__, megabytes=128, file_system="tmpfs", nodes=1, value_len=16384))
+    main(work, arguments(__doc__, megabytes=128, file_system="tmpfs", nodes=1, value_len=4096))

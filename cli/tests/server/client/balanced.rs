@@ -71,7 +71,11 @@ fn invalidations_are_redirected(balancer: &Balancer) {
     await_true("the invalidation of the key", || {
         reader.ask("get cached");
         balancer.check(&[("set cached 1", "OK")]);
-        listener.take().unwrap() == "message __redis__:invalidate cached"
+        match listener.reply().as_str() {
+            "message __redis__:invalidate cached" => true,
+            "message __redis__:invalidate (nil)" => false,
+            other => panic!("{other}"),
+        }
     });
 }
 

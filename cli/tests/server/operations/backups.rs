@@ -86,9 +86,8 @@ fn a_backup_during_which_a_group_is_created_can_be_restored() {
     let is_finished = |text: &str| parse(text)["is_finished"] == true;
     let job = parse(&client.await_reply(&status, is_finished));
 
-    // On a slow machine the new group may not be ready in time, and then the job must say so.
-    let (code, output) = strandline(&server.dir, &format!("backup drill {}", backups.display()));
-    assert!(code == 0 || !job["error"].is_null(), "{job}: {output}");
+    assert!(job["error"].is_null(), "{job}");
+    assert_exit(strandline(&server.dir, &format!("backup drill {}", backups.display())), 0, "");
 }
 
 #[test]

@@ -82,21 +82,17 @@ fn messages_need_no_entry_and_keep_their_order() {
 #[test]
 #[ignore = "slow"]
 fn a_message_whose_leader_has_failed_is_not_published_again() {
-    let cluster = Cluster::start(3);
-    // On a loaded machine, the election can be over before the commands are forwarded.
-    let is_unknown = |attempt: u64| {
-        let leader = cluster.leader();
-        let mut client = cluster.client((leader + 1) % 3);
-        client.await_answer("set n 0", "OK");
-        cluster.signal(leader, Signal::STOP);
-        client.send(&format!("incr n\r\npublish c {attempt}\r\nincr n"));
-        let [before, message, after] = [(); 3].map(|()| client.take().unwrap());
-        cluster.signal(leader, Signal::CONT);
+    // The commands must be forwarded before the election, also on a loaded machine.
+    let cluster = Cluster::start_with(3, |_| "election-ms = 2000");
+    let leader = cluster.leader();
+    let mut client = cluster.client((leader + 1) % 3);
+    client.await_answer("set n 0", "OK");
 
-        assert_eq!([before, after], ["1", "2"]);
-        message.starts_with("-UNKNOWN")
-    };
-    assert!((0..5).any(is_unknown));
+    cluster.signal(leader, Signal::STOP);
+    client.send("incr n\r\npublish c m\r\nincr n");
+    let [before, message, after] = [(); 3].map(|()| client.take().unwrap());
+    assert_eq!([before, after], ["1", "2"]);
+    assert!(message.starts_with("-UNKNOWN"), "{message}");
 }
 
 /// The message of a round that never arrived used to hold back all later ones.

@@ -3,13 +3,18 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
 use crate::common::client::{Client, encode};
 use crate::common::node::Node;
 use crate::common::process::{await_true, own_port};
+
+/// The age of an unconfirmed subscription up to which writes wait for it.
+const WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A feed bears two seconds of silence, of which a waiting poll may have used half a second.
+const FEED_SILENCE_MIN: Duration = Duration::from_millis(1500);
 
 struct Shards {
     nodes: [Node; 4],
@@ -97,6 +102,7 @@ fn events_and_shard_messages_follow_their_slot(shards: &Shards) {
 fn a_node_that_lags_keeps_the_order_of_a_slot_that_moves_and_returns(shards: &Shards) {
     let [_, mut far] = shards.subscribers("default", "subscribe __keyevent@0__:set");
     let mut writer = shards.client(1);
+    let began = Instant::now();
     shards.nodes[3].signal(Signal::STOP);
     for (number, index) in [1, 0, 1, 0].into_iter().enumerate() {
         shards.nodes[index].take_slot_of("b");
@@ -109,34 +115,38 @@ fn a_node_that_lags_keeps_the_order_of_a_slot_that_moves_and_returns(shards: &Sh
     for number in 0..4 {
         match far.take() {
             Ok(event) => assert_eq!(event, format!("message __keyevent@0__:set {{b}}{number}")),
+            Err(error) if began.elapsed() < FEED_SILENCE_MIN => panic!("cut off early: {error}"),
             Err(error) => return assert_eq!(error.kind(), ErrorKind::UnexpectedEof),
         }
     }
 }
 
-/// The subscription needs the frozen node, and the write does not. A write waits only for a limited
-/// time, so a slow machine may need several attempts.
+/// The subscription needs the frozen node, and the write does not.
 fn a_write_does_not_overtake_an_unconfirmed_subscription(shards: &Shards) {
     let channel = "__keyevent@0__:append";
-    await_true("the event of the write", || {
-        let [mut subscriber, mut writer] = [3, 3].map(|index| shards.client(index));
-        let listing = format!("client list id {}", subscriber.ask("client id"));
-        shards.nodes[2].signal(Signal::STOP);
-        subscriber.send(&format!("subscribe {channel}"));
-        shards.nodes[3].await_word(&listing, "cmd=subscribe");
+    let [mut subscriber, mut writer] = [3, 3].map(|index| shards.client(index));
+    let listing = format!("client list id {}", subscriber.ask("client id"));
+    shards.nodes[2].signal(Signal::STOP);
+    let began = Instant::now();
+    subscriber.send(&format!("subscribe {channel}"));
+    shards.nodes[3].await_word(&listing, "cmd=subscribe");
 
-        let len_before = shards.nodes[0].ask("strlen {b}early");
-        writer.send("append {b}early x");
-        std::thread::sleep(Duration::from_millis(200));
-        let has_waited = shards.nodes[0].ask("strlen {b}early") == len_before;
-        shards.nodes[2].signal(Signal::CONT);
-        subscriber.receives(&[&format!("subscribe {channel} 1")]);
-
-        writer.reply();
-        writer.run(&["append {b}late x"]);
-        let expected = format!("message {channel} {{b}}early");
-        has_waited && subscriber.take().is_ok_and(|event| event == expected)
+    let answered_after = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // A write that does not wait has this long to get ahead.
+            std::thread::sleep(Duration::from_millis(200));
+            shards.nodes[2].signal(Signal::CONT);
+        });
+        writer.check(&[("append {b}early x", "1")]);
+        began.elapsed()
     });
+    subscriber.receives(&[&format!("subscribe {channel} 1")]);
+
+    // Only a write that has used up its time to wait may go unheard.
+    writer.check(&[("append {b}late x", "1")]);
+    if answered_after < WRITE_WAIT_MAX {
+        subscriber.receives(&[&format!("message {channel} {{b}}early")]);
+    }
 }
 
 fn a_burst_reaches_every_subscriber(shards: &Shards, database: &str, kind: &str) {
@@ -147,7 +157,8 @@ fn a_burst_reaches_every_subscriber(shards: &Shards, database: &str, kind: &str)
     let payload = "x".repeat(1 << 20);
     for _ in 0..5 {
         publisher.send_raw(encode(&format!("{kind}publish b {payload}")));
-        assert!(publisher.reply().parse::<u64>().is_ok());
+        let reply = publisher.reply();
+        assert!(reply.parse::<u64>().is_ok(), "{kind}publish in {database}: {reply}");
     }
     for subscriber in &mut subscribers {
         subscriber.receives(&[&format!("{kind}message b {payload}")[..]; 5]);

@@ -73,20 +73,18 @@ fn a_waiter_that_closes_its_end_gets_no_error(cluster: &Proxied) {
 
 fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
     let mut client = cluster.client();
-    cluster.proxy.run("config set write-timeout-ms 150");
-    // The short timeout can fail an attempt on a loaded machine.
-    let attempt = || {
-        client.send("blpop {c}list 0");
-        cluster.nodes[0].take_slot_of("c");
-        // The proxy repeats a command for ten write timeouts.
-        std::thread::sleep(Duration::from_millis(1600));
-        cluster.nodes[1].take_slot_of("c");
-        cluster.nodes[1].client().await_answer("rpush {c}list job", "1");
-        let reply = client.take().ok();
-        cluster.nodes[1].ask("del {c}list");
-        reply
-    };
-    await_answer("blpop", attempt, |reply| reply == "{c}list job");
+    let await_waiter = |node: &Node| node.await_word("info clients", "blocked_lanes:1");
+    cluster.proxy.run("config set write-timeout-ms 500");
+    client.send("blpop {c}list 0");
+    await_waiter(&cluster.nodes[1]);
+    cluster.nodes[0].take_slot_of("c");
+    await_waiter(&cluster.nodes[0]);
+
+    // The proxy repeats a command for ten write timeouts, which must start again at the second move.
+    std::thread::sleep(Duration::from_millis(5100));
+    cluster.nodes[1].take_slot_of("c");
+    cluster.nodes[1].client().await_answer("rpush {c}list job", "1");
+    client.receives(&["{c}list job"]);
     cluster.proxy.run("config set write-timeout-ms 20000");
 }
 
@@ -106,13 +104,13 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
     cluster.client().await_answer("set own 0", "OK");
 
     // Only the client's own connection sees a simple command, and a lane carries the others.
-    for (line, wanted) in [("strlen own", "0"), ("blpop {own}list 0.01", "1")] {
-        let attempt = || {
-            let mut client = cluster.client();
-            client.ask(line);
-            Some(cluster.proxy.client().info("proxy_lanes").to_string())
-        };
-        await_answer(line, attempt, |count| count == wanted);
+    let mut admin = cluster.proxy.client();
+    admin.await_answer("exists own", "1");
+    admin.await_word("info all", "proxy_lanes:0\r");
+    for (line, reply, lanes) in [("strlen own", "1", 0), ("blpop {own}list 0.01", "(nil)", 1)] {
+        let mut client = cluster.client();
+        client.check(&[(line, reply)]);
+        assert_eq!(admin.info("proxy_lanes"), lanes, "{line}");
     }
 
     let [mut client, mut other] = [(); 2].map(|()| cluster.client());
@@ -253,11 +251,8 @@ fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
     // A script must also reach a node that leads nothing, because it may be the next leader.
     if cfg!(feature = "lua") {
         writer.await_answer("mget b", "(nil)");
-        let exists = || {
-            let sha = writer.ask("script load 'return 7'");
-            Some(giver.ask(&format!("script exists {sha}")))
-        };
-        await_answer("script exists", exists, |reply| reply == "1");
+        let sha = writer.ask("script load 'return 7'");
+        assert_eq!(giver.ask(&format!("script exists {sha}")), "1", "{sha}");
     }
 }
 
