@@ -298,6 +298,8 @@ pub const CALL_BACK_UNCHECKED: u8 = 240;
 pub const COPIED_LIST_FENCES: u8 = 241;
 /// A cluster of several nodes yields to an unrelated one that has had one of its addresses.
 pub const STRANGER_FENCES: u8 = 242;
+/// Recovery does not compare the end of the log with the saved watermark.
+pub const WATERMARK_FILE_IGNORED: u8 = 244;
 /// The cluster version is raised although a node is silent or runs an older program.
 pub const VERSION_RAISED_WITHOUT_ALL_NODES: u8 = 130;
 /// A cluster version is activated before every node has saved that it is required.

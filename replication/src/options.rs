@@ -65,6 +65,9 @@ pub struct Options {
     /// `ID.aside-N` and replaced by a dormant one. Set this only with `starts_dormant`, and only if
     /// other nodes have the data. Default: off.
     pub replaces_unusable: bool,
+    /// Whether the group has no other replica, not even a witness. A log that has provably lost its
+    /// end is then refused and left unchanged, like that of a standalone store. Default: off.
+    pub is_only_replica: bool,
     /// Whether a peer with an empty log gets a snapshot once any state is flushed, even if the
     /// leader still has the whole log. Default: off.
     pub prefers_snapshots: bool,
@@ -102,6 +105,7 @@ impl Default for Options {
             is_witness: false,
             starts_dormant: false,
             replaces_unusable: false,
+            is_only_replica: false,
             prefers_snapshots: false,
         }
     }

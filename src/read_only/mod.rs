@@ -116,6 +116,10 @@ fn recover_once(
 /// A busy writer overtakes a scan of the WAL, which then finds valid groups behind a hole. The
 /// segment that it writes to is one of the last two that were modified; the other may be a spare.
 fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
+    // A watermark that is newer than the copies would prove that they have lost records. If it
+    // cannot be copied, recovery meets the same error and judges it.
+    let _ = disk.freeze(&log_dir.join(strandline_wal::WATERMARK_FILE));
+
     let entries = log_dir.read_dir().into_iter().flatten().flatten();
     let segments = entries.filter(|entry| entry.path().extension() == Some("segment".as_ref()));
     let mut by_time: Vec<_> = segments

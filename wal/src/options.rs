@@ -44,7 +44,8 @@ pub struct Options {
     pub keep_suspect_tail: bool,
     /// Open the log even if its newest segment is corrupt, so that
     /// [`Wal::repair`](crate::Wal::repair) can restore it from another copy. Opening still fails if
-    /// no valid group follows the corruption. The default is `false`.
+    /// no valid group follows the corruption. A log that has [lost its
+    /// end](crate::Recovery::proven_loss) opens with a suspect tail. The default is `false`.
     pub allow_corrupt_tail: bool,
     /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,

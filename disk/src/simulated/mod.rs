@@ -32,6 +32,7 @@
 //! | Bad sector | [`make_unreadable`](SimulatedDisk::make_unreadable), [`fail_reads`](SimulatedDisk::fail_reads) |
 //! | Bit rot | [`flip_bit`](SimulatedDisk::flip_bit), [`corrupt`](SimulatedDisk::corrupt) |
 //! | Lost file | [`lose`](SimulatedDisk::lose) |
+//! | Synced writes that are lost | [`lose_durable_writes`](SimulatedDisk::lose_durable_writes) |
 //! | Misdirected write | [`misdirect_next_write`](SimulatedDisk::misdirect_next_write) |
 //! | A disk that ignores syncs (no single node survives this) | [`set_lying`](SimulatedDisk::set_lying) |
 //!
@@ -417,6 +418,22 @@ impl SimulatedDisk {
         let file = visible_file(&state, path);
         state.names.lose(path).expect("the file exists");
         state.collect(file);
+    }
+
+    /// Loses the last `count` durable writes that have succeeded, up to 64. Their blocks read as
+    /// zeros afterwards.
+    pub fn lose_durable_writes(&self, count: usize) {
+        let mut state = lock_state(&self.state);
+        state.record_event("lose writes", to_u64(count));
+
+        for _ in 0..count {
+            let Some((file, range)) = state.losable_writes.pop_front() else { return };
+            // The file may have been deleted.
+            let Some(content) = state.files.get_mut(&file) else { continue };
+            for image in content.images_mut() {
+                image.write_within(range.start, &vec![0; range.len()]);
+            }
+        }
     }
 
     /// Makes the next durable write go to offset `to` of its file and report success. The write

@@ -8,8 +8,9 @@
 //! 2. The caller performs the operation, or as much of it as the fault allows.
 //! 3. If there was a fault, [`DiskState::fail`] builds the error, and takes the disk down for a crash.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -26,6 +27,9 @@ use crate::{Error, Result};
 /// The maximum length of a simulated file. Each file is held in memory twice, so a larger offset is
 /// a bug in the test or in the code under test.
 pub(super) const FILE_LEN_MAX: usize = 1 << 30;
+
+/// How many of its latest durable writes a disk can lose.
+const LOSABLE_WRITES_MAX: usize = 64;
 
 /// The number of bytes of a deleted file that can reappear as stale data in another file.
 const STALE_MAX: usize = 1 << 20;
@@ -100,6 +104,8 @@ pub(super) struct DiskState {
     pub(super) transient_read_errors: BTreeMap<(FileId, usize), u32>,
     /// The offset to which the next durable write is misdirected.
     pub(super) misdirect: Option<usize>,
+    /// The places of the latest durable writes, newest first.
+    pub(super) losable_writes: VecDeque<(FileId, Range<usize>)>,
     /// The required alignment of durable writes, in bytes.
     pub(super) alignment: usize,
     pub(super) counters: Counters,
@@ -140,6 +146,7 @@ impl DiskState {
             lying: false,
             transient_read_errors: BTreeMap::new(),
             misdirect: None,
+            losable_writes: VecDeque::new(),
             alignment: ALIGNMENT_MAX,
             counters: Counters::default(),
             hash: seed,
@@ -358,6 +365,8 @@ impl DiskState {
             self.content(file).write_misdirected(to, bytes);
         } else {
             self.content(file).write_durably(offset, bytes);
+            self.losable_writes.push_front((file, offset..offset + bytes.len()));
+            self.losable_writes.truncate(LOSABLE_WRITES_MAX);
         }
         Ok(())
     }

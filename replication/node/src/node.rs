@@ -620,12 +620,20 @@ impl Node {
                 map.groups.get(&options.db.group).into_iter().flat_map(|plan| &plan.replicas);
             placements.any(|placement| placement.node() != nodes.own && !placement.is_witness)
         };
+        let is_only_replica = |map: Arc<ClusterMap>| {
+            map.groups.get(&options.db.group).is_some_and(|plan| {
+                plan.leaving.is_empty()
+                    && plan.replicas.iter().all(|placement| placement.node() == nodes.own)
+            })
+        };
+
         Options {
             id: ReplicaId::new(nodes.own, 0),
             cluster: nodes.cluster.0,
             is_witness: nodes.own().is_witness,
             starts_dormant: true,
             replaces_unusable: self.map().is_some_and(has_other_copy),
+            is_only_replica: self.map().is_some_and(is_only_replica),
             seed: Randomness::new().draw(),
             ..options
         }

@@ -5,10 +5,11 @@
 //! both copies gets a new replica id (see [`identity`](crate::replica::identity)), so that to Raft
 //! the old replica has merely crashed for good.
 //!
-//! Entries can be lost while the identity survives. A corrupt last write looks like a torn one, and
-//! a log can be deleted or beyond repair. The replica is then [`RecoveryStatus::RecoveringTail`],
-//! and saves its current term as `lost_in`. It cannot have acknowledged a lost entry in any later
-//! term. It appends and acknowledges as usual, but its vote proves less than Raft assumes.
+//! Entries can be lost while the identity survives. A corrupt last write looks like a torn one, a
+//! disk can lose synced writes, and a log can be deleted or beyond repair. The replica is then
+//! [`RecoveryStatus::RecoveringTail`], and saves its current term as `lost_in`. It cannot have
+//! acknowledged a lost entry in any later term. It appends and acknowledges as usual, but its vote
+//! proves less than Raft assumes.
 //!
 //! ```text
 //!            entries may be lost
@@ -43,7 +44,7 @@
 //!    therefore caps the commit index of a heartbeat at the last index that it has acknowledged in
 //!    that term.
 //!
-//! 5. **A sole voter that has lost its whole log does not campaign,** because it would silently
+//! 5. **A sole voter that has certainly lost entries does not campaign,** because it would silently
 //!    continue from an older state.
 //!
 //! A *run* ends when the replica is reopened or Raft is restarted. Probes and vote requests carry

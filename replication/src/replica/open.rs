@@ -169,9 +169,16 @@ fn open_hard_state(
         return Err(Error::Identity { reason });
     }
 
+    let has_lost_entries = match recovery.proven_loss() {
+        Some(error) if options.is_only_replica => {
+            return Err(strandline_engine::Error::from(error).into());
+        }
+        loss => loss.is_some(),
+    };
     let is_suspect = matches!(recovery.tail, Tail::Suspect { .. });
     let mut found = match recovery.last.0 {
         0 => state.without_log(),
+        _ if has_lost_entries => state.without_log(),
         _ if is_suspect => state.without_tail(),
         _ => state,
     };

@@ -79,7 +79,7 @@ pub struct HardState {
     /// While it is recovering, the latest term in which it may have acknowledged a lost entry.
     /// Otherwise 0.
     pub lost_in: Term,
-    /// Whether the whole log was lost or discarded, and recovery has not finished since.
+    /// Whether the log or its end was certainly lost, and recovery has not finished since.
     pub has_lost_log: bool,
     /// The number of times that the replica has been opened.
     pub open_count: u64,
@@ -99,7 +99,7 @@ impl HardState {
         }
     }
 
-    /// The state after the whole log was lost.
+    /// The state after the log, or its end, was certainly lost.
     pub(crate) fn without_log(self) -> Self {
         Self { has_lost_log: self.term > Term(0), ..self.without_tail() }
     }

@@ -181,6 +181,8 @@ impl Shared {
             let _ = self.shrink(unneeded);
         }
 
+        // Every record is durable without the watermark, so its failure is not the caller's.
+        let _ = self.save_watermark();
         let marked = flushed.and_then(|()| self.write_closing_marker());
         // The footer needs no new space, so it can protect the last records without a marker.
         let footer = self.write_closing_footer();
@@ -197,12 +199,14 @@ impl Shared {
         let failure = state.core.failure();
         state.core.close();
         state.worker.detach();
+        state.watermark.detach();
         let waiters = state.waiters.take_all();
         drop(state);
         waiters.wake(WakeReason::Retry);
         // Wait for threads that create or replace files before releasing the directory.
         self.preallocator.wait_until_idle();
         drop(self.lock_layout());
+        drop(lock(&self.watermark_file));
         drop(lock(&self.dir_lock).take());
 
         // A caller may accept a full disk, so that error must not hide another.

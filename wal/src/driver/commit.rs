@@ -302,6 +302,7 @@ impl Shared {
             return;
         }
 
+        state.schedule_watermark();
         let durable = state.core.durable();
         if durable > state.waiters.acknowledged {
             if let Some(budget) = self.disk.io_budget() {

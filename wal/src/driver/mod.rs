@@ -1,7 +1,8 @@
 //! Runs the [state machine](crate::write) against a disk, from many threads.
 //!
 //! [`Shared`] is the state behind every handle of a log. The threads that wait for a commit also
-//! perform it ([`commit`]). A [background worker](worker) does everything else.
+//! perform it ([`commit`]). A [background worker](worker) does everything else, except
+//! saving the [`watermark`].
 
 mod closing;
 mod commit;
@@ -10,6 +11,7 @@ pub(crate) mod scrub_state;
 mod throttle;
 mod truncation;
 mod waiters;
+mod watermark;
 mod worker;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use strandline_disk::{Disk, Lock, WriteQueue};
 use self::preallocation::Preallocator;
 use self::scrub_state::{ScrubCursor, ScrubState};
 use self::waiters::Waiters;
+use self::watermark::WatermarkSaver;
 use self::worker::WorkerLink;
 use crate::recovery::{self, Recovery};
 use crate::segments::{LOCK_FILE, LiveSegment};
@@ -45,6 +48,8 @@ pub(crate) struct Shared {
     layout: Mutex<Vec<Arc<LiveSegment>>>,
     scrub_cursor: Mutex<ScrubCursor>,
     scrub_state: Mutex<ScrubState>,
+    /// Held while the watermark is written.
+    watermark_file: Mutex<()>,
     /// The directory lock, released when the log is closed.
     dir_lock: Mutex<Option<Box<dyn Lock>>>,
 }
@@ -54,6 +59,7 @@ pub(crate) struct State {
     pub core: Core,
     pub waiters: Waiters,
     worker: WorkerLink,
+    watermark: WatermarkSaver,
     /// The bytes of records that the disk's I/O budget has been told about.
     reported_bytes: u64,
     /// Whether a non-blocking caller must be woken when a segment becomes available.
@@ -82,6 +88,7 @@ impl Shared {
         let limits = AppendLimits::new(&options);
 
         let state = State {
+            watermark: WatermarkSaver::new(recovered.watermark),
             core: Core::new(options, depth_max, recovered, disk.now()),
             waiters: Waiters::new(recovery.last),
             worker: WorkerLink::default(),
@@ -99,6 +106,7 @@ impl Shared {
             layout: Mutex::new(Vec::new()),
             scrub_cursor: Mutex::new(None),
             scrub_state: Mutex::new(ScrubState::default()),
+            watermark_file: Mutex::new(()),
             dir_lock: Mutex::new(Some(dir_lock)),
         };
         Ok((Arc::new(shared), recovery))
@@ -117,6 +125,7 @@ impl Shared {
         self.preallocate_at_open(background)?;
         if background {
             self.start_worker()?;
+            self.start_watermark_job()?;
         }
         Ok(())
     }

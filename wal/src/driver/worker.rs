@@ -186,6 +186,10 @@ impl Shared {
         if is_idle && preallocated.is_ok() {
             self.write_marker()?;
         }
+        if is_idle {
+            // After a failure, the next call tries again.
+            let _ = self.save_watermark();
+        }
 
         // Sealing matters most when the disk was too full for another segment.
         if is_idle && self.seal_to_free_space() { self.preallocate_all() } else { preallocated }

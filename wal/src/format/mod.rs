@@ -6,3 +6,4 @@ pub(crate) mod group;
 pub mod parts;
 pub mod record;
 pub(crate) mod segment;
+pub(crate) mod watermark;

@@ -19,8 +19,8 @@
 //!
 //! Case 5 is a misdirected write within the file. If such a write lands on earlier data, the loss
 //! of that data shows up as case 4 or 2, or as a bad segment header in [`discovery`]. A write that
-//! lands in another file or nowhere cannot be detected. That is
-//! equivalent to a disk that lies about fsync.
+//! lands in another file or nowhere leaves no trace here. The result is therefore compared with the
+//! [watermark](crate::format::watermark), and a log that ends before it is corrupt too.
 //!
 //! A suspect tail is *fenced*: the log starts a new segment whose header names the first lost LSN,
 //! so the torn bytes become invalid without being overwritten. One disk alone cannot distinguish a
@@ -29,7 +29,7 @@
 //!
 //! With [`Options::allow_corrupt_tail`], case 4 keeps the segment up to its last valid group and
 //! continues in a new one. The corruption is then like that in any sealed segment, and no durable
-//! LSN is discarded.
+//! LSN is discarded. A newest segment that ends before the watermark has a suspect tail.
 //!
 //! Data that recovery reads may exist only in the page cache, and a failed write may exist only on
 //! the disk. Recovery therefore [rewrites](tail_rewrite) what it relied on. This needs no free
@@ -54,6 +54,7 @@ use self::window::{Groups, Window};
 use crate::format::segment::{
     GROUPS_START, Segment, SegmentHeader, SegmentId, is_temporary, unfinished,
 };
+use crate::format::watermark::{self, Watermark, lost_tail};
 use crate::segments::create::{create_segment, unthrottled};
 use crate::segments::{FooterQueue, LiveSegment, SegmentSet};
 use crate::{Error, Lsn, Options, Result};
@@ -70,13 +71,24 @@ pub struct Recovery {
     pub closed: bool,
     /// The state of the end of the log.
     pub tail: Tail,
-    /// The bytes read: the header, the first group's header and the footer of every segment, and
-    /// all of the newest one. Some data is read a second time in order to rewrite it.
+    /// The bytes read: the header, the first group's header and the footer of every segment, all
+    /// of the newest one, and the watermark. Some data is read a second time in order to rewrite it.
     pub bytes_read: u64,
     /// The bytes that were rewritten because nothing proved them durable.
     pub bytes_rewritten: u64,
     /// The LSN of the last record.
     pub last: Lsn,
+    /// The LSN in the watermark, if the log ends before it.
+    lost_through: Option<Lsn>,
+}
+
+impl Recovery {
+    /// Describes the loss if the suspect tail is known to have held durable records. Without
+    /// [`Options::allow_corrupt_tail`], opening fails with this error.
+    pub fn proven_loss(&self) -> Option<Error> {
+        let Tail::Suspect { path, offset, first } = &self.tail else { return None };
+        Some(lost_tail(path, *offset, *first, self.lost_through?))
+    }
 }
 
 /// The state of the end of a log.
@@ -88,7 +100,7 @@ pub enum Tail {
     Clean,
     /// Invalid data follows the last valid group, and nothing proves that it was durable. Usually
     /// it is a write that a crash interrupted. It could also be the last acknowledged group,
-    /// corrupted later.
+    /// corrupted later. A [proven loss](Recovery::proven_loss) is reported in this way too.
     Suspect {
         /// The segment file.
         path: PathBuf,
@@ -124,6 +136,8 @@ pub(crate) struct Recovered {
     /// The highest LSN that the disk proves durable.
     pub recorded: Lsn,
     pub fence: Fence,
+    /// The watermark that recovery has found.
+    pub watermark: Option<Watermark>,
 }
 
 /// Recovers the log in `dir`, or creates one.
@@ -136,6 +150,7 @@ pub(crate) fn recover(
     // Removing a large unfinished segment takes longer than the rest of recovery, so the background
     // worker does that.
     remove_temporary_files(disk, dir, |name| unfinished(name).is_none())?;
+    let watermark = Watermark::read(disk, dir)?;
     let mut found = discover(disk, dir)?;
     let Some((active, header)) = found.in_use.last().cloned() else {
         return create(disk, queue, dir, options, &found.free);
@@ -143,6 +158,9 @@ pub(crate) fn recover(
     let mut window = Window::of_len(SCAN_LEN);
     let (mut scan, is_corrupt) = scan_newest(&mut window.groups(&active, &header), options)?;
     let (sealed, free) = arrange(disk, &mut found, header)?;
+
+    let lost_through = check_watermark(watermark, (&active, &header), &scan, options)?;
+    scan.has_residue |= lost_through.is_some();
     let is_suspect = scan.has_residue;
     let tail = if is_suspect {
         Tail::Suspect { path: active.path.clone(), offset: scan.end.offset, first: scan.end.next }
@@ -174,13 +192,16 @@ pub(crate) fn recover(
         last: Lsn(scan.end.next.0 - 1),
         recorded: rewrite.recorded,
         fence: Fence { is_needed: scan.has_residue, is_deferred, is_unreadable },
+        watermark,
     };
+    let watermark_len = watermark.map_or(0, |_| watermark::LEN as u64);
     let recovery = Recovery {
         closed: scan.closed && !scan.has_residue,
         tail,
-        bytes_read: found.bytes_read + window.bytes_read + rewrite.bytes_read,
+        bytes_read: found.bytes_read + window.bytes_read + rewrite.bytes_read + watermark_len,
         bytes_rewritten: rewrite.bytes_rewritten,
         last: recovered.last,
+        lost_through,
     };
     Ok((recovered, recovery))
 }
@@ -200,6 +221,26 @@ fn scan_newest(groups: &mut Groups<'_>, options: &Options) -> Result<(Scan, bool
         scan = supported(rest.ok_or(error)?)?;
     }
     scan.missing_successor(active).map_or(Ok((scan, is_corrupt)), Err)
+}
+
+/// Compares the end of the log with the watermark. Returns the last lost LSN if the log may open
+/// without those records.
+fn check_watermark(
+    watermark: Option<Watermark>,
+    (newest, header): (&Segment, &SegmentHeader),
+    scan: &Scan,
+    options: &Options,
+) -> Result<Option<Lsn>> {
+    let Some(watermark) = watermark else { return Ok(None) };
+    let lacks_records = watermark.proves_lost_records(header, scan.end.next);
+
+    // A lost segment may have truncated the remaining records, so not even a replica may use them.
+    if watermark.proves_lost_segment(header) || (lacks_records && !options.allow_corrupt_tail) {
+        // The scan takes a failed read for the end. The disk's own error then says more.
+        newest.file.read_at(&mut [0], scan.end.offset)?;
+        return Err(lost_tail(&newest.path, scan.end.offset, scan.end.next, watermark.durable));
+    }
+    Ok(lacks_records.then_some(watermark.durable))
 }
 
 /// The footers that a crash may have prevented from being written.
@@ -258,8 +299,11 @@ fn create(
     remove_temporary_files(disk, dir, |_| true)?;
     free.iter().try_for_each(|segment| disk.remove(&segment.path))?;
 
-    let id = SegmentId(free.iter().map(|segment| segment.id.0).max().unwrap_or(0) + 1);
+    // The disk may be full later. This also replaces the watermark of an earlier log with this id.
     let log_id = options.new_log_id;
+    Watermark { log_id, sequence: 0, durable: Lsn(0) }.write(disk, dir)?;
+
+    let id = SegmentId(free.iter().map(|segment| segment.id.0).max().unwrap_or(0) + 1);
     let (len, _) = options.segment_size_bounds();
     let segment = create_segment(disk, dir, id, len, log_id, &mut unthrottled)?;
 
@@ -278,6 +322,7 @@ fn create(
         last: Lsn(0),
         recorded: Lsn(0),
         fence: Fence::default(),
+        watermark: None,
     };
     Ok((recovered, Recovery { closed: true, ..Recovery::default() }))
 }

@@ -61,7 +61,7 @@ impl Wal {
     /// # Errors
     ///
     /// - [`Error::Locked`] if the log is already open.
-    /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt.
+    /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt or lost.
     ///   Corruption in older records is reported when they are read.
     /// - [`Error::FormatVersion`], [`Error::Unknown`] or [`Error::Foreign`] if this program cannot
     ///   read the log.
@@ -174,6 +174,12 @@ impl Wal {
     /// The LSN up to which all records are durable.
     pub fn durable(&self) -> Lsn {
         self.shared.lock().core.durable()
+    }
+
+    /// Whether the [watermark](crate::WATERMARK_FILE) covers all durable records, so that recovery
+    /// would notice if the disk lost them. This is the case about 200 ms after the last commit.
+    pub fn is_watermark_current(&self) -> bool {
+        self.shared.lock().is_watermark_current()
     }
 
     /// The first LSN that is still in the log.
@@ -392,7 +398,7 @@ impl Wal {
     /// Does the background work of a log that was opened without [`Options::background`].
     ///
     /// It writes footers, and preallocates, recycles and resizes segments. If `idle`
-    /// is set, it also writes a marker after the last group and gives back unused disk space.
+    /// is set, it also writes a marker and the watermark, and gives back unused disk space.
     ///
     /// # Errors
     ///

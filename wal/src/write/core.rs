@@ -37,6 +37,7 @@ use crate::format::footer::Footer;
 use crate::format::frame::FLAG_CLOSED;
 use crate::format::group::{Group, GroupLocation, PendingGroup};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, segment_capacity};
+use crate::format::watermark::Watermark;
 use crate::recovery::{Fence, Recovered};
 use crate::segments::{FooterWrite, LiveSegment, SegmentPool, SegmentSet};
 use crate::{Error, Lsn, Options, Result, Space, Stats};
@@ -607,8 +608,17 @@ impl Core {
     }
 }
 
-/// Markers and the closing footer, which tell recovery how much of the log was durable.
+/// Markers, the closing footer and the watermark tell recovery how much of the log was durable.
 impl Core {
+    /// The watermark that may be saved now. There is none until the active segment's header is
+    /// durable, nor before a suspect tail is fenced, because the old one is the evidence of a loss.
+    pub(crate) fn watermark(&self) -> Option<Watermark> {
+        let SegmentHeader { log_id, sequence, .. } = self.segments.active().header;
+        let durable = self.lsns.durable;
+        let is_known = self.is_running() && self.is_active_usable() && !self.in_flight.has_header();
+        (is_known && durable > Lsn(0)).then_some(Watermark { log_id, sequence, durable })
+    }
+
     /// Whether a marker should be written once the log is idle.
     pub(crate) fn needs_marker(&self) -> bool {
         self.lsns.recorded < self.lsns.durable

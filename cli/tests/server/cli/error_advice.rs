@@ -65,6 +65,9 @@ fn entries_in_a_truncated_file_may_have_been_acknowledged() {
     let dir = store();
     let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
     fs::File::options().write(true).open(segment).unwrap().set_len(1 << 20).unwrap();
+    assert_exit(run("repair", &dir.0), 1, "were durable and are lost");
+
+    fs::remove_file(log_dir(&dir.0).join(strandline_wal::WATERMARK_FILE)).unwrap();
     let output = assert_exit(run("repair", &dir.0), 1, "");
     assert!(output.contains("may have been acknowledged: the newest file was cut off"), "{output}");
     assert!(!output.contains("perhaps never"), "{output}");

@@ -136,6 +136,29 @@ fn a_valid_store_needs_no_repair() {
 }
 
 #[test]
+fn a_lost_end_is_reported_and_discarded_only_with_consent() {
+    for flushed in [10, 40] {
+        let dir = store(flushed);
+        let db = Db::open(dir.path(), options()).unwrap();
+        let newest = segments(dir.path()).pop().unwrap();
+        let old = fs::read(&newest).unwrap();
+        let first_lost = db.log().last().next();
+        db.put(KeyspaceId::DEFAULT, b"lost", b"write").unwrap();
+        db.close().unwrap();
+        fs::write(newest, old).unwrap();
+
+        let error = Db::open(dir.path(), options()).map(drop).unwrap_err().to_string();
+        assert!(error.contains("lost synced writes") && error.contains("repair"), "{error}");
+        expect("verify", &dir, 1);
+        apply("", &dir, 1, false);
+
+        apply(&format!("--lose-from {first_lost}"), &dir, 1, true);
+        expect("verify", &dir, 0);
+        assert_eq!(held(dir.path()).len(), 40);
+    }
+}
+
+#[test]
 fn a_header_is_restored_without_loss() {
     let dir = store(10);
     for path in segments(dir.path()) {

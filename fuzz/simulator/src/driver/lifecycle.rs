@@ -53,6 +53,11 @@ impl<S: Scenario> World<S> {
         };
         self.trace(|| format!("{id} starts"));
 
+        if let Some(loss) = process.db().recovery().proven_loss() {
+            let is_excused = self.nodes[&id].health.is_corrupt || self.nodes[&id].faults() >= READS;
+            ensure!(is_excused, Opening, "replica {id} reports a loss on a healthy disk: {loss}");
+        }
+
         let is_corrupt = process.group.replica().status().state_corruption.is_some();
         let node = self.node(id);
         node.process = Some(process);

@@ -308,6 +308,9 @@ pub const CANARIES: &[Canary] = &[
     canary(240, "any answer confirms a caller").within(20, "forming").by(&[Fencing]),
     canary(241, "a copied list fences a node").within(20, "forming").by(&[Fencing]),
     canary(242, "a stranger fences a cluster").within(20, "forming").by(&[Fencing]),
+    canary(244, "a replica does not notice that its log has become shorter")
+        .within(50, "lost-writes")
+        .by(&[Agreement, Durability, Linearizability]),
 ];
 
 /// The result of searching for one canary.

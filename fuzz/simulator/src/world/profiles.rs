@@ -233,7 +233,7 @@ pub const ALL: &[Profile] = &[
         biases: &[
             (Strong, &[PowerCuts, Blackouts]),
             (On, &[Kills, BrokenOperations]),
-            (Off, &[Rot, StateRot, MisdirectedWrites, Wipes, StaleLeader]),
+            (Off, &[Rot, StateRot, MisdirectedWrites, LostWrites, Wipes, StaleLeader]),
         ],
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
@@ -366,7 +366,7 @@ pub const ALL: &[Profile] = &[
         biases: &[
             (Strong, &[SmallLogs, BigValues]),
             (On, &[Partitions, PowerCuts]),
-            (Off, &[LateWork, Rot, StateRot, MisdirectedWrites, Wipes, StaleLeader]),
+            (Off, &[LateWork, Rot, StateRot, MisdirectedWrites, LostWrites, Wipes, StaleLeader]),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.max(3);
@@ -390,13 +390,26 @@ pub const ALL: &[Profile] = &[
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
     Profile {
+        name: "lost-writes",
+        about: "a disk loses synced writes that only a bare majority has",
+        others: Off,
+        biases: &[
+            (Strong, &[LostWrites]),
+            (Free, &[PowerCuts, Delay, SlowDisks, SmallLogs, Campaigns, Witnesses]),
+        ],
+        shape: many_writes,
+    },
+    Profile {
         name: "state",
         about: "tables and manifests are corrupt, lost or unreadable",
         others: Free,
         biases: &[
             (Strong, &[StateRot]),
             (On, &[PowerCuts]),
-            (Off, &[Rot, MisdirectedWrites, Wipes, StaleLeader, Membership, Departures]),
+            (
+                Off,
+                &[Rot, MisdirectedWrites, LostWrites, Wipes, StaleLeader, Membership, Departures],
+            ),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.max(3);

@@ -53,7 +53,7 @@ stats! {
     stops,
     /// Periods with a full disk.
     full_disks,
-    /// Injected bit rot and misdirected writes.
+    /// Injected bit rot, and misdirected and lost writes.
     corruptions,
     /// Corrupt states that were replaced by a snapshot from the leader.
     states_replaced,

@@ -136,6 +136,8 @@ classes! {
     CommitAll "commit-all",
     /// The route and the commit rule are switched, and a node may learn of it late.
     ModeChanges "mode-changes",
+    /// A disk loses the last synced writes of its log in a power cut.
+    LostWrites "lost-writes",
 }
 
 impl FaultClass {

@@ -487,7 +487,13 @@ fn watch_progress(shared: &Shared) -> Arc<Notify> {
 
 /// Logs what recovery found. A write torn by a crash is indistinguishable from corruption.
 fn log_recovery(db: &Db) {
-    if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
+    if db.recovery().proven_loss().is_some() {
+        tracing::error!(
+            last = db.recovery().last.0,
+            "the disk has lost synced writes at the end of the log, so check or replace it; the \
+             replica fetches them from its peers, and needs `cluster recover` if it is the only voter"
+        );
+    } else if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
         tracing::warn!(
             file = %path.display(),
             offset,

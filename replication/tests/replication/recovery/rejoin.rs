@@ -28,6 +28,71 @@ fn a_silently_rolled_back_log_catches_up() {
     cluster.converge();
 }
 
+/// Commits entries, and lets the log save its watermark. The last segment holds all of them.
+fn commit_and_rest(cluster: &mut Cluster, leader: u64) {
+    for id in cluster.ids() {
+        if let Some(replica) = &cluster.nodes[&id].replica {
+            replica.db().log().seal().unwrap();
+        }
+    }
+    for at in 0..3 {
+        cluster.commit(leader, &[&[at; 100]]);
+    }
+    cluster.rounds(20);
+}
+
+#[test]
+fn a_lagging_peer_gets_a_quorum_after_a_power_cut_but_not_after_lost_writes() {
+    for lost_writes in [0, 3] {
+        let mut cluster = Cluster::new(3, 5);
+        let leader = cluster.elect();
+        let [damaged, lagging] = cluster.others(leader)[..] else { unreachable!() };
+        cluster.until("all have the first entry", is_settled);
+        cluster.crash(lagging, true);
+        commit_and_rest(&mut cluster, leader);
+        cluster.cut_power([leader, damaged]);
+        cluster.disk(damaged).lose_durable_writes(lost_writes);
+
+        cluster.open(damaged).unwrap();
+        cluster.reopen(damaged, true);
+        cluster.open(lagging).unwrap();
+        cluster.rounds(500);
+        assert_eq!(cluster.leader().is_some(), lost_writes == 0);
+
+        cluster.open(leader).unwrap();
+        cluster.elect();
+        cluster.until("all have everything", is_settled);
+        cluster.check_acknowledged();
+    }
+}
+
+#[test]
+fn a_sole_voter_does_not_continue_after_lost_writes() {
+    for is_only_replica in [true, false] {
+        let mut cluster = Cluster::of(&[1], 6, |options| options.is_only_replica = is_only_replica);
+        cluster.elect();
+        commit_and_rest(&mut cluster, 1);
+        cluster.crash(1, true);
+        cluster.disk(1).lose_durable_writes(3);
+
+        // The first attempt must not remove the evidence.
+        for _ in 0..2 {
+            if is_only_replica {
+                let error = cluster.open(1).unwrap_err().to_string();
+                assert!(
+                    error.contains("lost synced writes") && error.contains("repair"),
+                    "{error}"
+                );
+            } else {
+                cluster.open(1).unwrap();
+                cluster.rounds(100);
+                assert_eq!(cluster.leader(), None);
+                cluster.crash(1, true);
+            }
+        }
+    }
+}
+
 fn is_settled(cluster: &Cluster) -> bool {
     let at = |id| cluster.status(id);
     (1..=3)

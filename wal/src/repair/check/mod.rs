@@ -9,6 +9,7 @@
 //! - Of two headers with the same sequence number, the one that matches its groups is used.
 //! - A missing file becomes a [`Hole`], and the check continues with the next older segment.
 //! - Every group of every segment is read, and each invalid range becomes a hole.
+//! - So do the records between the end of the log and its watermark.
 //!
 //! Nothing is written. Intact data in an unsupported format is not corruption, and ends the check
 //! with an error.
@@ -21,6 +22,7 @@ use strandline_disk::Disk;
 
 use crate::format::frame::GroupHeader;
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::format::watermark::{Watermark, lost_tail};
 use crate::recovery::Tail;
 use crate::recovery::discovery::{check_len, missing_predecessor};
 use crate::recovery::scan::scan;
@@ -121,6 +123,7 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
 }
 
 fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> {
+    let watermark = Watermark::read(disk, dir)?;
     let mut window = Window::new();
     let mut files = Files::read(disk, dir, found)?;
     if files.headed.is_empty() {
@@ -130,6 +133,7 @@ fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> 
         found.without_headers(&files);
         return Ok(());
     };
+
     let newest = *newest;
     found.trimmed = newest.trimmed;
     if let Some((segment, other, _)) =
@@ -143,11 +147,12 @@ fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> 
         found.corruptions.push(Error::Foreign { path, expected, found: other });
         return Ok(());
     }
+
     files.reject_stale_headers(newest, found);
     files.resolve_duplicates(found, &mut window);
     files.rebuild_headers(newest, found, &mut window);
     found.arrange(&files);
-    found.walk(&mut window)
+    found.walk(watermark, &mut window)
 }
 
 impl Check {
@@ -226,7 +231,7 @@ impl Check {
     }
 
     /// Reads every group of every segment.
-    fn walk(&mut self, window: &mut Window) -> Result<()> {
+    fn walk(&mut self, watermark: Option<Watermark>, window: &mut Window) -> Result<()> {
         let newest = self.parts.len() - 1;
         for at in 0..newest {
             self.walk_sealed(at, window)?;
@@ -277,8 +282,40 @@ impl Check {
             self.corruptions.extend(newer);
         }
 
+        if let Some(watermark) = watermark {
+            self.check_watermark(watermark, found.end.offset);
+        }
         self.holes.sort_by_key(|hole| (hole.first, hole.end));
         Ok(())
+    }
+
+    /// Adds the loss that the watermark proves. The valid groups of the log end at `offset`.
+    fn check_watermark(&mut self, watermark: Watermark, offset: u64) {
+        let newest = self.parts.len() - 1;
+        let Part { segment, header, end, chain, .. } = self.parts[newest].clone();
+        let lacks_segment = watermark.proves_lost_segment(&header);
+        if !lacks_segment && !watermark.proves_lost_records(&header, end) {
+            return;
+        }
+
+        // The segment that cuts the log must supersede the watermark.
+        self.sequence = self.sequence.max(watermark.sequence);
+        self.seen = self.seen.max(watermark.durable.next());
+        self.tail = Tail::Clean;
+
+        // A missing or shortened file has been reported already.
+        if let Some(hole) = self.holes.iter_mut().find(|hole| hole.part == newest && hole.end > end)
+        {
+            hole.end = hole.end.max(self.seen);
+            hole.is_certain = true;
+            return;
+        }
+
+        if lacks_segment {
+            self.seen = Lsn::MAX.next();
+        }
+        self.holes.push(Hole::new(newest, end, self.seen, chain));
+        self.corruptions.push(lost_tail(&segment.path, offset, end, watermark.durable));
     }
 
     /// Continues in the newest segment from its first corruption, which is at `walk`. The group or

@@ -38,7 +38,7 @@ fn a_new_log_with_default_options_takes_one_mebibyte() {
     write(&wal, b"one record");
     wait_until("the pool is full", || wal.stats().preallocated_segments == 3);
     wal.close().unwrap();
-    assert_eq!(disk.used(), 1 << 20);
+    assert_eq!(disk.used(), (1 << 20) + BLOCK, "four segments and the watermark");
 }
 
 #[test]

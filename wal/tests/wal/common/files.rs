@@ -17,7 +17,7 @@ pub(crate) fn segment_path(id: u64) -> PathBuf {
     Path::new(DIR).join(format!("{id:016}.segment"))
 }
 
-/// Returns the contents of every file except the lock file.
+/// Returns the contents of every file except the lock file and the watermark.
 pub(crate) fn segment_files(disk: &SimulatedDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     let files = disk.files().into_iter().filter(|file| file.path.extension().is_some());
     files.map(|file| (file.path.clone(), disk.visible_content(&file.path).unwrap())).collect()

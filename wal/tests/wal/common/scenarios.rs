@@ -34,6 +34,8 @@ pub(crate) fn flipped_bit(seed: u64, bit: Option<u64>, family: Family) -> bool {
     let written = (0..8).map(|_| write_random(&wal, &mut random)).collect();
     // Closing writes a marker, which proves that the last group was durable.
     wal.close().unwrap();
+    // The segment alone must reveal the corruption, because the watermark can lag.
+    disk.lose(&Path::new(DIR).join(strandline_wal::WATERMARK_FILE));
 
     disk.flip_bit(&segment_path(1), bit.unwrap_or_else(|| random.below(10 * BLOCK * 8)));
     recover(&disk, options).map_or(true, |(wal, _)| reading_fails(&wal, &written))

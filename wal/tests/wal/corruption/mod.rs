@@ -2,6 +2,7 @@
 
 mod bad_sector;
 mod concurrent_repair;
+mod lost_writes;
 mod matrix;
 mod misdirected_write;
 mod read_errors;

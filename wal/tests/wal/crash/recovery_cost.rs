@@ -5,6 +5,8 @@ use crate::common::*;
 const SEGMENT: u64 = 256 << 10;
 /// The bytes read from the start of each segment: its header block and the first group's header.
 const FRONT: u64 = BLOCK + 64;
+/// The bytes read from the watermark.
+const WATERMARK: u64 = 36;
 const DATA: Series = Series(|lsn| numbered(lsn, 1008));
 
 fn options(segment_size: u64) -> Options {
@@ -43,7 +45,7 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
         let headers = (sealed.min(8) + 1) * BLOCK;
         let unproven = recovery.bytes_rewritten - headers;
         assert!(unproven < unused * BLOCK + 64 * 1024, "{unproven} bytes");
-        assert_eq!(read, scanned + unused * BLOCK);
+        assert_eq!(read, scanned + unused * BLOCK + WATERMARK);
 
         // Every LSN can be found, although only some group offsets are indexed.
         assert!((1..=records).step_by(997).all(|lsn| DATA.is_found(&wal, lsn)));
@@ -72,7 +74,8 @@ fn an_unfinished_preallocation_does_not_slow_recovery() {
         // There may be one more segment, if its rename survived.
         assert!(after.bytes_read <= before.bytes_read + FRONT + BLOCK, "{before:?} and {after:?}");
         let names = disk.list(Path::new(DIR)).unwrap();
-        assert!(names.iter().all(|name| name.ends_with(".segment") || name == "LOCK"), "{names:?}");
+        let others: Vec<_> = names.iter().filter(|name| !name.ends_with(".segment")).collect();
+        assert_eq!(others, ["LOCK", "WATERMARK"]);
         wal.close().unwrap();
     });
 }

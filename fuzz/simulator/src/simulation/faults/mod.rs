@@ -2,6 +2,7 @@
 
 pub(crate) mod figure8;
 pub(crate) mod joint_partition;
+mod lost_writes;
 mod membership;
 mod modes;
 mod nemesis;

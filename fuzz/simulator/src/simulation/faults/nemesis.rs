@@ -26,7 +26,9 @@ use crate::world::violation::CheckResult;
 fn interval(class: FaultClass) -> Option<u64> {
     use FaultClass::*;
     match class {
-        Blackouts | Wipes | Rot | StateRot | MisdirectedWrites | Departures => Some(6 * SECOND),
+        Blackouts | Wipes | Rot | StateRot | MisdirectedWrites | LostWrites | Departures => {
+            Some(6 * SECOND)
+        }
         Partitions | Kills | PowerCuts | Restarts | BrokenOperations | FailedOperations
         | FullDisks | SlowDisks | HangingWrites | ClockJumps | Pauses | SlowNodes | Transfers
         | Campaigns | Figure8 | Membership | LostLinks | StaleLeader | MapChanges | ModeChanges => {
@@ -142,6 +144,7 @@ impl Simulation {
                 self.node(id).cost = most;
                 self.schedule_fault_end(class, id, 2 * SECOND);
             }
+            FaultClass::LostWrites => self.start_lost_writes(id),
             FaultClass::Figure8 => self.start_figure8(),
             FaultClass::StaleLeader => self.start_stale_leader(),
             FaultClass::Departures => self.lose_machine(id),
@@ -175,6 +178,7 @@ impl Simulation {
             FaultClass::FullDisks => self.node(id).set_full(false),
             FaultClass::SlowDisks => self.node(id).latency = self.swarm.shape.write_latency,
             FaultClass::SlowNodes => self.node(id).cost = COST,
+            FaultClass::LostWrites => self.lose_writes(id),
             FaultClass::FailedOperations => self.kill(id, Fault::PowerCut),
             _ => {}
         }
