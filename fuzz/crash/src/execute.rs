@@ -161,6 +161,7 @@ impl Runner<'_> {
             Step::FillVolume { has_rival } => self.fill_volume(db, *has_rival)?,
             Step::Corrupt(corruption) => self.corrupt(db, *corruption)?,
         }
+
         Ok(())
     }
 
@@ -296,7 +297,8 @@ impl Runner<'_> {
     }
 
     fn checkpoint(&mut self, db: &Db) -> Result {
-        let (number, version) = (self.checkpoints.len(), Rc::clone(self.model.current()));
+        let number = self.checkpoints.len();
+        let version = Rc::clone(self.model.current());
         let expected = version.position;
         self.checkpoints.push((version, false));
 
@@ -319,7 +321,8 @@ impl Runner<'_> {
 
         self.tally.recoveries += 1;
         let describe = || {
-            let (expected, difference) = (version.position, version.state.difference(&found));
+            let expected = version.position;
+            let difference = version.state.difference(&found);
             format!("the checkpoint of commit {expected} opens at commit {position}: {difference}")
         };
         ensure(found == version.state, describe)?;
@@ -348,7 +351,8 @@ impl Runner<'_> {
         }
 
         // A write that only deletes empty ranges is not a commit.
-        let (position, before) = (db.position().0, self.model.current().position);
+        let position = db.position().0;
+        let before = self.model.current().position;
         if position == before && next == *self.model.state() {
             return Ok(());
         }
@@ -576,7 +580,8 @@ impl Runner<'_> {
         is_match: bool,
         new: Option<Filler>,
     ) -> Result {
-        let (keyspace, key) = (self.keyspace(db, place.keyspace)?, place.key.clone());
+        let keyspace = self.keyspace(db, place.keyspace)?;
+        let key = place.key.clone();
         let state = self.model.state();
         let expected = if is_match { state.get(place.keyspace, &key) } else { Some(&b"none"[..]) };
         let edit = new.map_or(Edit::Delete(key.clone()), |value| Edit::Put(key.clone(), value));
@@ -622,12 +627,14 @@ impl Runner<'_> {
         savepoint: Option<usize>,
         is_retried: bool,
     ) -> Result {
-        let (source, targets) = (self.keyspace(db, read.keyspace)?, self.keyspaces(db, writes)?);
+        let source = self.keyspace(db, read.keyspace)?;
+        let targets = self.keyspaces(db, writes)?;
         rival.map(|rival| self.keyspace(db, rival.keyspace)).transpose()?;
         let (writes, undone) = writes.split_at(savepoint.unwrap_or(writes.len()));
 
         // The version that the last attempt has read, if it got as far as its commit.
-        let (mut seen, is_async) = (None, self.setup.commits_async);
+        let mut seen = None;
+        let is_async = self.setup.commits_async;
         let mut body = |tx: &mut Transaction| -> Result {
             seen = None;
             let version = Rc::clone(self.model.current());
@@ -694,7 +701,8 @@ impl Runner<'_> {
 /// Reads.
 impl Runner<'_> {
     fn read(&mut self, db: &Db, place: &Place, range: &Range) -> Result {
-        let (name, key) = (place.keyspace, &place.key);
+        let name = place.keyspace;
+        let key = &place.key;
         let keyspace = self.keyspace(db, name)?;
         let state = self.model.state();
         let keys: Vec<_> =
@@ -740,7 +748,8 @@ impl Runner<'_> {
     }
 
     fn read_everything(&mut self, db: &Db) -> Result {
-        let (expected, found) = (self.model.state(), self.state_of(db)?);
+        let expected = self.model.state();
+        let found = self.state_of(db)?;
         self.tally.reads += 1;
         ensure(found == *expected, || expected.difference(&found))
     }

@@ -137,7 +137,8 @@ impl Generator<'_> {
     }
 
     fn crash(&mut self) -> Step {
-        let (data, names) = (self.choices.pick(&CHANCES), self.choices.pick(&CHANCES));
+        let data = self.choices.pick(&CHANCES);
+        let names = self.choices.pick(&CHANCES);
         let faults = if self.has_io_errors { &Fault::ALL[..] } else { &Fault::ALL[..2] };
         Step::Crash {
             crash: self.choices.pick(&Fault::ALL[..2]),

@@ -207,6 +207,7 @@ fn options(setup: &Setup) -> Options {
             .cache_priority(DEFAULT, CachePriority::Low)
             .cache_priority(EXPIRING, CachePriority::High),
     };
+
     options.with_engine(|options| {
         if setup.has_tiny_files {
             options.wal.segment_size = 64 << 10;

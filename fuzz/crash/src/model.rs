@@ -107,6 +107,7 @@ impl State {
         now: SystemTime,
     ) -> State {
         let mut next = self.clone();
+
         for change in changes {
             match change {
                 Change::Put { keyspace, key, expires_at: Some(time), .. } if *time <= now => {

@@ -114,6 +114,7 @@ impl Shrinker {
 /// Lists replacements for a step. Each is strictly simpler, so that shrinking ends.
 fn simpler_steps(step: &Step) -> Vec<Step> {
     let plain = |write| Step::Write { write, is_async: false };
+
     match step.clone() {
         Step::Write { write, is_async: true } => vec![plain(write)],
         Step::Write { write, .. } => simpler_writes(&write).into_iter().map(plain).collect(),
