@@ -125,6 +125,22 @@ pub trait Executor: Send {
     /// Whether it needs a round even without proposals.
     fn has_work(&self) -> bool;
 
+    /// Returns the bytes of entries and replies that may wait for their commit before no further
+    /// round starts. It is asked after each round, and can only lower the group's own limit.
+    fn held_len_max(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Whether its rounds hold so much memory that it needs a call of
+    /// [`free_memory`](Self::free_memory) if no further round follows.
+    fn holds_memory(&self) -> bool {
+        false
+    }
+
+    /// Frees the memory of its rounds. Either all of them are installed in `db`, or that is `None`
+    /// and the executor will be [restarted](Self::restart) before its next round.
+    fn free_memory(&mut self, _db: Option<&Db>) {}
+
     /// Whether a request takes so little time that an event loop may execute it.
     fn is_brief(&self, request: &[u8]) -> bool;
 
@@ -310,12 +326,15 @@ struct Pipeline {
     /// How often a node was reported as lost.
     losses: u64,
     executor_has_work: bool,
+    executor_holds_memory: bool,
     last_serial: u64,
     /// The start of the running round on the steady clock.
     running_since_us: Option<u64>,
     held: VecDeque<Held>,
     /// The bytes of all rounds that have run and are not released.
     held_len: usize,
+    /// The executor's limit for `held_len`, once a round has run.
+    held_len_max: Option<usize>,
     /// Whether a round has a broadcast that was neither sent nor dropped.
     has_broadcast: bool,
     /// The broadcasts that the driver has yet to send to the followers.
@@ -338,8 +357,21 @@ impl Pipeline {
         let can_start = self.started == Some((term, self.generation))
             || is_settled
             || canary::is_on(canary::EXECUTOR_STARTS_EARLY);
-        let has_room = self.held_len < HELD_LEN_MAX && !self.has_broadcast;
+        let has_room =
+            self.held_len < self.held_len_max.unwrap_or(HELD_LEN_MAX) && !self.has_broadcast;
         (has_work && can_start && has_room).then_some(term)
+    }
+
+    /// Whether the next round would continue from the executor's uncommitted state.
+    fn is_executor_current(&self) -> bool {
+        self.term.is_some_and(|term| self.started == Some((term, self.generation)))
+    }
+
+    /// Whether the executor holds memory that no round needs. Other groups may be waiting for it.
+    fn can_free_memory(&self) -> bool {
+        self.executor_holds_memory
+            && self.open.is_none()
+            && (self.held_len == 0 || !self.is_executor_current())
     }
 
     /// Drops the round `serial` and all later ones. None of them may have been appended.
@@ -455,12 +487,13 @@ impl Execution {
         let _ = self.wake.set(Box::new(wake));
     }
 
-    /// Whether [`run`](Self::run) would start a round.
+    /// Whether [`run`](Self::run) would start a round or free memory.
     pub fn is_runnable(&self) -> bool {
-        lock(&self.pipeline).runnable_term().is_some()
+        let pipeline = lock(&self.pipeline);
+        pipeline.runnable_term().is_some() || pipeline.can_free_memory()
     }
 
-    /// Calls the waker if a round can start.
+    /// Calls the waker if [`run`](Self::run) has something to do.
     pub fn wake(&self) {
         if let Some(wake) = self.wake.get().filter(|_| self.is_runnable()) {
             wake();
@@ -488,10 +521,14 @@ impl Execution {
         }
         let queue = std::mem::take(&mut pipeline.queue);
         let released = pipeline.release();
+        let can_free_memory = pipeline.can_free_memory();
         drop(pipeline);
 
         refuse(queue, reason);
         complete(released);
+        if can_free_memory {
+            self.wake();
+        }
     }
 
     /// Notes that an entry of `term` is installed.
@@ -640,8 +677,11 @@ impl Execution {
             if is_brief { self.executor.try_lock().ok() } else { Some(lock(&self.executor)) };
         let started = executor.and_then(|mut executor| {
             let now = clock();
-            let start = self.start_round(&mut **executor, now, is_brief)?;
-            Some((executor, now, start))
+            let start = self.start_round(&mut **executor, now, is_brief);
+            if start.is_none() && !is_brief {
+                self.free_memory(&mut **executor, db);
+            }
+            Some((executor, now, start?))
         });
         let Some((mut executor, now, (mut round, term))) = started else {
             self.wake();
@@ -692,6 +732,8 @@ impl Execution {
         pipeline.has_broadcast = has_broadcast;
         let stale = pipeline.drop_stale_round();
         pipeline.executor_has_work = round.entry.is_ok() && executor.has_work();
+        pipeline.executor_holds_memory = executor.holds_memory();
+        pipeline.held_len_max = Some(executor.held_len_max().min(HELD_LEN_MAX));
         if round.entry.is_err() {
             // The executor's state is unusable, even before the driver has accepted this round.
             pipeline.started = Some((term, u64::MAX));
@@ -706,6 +748,19 @@ impl Execution {
             self.wake();
         }
         true
+    }
+
+    /// Lets an executor that has no next round free the memory of its earlier ones.
+    fn free_memory(&self, executor: &mut dyn Executor, db: &Db) {
+        let mut pipeline = lock(&self.pipeline);
+        if !pipeline.can_free_memory() {
+            return;
+        }
+        pipeline.executor_holds_memory = false;
+        let is_current = pipeline.is_executor_current();
+        drop(pipeline);
+
+        executor.free_memory(is_current.then_some(db));
     }
 
     /// Wraps a broadcast as a reply, so that it shares the fate of the other replies of its round.

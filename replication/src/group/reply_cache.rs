@@ -133,6 +133,11 @@ impl ReplyCache {
         }
     }
 
+    /// Returns whether [`begin`](Self::begin) would report a request as new. It changes nothing.
+    pub fn is_new(&self, request: Request) -> bool {
+        self.sessions.is_new(request)
+    }
+
     /// Caches the reply to a request that [`begin`](Self::begin) reported as new.
     ///
     /// # Errors

@@ -86,6 +86,13 @@ impl Sessions {
         self.open.get(&session).map(|session| session.highest)
     }
 
+    /// Returns whether [`execute`](Self::execute) would accept a request.
+    pub(super) fn is_new(&self, request: Request) -> bool {
+        let Some(session) = self.open.get(&request.session) else { return false };
+        let is_unused = |age: u64| age < SESSION_WINDOW && session.window & (1 << age) == 0;
+        request.number > 0 && session.highest.checked_sub(request.number).is_none_or(is_unused)
+    }
+
     /// Marks the request in the entry at `index` as executed, or returns why it must be skipped.
     pub(super) fn execute(&mut self, index: u64, request: Request) -> Option<Skipped> {
         let Some(session) = self.open.get_mut(&request.session) else {
@@ -157,8 +164,10 @@ mod tests {
         let mut sessions = Sessions::default();
         sessions.open(7);
         for number in [1, 3, 2, 130] {
+            assert!(sessions.is_new(request(7, number)));
             assert_eq!(sessions.execute(8, request(7, number)), None, "{number}");
         }
+        assert!(![0, 2, 3, 130].into_iter().any(|number| sessions.is_new(request(7, number))));
         for number in [130, 3] {
             assert_eq!(sessions.execute(9, request(7, number)), Some(Skipped::Repeated));
         }

@@ -89,6 +89,10 @@ pub enum CommandError {
     /// whole request, which its connection sends again later.
     #[error("TRYAGAIN too many messages are waiting for other nodes")]
     Congested,
+    /// Other requests hold the [memory](crate::memory) that this one needs. This error rolls
+    /// back the whole request, which its connection sends again later.
+    #[error("TRYAGAIN other commands hold the memory that this one needs")]
+    MemoryBusy,
     /// The slot of a key is not open in this group. This error rolls back the whole request.
     #[error(transparent)]
     Closed(#[from] Closed),
@@ -118,10 +122,19 @@ impl CommandError {
             Self::OverBudget { .. }
                 | Self::NotBrief
                 | Self::Congested
+                | Self::MemoryBusy
                 | Self::Closed(_)
                 | Self::CrossSlot
                 | Self::Aborted(_)
         )
+    }
+}
+
+impl Failure {
+    /// Whether the request is undone without a reply, to run again in the same group.
+    pub(crate) fn is_retried(&self) -> bool {
+        use CommandError::{Congested, MemoryBusy, NotBrief};
+        matches!(self, Self::Store(_) | Self::Refused(NotBrief | Congested | MemoryBusy))
     }
 }
 

@@ -16,6 +16,7 @@
 //! - [`clients`] has the subscribers and the blocked clients of one node.
 //! - [`request`] encodes the requests to the executor, and `parse` reads numbers and patterns.
 //! - [`resp`] parses the requests of clients and writes replies.
+//! - [`memory`] shares one budget among the running requests of a node.
 //! - [`error`] has the errors of commands.
 //! - [`encoding`] defines the stored formats.
 
@@ -26,6 +27,7 @@ pub mod encoding;
 pub mod error;
 pub mod executor;
 pub mod feed;
+pub mod memory;
 pub mod moves;
 mod parse;
 pub mod prefetch;

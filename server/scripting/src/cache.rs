@@ -2,25 +2,43 @@
 //!
 //! As in Redis, the cache is not durable. Each script has the time at which it was added, so that
 //! the nodes of a cluster can exchange scripts without bringing back those that were flushed.
+//!
+//! A *loaded* script, which `SCRIPT LOAD` has added, stays until it is flushed. Those of `EVAL` get
+//! the room that is left, and the oldest of them are evicted.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::Script;
 
-/// The oldest scripts are evicted when all of them together exceed this many bytes, or a lower
-/// limit that the server has set.
+/// The size of the cache in bytes, unless the server has set a lower limit.
 const LEN_MAX: usize = 64 << 20;
 
 /// The approximate memory that a script needs beyond its source.
 const OVERHEAD: usize = 256;
 
+/// The scripts of `EVAL` get this share of the limit even if loaded ones fill the cache.
+const EVICTABLE_DIVISOR: usize = 4;
+
+fn len_of(script: &Script) -> usize {
+    script.source().len() + OVERHEAD
+}
+
+#[derive(Debug)]
+pub(crate) struct Cached {
+    pub(crate) script: Script,
+    /// When it was added. All times are in Unix microseconds.
+    pub(crate) time_us: u64,
+    pub(crate) is_loaded: bool,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    /// Each script with its time. All times are in Unix microseconds.
-    by_sha: HashMap<String, (u64, Script)>,
-    oldest_first: VecDeque<Script>,
-    len: usize,
+    by_sha: HashMap<String, Cached>,
+    /// The scripts that are not loaded, oldest first.
+    evictable: VecDeque<Script>,
+    evictable_len: usize,
+    loaded_len: usize,
     len_max: Option<usize>,
     /// The latest time of any script or flush.
     latest_us: u64,
@@ -31,15 +49,20 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Finds a script and its time by its digest, in upper or lower case.
-    pub(crate) fn get(&self, sha: &[u8]) -> Option<&(u64, Script)> {
+    /// Finds a script by its digest, in upper or lower case.
+    pub(crate) fn get(&self, sha: &[u8]) -> Option<&Cached> {
         let sha = str::from_utf8(sha).ok().filter(|sha| sha.len() == 40)?;
         self.by_sha.get(&sha.to_ascii_lowercase())
     }
 
-    /// Returns the digests of all scripts, oldest first.
-    pub(crate) fn digests(&self) -> Vec<Vec<u8>> {
-        self.oldest_first.iter().map(|script| script.sha().into()).collect()
+    /// Returns the digest of each script, and whether it is loaded. The others come oldest first.
+    pub(crate) fn digests(&self) -> Vec<(Vec<u8>, bool)> {
+        let loaded = self.loaded().map(|script| (script.sha().into(), true));
+        loaded.chain(self.evictable.iter().map(|script| (script.sha().into(), false))).collect()
+    }
+
+    fn loaded(&self) -> impl Iterator<Item = &Script> {
+        self.by_sha.values().filter(|cached| cached.is_loaded).map(|cached| &cached.script)
     }
 
     pub(crate) fn flushed_us(&self) -> u64 {
@@ -54,18 +77,20 @@ impl Cache {
         self.by_sha.len()
     }
 
-    /// Removes a script that was added a moment ago, and has turned out to be invalid.
     pub(crate) fn remove(&mut self, sha: &[u8]) {
-        if let Some((_, script)) = str::from_utf8(sha).ok().and_then(|sha| self.by_sha.remove(sha))
-        {
-            let position = self.oldest_first.iter().rposition(|one| one.sha() == script.sha());
-            self.oldest_first.remove(position.expect("both have the same scripts"));
-            self.len -= script.source().len() + OVERHEAD;
+        let removed = str::from_utf8(sha).ok().and_then(|sha| self.by_sha.remove(sha));
+        let Some(Cached { script, is_loaded, .. }) = removed else { return };
+        if is_loaded {
+            self.loaded_len -= len_of(&script);
+        } else {
+            let position = self.evictable.iter().rposition(|one| one.sha() == script.sha());
+            self.evictable.remove(position.expect("a script is loaded or evictable"));
+            self.evictable_len -= len_of(&script);
         }
     }
 
     pub(crate) fn held_len(&self) -> usize {
-        self.len
+        self.loaded_len + self.evictable_len
     }
 
     pub(crate) fn set_len_max(&mut self, len: usize) {
@@ -73,9 +98,23 @@ impl Cache {
         self.evict();
     }
 
-    /// Returns whether the cache can hold this script at all.
-    pub(crate) fn fits(&self, source: &[u8]) -> bool {
-        source.len() + OVERHEAD <= self.len_max.unwrap_or(LEN_MAX)
+    fn len_max(&self) -> usize {
+        self.len_max.unwrap_or(LEN_MAX)
+    }
+
+    fn evictable_len_max(&self) -> usize {
+        self.len_max().saturating_sub(self.loaded_len).max(self.len_max() / EVICTABLE_DIVISOR)
+    }
+
+    /// Returns whether the script with this digest is there, and is loaded if `is_loaded`.
+    pub(crate) fn has(&self, sha: &[u8], is_loaded: bool) -> bool {
+        self.get(sha).is_some_and(|cached| cached.is_loaded || !is_loaded)
+    }
+
+    /// Returns whether a client may load this script.
+    pub(crate) fn may_load(&self, script: &Script) -> bool {
+        self.loaded_len + len_of(script) <= self.len_max()
+            || self.has(script.sha().as_bytes(), true)
     }
 
     /// Returns the current time, or a later one if the cache has seen that.
@@ -99,53 +138,64 @@ impl Cache {
         self.has_evicted &= time_us < self.latest_us;
         self.latest_us = self.latest_us.max(time_us);
 
-        self.by_sha.retain(|_, (added_us, _)| *added_us > time_us);
-        self.oldest_first.retain(|script| self.by_sha.contains_key(script.sha()));
+        self.by_sha.retain(|_, cached| cached.time_us > time_us);
+        self.evictable.retain(|script| self.by_sha.contains_key(script.sha()));
         self.by_sha.shrink_to_fit();
-        self.oldest_first.shrink_to_fit();
-        self.len = self.oldest_first.iter().map(|script| script.source().len() + OVERHEAD).sum();
+        self.evictable.shrink_to_fit();
+        self.evictable_len = self.evictable.iter().map(len_of).sum();
+        self.loaded_len = self.loaded().map(len_of).sum();
     }
 
-    /// Adds a script that a client has sent. Returns its time, unless it was there before or is
-    /// larger than the cache.
-    pub(crate) fn insert(&mut self, script: &Script) -> Option<u64> {
-        if self.by_sha.contains_key(script.sha()) {
+    /// Adds a script that a client has sent. Returns its time, unless nothing has changed.
+    pub(crate) fn insert(&mut self, script: &Script, is_loaded: bool) -> Option<u64> {
+        if self.by_sha.get(script.sha()).is_some_and(|known| known.is_loaded || !is_loaded) {
             return None;
         }
 
         let time_us = self.next_us();
-        self.insert_at(script, time_us);
-        self.fits(script.source()).then_some(time_us)
+        self.insert_at(script, time_us, is_loaded);
+        self.by_sha.contains_key(script.sha()).then_some(time_us)
     }
 
     /// Adds a script with a given time, unless it has been flushed or is larger than the cache.
-    pub(crate) fn insert_at(&mut self, script: &Script, time_us: u64) {
+    pub(crate) fn insert_at(&mut self, script: &Script, mut time_us: u64, is_loaded: bool) {
         if time_us <= self.flushed_us {
             return;
         }
         self.latest_us = self.latest_us.max(time_us);
 
-        if let Some((known_us, _)) = self.by_sha.get_mut(script.sha()) {
+        // Another node may have a higher limit, or have given the same room away at the same time.
+        // Beyond this margin, a script is fetched from there whenever it has been evicted here.
+        let is_loaded = is_loaded && self.loaded_len + len_of(script) <= 2 * self.len_max();
+        if let Some(known) = self.by_sha.get_mut(script.sha()) {
             // It may have been sent again after a flush of which this node has yet to hear.
-            *known_us = time_us.max(*known_us);
-            return;
+            time_us = time_us.max(known.time_us);
+            known.time_us = time_us;
+            if known.is_loaded || !is_loaded {
+                return;
+            }
+            self.remove(script.sha().as_bytes());
         }
-        if !self.fits(script.source()) {
+
+        if is_loaded {
+            self.loaded_len += len_of(script);
+        } else if len_of(script) <= self.evictable_len_max() {
+            self.evictable_len += len_of(script);
+            self.evictable.push_back(script.clone());
+        } else {
             self.has_evicted = true;
             return;
         }
-
-        self.len += script.source().len() + OVERHEAD;
-        self.by_sha.insert(script.sha().to_owned(), (time_us, script.clone()));
-        self.oldest_first.push_back(script.clone());
+        let cached = Cached { script: script.clone(), time_us, is_loaded };
+        self.by_sha.insert(script.sha().to_owned(), cached);
         self.evict();
     }
 
     fn evict(&mut self) {
-        while self.len > self.len_max.unwrap_or(LEN_MAX)
-            && let Some(oldest) = self.oldest_first.pop_front()
+        while self.evictable_len > self.evictable_len_max()
+            && let Some(oldest) = self.evictable.pop_front()
         {
-            self.len -= oldest.source().len() + OVERHEAD;
+            self.evictable_len -= len_of(&oldest);
             self.by_sha.remove(oldest.sha());
             self.has_evicted = true;
         }
@@ -160,17 +210,17 @@ mod tests {
     fn a_flush_removes_and_refuses_only_earlier_scripts() {
         let [old, new] = [b"return 1", b"return 2"].map(|code| Script::parse(code).unwrap());
         let mut cache = Cache::default();
-        cache.insert_at(&old, 10);
-        cache.insert_at(&new, 30);
+        cache.insert_at(&old, 10, true);
+        cache.insert_at(&new, 30, false);
         cache.flush_until(20);
-        cache.insert_at(&old, 10);
-        assert_eq!(cache.digests(), [new.sha().as_bytes()]);
+        cache.insert_at(&old, 10, true);
+        assert_eq!(cache.digests(), [(new.sha().into(), false)]);
         assert_eq!(cache.held_len(), new.source().len() + OVERHEAD);
 
         // The clock of another node is far ahead.
-        cache.insert_at(&old, u64::MAX / 2);
+        cache.insert_at(&old, u64::MAX / 2, false);
         cache.flush();
-        assert!(cache.insert(&old).is_some_and(|time_us| time_us > cache.flushed_us()));
+        assert!(cache.insert(&old, false).is_some_and(|time_us| time_us > cache.flushed_us()));
         assert_eq!(cache.count(), 1);
     }
 }

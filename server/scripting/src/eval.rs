@@ -16,6 +16,7 @@ use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcomm
 use strandline_redis::commands::{Command, functions};
 use strandline_redis::error::{CommandError, Failure, Result, refuse, refuse_if};
 use strandline_redis::executor::Calls;
+use strandline_redis::memory::Meter;
 use strandline_redis::resp::{Args, Reply, parse_integer};
 use strandline_redis::state::kill_switch::{Cause, KillSwitch};
 
@@ -25,6 +26,9 @@ use crate::{Error, Host, Interpreter, Script};
 
 /// The reply to `EVALSHA` with a digest that is not in the cache.
 pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
+const CACHE_FULL: &str = "OOM the script cache has no room for this script; remove the loaded \
+     scripts with SCRIPT FLUSH, or raise maxmemory-clients";
 
 const SCRIPT_HELP: [&str; 5] = [
     "SCRIPT <subcommand> [<arg> ...]. Subcommands are:",
@@ -72,6 +76,8 @@ pub enum CacheChange<'a> {
         time_us: u64,
         /// Its source.
         source: &'a [u8],
+        /// Whether `SCRIPT LOAD` has added it, so that it must not be evicted.
+        is_loaded: bool,
     },
     /// A script that does not compile.
     Invalid {
@@ -123,7 +129,7 @@ impl Scripts {
         lock(&self.cache).set_len_max(len);
     }
 
-    /// Limits the scripts that need much memory to `len` bytes together.
+    /// Limits each interpreter to `len` bytes, and the idle ones to half of that together.
     pub fn limit_heap(&self, len: usize) {
         self.memory.set_len_max(len);
     }
@@ -133,18 +139,24 @@ impl Scripts {
         lock(&self.cache).get(sha).is_some()
     }
 
+    /// Like [`contains`](Self::contains). If `is_loaded`, the script must be safe from eviction.
+    pub fn has(&self, sha: &[u8], is_loaded: bool) -> bool {
+        lock(&self.cache).has(sha, is_loaded)
+    }
+
     /// Returns the source of the script with this digest.
     pub fn source(&self, sha: &[u8]) -> Option<Vec<u8>> {
-        self.dated_source(sha).map(|(_, source)| source)
+        self.dated_source(sha).map(|(_, source, _)| source)
     }
 
-    /// Like [`source`](Self::source), with the time at which the script was added.
-    pub fn dated_source(&self, sha: &[u8]) -> Option<(u64, Vec<u8>)> {
-        lock(&self.cache).get(sha).map(|(time_us, script)| (*time_us, script.source().to_vec()))
+    /// Like [`source`](Self::source), with the time of the script and whether it is loaded.
+    pub fn dated_source(&self, sha: &[u8]) -> Option<(u64, Vec<u8>, bool)> {
+        let cache = lock(&self.cache);
+        cache.get(sha).map(|found| (found.time_us, found.script.source().to_vec(), found.is_loaded))
     }
 
-    /// Returns the digests of all scripts in the cache.
-    pub fn digests(&self) -> Vec<Vec<u8>> {
+    /// Returns the digest of each script in the cache, and whether it is loaded.
+    pub fn digests(&self) -> Vec<(Vec<u8>, bool)> {
         lock(&self.cache).digests()
     }
 
@@ -164,9 +176,9 @@ impl Scripts {
     }
 
     /// Adds a script that another node has added at `time_us`, unless it has been flushed since.
-    pub fn adopt(&self, source: &[u8], time_us: u64) {
+    pub fn adopt(&self, source: &[u8], time_us: u64, is_loaded: bool) {
         if let Ok(script) = Script::parse(source) {
-            lock(&self.cache).insert_at(&script, time_us);
+            lock(&self.cache).insert_at(&script, time_us, is_loaded);
         }
     }
 
@@ -187,16 +199,21 @@ impl Scripts {
     /// Like [`source`](Self::source), for a script that a leader lacks. It is reported as added, so
     /// that the leader gets it for later calls.
     pub fn source_for_leader(&self, sha: &[u8]) -> Option<Vec<u8>> {
-        let (time_us, source) = self.dated_source(sha)?;
-        self.report(CacheChange::Added { time_us, source: &source });
+        let (time_us, source, is_loaded) = self.dated_source(sha)?;
+        self.report(CacheChange::Added { time_us, source: &source, is_loaded });
         Some(source)
     }
 
-    fn keep(&self, script: &Script) {
-        let added_us = lock(&self.cache).insert(script);
+    fn keep(&self, script: &Script, is_loaded: bool) -> Result {
+        let mut cache = lock(&self.cache);
+        refuse_if(is_loaded && !cache.may_load(script), CACHE_FULL)?;
+        let added_us = cache.insert(script, is_loaded);
+        drop(cache);
+
         if let Some(time_us) = added_us {
-            self.report(CacheChange::Added { time_us, source: script.source() });
+            self.report(CacheChange::Added { time_us, source: script.source(), is_loaded });
         }
+        Ok(())
     }
 
     /// Adds a script that is about to be sent to the executor to the cache. Only the executor
@@ -204,37 +221,50 @@ impl Scripts {
     pub fn remember(&self, source: &[u8]) {
         // Running the script reports the error.
         if let Ok(script) = Script::parse(source) {
-            self.keep(&script);
+            self.keep(&script, false).expect("only a loaded script is refused");
         }
     }
 
+    /// Like [`remember`](Self::remember), for `SCRIPT LOAD` in a transaction.
+    ///
+    /// # Errors
+    ///
+    /// If loaded scripts fill the cache.
+    pub fn remember_as_loaded(&self, source: &[u8]) -> Result {
+        Script::parse(source).map_or(Ok(()), |script| self.keep(&script, true))
+    }
+
     /// Compiles a script, and removes it from the cache if it is invalid.
-    fn compile(&self, source: &[u8], switch: &KillSwitch) -> Result<Script> {
-        let script = Script::parse(source).map_err(failure_of)?;
-        self.with_interpreter(switch.clone(), None, |interpreter| {
-            let checked = interpreter.check(&script);
-            if matches!(checked, Err(Error::Invalid(_))) {
+    fn compile(&self, script: &Script, switch: &KillSwitch, meter: Option<Arc<Meter>>) -> Result {
+        self.with_interpreter(switch.clone(), meter, None, |interpreter| {
+            let checked = interpreter.check(script);
+            // A lack of memory says nothing about the script, which another client may have loaded.
+            if matches!(&checked, Err(Error::Invalid(text)) if !text.ends_with("not enough memory"))
+            {
                 self.discard(script.sha().as_bytes());
                 self.report(CacheChange::Invalid { sha: script.sha() });
             }
             checked.map_err(failure_of)
-        })?;
-        Ok(script)
+        })
     }
 
     /// Compiles a script, adds it to the cache and returns its digest.
     ///
     /// # Errors
     ///
-    /// If the script is invalid or larger than the cache, or `switch` or `SCRIPT KILL` has stopped
-    /// the compiler.
-    pub fn load(&self, source: &[u8], switch: &KillSwitch) -> Result<String> {
-        if !lock(&self.cache).fits(source) {
-            return refuse("OOM the script is larger than the cache; raise maxmemory-clients");
-        }
+    /// If the script is invalid, the cache or `meter` has no room for it, or `switch` or
+    /// `SCRIPT KILL` has stopped the compiler.
+    pub fn load(
+        &self,
+        source: &[u8],
+        switch: &KillSwitch,
+        meter: Option<Arc<Meter>>,
+    ) -> Result<String> {
+        let script = Script::parse(source).map_err(failure_of)?;
+        refuse_if(!lock(&self.cache).may_load(&script), CACHE_FULL)?;
 
-        let script = self.compile(source, switch)?;
-        self.keep(&script);
+        self.compile(&script, switch, meter)?;
+        self.keep(&script, true)?;
         Ok(script.sha().to_owned())
     }
 
@@ -243,13 +273,15 @@ impl Scripts {
     fn with_interpreter<T>(
         &self,
         switch: KillSwitch,
+        meter: Option<Arc<Meter>>,
         call: Option<OwnedArgs>,
         action: impl FnOnce(&mut Interpreter) -> Result<T>,
     ) -> Result<T> {
         let existing = INTERPRETER.take().map_or_else(Interpreter::new, Ok);
         let mut interpreter = existing.map_err(|failed| error(failed.to_string()))?;
         interpreter.set_kill_switch(switch.clone());
-        interpreter.join(&self.memory);
+        // The reservation of `meter` must last until the heap has been collected.
+        interpreter.join(&self.memory, meter.clone());
 
         let _running = Running::new(self, switch, call);
         let result = action(&mut interpreter);
@@ -271,11 +303,15 @@ impl Scripts {
         reply: &mut Reply<'_>,
     ) -> Result {
         let switch = calls.kill_switch();
+        let compile = |source| -> Result<Script> {
+            let script = Script::parse(source).map_err(failure_of)?;
+            self.compile(&script, &switch, calls.meter()).map(|()| script)
+        };
         match command.name {
             // The node of the client has added it to its cache.
             "script" => {
                 refuse_if(!command.loads_script(args), CommandError::Syntax)?;
-                reply.bulk(self.compile(args.at(2), &switch)?.sha().as_bytes());
+                reply.bulk(compile(args.at(2))?.sha().as_bytes());
                 return Ok(());
             }
             "function" => return self.change_functions(calls, args, reply),
@@ -284,10 +320,10 @@ impl Scripts {
         }
         let key_count = count_keys(args)?;
         let script = if command.names_script() {
-            lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?.1.clone()
+            lock(&self.cache).get(args.at(1)).ok_or_else(|| error(NO_SCRIPT))?.script.clone()
         } else {
             // The node of the client has added it. Doing that here could undo a later flush.
-            self.compile(args.at(1), &switch)?
+            compile(args.at(1))?
         };
         if let Some(text) = calls.write_refusal().filter(|_| script.declares_writes()) {
             return refuse(text);
@@ -297,7 +333,7 @@ impl Scripts {
         let values: Vec<&[u8]> = args.from(3).collect();
         let (keys, arguments) = values.split_at(key_count);
         let mut host = Commands { calls, failure: None };
-        self.with_interpreter(switch, None, |interpreter| {
+        self.with_interpreter(switch, host.calls.meter(), None, |interpreter| {
             let outcome = interpreter.run(&script, keys, arguments, &mut host, reply);
             outcome.map_err(|failed| host.explain(failed))
         })
@@ -326,14 +362,19 @@ impl Scripts {
         let lists = values.split_at(key_count).into();
         let switch = calls.kill_switch();
         let mut host = Commands { calls, failure: None };
-        self.with_interpreter(switch, Some(OwnedArgs::new(args.from(0))), |interpreter| {
-            if !interpreter.has_function(&function) {
-                let code = functions::code(host.calls.rows(), &function.library)?;
-                interpreter.load_library(&code).map_err(|failed| host.explain(failed))?;
-            }
-            let outcome = interpreter.call_function(&function, lists, &mut host, reply);
-            outcome.map_err(|failed| host.explain(failed))
-        })
+        self.with_interpreter(
+            switch,
+            host.calls.meter(),
+            Some(OwnedArgs::new(args.from(0))),
+            |interpreter| {
+                if !interpreter.has_function(&function) {
+                    let code = functions::code(host.calls.rows(), &function.library)?;
+                    interpreter.load_library(&code).map_err(|failed| host.explain(failed))?;
+                }
+                let outcome = interpreter.call_function(&function, lists, &mut host, reply);
+                outcome.map_err(|failed| host.explain(failed))
+            },
+        )
     }
 
     /// `FUNCTION subcommand ...` in the executor.
@@ -346,7 +387,7 @@ impl Scripts {
         if !functions::needs_executor(args) {
             return self.manage_functions(Some(calls.rows()), args, reply);
         }
-        self.with_interpreter(calls.kill_switch(), None, |interpreter| {
+        self.with_interpreter(calls.kill_switch(), calls.meter(), None, |interpreter| {
             let mut compile = |code: &[u8]| interpreter.load_library(code).map_err(failure_of);
             calls.manage_functions(args, &mut compile, reply)
         })
@@ -426,7 +467,9 @@ impl Scripts {
         let name = args.at(1);
         let name = String::from_utf8_lossy(&name[..name.len().min(128)]).to_lowercase();
         match (name.as_str(), args.len()) {
-            ("load", 3) => reply.bulk(self.load(args.at(2), &KillSwitch::default())?.as_bytes()),
+            ("load", 3) => {
+                reply.bulk(self.load(args.at(2), &KillSwitch::default(), None)?.as_bytes())
+            }
             ("exists", 3..) => {
                 reply.array(args.len() - 2);
                 args.from(2).for_each(|sha| reply.integer(self.contains(sha).into()));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 use strandline_redis::commands::functions;
+use strandline_redis::memory::Meter;
 use strandline_redis::resp::Reply;
 use strandline_redis::state::kill_switch::KillSwitch;
 
@@ -156,18 +157,19 @@ impl Interpreter {
         }
     }
 
-    /// Makes this interpreter share the limit of `pool`. Each use must end with
-    /// [`into_idle`](Self::into_idle).
-    pub(crate) fn join(&mut self, pool: &Arc<Pool>) {
+    /// Makes this interpreter share the limit of `pool`, and count its growth with `meter`. Each use
+    /// must end with [`into_idle`](Self::into_idle).
+    pub(crate) fn join(&mut self, pool: &Arc<Pool>, meter: Option<Arc<Meter>>) {
+        self.run.meter.replace(meter);
         self.run.share.borrow_mut().join(pool);
         self.limit_memory(pool.len_max());
     }
 
-    /// Ends the turn of this interpreter, and returns it unless it holds too much to be kept.
+    /// Ends a use of this interpreter, and returns it unless it holds too much to be kept.
     pub(crate) fn into_idle(self) -> Option<Self> {
         let keep = || self.run.share.borrow_mut().keep(self.lua.used_memory());
-        let has_grown = self.run.share.borrow().has_turn();
-        if !has_grown && keep() {
+        self.run.meter.take();
+        if !self.run.has_grown.take() && keep() {
             return Some(self);
         }
 
@@ -206,8 +208,8 @@ impl Interpreter {
         globals: Table,
     ) -> Result<Result<Function, String>, Error> {
         // Compiled code can be many times larger than its source, and `SCRIPT LOAD` has no run
-        // after which memory is freed.
-        if self.lua.used_memory() > self.run.memory_max.get() / 2 {
+        // after which memory is freed. In a half full interpreter, every run would count as large.
+        if self.lua.used_memory() > self.run.memory_max.get() / 3 {
             self.discard_compiled();
             let _ = self.lua.gc_collect();
         }

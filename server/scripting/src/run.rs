@@ -2,7 +2,9 @@
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 
+use strandline_redis::memory::{Meter, Part};
 use strandline_redis::state::kill_switch::KillSwitch;
 
 use crate::INSTRUCTIONS_MAX;
@@ -29,6 +31,9 @@ pub(crate) struct Run {
     /// The bytes that the interpreter may hold.
     pub(crate) memory_max: Cell<usize>,
     pub(crate) share: RefCell<Share>,
+    pub(crate) meter: RefCell<Option<Arc<Meter>>>,
+    /// Whether the heap has grown so much that it should be collected after the run.
+    pub(crate) has_grown: Cell<bool>,
     abort_reason: RefCell<Option<String>>,
     /// A panic of the host, which continues after Lua has unwound.
     pub(crate) panic: RefCell<Option<Box<dyn Any + Send>>>,
@@ -59,14 +64,13 @@ impl Run {
         Ok(())
     }
 
-    /// Returns the bytes that a run may allocate without a [turn](crate::memory).
-    pub(crate) fn growth_max(&self) -> usize {
-        self.memory_max.get() / 32
-    }
-
-    /// Waits until the run may fill its interpreter.
-    pub(crate) fn take_turn(&self) -> Result<(), Stop> {
-        self.share.borrow_mut().take_turn(|| self.spend(0))
+    /// Reserves memory of the node for a part of the request, or aborts the run.
+    pub(crate) fn cover(&self, part: Part, len: usize) -> Result<(), Stop> {
+        if len > self.memory_max.get() / 16 {
+            self.has_grown.set(true);
+        }
+        let covered = self.meter.borrow().as_ref().map_or(Ok(()), |meter| meter.cover(part, len));
+        covered.map_err(|error| self.abort(error.to_string()))
     }
 
     /// Fails unless the memory limit has room for a native buffer of `len` bytes, and for the Lua
@@ -78,9 +82,7 @@ impl Run {
         if lua.used_memory() + 2 * len > self.memory_max.get() {
             return Err(mlua::Error::MemoryError("not enough memory".into()));
         }
-        if len > self.growth_max() {
-            self.take_turn()?;
-        }
+        self.cover(Part::Buffers, len)?;
         Ok(self.spend(0)?)
     }
 

@@ -17,6 +17,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::NonNull;
 
 use mlua::{Function, Lua, LuaString, Table, Value, ffi, lua_State};
+use strandline_redis::memory::Part;
 use strandline_redis::resp::{Protocol, Reply, format_double, parse_integer};
 
 use crate::run::{Run, SHORT_LEN_MAX, Stop};
@@ -33,6 +34,12 @@ const PIECE_LEN: usize = 128;
 
 /// Buffers that have grown beyond this many bytes are freed after the run.
 const KEPT_LEN_MAX: usize = 256 << 10;
+
+/// The bytes by which a run may grow the heap before it is counted.
+const UNCOUNTED_GROWTH: usize = 256 << 10;
+
+/// Compiled code is assumed to be this many times as large as its source.
+const COMPILED_FACTOR: usize = 32;
 
 /// The memory for a command and its reply.
 #[derive(Debug, Default)]
@@ -150,9 +157,8 @@ unsafe fn load(state: *mut lua_State, code: &[u8], name: &CStr, run: &Run) -> c_
 
 /// Compiles source code within the limits of `run`. Each byte counts as an instruction.
 pub(crate) fn compile(lua: &Lua, code: &[u8], name: &str, run: &Run) -> mlua::Result<Function> {
-    // A connection's thread, which must not wait, compiles only short sources.
     if code.len() > SHORT_LEN_MAX {
-        run.take_turn()?;
+        run.cover(Part::Heap, (code.len() * COMPILED_FACTOR).min(run.memory_max.get()))?;
     }
 
     let name = CString::new(name).map_err(mlua::Error::external)?;
@@ -176,7 +182,7 @@ unsafe extern "C-unwind" fn load_string(state: *mut lua_State) -> c_int {
     }
 }
 
-/// Wraps the allocator of `mlua` until a run needs a [turn](crate::memory). The hook would notice
+/// Wraps the allocator of `mlua` to reserve memory before the heap grows. The hook would notice
 /// that too late, because one instruction can fill the interpreter.
 ///
 /// `mlua` suspends its limit where an allocation must not fail, but cannot while its allocator is
@@ -185,22 +191,47 @@ unsafe extern "C-unwind" fn load_string(state: *mut lua_State) -> c_int {
 struct Gate<'a> {
     lua: &'a Lua,
     run: &'a Run,
-    /// The size of the heap, and the size above which the run needs a turn.
+    /// The size of the heap at the start of the run and now, and the size that is reserved.
+    start_len: usize,
     len: Cell<usize>,
-    len_max: usize,
+    len_max: Cell<usize>,
     /// The main state with its own allocator, while that is wrapped.
     wrapped: Cell<Option<(*mut lua_State, ffi::lua_Alloc, *mut c_void)>>,
 }
 
 impl<'a> Gate<'a> {
-    /// Takes a turn instead if the interpreter is half full.
+    /// Reserves the rest of the interpreter instead if that is half full.
     fn new(lua: &'a Lua, run: &'a Run) -> Result<Option<Self>, Stop> {
         let len = lua.used_memory();
-        let len_max = len + run.growth_max();
+        let len_max = len + UNCOUNTED_GROWTH;
         if 2 * len_max > run.memory_max.get() {
-            return run.take_turn().map(|()| None);
+            return run.cover(Part::Heap, run.memory_max.get().saturating_sub(len)).map(|()| None);
         }
-        Ok(Some(Self { lua, run, len: Cell::new(len), len_max, wrapped: Cell::new(None) }))
+        Ok(Some(Self {
+            lua,
+            run,
+            start_len: len,
+            len: Cell::new(len),
+            len_max: Cell::new(len_max),
+            wrapped: Cell::new(None),
+        }))
+    }
+
+    /// Reserves twice the growth so far, or the rest of the interpreter once that is half full.
+    fn reserve(&self) {
+        let memory_max = self.run.memory_max.get();
+        let mut len_max = self.len.get().saturating_mul(2) - self.start_len;
+        if len_max > memory_max / 2 {
+            len_max = memory_max;
+            self.remove();
+        }
+
+        if self.run.cover(Part::Heap, len_max - self.start_len).is_ok() {
+            return self.len_max.set(len_max);
+        }
+        // The script continues until the next hook. This call does not touch Lua's stack.
+        self.remove();
+        let _ = self.lua.set_memory_limit(2 * self.len_max.get());
     }
 
     /// # Safety
@@ -242,12 +273,8 @@ unsafe extern "C" fn allocate(
     let gate = unsafe { &*gate.cast::<Gate<'_>>() };
     let (_, allocator, data) = gate.wrapped.get().expect("the gate is installed");
     gate.len.update(|len| len.saturating_add(new_len).saturating_sub(old_len));
-    if gate.len.get() > gate.len_max {
-        gate.remove();
-        if gate.run.take_turn().is_err() {
-            // The script continues until the next hook. This call does not touch Lua's stack.
-            let _ = gate.lua.set_memory_limit(2 * gate.len_max);
-        }
+    if gate.len.get() > gate.len_max.get() {
+        gate.reserve();
     }
 
     // SAFETY: These are Lua's arguments for the allocator that owns the block.
@@ -330,7 +357,7 @@ unsafe extern "C-unwind" fn call<const RAISES: bool>(state: *mut lua_State) -> c
     // The frame owns nothing.
     unsafe {
         let Some(context) = context() else { raise(state, "no script is running") };
-        let parsed = read_command(state, context.buffers);
+        let parsed = read_command(state, context.run, context.buffers);
         if context.execute(parsed).is_err() {
             raise(state, "the script was stopped");
         }
@@ -353,7 +380,7 @@ unsafe extern "C-unwind" fn acl_check_cmd(state: *mut lua_State) -> c_int {
     // SAFETY: As in `call`.
     unsafe {
         let Some(context) = context() else { raise(state, "no script is running") };
-        if let Err(text) = read_command(state, context.buffers) {
+        if let Err(text) = read_command(state, context.run, context.buffers) {
             raise(state, text);
         }
 
@@ -399,7 +426,11 @@ fn without_panic<T>(run: &Run, action: impl FnOnce() -> T) -> Result<T, Stop> {
 /// # Safety
 ///
 /// `state` must be that of the current callback.
-unsafe fn read_command(state: *mut lua_State, buffers: &mut Buffers) -> Result<(), &'static str> {
+unsafe fn read_command(
+    state: *mut lua_State,
+    run: &Run,
+    buffers: &mut Buffers,
+) -> Result<(), &'static str> {
     // SAFETY: The caller passes a valid state.
     buffers.len = unsafe { ffi::lua_gettop(state) } as usize;
     if buffers.len == 0 {
@@ -421,6 +452,9 @@ unsafe fn read_command(state: *mut lua_State, buffers: &mut Buffers) -> Result<(
                 ffi::LUA_TSTRING => {
                     let mut len = 0;
                     let bytes = ffi::lua_tolstring(state, position, &raw mut len);
+                    // One string can be passed many times, and the host copies the words again.
+                    run.cover(Part::Buffers, 2 * (total + len))
+                        .map_err(|Stop| "the script was stopped")?;
                     word.extend_from_slice(std::slice::from_raw_parts(bytes.cast(), len));
                 }
                 ffi::LUA_TNUMBER => push_number(word, ffi::lua_tonumber(state, position)),

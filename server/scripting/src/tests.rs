@@ -1,5 +1,7 @@
 use std::sync::Arc;
 
+use strandline_redis::error::CommandError;
+use strandline_redis::memory::{Conditions, Meter, RequestMemory};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_redis::state::kill_switch::{Cause, KillSwitch};
 use strandline_test_script::{Test, fits, parse};
@@ -216,43 +218,41 @@ fn pool_of(len: usize) -> Arc<Pool> {
 
 fn member_of(pool: &Arc<Pool>) -> Interpreter {
     let mut interpreter = interpreter();
-    interpreter.join(pool);
+    interpreter.join(pool, None);
     interpreter
 }
 
 #[test]
 fn scripts_that_need_much_memory_take_turns() {
-    const LARGE: &str = "return #('x'):rep(1e3):rep(2e3)";
     let pool = pool_of(16 << 20);
-    let mut first = member_of(&pool);
-    run(&mut first, LARGE).unwrap();
-    assert_eq!(pool.queue_len(), 1);
+    let memory = Arc::new(RequestMemory::new(Conditions::default));
+    memory.set_limit(32 << 20);
+    let join = |interpreter: &mut Interpreter| {
+        interpreter.join(&pool, Some(Arc::new(Meter::new(memory.clone()))));
+    };
 
-    let shared = pool.clone();
-    let second = std::thread::spawn(move || run(&mut member_of(&shared), LARGE));
-    while pool.queue_len() < 2 {
-        assert!(!second.is_finished());
-        std::thread::yield_now();
+    let doubling = format!("local s = ('x'):rep(1e4) {}", "s = s .. s .. s .. s ".repeat(4));
+    let repeated = "local s, t = ('x'):rep(1e4), {} for i = 1, 400 do t[i] = s end";
+    for large in [
+        doubling.clone(),
+        format!("pcall(function() {doubling} end)"),
+        format!("{repeated} cjson.encode(t)"),
+        format!("{repeated} redis.pcall('RAW', ':1\\r\\n', unpack(t))"),
+        format!("--{}", "x".repeat(200_000)),
+    ] {
+        let [mut first, mut second] = [interpreter(), interpreter()];
+        join(&mut first);
+        run(&mut first, &large).unwrap();
+
+        join(&mut second);
+        assert_eq!(run(&mut second, "return 1").as_deref(), Ok(":1"));
+        let refused = Err(Error::Aborted(CommandError::MemoryBusy.to_string()));
+        assert_eq!(run(&mut second, &large), refused, "{large:.200}");
+
+        let _idle = first.into_idle().unwrap();
+        join(&mut second);
+        run(&mut second, &large).unwrap();
     }
-
-    // A small script does not wait, and a large one can be stopped while it does.
-    let shared = pool.clone();
-    let third = std::thread::spawn(move || {
-        let mut interpreter = member_of(&shared);
-        assert_eq!(run(&mut interpreter, "return 1").as_deref(), Ok(":1"));
-        let doubling = "s = s .. s .. s .. s ".repeat(5);
-        let source = format!("local s = ('x'):rep(1e4) redis.acl_check_cmd('KILL') {doubling}");
-        assert_eq!(run(&mut interpreter, &source), Err(Error::Aborted(Cause::Killed.to_string())));
-
-        interpreter.join(&pool_of(16 << 20));
-        run(&mut interpreter, LARGE).unwrap();
-    });
-    third.join().unwrap();
-    assert_eq!(pool.queue_len(), 2);
-
-    let _idle = first.into_idle().unwrap();
-    assert_eq!(second.join().unwrap().as_deref(), Ok(":2000000"));
-    assert_eq!(pool.queue_len(), 0);
 }
 
 #[test]

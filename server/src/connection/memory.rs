@@ -57,7 +57,7 @@ impl Connection {
         self.count_memory_with(0);
     }
 
-    /// Like [`count_memory`](Self::count_memory), with `queued` bytes of messages.
+    /// Like [`count_memory`](Self::count_memory), with `queued` bytes of messages or replies.
     pub(super) fn count_memory_with(&self, queued: usize) {
         let Holdings { share, blocked_len, streamed_len, .. } = &self.holdings;
         if self.client.no_evict.load(Ordering::Relaxed) || !self.client.has_logged_in() {

@@ -46,6 +46,10 @@ pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 /// The interval between the attempts at a write, if only the leader knows of a `CLIENT PAUSE`.
 const PAUSED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The interval between the attempts at a request that waits for the leader's memory. Each copies
+/// the batch, so it is as long again for each MiB of that.
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Returns an `EVALSHA` or `EVALSHA_RO` with the `source` of its script in place of the digest.
 pub(super) fn with_source(args: Args<'_>, source: &[u8]) -> OwnedArgs {
     let is_read_only = table::own_name(args.at(0)) != "evalsha";
@@ -137,12 +141,13 @@ impl Connection {
         self.forget_state();
         self.batch.hold_back(&mut self.output);
         self.count_memory();
+        let mut first_started = None;
         while !self.batch.is_empty() {
             self.send_what_fits();
             if self.output.len() > OUTPUT_LEN_MAX && self.send().await.is_err() {
                 self.close().await;
             }
-            self.advance().await;
+            self.advance(&mut first_started).await;
         }
         self.holdings.blocked_len = 0;
         self.forget_state();
@@ -185,7 +190,8 @@ impl Connection {
     }
 
     /// Proposes the batch, and deals with the request at which the executor has stopped.
-    async fn advance(&mut self) {
+    /// `first_started` keeps the time of the first attempt at the batch.
+    async fn advance(&mut self, first_started: &mut Option<Instant>) {
         if matches!(self.batch.first_role(), Role::MaybePublished) {
             return self.fail_as_unknown();
         }
@@ -197,10 +203,16 @@ impl Connection {
         }
 
         let started = Instant::now();
+        let first_started = *first_started.get_or_insert(started);
         let mut turn = None;
         let (Completion { mut replies, executed, last, failure, .. }, wait) =
             self.propose(started, &mut turn).await;
         self.note_write(last);
+
+        // The executor no longer counts the replies, and copying them to the output takes time.
+        if replies.len() > OUTPUT_LEN_MAX {
+            self.count_memory_with(replies.len());
+        }
 
         let written = take_written(&mut replies);
         let stop = Stop::take(&mut replies);
@@ -233,7 +245,7 @@ impl Connection {
                 drop(turn);
 
                 if let Some(stop) = stop {
-                    Box::pin(self.resolve(stop)).await;
+                    Box::pin(self.resolve(stop, first_started)).await;
                 }
             }
         }
@@ -309,7 +321,7 @@ impl Connection {
     }
 
     /// Answers the first request, or prepares it for another attempt.
-    async fn resolve(&mut self, stop: Stop) {
+    async fn resolve(&mut self, stop: Stop, first_started: Instant) {
         match stop {
             Stop::Closed(closed) => self.resolve_closed(closed).await,
             Stop::NoScript => {
@@ -331,6 +343,7 @@ impl Connection {
             }
             Stop::Paused => self.wait_for_leaders_pause().await,
             Stop::Congested => self.wait_for_leaders_window().await,
+            Stop::MemoryBusy => self.wait_for_leaders_memory(first_started).await,
             Stop::Blocked => unreachable!("the caller waits for the delivery"),
         }
     }
@@ -368,6 +381,16 @@ impl Connection {
             }
             self.sit_out_pause().await;
         }
+    }
+
+    /// Waits before the next attempt at a request for which the leader had no memory.
+    async fn wait_for_leaders_memory(&mut self, started: Instant) {
+        self.gate.skip_timing();
+        self.send_what_fits();
+
+        let mebibytes = u32::try_from(self.batch.held_len() >> 20).expect("a batch is bounded");
+        tokio::time::sleep(MEMORY_RETRY_INTERVAL * (1 + mebibytes)).await;
+        self.close_if_abandoned(started).await;
     }
 
     /// Waits until the earlier messages of the group have reached the other nodes.

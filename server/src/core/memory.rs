@@ -21,7 +21,9 @@ use std::cell::Cell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
+use strandline_redis::memory::{Conditions, RequestMemory};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The reply to a command that would keep more than the budget has room for.
@@ -68,8 +70,6 @@ impl Account {
 pub struct ClientMemory {
     /// `maxmemory-clients`, in bytes, or 0 for no limit.
     budget: AtomicUsize,
-    /// `maxmemory`, in bytes.
-    running_len_max: AtomicUsize,
     /// The sum of the [shares](MemoryShare), and the number of those that are not empty.
     total: AtomicUsize,
     holders: AtomicUsize,
@@ -98,7 +98,6 @@ impl Default for ClientMemory {
         let permits = |count| Arc::new(Semaphore::new(count));
         Self {
             budget: AtomicUsize::new(0),
-            running_len_max: AtomicUsize::new(usize::MAX),
             total: AtomicUsize::new(0),
             holders: AtomicUsize::new(0),
             kept: AtomicUsize::new(0),
@@ -141,15 +140,14 @@ impl ClientMemory {
         }
     }
 
-    /// Sets the result of [`running_len_max`](Self::running_len_max).
-    pub fn set_running_len_max(&self, len: usize) {
-        self.running_len_max.store(len, Ordering::Relaxed);
-    }
-
-    /// Returns the most bytes that one write or one long read may hold while it runs. They can be
-    /// more than the budget, because an executor and the long reads run one request at a time.
-    pub fn running_len_max(&self) -> usize {
-        load(&self.running_len_max)
+    /// Creates the budget of running requests, whose replies end up in the buffers counted here.
+    pub(super) fn for_requests(self: &Arc<Self>) -> Arc<RequestMemory> {
+        let clients = self.clone();
+        let started = Instant::now();
+        Arc::new(RequestMemory::new(move || Conditions {
+            now: started.elapsed(),
+            are_buffers_full: clients.exceeds(1, 0),
+        }))
     }
 
     /// Returns the bytes that count against the budget.

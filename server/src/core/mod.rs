@@ -34,6 +34,7 @@ use strandline_redis::clients::Broker;
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
+use strandline_redis::memory::RequestMemory;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Rules};
 use tokio::sync::Semaphore;
 
@@ -182,6 +183,8 @@ pub struct Core {
     pub clients: Clients,
     /// The memory that they hold.
     pub client_memory: Arc<ClientMemory>,
+    /// The memory of the running requests of all groups.
+    pub request_memory: Arc<RequestMemory>,
     /// The ports and the clients of the other nodes.
     pub(crate) peers: Peers,
     /// Counters for `INFO`.
@@ -226,6 +229,7 @@ impl Core {
 
         let clients = joining.as_ref().map(|_| Clients::of_node(randomness.draw()));
 
+        let client_memory = Arc::<ClientMemory>::default();
         let core = Self {
             broker: redis.as_ref().map(|redis| redis.broker.clone()).unwrap_or_default(),
             brokers: Mutex::default(),
@@ -245,7 +249,8 @@ impl Core {
             live: Live::default(),
             scripts: Scripts::default(),
             clients: clients.unwrap_or_default(),
-            client_memory: Arc::default(),
+            request_memory: client_memory.for_requests(),
+            client_memory,
             peers: Peers::default(),
             stats: Stats::default(),
             events: Events::default(),
@@ -520,7 +525,7 @@ impl Core {
 
         self.client_memory.set_budget(config.bytes_of(config.maxmemory_clients));
         let memory_max = usize::try_from(config.memory_budget()).unwrap_or(usize::MAX);
-        self.client_memory.set_running_len_max(memory_max);
+        self.request_memory.set_limit(memory_max);
         self.scripts.limit_cache(self.client_memory.scripts_len_max());
         self.scripts.limit_heap(memory_max / 2);
         // A new broker copies the flags of the default one, so that must have them first.

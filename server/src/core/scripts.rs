@@ -7,9 +7,12 @@ pub use without_lua::{CacheChange, NO_SCRIPT, Scripts};
 
 #[cfg(not(feature = "lua"))]
 mod without_lua {
+    use std::sync::Arc;
+
     use strandline_redis::commands::Command;
     use strandline_redis::error::{CommandError, Result};
     use strandline_redis::executor::Calls;
+    use strandline_redis::memory::Meter;
     use strandline_redis::resp::{Args, Reply};
     use strandline_redis::state::kill_switch::KillSwitch;
 
@@ -21,7 +24,7 @@ mod without_lua {
     #[derive(Clone, Copy, Debug)]
     #[allow(missing_docs, reason = "it mirrors the type of the interpreter")]
     pub enum CacheChange<'a> {
-        Added { time_us: u64, source: &'a [u8] },
+        Added { time_us: u64, source: &'a [u8], is_loaded: bool },
         Invalid { sha: &'a str },
     }
 
@@ -46,11 +49,15 @@ mod without_lua {
             false
         }
 
+        pub(crate) fn has(&self, _: &[u8], _: bool) -> bool {
+            false
+        }
+
         pub(crate) fn source(&self, _: &[u8]) -> Option<Vec<u8>> {
             None
         }
 
-        pub(crate) fn dated_source(&self, _: &[u8]) -> Option<(u64, Vec<u8>)> {
+        pub(crate) fn dated_source(&self, _: &[u8]) -> Option<(u64, Vec<u8>, bool)> {
             None
         }
 
@@ -58,7 +65,7 @@ mod without_lua {
             None
         }
 
-        pub(crate) fn digests(&self) -> Vec<Vec<u8>> {
+        pub(crate) fn digests(&self) -> Vec<(Vec<u8>, bool)> {
             Vec::new()
         }
 
@@ -72,7 +79,7 @@ mod without_lua {
 
         pub(crate) fn flush_until(&self, _: u64) {}
 
-        pub(crate) fn adopt(&self, _: &[u8], _: u64) {}
+        pub(crate) fn adopt(&self, _: &[u8], _: u64, _: bool) {}
 
         pub(crate) fn discard(&self, _: &[u8]) {}
 
@@ -96,7 +103,16 @@ mod without_lua {
 
         pub(crate) fn remember(&self, _: &[u8]) {}
 
-        pub(crate) fn load(&self, _: &[u8], _: &KillSwitch) -> Result<String> {
+        pub(crate) fn remember_as_loaded(&self, _: &[u8]) -> Result {
+            Ok(())
+        }
+
+        pub(crate) fn load(
+            &self,
+            _: &[u8],
+            _: &KillSwitch,
+            _: Option<Arc<Meter>>,
+        ) -> Result<String> {
             Err(CommandError::other(NO_SCRIPT).into())
         }
 

@@ -4,12 +4,18 @@
 //! stopped after [`TIME_MAX`], or when its connection is killed.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use strandline_redis::memory::{Meter, RequestMemory};
 use strandline_redis::state::kill_switch::{Cause, KillSwitch, TIME_MAX};
 use tokio::sync::Semaphore;
 
 /// The most jobs of one connection thread that run at once. Each can hold a large reply.
 const JOBS_MAX: usize = 4;
+
+/// The interval at which a job that waits for memory asks again.
+const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 thread_local! {
     static TURNS: Arc<Semaphore> = Arc::new(Semaphore::new(JOBS_MAX));
@@ -37,6 +43,18 @@ pub(crate) async fn run<T: Send + 'static>(
     });
 
     watch(switch, task).await.expect("the job does not panic")
+}
+
+/// Returns the meter for a job, which waits for memory until `switch` stops it.
+pub(crate) fn meter(memory: &Arc<RequestMemory>, switch: &KillSwitch) -> Arc<Meter> {
+    static JOBS: AtomicU64 = AtomicU64::new(1);
+
+    let switch = switch.clone();
+    let pause = move || {
+        std::thread::sleep(MEMORY_PAUSE);
+        switch.cause().map_or(Ok(()), |cause| Err(cause.into()))
+    };
+    Arc::new(Meter::waiting(memory.clone(), JOBS.fetch_add(1, Ordering::Relaxed), pause))
 }
 
 /// Waits for the result of a job on another thread. Stops it through `switch` if it takes too long,

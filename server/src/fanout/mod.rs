@@ -171,14 +171,19 @@ mod tests {
     #[test]
     fn requests_have_a_fixed_encoding() {
         let requests = [
-            Request::Scripts(scripts::Request::Keep { time_us: 7, source: b"s".to_vec() }),
+            Request::Scripts(scripts::Request::Keep {
+                time_us: 7,
+                source: b"s".to_vec(),
+                is_loaded: true,
+            }),
             Request::Scripts(scripts::Request::Flush(9)),
             Request::Clients(clients::Request::Pause { timeout_ms: 5, includes_reads: true }),
             Request::Logs(logs::Request::Denials),
             Request::Monitors(monitors::Request::Poll(6)),
             Request::Saving(saving::Request::Job(8)),
         ];
-        let expected = b"\0\0\x07\x01s\0\x04\x09\x01\x02\x05\x01\x02\x04\x03\x01\x06\x04\x01\x08";
+        let expected =
+            b"\0\0\x07\x01s\x01\0\x04\x09\x01\x02\x05\x01\x02\x04\x03\x01\x06\x04\x01\x08";
         assert_eq!(encode(&requests), expected);
     }
 }

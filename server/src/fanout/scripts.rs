@@ -42,13 +42,13 @@ const DIGEST_LEN: usize = 40;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Adds a script to the cache.
-    Keep { time_us: u64, source: Vec<u8> },
+    /// Adds a script to the cache. A loaded one is not evicted.
+    Keep { time_us: u64, source: Vec<u8>, is_loaded: bool },
     /// Removes the script with this digest, which does not compile.
     Discard(Vec<u8>),
-    /// Asks for the time of the last flush, and for the digests in the cache.
+    /// Asks for the time of the last flush, and for each digest and whether it is loaded.
     Digests,
-    /// Asks for the time and the source of each script. The answer may cover only the first ones.
+    /// Asks for the fields of `Keep` for each script. The answer may cover only the first ones.
     Fetch(Vec<Vec<u8>>),
     /// Removes the scripts that were added up to this time.
     Flush(u64),
@@ -80,8 +80,8 @@ pub(super) fn attach(core: &Arc<Core>, node: &Node) {
     core.scripts.on_change(move |change| {
         let Some(core) = weak.upgrade() else { return };
         let request = match change {
-            CacheChange::Added { time_us, source } => {
-                Request::Keep { time_us, source: source.to_vec() }
+            CacheChange::Added { time_us, source, is_loaded } => {
+                Request::Keep { time_us, source: source.to_vec(), is_loaded }
             }
             CacheChange::Invalid { sha } => Request::Discard(sha.into()),
         };
@@ -120,11 +120,12 @@ async fn synchronize(weak: Weak<Core>) {
 
 async fn copy_cache(core: &Core, peer: NodeId) -> Option<()> {
     let request = Request::Digests.wrap();
-    let (flushed_us, mut digests): (u64, Vec<Vec<u8>>) =
+    let (flushed_us, mut digests): (u64, Vec<(Vec<u8>, bool)>) =
         ask(core, peer, &request, ANSWER_MAX).await?;
 
     core.scripts.flush_until(flushed_us);
-    digests.retain(|sha| !core.scripts.contains(sha));
+    digests.retain(|(sha, is_loaded)| !core.scripts.has(sha, *is_loaded));
+    let digests: Vec<_> = digests.into_iter().map(|(sha, _)| sha).collect();
     fetch_from(core, peer, &digests).await
 }
 
@@ -133,11 +134,11 @@ async fn fetch_from(core: &Core, peer: NodeId, mut digests: &[Vec<u8>]) -> Optio
     while !digests.is_empty() {
         let asked = &digests[..digests.len().min(PAGE_DIGESTS_MAX)];
         let request = Request::Fetch(asked.to_vec()).wrap();
-        let page: Vec<Option<(u64, Vec<u8>)>> = ask(core, peer, &request, ANSWER_MAX).await?;
+        let page: Vec<Option<(u64, Vec<u8>, bool)>> = ask(core, peer, &request, ANSWER_MAX).await?;
 
         digests = digests.get(page.len().max(1)..)?;
-        for (time_us, source) in page.into_iter().flatten() {
-            core.scripts.adopt(&source, time_us);
+        for (time_us, source, is_loaded) in page.into_iter().flatten() {
+            core.scripts.adopt(&source, time_us, is_loaded);
         }
     }
     Some(())
@@ -146,7 +147,7 @@ async fn fetch_from(core: &Core, peer: NodeId, mut digests: &[Vec<u8>]) -> Optio
 pub(super) async fn answer(core: &Arc<Core>, request: Request) -> Answer {
     let scripts = &core.scripts;
     match request {
-        Request::Keep { time_us, source } => scripts.adopt(&source, time_us),
+        Request::Keep { time_us, source, is_loaded } => scripts.adopt(&source, time_us, is_loaded),
         Request::Discard(sha) => scripts.discard(&sha),
         Request::Flush(time_us) => scripts.flush_until(time_us),
         Request::Digests => return Ok(encode(&(scripts.flushed_us(), scripts.digests()))),
@@ -159,12 +160,12 @@ pub(super) async fn answer(core: &Arc<Core>, request: Request) -> Answer {
     Ok(Vec::new())
 }
 
-fn page_of(core: &Core, digests: &[Vec<u8>]) -> Vec<Option<(u64, Vec<u8>)>> {
+fn page_of(core: &Core, digests: &[Vec<u8>]) -> Vec<Option<(u64, Vec<u8>, bool)>> {
     let mut page = Vec::new();
     let mut len = 0;
     for sha in digests {
         let found = core.scripts.dated_source(sha);
-        len += found.as_ref().map_or(0, |(_, source)| source.len());
+        len += found.as_ref().map_or(0, |(_, source, _)| source.len());
         page.push(found);
         if len > PAGE_LEN_MAX {
             break;

@@ -10,6 +10,7 @@ use strandline_redis::commands::Command;
 use strandline_redis::error::{CommandError, DISK_FULL, Result};
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Calls, Executed, Host, Sender};
+use strandline_redis::memory::RequestMemory;
 use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::BLOCK_LEN;
 
@@ -33,6 +34,7 @@ struct ServerHost {
     database: String,
     group: GroupId,
     full_disk: FullDisk,
+    memory: Arc<RequestMemory>,
 }
 
 /// Makes `server` the host of the executor of a store.
@@ -43,6 +45,7 @@ pub(crate) fn attach(server: &Arc<Server>, redis: &Shared, database: &str, group
         database: database.to_owned(),
         group,
         full_disk: FullDisk::default(),
+        memory: server.request_memory.clone(),
     };
     redis.host.get_or_init(|| Box::new(host));
 }
@@ -129,8 +132,8 @@ impl Host for ServerHost {
         self.server.upgrade().is_some_and(|server| server.scripts.contains(sha))
     }
 
-    fn memory_max(&self) -> usize {
-        self.server.upgrade().map_or(usize::MAX, |server| server.client_memory.running_len_max())
+    fn memory(&self) -> Option<&Arc<RequestMemory>> {
+        Some(&self.memory)
     }
 
     fn reserve_for_peer(&self, len: usize) -> Result<Option<Box<dyn Any + Send + Sync>>> {

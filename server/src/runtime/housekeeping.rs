@@ -126,6 +126,7 @@ pub fn run(server: &Arc<Server>) {
         server.replicaof.refresh_admission(&server.core);
         crate::backup::review(&server.backups);
         caches::limit_tables(server);
+        server.request_memory.set_groups(server.stores.all().len());
 
         let mut known = std::mem::take(&mut all);
         for store in server.stores() {

@@ -3,6 +3,7 @@
 use std::io::{BufRead, Read, Write};
 
 use super::buffers::start_with_proxy;
+use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, own_port};
@@ -102,11 +103,15 @@ fn scripts_count_in_the_cache_and_in_transactions() {
     let script = |number: usize, len| format!("return({number})--{}", "x".repeat(len));
     let mut load = |script| ask_long(&mut client, &format!("script load {script}"));
     assert!(load(script(0, 60_000)).starts_with("-OOM"));
-    let digests: Vec<_> = (0..5).map(|number| load(script(number, 20_000))).collect();
-    assert_eq!(client.ask(&format!("script exists {}", digests.join(" "))), "0 0 0 1 1");
+    let digests = [3, 4].map(|number| load(script(number, 20_000)));
+    assert!(load(script(5, 20_000)).starts_with("-OOM the script cache"));
+    assert_eq!(load(script(4, 20_000)), digests[1]);
+    let queued = format!("script load {}", script(5, 20_000));
+    assert!(client.transact(&[&queued]).contains("OOM the script cache"));
+    assert_eq!(client.ask(&format!("script exists {}", digests.join(" "))), "1 1");
     assert_eq!(ask_long(&mut client, &format!("eval {} 0", script(7, 60_000))), "7");
 
-    let call = format!("evalsha {} 0", digests[4]);
+    let call = format!("evalsha {} 0", digests[1]);
     assert_eq!(client.transact(&[&call, &call]), "4 4");
     let lines: Vec<&str> = ["incr a"].into_iter().chain([&*call; 20]).collect();
     assert!(client.transact(&lines).starts_with("-OOM"));
@@ -132,6 +137,54 @@ fn a_running_request_holds_no_more_than_maxmemory() {
     assert_eq!(client.ask("config set maxmemory 128mb"), "OK");
     assert_eq!(client.ask("copy list other"), "1");
     assert_eq!(ask_long(&mut client, script), "9000000");
+}
+
+#[cfg(feature = "lua")]
+#[test]
+#[ignore = "slow"]
+fn loaded_scripts_outlive_a_flood_of_eval_on_every_node() {
+    let cluster = Cluster::start_with(3, |_| "maxmemory-clients = \"200kb\"");
+    let mut client = cluster.client((cluster.leader() + 1) % 3);
+    assert_eq!(client.ask("eval return(2) 0"), "2");
+    let digests = [
+        client.ask("script load return(1)"),
+        client.ask("script load return(2)"),
+        client.transact(&["script load return(3)"]),
+    ];
+
+    for number in 0..30 {
+        let line = format!("eval return({number})--{} 0", "x".repeat(10_000));
+        assert_eq!(ask_long(&mut cluster.client(number % 3), &line), number.to_string());
+    }
+
+    // Each node has them without asking another, beside the last four scripts of the flood.
+    for index in 0..3 {
+        let mut client = cluster.client(index);
+        client.await_word("info memory", "number_of_cached_scripts:7\r");
+        let replies = digests.each_ref().map(|sha| client.ask(&format!("evalsha {sha} 0")));
+        assert_eq!(replies, ["1", "2", "3"]);
+    }
+}
+
+/// Each group falls idle after its last large request, and must pass the turn on all the same.
+#[test]
+#[ignore = "slow"]
+fn large_requests_in_several_groups_take_turns_and_run_once() {
+    let settings = "groups-per-node = 4\nmaxmemory = \"16mb\"\nmaxmemory-clients = 0";
+    let cluster = Cluster::start_with(1, |_| settings);
+    cluster.run(0, "spread s --trial 0");
+
+    std::thread::scope(|scope| {
+        for number in 0..8 {
+            let mut client = cluster.client(0);
+            scope.spawn(move || {
+                let key = format!("s{number}");
+                client.run(&[&format!("setrange {key} 3000000 x")]);
+                client.send(&format!("getdel {key}"));
+                assert_eq!(skip_bulk(&mut client), 3_000_001);
+            });
+        }
+    });
 }
 
 #[test]

@@ -105,6 +105,13 @@ impl Events {
         self.list.len() * EVENT_OVERHEAD + self.names.len() + self.keys.len()
     }
 
+    /// Frees the spare room.
+    pub(crate) fn shrink(&mut self) {
+        self.list.shrink_to_fit();
+        self.names.shrink_to_fit();
+        self.keys.shrink_to_fit();
+    }
+
     /// Keeps only the first `len` events.
     pub fn truncate(&mut self, len: usize) {
         self.list.truncate(len);

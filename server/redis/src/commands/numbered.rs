@@ -200,11 +200,15 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
         ));
     }
 
+    // A command that must wait for memory is sent again, so it must not use up its number.
+    let is_new = apply.state.replies.is_new(request);
+    let executed = is_new.then(|| execute(apply, command, args)).transpose()?;
+
     let digest = digest(salt, args);
     let stamp = apply.stamp_session(Some(request));
     match apply.with_sessions(|sessions, rows| sessions.begin(stamp, request, digest, rows))? {
         RequestState::New => {
-            let bytes = execute(apply, command, args)?;
+            let bytes = executed.map_or_else(|| execute(apply, command, args), Ok)?;
             apply.with_sessions(|sessions, rows| sessions.record(request, digest, &bytes, rows))?;
             reply.replay(&bytes);
         }
@@ -278,11 +282,7 @@ fn digest(salt: [u8; 8], args: Args<'_>) -> u32 {
 
 /// Executes the command and returns its reply. The reply is stored, so it is always in RESP2 and
 /// does not depend on the client's protocol.
-fn execute(
-    apply: &mut Apply<'_>,
-    command: &Command,
-    args: Args<'_>,
-) -> Result<Vec<u8>, strandline_engine::Error> {
+fn execute(apply: &mut Apply<'_>, command: &Command, args: Args<'_>) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
     match command.execute(apply, args, &mut reply) {
@@ -292,8 +292,9 @@ fn execute(
             reply.error("ERR slots are being moved; repeat the command with a new number");
         }
         Err(Failure::Refused(error)) => reply.error(&error.to_string()),
-        Err(Failure::Store(error)) => return Err(error),
+        Err(failure) => return Err(failure),
     }
+    apply.budget().check_memory()?;
     Ok(bytes)
 }
 

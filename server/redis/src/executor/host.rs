@@ -13,6 +13,7 @@ use crate::acl::User;
 use crate::clients::Tracking;
 use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
+use crate::memory::{Meter, RequestMemory};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, Effects};
 use crate::state::budget::{BYTES_PER_STEP, Store};
@@ -75,9 +76,9 @@ pub trait Host: Send + Sync {
     /// Counts a command that would have failed if the rule with this block were apart.
     fn note_conflict(&self, _block: u16, _args: Args<'_>, _sender: Sender) {}
 
-    /// Returns the most bytes that one request may hold while it runs.
-    fn memory_max(&self) -> usize {
-        usize::MAX
+    /// Returns the memory that the executors of the node share, if it has a limit.
+    fn memory(&self) -> Option<&Arc<RequestMemory>> {
+        None
     }
 
     /// Returns whether `EVALSHA` would find the script with this digest.
@@ -247,6 +248,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             let result = host.eval(self, command, args, reply);
             self.apply.database = database;
             self.is_read_only = false;
+            let result = self.apply.explain(result);
             match result {
                 Err(Failure::Store(_)) => result,
                 // A library reports a stop as an ordinary error, which would not undo the request.
@@ -266,12 +268,8 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
         let error = match &result {
             Ok(()) => None,
             // These requests are sent again or answered by the connection.
-            Err(
-                Failure::Store(_)
-                | Failure::Refused(
-                    CommandError::Closed(_) | CommandError::NotBrief | CommandError::Congested,
-                ),
-            ) => return result,
+            Err(failure) if failure.is_retried() => return result,
+            Err(Failure::Store(_) | Failure::Refused(CommandError::Closed(_))) => return result,
             Err(Failure::Refused(error)) => Some(error),
         };
         if let Some(block) = self.apply.take_conflict() {
@@ -366,6 +364,11 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     /// Returns the switch that stops the request, and with it its scripts.
     pub fn kill_switch(&self) -> KillSwitch {
         self.apply.budget().kill_switch().cloned().unwrap_or_default()
+    }
+
+    /// Returns the meter that counts the memory of the request, and with it that of its scripts.
+    pub fn meter(&self) -> Option<Arc<Meter>> {
+        self.apply.budget().meter().cloned()
     }
 
     /// Returns the rows that the request sees, for [`functions::find`].

@@ -59,6 +59,7 @@ use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{ELEMENTS, key};
 use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
+use crate::memory::{Meter, Reservation};
 use crate::prefetch::Prefetch;
 use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
@@ -84,6 +85,9 @@ const DELIVERY_LEN_MAX: usize = 1 << 20;
 
 /// Longer messages are logged even if their round changes nothing else.
 const BROADCAST_LEN_MAX: usize = 2 << 20;
+
+/// The rows of a longer round are freed when it is installed, and not only when the next one begins.
+const KEPT_ROUND_LEN_MAX: usize = 2 << 20;
 
 /// The most users whose parsed permissions are kept.
 const USERS_MAX: usize = 64;
@@ -191,15 +195,14 @@ impl<'a> Request<'a> {
     /// Returns its budget. A brief request may be running on a connection's thread, unless it
     /// `must_wait`.
     fn budget(&self, must_wait: bool, shared: &Shared) -> Budget {
+        let len_max = || shared.host().memory().map_or(usize::MAX, |memory| memory.limit());
         match self.envelope.opcode {
             _ if self.envelope.is_brief && !must_wait => Budget::brief(),
             OPCODE_COMMAND | OPCODE_TRANSACTION | OPCODE_WATCH => {
-                Budget::stopped_by(&shared.kill_switch).holding_at_most(shared.host().memory_max())
+                Budget::stopped_by(&shared.kill_switch).holding_at_most(len_max())
             }
             // A relocation copies whole collections.
-            crate::slots::step::OPCODE => {
-                Budget::default().holding_at_most(shared.host().memory_max())
-            }
+            crate::slots::step::OPCODE => Budget::default().holding_at_most(len_max()),
             _ => Budget::default(),
         }
     }
@@ -286,6 +289,10 @@ struct Draft {
     budget: Budget,
     /// The steps that the last call has taken.
     steps: usize,
+    /// The memory of large requests, with the number of their round once that has ended.
+    reservations: Vec<(Option<u64>, Reservation)>,
+    /// The last round above [`KEPT_ROUND_LEN_MAX`], while the overlay has its rows.
+    large_round: Option<u64>,
 }
 
 impl Draft {
@@ -303,6 +310,8 @@ impl Draft {
             is_repeatable: false,
             budget: Budget::default(),
             steps: 0,
+            reservations: Vec::new(),
+            large_round: None,
         }
     }
 
@@ -341,7 +350,7 @@ impl Draft {
                 let events = apply.effects.events.starting_at(first_event);
                 shared.broker.charge_for_events(events, |more| apply.count_comparisons(more))?;
             }
-            if may_write && !host.is_paused() {
+            if may_write && apply.has_noted_keys() && !host.is_paused() {
                 expired = apply.delete_expired(Hash::delete_expired_in_passing)?;
                 for (database, name) in apply.take_long_strings() {
                     apply.start_request();
@@ -365,6 +374,30 @@ impl Draft {
             shared.swept.fetch_add(expired, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Drops the rows of the rounds up to `installed`, and then gives their memory back.
+    fn forget(&mut self, installed: u64) {
+        self.overlay.forget(installed);
+        if self.large_round.take_if(|round| *round <= installed).is_some() {
+            self.shrink();
+        }
+        self.reservations.retain(|(round, _)| round.is_none_or(|round| round > installed));
+    }
+
+    /// Keeps the memory of the current round, of `len` bytes, until the round `last` is installed.
+    fn keep_until(&mut self, last: u64, len: usize) {
+        for (round, _) in &mut self.reservations {
+            round.get_or_insert(last);
+        }
+        if len > KEPT_ROUND_LEN_MAX {
+            self.large_round = Some(last);
+        }
+    }
+
+    fn shrink(&mut self) {
+        self.overlay.shrink();
+        self.effects.shrink();
     }
 
     /// The size of the current round's entry.
@@ -391,6 +424,8 @@ pub struct RedisExecutor {
     users: HashMap<Vec<u8>, Arc<User>>,
     /// A reusable buffer for the positions of a request's arguments.
     spans: Vec<Span>,
+    /// Counts the memory of the running request, once there is a host with a limit.
+    meter: Option<Arc<Meter>>,
 }
 
 impl RedisExecutor {
@@ -406,6 +441,7 @@ impl RedisExecutor {
             watches: Watches::default(),
             users: HashMap::new(),
             spans: Vec::new(),
+            meter: None,
         }
     }
 
@@ -419,8 +455,12 @@ impl RedisExecutor {
     ) -> Result<(), Error> {
         self.serial = serial;
         self.time_ms = time_ms;
-        self.draft.overlay.forget(installed.round);
+        self.draft.forget(installed.round);
         self.blocked.installed(installed.round);
+        if self.meter.is_none() {
+            let memory = self.draft.shared.host().memory();
+            self.meter = memory.map(|memory| Arc::new(Meter::new(memory.clone())));
+        }
 
         // On a replica, the rounds of its primary change the state.
         let is_current = |ended: &Counters| {
@@ -482,19 +522,22 @@ impl RedisExecutor {
                 }
 
                 self.draft.shared.kill_switch.begin_from(request.origin, request.envelope.client);
-                self.draft.budget = request.budget(must_wait, &self.draft.shared);
+                let meter = self.begin_metering(request, work.requests[position].len())?;
+                self.draft.budget = request.budget(must_wait, &self.draft.shared).metered_by(meter);
                 self.draft.envelope = request.envelope;
                 self.draft.is_repeatable = request.can_be_repeated();
                 self.execute_request(view, request, bytes)
             });
             self.draft.envelope = Envelope::default();
             self.draft.budget = Budget::default();
+            self.end_metering(result.as_ref().err(), bytes);
             let is_slow = !is_brief || self.draft.steps > UNTIMED_STEPS_MAX;
 
             let stop = match result {
                 Ok(stop) => stop,
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
                 Err(Failure::Refused(CommandError::Congested)) => Some(Stop::Congested),
+                Err(Failure::Refused(CommandError::MemoryBusy)) => Some(Stop::MemoryBusy),
                 // The group parks the proposal as for a load. After a few such attempts it runs on
                 // the executor's own thread, with `must_wait`.
                 Err(Failure::Refused(CommandError::NotBrief)) => {
@@ -537,6 +580,39 @@ impl RedisExecutor {
         }
         self.spans = spans;
         Ok((progress, None))
+    }
+
+    /// Returns the meter for a client's request of `len` bytes, or fails if that must wait on.
+    fn begin_metering(&mut self, request: Request<'_>, len: usize) -> Result<Option<Arc<Meter>>> {
+        let Some(meter) = self.meter.as_ref().filter(|_| request.is_from_client()) else {
+            return Ok(None);
+        };
+
+        // The seed is random, and stays the same when a connection sends its request again.
+        let Err(error) = meter.begin(request.header.seed, len) else {
+            return Ok(Some(meter.clone()));
+        };
+        if error != CommandError::MemoryBusy && request.envelope.opcode == OPCODE_TRANSACTION {
+            self.end_watch(request.envelope.ticket);
+        }
+        refuse(error)
+    }
+
+    /// Keeps the memory of a request with its round, or frees it if the request was undone.
+    fn end_metering(&mut self, failure: Option<&Failure>, replies: &mut Vec<u8>) {
+        let runs_again = failure.is_some_and(Failure::is_retried);
+        let Some(reservation) = self.meter.as_ref().and_then(|meter| meter.end(runs_again)) else {
+            return;
+        };
+
+        if replies.len() < REPLIES_LEN_MAX {
+            replies.shrink_to_fit();
+        }
+        if failure.is_some() {
+            self.draft.shrink();
+        } else {
+            self.draft.reservations.push((None, reservation));
+        }
     }
 
     /// Answers a request that a full disk has refused, or returns the stop that postpones it.
@@ -787,13 +863,8 @@ impl RedisExecutor {
             Ok(())
         });
 
-        // A transaction that needs the disk, more steps or room for its messages runs again, and
-        // must find its watch then.
-        let runs_again = matches!(
-            result,
-            Err(Failure::Store(_)
-                | Failure::Refused(CommandError::NotBrief | CommandError::Congested))
-        );
+        // A transaction that runs again must find its watch then.
+        let runs_again = result.as_ref().is_err_and(Failure::is_retried);
         if ticket != 0 && !runs_again {
             self.end_watch(ticket);
         }
@@ -1206,6 +1277,8 @@ impl Executor for RedisExecutor {
         let len = self.draft.round_len();
         let limits = self.draft.shared.limits;
         self.draft.publications = 0;
+        self.draft.keep_until(self.last_round() + u64::from(self.draft.changes > 0), len);
+
         let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
         let ended = self.ended.as_mut().expect("a round has begun");
         let has_growth = std::mem::take(&mut effects.has_growth);
@@ -1245,6 +1318,30 @@ impl Executor for RedisExecutor {
 
     fn has_work(&self) -> bool {
         self.blocked.has_work()
+    }
+
+    fn held_len_max(&self) -> usize {
+        self.draft.shared.host().memory().map_or(usize::MAX, |memory| memory.uncommitted_len_max())
+    }
+
+    fn holds_memory(&self) -> bool {
+        self.draft.large_round.is_some()
+            || self.parted_rows.is_some()
+            || !self.draft.reservations.is_empty()
+    }
+
+    fn free_memory(&mut self, db: Option<&Db>) {
+        if let Some(db) = db {
+            // The next round reports an error.
+            if let Ok((_, installed)) = self.draft.shared.published.snapshot(db) {
+                self.draft.forget(installed.round);
+            }
+        } else {
+            self.ended = None;
+            self.draft.overlay = Overlay::default();
+            self.draft.effects = Effects::default();
+        }
+        self.draft.reservations.clear();
     }
 
     fn is_brief(&self, request: &[u8]) -> bool {

@@ -110,6 +110,9 @@ pub enum Stop {
     /// Nothing was executed, because the request publishes and the leader's
     /// [window](crate::clients::Window) is full. Send it again when that has room.
     Congested,
+    /// Nothing was executed, because other requests hold the leader's [memory](crate::memory). Send
+    /// it again soon, or it is overtaken.
+    MemoryBusy,
 }
 
 impl Stop {
@@ -124,6 +127,7 @@ impl Stop {
             Self::LargeRead => replies.push(b'R'),
             Self::Paused => replies.push(b'P'),
             Self::Congested => replies.push(b'W'),
+            Self::MemoryBusy => replies.push(b'M'),
         }
     }
 
@@ -139,6 +143,7 @@ impl Stop {
             [.., b'R'] => (Self::LargeRead, 1),
             [.., b'P'] => (Self::Paused, 1),
             [.., b'W'] => (Self::Congested, 1),
+            [.., b'M'] => (Self::MemoryBusy, 1),
             _ => return None,
         };
         replies.truncate(replies.len() - len);

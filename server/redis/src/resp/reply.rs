@@ -3,8 +3,11 @@
 //! Types that RESP2 lacks are written as Redis writes them: a map as a flat array, a double as a
 //! bulk string, null as the null bulk string, and a boolean as 0 or 1.
 
+use std::sync::Arc;
+
 use super::Spill;
 use crate::error::{CommandError, REPLY_UNIT, check_size};
+use crate::memory::{Meter, Part};
 
 /// The version of the protocol that a client speaks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,6 +44,7 @@ pub struct Reply<'a> {
     data_len_max: usize,
     /// Takes the bytes of a long reply out of `out` while it is written.
     spill: Option<&'a mut Spill>,
+    meter: Option<Arc<Meter>>,
 }
 
 /// A position to which a [`Reply`] can be rewound.
@@ -56,13 +60,21 @@ const STRING_OVERHEAD: usize = 8;
 impl<'a> Reply<'a> {
     /// Creates a writer that appends to `out` and has no size limit.
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
-        Self { out, protocol, data_len: 0, data_len_max: usize::MAX, spill: None }
+        Self { out, protocol, data_len: 0, data_len_max: usize::MAX, spill: None, meter: None }
     }
 
     /// Like [`new`](Self::new), but only the end of the reply stays in `out`. What `spill` has
     /// taken cannot be [rewound](Self::rewind).
     pub fn spilling(out: &'a mut Vec<u8>, protocol: Protocol, spill: &'a mut Spill) -> Self {
         Self { spill: Some(spill), ..Self::new(out, protocol) }
+    }
+
+    /// Counts the reply as memory of a request, unless it is counted already. Data that is refused
+    /// is treated like data beyond the limit.
+    pub(crate) fn count_with(&mut self, meter: Option<&Arc<Meter>>) {
+        if self.meter.is_none() {
+            self.meter = meter.cloned();
+        }
     }
 
     /// Like [`set_limit`](Self::set_limit), but keeps a limit that is lower.
@@ -114,6 +126,12 @@ impl<'a> Reply<'a> {
     /// Counts a string of `len` bytes and returns whether it is within the limit.
     fn admit(&mut self, len: usize) -> bool {
         self.data_len += len + STRING_OVERHEAD;
+        if let Some(meter) = &self.meter
+            && self.data_len <= self.data_len_max
+            && meter.cover(Part::Reply, self.data_len).is_err()
+        {
+            self.data_len_max = 0;
+        }
         self.data_len <= self.data_len_max
     }
 

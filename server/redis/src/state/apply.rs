@@ -33,7 +33,8 @@ use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
 use crate::encoding::number::{ordered, split_ordered};
 use crate::encoding::{DATA, ELEMENTS, EXPIRY, REPLIES, key};
-use crate::error::{CommandError, Result, check_size, refuse, refuse_if};
+use crate::error::{CommandError, Failure, Result, check_size, refuse, refuse_if};
+use crate::memory::Part;
 use crate::resp::Reply;
 use crate::slots::{
     Closed, Extent, Footprint, Location, Ownership, Shard, Usage, UsageChange, UsageTable,
@@ -110,6 +111,14 @@ impl Effects {
 
     pub(crate) fn log(&mut self, change: Change<'_>) {
         change.push(&mut self.log);
+    }
+
+    /// Frees the spare room that a large request has left.
+    pub(crate) fn shrink(&mut self) {
+        self.events.shrink();
+        self.messages.shrink_to_fit();
+        self.usage.shrink_to_fit();
+        self.log.shrink_to_fit();
     }
 
     /// Moves them to the entry of a round that has ended in `state`.
@@ -294,12 +303,14 @@ impl<'a> Apply<'a> {
         let new_rows_len = self.new_rows_len;
         let row_count = self.row_count;
         reply.set_limit(ENTRY_REPLY_LEN_MAX);
+        reply.count_with(self.budget.meter());
         // Everything that a handler can change is restored below, so nothing stays half done.
         let result = catch_unwind(AssertUnwindSafe(|| action(self, reply))).unwrap_or_else(|_| {
             let text = "ERR the command hit a bug and was undone; the server's log has the details";
             Err(CommandError::Aborted(text.into()).into())
         });
         let result = result.and_then(|()| Ok(reply.check_limit().and(self.check_round_len())?));
+        let result = self.explain(result);
         if result.is_err() {
             reply.rewind(mark);
         }
@@ -316,6 +327,16 @@ impl<'a> Apply<'a> {
         self.effects.messages_len = messages_len;
         self.new_rows_len = new_rows_len;
         self.row_count = row_count;
+        result
+    }
+
+    /// Replaces a result with the refusal of memory that may have caused it. A reply reports that
+    /// only as being too long, and a script as being stopped.
+    #[inline]
+    pub(crate) fn explain(&self, result: Result) -> Result {
+        if !matches!(result, Err(Failure::Store(_))) {
+            self.budget.check_memory()?;
+        }
         result
     }
 
@@ -342,13 +363,18 @@ impl<'a> Apply<'a> {
         self.long_strings.extend(long_string.map(in_database));
 
         // A script can come across the same keys any number of times.
-        self.budget.count_bytes(noted_len)?;
+        self.budget.count_noted(noted_len)?;
         result
     }
 
     /// Returns the lookups of the last read, once.
     pub(crate) fn take_lookups(&mut self) -> Lookups {
         std::mem::take(&mut self.lookups)
+    }
+
+    /// Returns whether the request has come across keys that it should delete or divide.
+    pub(crate) fn has_noted_keys(&self) -> bool {
+        !self.expired.borrow().is_empty() || !self.long_strings.is_empty()
     }
 
     /// Returns the databases and keys of the long strings that the request has read in part, once.
@@ -414,7 +440,9 @@ impl<'a> Apply<'a> {
     /// Dates the opening of a session, or its use by `request`, and logs that for the replicas.
     pub(crate) fn stamp_session(&mut self, request: Option<Request>) -> Index {
         self.state.stamp += 1;
+        let before = self.effects.len();
         self.effects.log(Change::Session(self.state.stamp, request));
+        self.round_len_max += self.effects.len() - before;
         Index(self.state.stamp)
     }
 
@@ -426,6 +454,7 @@ impl<'a> Apply<'a> {
         &mut self,
         action: impl FnOnce(&mut ReplyCache, &mut Changes<'_>) -> strandline_engine::Result<T>,
     ) -> Result<T> {
+        self.budget.stop_metering();
         let mut batch = Batch::new();
         let result = action(&mut self.state.replies, &mut Changes::new(&self.changes, &mut batch))?;
         let before = self.changes.overlay.round_len();
@@ -592,7 +621,7 @@ impl<'a> Apply<'a> {
 
         let is_expired = stored.as_ref().is_some_and(|head| head.is_expired(self.time_ms));
         if is_expired {
-            self.budget.count_bytes(user_key.len() + ELEMENT_OVERHEAD)?;
+            self.budget.count_noted(user_key.len() + ELEMENT_OVERHEAD)?;
             self.expired.borrow_mut().push((database, user_key.to_vec()));
         }
         Ok(KeyState { database, data_key, stored, is_expired })
@@ -930,8 +959,10 @@ impl<'a> Apply<'a> {
     /// A row that the engine refuses would stop every replica, so its limits are checked here.
     fn write_row(&mut self, keyspace: KeyspaceId, key: &[u8], value: Option<[&[u8]; 2]>) -> Result {
         check_size(key.len(), KEY_LEN_MAX, "bytes in one row key")?;
-        self.budget
-            .count_row(key.len() + value.map_or(0, |parts| parts[0].len() + parts[1].len()))?;
+        let len = key.len() + value.map_or(0, |parts| parts[0].len() + parts[1].len());
+        self.budget.count_row(len)?;
+        // One row can be so long that it must be refused before it is copied.
+        self.budget.cover(Part::Rows, len)?;
 
         let before = self.changes.overlay.round_len();
         let rows_before = self.changes.overlay.round_rows();
@@ -954,11 +985,14 @@ impl<'a> Apply<'a> {
 
     fn check_round_len(&self) -> Result<(), CommandError> {
         check_size(self.new_rows_len, NEW_ROWS_LEN_MAX, "bytes in new collections")?;
-        self.budget.check_held(self.rows_len())?;
+        self.budget.check_limit(self.rows_len())?;
 
         let len = self.changes.overlay.round_len() + self.effects.len();
         let error = CommandError::OverBudget { limit: ENTRY_WRITE_LEN_MAX, unit: "bytes written" };
-        refuse_if(len > self.round_len_max + self.new_rows_len, error)
+        refuse_if(len > self.round_len_max + self.new_rows_len, error)?;
+
+        let own_len = (len + ENTRY_WRITE_LEN_MAX).saturating_sub(self.round_len_max);
+        self.budget.cover(Part::Rows, own_len + self.row_count * ROW_MEMORY)
     }
 }
 

@@ -10,6 +10,7 @@
 
 use std::cell::Cell;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use strandline_disk::canary;
 use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, ScanItem, Value};
@@ -17,6 +18,7 @@ use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, ScanItem, Valu
 use super::kill_switch::KillSwitch;
 use crate::encoding::ELEMENTS;
 use crate::error::{CommandError, REPLY_UNIT, Result, check_size, refuse_if};
+use crate::memory::{Meter, Part};
 use crate::parse::pattern;
 
 /// The maximum number of bytes that one request writes to collections that it has created. They are
@@ -86,6 +88,9 @@ pub struct Budget {
     /// Whether the command holds everything that it reads.
     is_collecting: Cell<bool>,
     switch: Option<KillSwitch>,
+    /// The bytes of the keys that the request has [noted](Self::count_noted).
+    noted_len: Cell<usize>,
+    meter: Option<Arc<Meter>>,
 }
 
 impl Default for Budget {
@@ -104,6 +109,8 @@ impl Budget {
             held_len: Cell::new(0),
             is_collecting: Cell::new(false),
             switch: None,
+            noted_len: Cell::new(0),
+            meter: None,
         }
     }
 
@@ -122,6 +129,41 @@ impl Budget {
     #[must_use]
     pub fn holding_at_most(self, len: usize) -> Self {
         Self { held_len_max: len, ..self }
+    }
+
+    /// Counts the memory of the request against that of its node.
+    #[must_use]
+    pub fn metered_by(self, meter: Option<Arc<Meter>>) -> Self {
+        Self { meter, ..self }
+    }
+
+    pub(crate) fn meter(&self) -> Option<&Arc<Meter>> {
+        self.meter.as_ref()
+    }
+
+    /// Keeps the rest of a request that can no longer be undone from being refused memory.
+    pub(super) fn stop_metering(&mut self) {
+        self.meter = None;
+    }
+
+    /// See [`Meter::cover`].
+    #[inline]
+    pub(super) fn cover(&self, part: Part, len: usize) -> Result<(), CommandError> {
+        self.meter.as_ref().map_or(Ok(()), |meter| meter.cover(part, len))
+    }
+
+    /// Fails if the node has refused memory to any part of the request.
+    #[inline]
+    pub(crate) fn check_memory(&self) -> Result<(), CommandError> {
+        self.meter.as_ref().map_or(Ok(()), |meter| meter.check())
+    }
+
+    /// Counts `len` bytes of keys that the request keeps until it ends.
+    pub(super) fn count_noted(&self, len: usize) -> Result<(), CommandError> {
+        self.noted_len.update(|noted_len| noted_len + len);
+        self.check_limit(self.noted_len.get())?;
+        self.cover(Part::NotedKeys, self.noted_len.get())?;
+        self.count_bytes(len)
     }
 
     /// Forgets what the last command has collected, and says whether the next one holds everything
@@ -176,8 +218,14 @@ impl Budget {
         self.check_held(self.held_len.get() + len)
     }
 
-    /// Fails with [`NO_MEMORY`] if the request may not hold `len` bytes.
+    /// Fails if the command may not collect `len` bytes, or not at present.
     pub(crate) fn check_held(&self, len: usize) -> Result<(), CommandError> {
+        self.check_limit(len)?;
+        self.cover(Part::Collected, len)
+    }
+
+    /// Fails with [`NO_MEMORY`] if no request may hold `len` bytes.
+    pub(super) fn check_limit(&self, len: usize) -> Result<(), CommandError> {
         if len > self.held_len_max {
             return Err(CommandError::Aborted(NO_MEMORY.into()));
         }

@@ -273,9 +273,16 @@ impl Overlay {
         self.indexed.iter().for_each(|end| end.set(end.get().saturating_sub(row_count)));
 
         if self.changed.is_empty() {
-            self.changed.shrink_to(KEPT_ROWS_MAX);
-            self.rows.shrink_to(KEPT_ROWS_MAX);
+            self.shrink();
         }
+    }
+
+    /// Frees the spare room that a large request has left.
+    pub(crate) fn shrink(&mut self) {
+        let count = KEPT_ROWS_MAX.max(2 * self.changed.len());
+        self.changed.shrink_to(count);
+        self.rows.shrink_to(count);
+        self.undo.shrink_to(KEPT_ROWS_MAX);
     }
 
     fn split_dead_runs(&mut self, keyspace: KeyspaceId, key: &[u8]) {

@@ -1,23 +1,38 @@
 //! Measures the memory of requests in the executor against `maxmemory`.
 
+use std::sync::Arc;
+
+use strandline_replication::group::Executor;
+
 use super::fixture::{Fixture, flatten, request};
 use super::hostile::peak_of;
 use super::runner::expand;
 use crate::executor::Host;
+use crate::memory::{Conditions, RequestMemory};
 
-/// A host whose requests may hold this many bytes.
-struct Limited(usize);
+/// A host whose requests share this memory.
+struct Limited(Arc<RequestMemory>);
 
 impl Host for Limited {
-    fn memory_max(&self) -> usize {
-        self.0
+    fn memory(&self) -> Option<&Arc<RequestMemory>> {
+        Some(&self.0)
     }
+}
+
+/// Returns groups of one node with this `maxmemory`, each with a copy of the data.
+fn groups_of<const COUNT: usize>(data: &Fixture, len_max: usize) -> [Fixture; COUNT] {
+    let memory = Arc::new(RequestMemory::new(Conditions::default));
+    memory.set_limit(len_max);
+    std::array::from_fn(|_| {
+        let fixture = data.duplicate();
+        fixture.shared.host.get_or_init(|| Box::new(Limited(memory.clone())));
+        fixture
+    })
 }
 
 /// Runs a request on a copy of the data, and returns its reply and its peak of memory.
 fn run_limited(data: &Fixture, len_max: usize, line: &str) -> (String, usize) {
-    let mut fixture = data.duplicate();
-    fixture.shared.host.get_or_init(|| Box::new(Limited(len_max)));
+    let [mut fixture] = groups_of(data, len_max);
     let requests = [request(&expand(line))];
 
     let mut replies = Vec::new();
@@ -95,5 +110,51 @@ fn short_rows_count_with_their_overhead() {
     let line = "sadd set <for i in 0..40000: ${i}>";
     for (len_max, expected) in [(4 << 20, "-OOM"), (8 << 20, ":40000")] {
         assert!(run_limited(&Fixture::default(), len_max, line).0.starts_with(expected));
+    }
+}
+
+#[test]
+fn a_large_request_has_no_effect_until_another_group_has_freed_its_memory() {
+    let mut data = Fixture::default();
+    let long = "x".repeat(8 << 10);
+    for number in 0..512 {
+        data.run(&format!("rpush list {number}{long}"));
+        data.run(&format!("sadd set {number}{long}"));
+    }
+    data.call(&["set", "string", &"x".repeat(4 << 20)]);
+    data.run("setrange sparse 4000000 x");
+    let session = data.run("strandline session open");
+    let numbered = format!("strandline session do {} 1 copy list new", session[1..].trim_end());
+    let run = |group: &mut Fixture, line: &str| flatten(&group.submit(&[request(line)]));
+
+    for (line, expected) in [
+        ("copy list new", ":1"),
+        ("copy string new", ":1"),
+        ("sort list alpha store new", ":512"),
+        ("sunionstore new set", ":512"),
+        ("setrange string 7 y", ":4194304"),
+        ("bitop not new sparse", ":4000001"),
+        ("lpop list 512", "*512"),
+        ("getdel string", "$4194304"),
+        ("multi 1 incr count, get sparse", "*2 :1 $4000001"),
+        (&numbered, ":1"),
+    ] {
+        let [mut first, mut second] = groups_of(&data, 16 << 20);
+        assert_eq!(run(&mut second, "watch 1 count"), "+OK");
+        assert_eq!(run(&mut first, "copy list new"), ":1");
+        for _ in 0..2 {
+            let peak = peak_of(|| assert!(run(&mut second, line) == "M", "{line}"));
+            assert!(peak < 4 << 20, "{line}: {peak} bytes");
+        }
+        assert_eq!(second.last_index, data.last_index, "{line}");
+        assert_eq!(second.run("incr small"), ":1\r\n");
+
+        // The memory is free when the round is installed, or when its leader has been deposed.
+        if line.starts_with("copy") {
+            first.executor.free_memory(None);
+        } else {
+            first.run("incr small");
+        }
+        assert!(run(&mut second, line).starts_with(expected), "{line}");
     }
 }

@@ -93,8 +93,11 @@ fn run(
     measured: oneshot::Sender<(Reads, LongReply)>,
 ) {
     let state = State::take(job, commands);
-    let len_max = job.server.client_memory.running_len_max();
-    let measure = || state.measure(&Budget::stopped_by(switch).holding_at_most(len_max));
+    let memory = &job.server.request_memory;
+    let measure = || {
+        let budget = Budget::stopped_by(switch).holding_at_most(memory.limit());
+        state.measure(&budget.metered_by(Some(slow::meter(memory, switch))))
+    };
 
     // The first run can fill the whole block cache. The allocator reuses that memory only when its
     // thread allocates again or ends, and this one will mostly wait for the client.

@@ -290,7 +290,9 @@ fn resolve_script(
         scripts.remember(args.at(1));
     } else if command.loads_script(args) {
         // The executor compiles it, because all scripts of a transaction together can take long.
-        scripts.remember(args.at(2));
+        if let Err(failure) = scripts.remember_as_loaded(args.at(2)) {
+            return Some(Err(encode_failure(&connection.server, failure)));
+        }
     } else if command.has(Trait::ManagesScripts) {
         return Some(Err(connection.encode_reply(|reply| {
             let managed = scripts.manage(args, reply);

@@ -317,7 +317,10 @@ pub(super) fn script(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
     if CommandId::of(args.at(0)).command().loads_long_script(args) {
         let source = args.at(2).to_vec();
         let compiler = core.clone();
-        let compiled = slow::run(move |switch| compiler.scripts.load(&source, switch));
+        let compiled = slow::run(move |switch| {
+            let meter = slow::meter(&compiler.request_memory, switch);
+            compiler.scripts.load(&source, switch, Some(meter))
+        });
         let loaded = async move {
             let sha = compiled.await.map_err(|failure| core.error_of(failure).to_string())?;
             scripts::await_copy(&core).await;
