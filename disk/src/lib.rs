@@ -72,6 +72,7 @@ pub use buffer::Buffer;
 pub use durable_writes::{write_all, write_now};
 pub use error::{Error, Result};
 pub use parallel::parallel_map;
+pub use platform::is_portable;
 pub use read::{ReadRequest, read_together, twice};
 pub use real::RealDisk;
 pub use real::immutable::descriptors_max;

@@ -18,8 +18,10 @@ pub(crate) use rustix::fs::{fdatasync, fsync};
 use super::DirectAlignment;
 use crate::SyncMethod;
 
-/// The sync method for a disk on which no method can be tried or none gains anything.
-pub(crate) const FALLBACK_SYNC_METHOD: SyncMethod = SyncMethod::BufferedFdatasync;
+/// Returns the sync method for a disk on which no method can be tried or none gains anything.
+pub(crate) fn fallback_sync_method() -> SyncMethod {
+    SyncMethod::BufferedFdatasync
+}
 
 /// The magic number of btrfs in `statfs(2)`.
 const BTRFS: u64 = 0x9123_683e;

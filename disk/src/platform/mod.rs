@@ -1,14 +1,111 @@
 //! The system calls that differ between operating systems.
 //!
 //! Both backends export the same functions. Linux uses its own backend, and every other Unix uses
-//! the portable one. Building with `--cfg strandline_portable` selects the portable backend on
-//! Linux too, so that the tests can run on it.
+//! the portable one. Tests can select the portable backend on Linux too; see [`is_portable`].
 
-#[cfg_attr(all(target_os = "linux", not(strandline_portable)), path = "linux.rs")]
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), path = "portable.rs")]
-mod backend;
+#[cfg(target_os = "linux")]
+mod linux;
+mod portable;
 
-pub(crate) use backend::*;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use memmap2::MmapMut;
+use rustix::io::Errno;
+
+use crate::SyncMethod;
+
+/// Returns whether this process avoids the system calls that only Linux has.
+///
+/// On Linux, that takes a build with debug assertions and the variable `STRANDLINE_TEST_PORTABLE`,
+/// so one build of the tests covers both backends. In a release build, the answer is a constant.
+#[inline]
+pub fn is_portable() -> bool {
+    static IS_REQUESTED: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os("STRANDLINE_TEST_PORTABLE").is_some());
+
+    !cfg!(target_os = "linux") || (cfg!(debug_assertions) && *IS_REQUESTED)
+}
+
+/// Defines functions that call the function of the same name in the selected backend.
+macro_rules! forward {
+    ($(fn $name:ident($($argument:ident: $kind:ty),*) $(-> $result:ty)?;)*) => {$(
+        pub(crate) fn $name($($argument: $kind),*) $(-> $result)? {
+            #[cfg(target_os = "linux")]
+            if !is_portable() {
+                return linux::$name($($argument),*);
+            }
+            portable::$name($($argument),*)
+        }
+    )*};
+}
+
+forward! {
+    fn fallback_sync_method() -> SyncMethod;
+    fn fsync(file: impl AsFd) -> Result<(), Errno>;
+    fn fdatasync(file: impl AsFd) -> Result<(), Errno>;
+    fn write_back(file: &File, range: Range<u64>) -> Result<(), Errno>;
+    fn fallocate(file: &File, len: u64) -> Result<(), Errno>;
+    fn bypass_page_cache(options: &mut OpenOptions);
+    fn direct_alignment(file: impl AsFd) -> DirectAlignment;
+    fn disable_copy_on_write(file: &File);
+    fn file_system_magic(dir: &Path) -> Option<u64>;
+    fn device_directory(dir: &Path) -> Option<PathBuf>;
+    fn advise_huge_pages(memory: &MmapMut);
+    fn disable_read_ahead(file: &File);
+    fn prefetch(file: &File, offset: u64, len: u64);
+    fn read_cached(file: &File, into: &mut [u8], offset: u64) -> bool;
+}
+
+/// A descriptor through which a thread wakes an event loop.
+#[derive(Debug)]
+pub(crate) enum Notifier {
+    #[cfg(target_os = "linux")]
+    Linux(linux::Notifier),
+    Portable(portable::Notifier),
+}
+
+impl Notifier {
+    pub(crate) fn new() -> io::Result<Self> {
+        #[cfg(target_os = "linux")]
+        if !is_portable() {
+            return linux::Notifier::new().map(Self::Linux);
+        }
+        portable::Notifier::new().map(Self::Portable)
+    }
+
+    /// Makes the descriptor readable.
+    pub(crate) fn notify(&self) {
+        match self {
+            #[cfg(target_os = "linux")]
+            Self::Linux(notifier) => notifier.notify(),
+            Self::Portable(notifier) => notifier.notify(),
+        }
+    }
+
+    /// Makes the descriptor unreadable.
+    pub(crate) fn reset(&self) {
+        match self {
+            #[cfg(target_os = "linux")]
+            Self::Linux(notifier) => notifier.reset(),
+            Self::Portable(notifier) => notifier.reset(),
+        }
+    }
+}
+
+impl AsFd for Notifier {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            #[cfg(target_os = "linux")]
+            Self::Linux(notifier) => notifier.as_fd(),
+            Self::Portable(notifier) => notifier.as_fd(),
+        }
+    }
+}
 
 /// The alignment that a file system requires for direct I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,4 +117,20 @@ pub(crate) enum DirectAlignment {
     Impossible,
     /// The kernel (before Linux 6.1) or the file system does not report an alignment.
     Unknown,
+}
+
+#[cfg(all(test, target_os = "linux", debug_assertions))]
+mod tests {
+    use super::*;
+    use crate::real::sync_method::write_queue;
+
+    #[test]
+    fn the_environment_selects_the_backend() {
+        let is_requested = std::env::var_os("STRANDLINE_TEST_PORTABLE").is_some();
+        let dir = Path::new("/");
+
+        assert_eq!(file_system_magic(dir).is_none(), is_requested);
+        assert_eq!(write_queue(SyncMethod::Pwritev2, dir).is_err(), is_requested);
+        assert_eq!(matches!(Notifier::new().unwrap(), Notifier::Portable(_)), is_requested);
+    }
 }

@@ -22,8 +22,10 @@ pub(crate) use rustix::fs::fsync;
 use super::DirectAlignment;
 use crate::SyncMethod;
 
-/// The sync method for a disk on which no method can be tried.
-pub(crate) const FALLBACK_SYNC_METHOD: SyncMethod = SyncMethod::PortableFsync;
+/// Returns the sync method for a disk on which no method can be tried.
+pub(crate) fn fallback_sync_method() -> SyncMethod {
+    SyncMethod::PortableFsync
+}
 
 /// Syncs all metadata too, because not every system has a durable `fdatasync`.
 pub(crate) fn fdatasync(file: impl AsFd) -> Result<(), Errno> {

@@ -162,7 +162,7 @@ impl RealFile {
 
     /// Marks the file for [`orphaned_writes`]. Call this before a write that can outlive the
     /// process.
-    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
     pub(crate) fn mark(&self) {
         if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
         {
@@ -171,7 +171,7 @@ impl RealFile {
     }
 
     /// Returns the path used to open the file.
-    #[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

@@ -25,7 +25,7 @@ pub(crate) mod directory;
 pub(crate) mod file;
 pub(super) mod immutable;
 mod lock_file;
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(dead_code))]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code))]
 mod orphaned_writes;
 mod path_check;
 pub mod probe;

@@ -47,19 +47,11 @@ impl Thread {
 pub(crate) mod futex {
     use super::{AtomicU32, Ordering};
 
-    pub(crate) struct Flags;
-    impl Flags {
-        pub(crate) const PRIVATE: Flags = Flags;
-    }
-
-    pub(crate) fn wait(word: &AtomicU32, _: Flags, value: u32, _: Option<()>) -> Result<(), ()> {
+    pub(crate) fn wait(word: &AtomicU32, value: u32) {
         while word.load(Ordering::Relaxed) == value {
             loom::thread::yield_now();
         }
-        Ok(())
     }
 
-    pub(crate) fn wake(_: &AtomicU32, _: Flags, _: u32) -> Result<usize, ()> {
-        Ok(0)
-    }
+    pub(crate) fn wake_all(_: &AtomicU32) {}
 }

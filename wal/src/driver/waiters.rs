@@ -101,8 +101,7 @@ impl SharedWaiter {
     /// Wakes all of the threads.
     fn wake(&self, reason: WakeReason) {
         self.0.store(u32::from(signal_of(reason)), Ordering::Release);
-        // This fails only for an invalid address.
-        let _ = futex::wake(&self.0, futex::Flags::PRIVATE, i32::MAX.unsigned_abs());
+        futex::wake_all(&self.0);
     }
 
     /// Parks until the group is woken.
@@ -112,7 +111,7 @@ impl SharedWaiter {
                 Ok(ACKNOWLEDGED) => return WakeReason::Acknowledged,
                 Ok(RETRY) => return WakeReason::Retry,
                 // The call may return spuriously, so the loop checks the value again.
-                _ => drop(futex::wait(&self.0, futex::Flags::PRIVATE, u32::from(ASLEEP), None)),
+                _ => futex::wait(&self.0, u32::from(ASLEEP)),
             }
         }
     }

@@ -7,7 +7,7 @@
 //! process therefore share [`descriptors_max`] descriptors. A file that has lost its descriptor
 //! opens itself again at the next read. Files give up their descriptors in CLOCK order.
 
-#[cfg(all(target_os = "linux", not(strandline_portable)))]
+#[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 mod uring;
 
@@ -179,13 +179,12 @@ pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<
     };
     let files: Vec<_> = reads.iter().map(open).collect::<Option<_>>()?;
 
-    #[cfg(all(target_os = "linux", not(strandline_portable)))]
-    return uring::read(&files, reads);
-    #[cfg(any(not(target_os = "linux"), strandline_portable))]
-    {
-        drop(files);
-        None
+    #[cfg(target_os = "linux")]
+    if !platform::is_portable() {
+        return uring::read(&files, reads);
     }
+    drop(files);
+    None
 }
 
 #[cfg(test)]
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg(all(target_os = "linux", not(strandline_portable)))]
+    #[cfg(target_os = "linux")]
     fn a_cold_read_fetches_only_its_own_pages() {
         let fetched = || {
             let counters = fs::read_to_string("/proc/thread-self/io").ok()?;

@@ -25,7 +25,7 @@ pub use self::trial::{TOGETHER, Timing};
 
 use self::device::{device_of, file_system_of};
 use self::trial::{Effort, TrialFile};
-use crate::platform::FALLBACK_SYNC_METHOD;
+use crate::platform::fallback_sync_method;
 use crate::real::sync_method::write_queue;
 use crate::{Error, Result, SyncMethod, io_error};
 
@@ -209,14 +209,14 @@ pub(crate) fn choose(
 
     if sync_methods.iter().all(|report| matches!(report.result, ProbeResult::NotTried { .. })) {
         let why = "the disk is full, so no method could be tried; this one works everywhere";
-        return Some((FALLBACK_SYNC_METHOD, why.into()));
+        return Some((fallback_sync_method(), why.into()));
     }
 
-    let is_refused = matches!(result(FALLBACK_SYNC_METHOD), Some(ProbeResult::Refused { .. }));
+    let is_refused = matches!(result(fallback_sync_method()), Some(ProbeResult::Refused { .. }));
     if file_system.in_memory && !is_refused {
         let why =
             format!("{} is in memory, so no method can make writes durable", file_system.name);
-        return Some((FALLBACK_SYNC_METHOD, why));
+        return Some((fallback_sync_method(), why));
     }
 
     if works(SyncMethod::IoUring) && works(SyncMethod::Pwritev2) {
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(chosen(&both(1100), Some(false), false), Some(SyncMethod::Pwritev2));
         assert_eq!(chosen(&both(9000), Some(false), false), Some(SyncMethod::Pwritev2));
         assert_eq!(chosen(&both(1000), None, false), Some(SyncMethod::Pwritev2));
-        assert_eq!(chosen(&both(5000), None, true), Some(FALLBACK_SYNC_METHOD));
+        assert_eq!(chosen(&both(5000), None, true), Some(fallback_sync_method()));
     }
 
     #[test]
@@ -359,6 +359,6 @@ mod tests {
 
     #[test]
     fn a_full_disk_can_be_opened() {
-        assert_eq!(chosen(&none_tried(), None, false), Some(FALLBACK_SYNC_METHOD));
+        assert_eq!(chosen(&none_tried(), None, false), Some(fallback_sync_method()));
     }
 }

@@ -1,11 +1,11 @@
 //! The write queues of the real disk, one for each way of making a write durable.
 
 mod fdatasync;
-#[cfg(all(target_os = "linux", not(strandline_portable)))]
+#[cfg(target_os = "linux")]
 mod mixed;
-#[cfg(all(target_os = "linux", not(strandline_portable)))]
+#[cfg(target_os = "linux")]
 mod pwritev2;
-#[cfg(all(target_os = "linux", not(strandline_portable)))]
+#[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 mod uring;
 mod writer_threads;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 pub use writer_threads::WriterThreads;
 
-use crate::platform::Notifier;
+use crate::platform::{Notifier, is_portable};
 use crate::{Error, Result, SyncMethod, WriteQueue, io_error};
 
 /// Creates the descriptor through which a queue wakes an event loop. One reset clears any number of
@@ -28,17 +28,16 @@ fn new_event_fd(dir: &Path) -> Result<Arc<Notifier>> {
 ///
 /// # Errors
 ///
-/// Returns [`Error::InvalidOption`] if this build does not have the method, and [`Error::Io`] if
+/// Returns [`Error::InvalidOption`] if this platform does not have the method, and [`Error::Io`] if
 /// the kernel does not provide what it needs.
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(unused_variables))]
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn write_queue(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
     match sync_method {
-        #[cfg(all(target_os = "linux", not(strandline_portable)))]
-        SyncMethod::IoUring => Ok(Box::new(uring::UringQueue::new(dir)?)),
-        #[cfg(all(target_os = "linux", not(strandline_portable)))]
-        SyncMethod::Pwritev2 => Ok(Box::new(pwritev2::Pwritev2Queue)),
-        #[cfg(all(target_os = "linux", not(strandline_portable)))]
-        SyncMethod::DirectFdatasync | SyncMethod::BufferedFdatasync => {
+        #[cfg(target_os = "linux")]
+        SyncMethod::IoUring if !is_portable() => Ok(Box::new(uring::UringQueue::new(dir)?)),
+        #[cfg(target_os = "linux")]
+        SyncMethod::Pwritev2 if !is_portable() => Ok(Box::new(pwritev2::Pwritev2Queue)),
+        SyncMethod::DirectFdatasync | SyncMethod::BufferedFdatasync if !is_portable() => {
             Ok(Box::new(fdatasync::SyncQueue::default()))
         }
         SyncMethod::PortableFsync => Ok(Box::new(fdatasync::SyncQueue::default())),
@@ -52,15 +51,15 @@ pub(crate) fn write_queue(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn
 ///
 /// If `pwritev2` was chosen automatically (`is_probed`), lone small writes still go to io_uring
 /// where it is available. An operator who asks for `pwritev2` gets nothing else.
-#[cfg_attr(any(not(target_os = "linux"), strandline_portable), allow(unused_variables))]
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn event_queue(
     sync_method: SyncMethod,
     is_probed: bool,
     dir: &Path,
 ) -> Result<Box<dyn WriteQueue>> {
     let writers_max = depth_max(sync_method);
-    #[cfg(all(target_os = "linux", not(strandline_portable)))]
-    if sync_method == SyncMethod::IoUring {
+    #[cfg(target_os = "linux")]
+    if sync_method == SyncMethod::IoUring && !is_portable() {
         return Ok(Box::new(uring::UringQueue::with_event_fd(new_event_fd(dir)?, dir)?));
     } else if sync_method == SyncMethod::Pwritev2
         && is_probed
@@ -74,9 +73,9 @@ pub(crate) fn event_queue(
 /// Returns how many durable writes of one log may be in flight with this sync method.
 pub(crate) fn depth_max(sync_method: SyncMethod) -> usize {
     match sync_method {
-        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        #[cfg(target_os = "linux")]
         SyncMethod::IoUring => uring::DEPTH_MAX,
-        #[cfg(all(target_os = "linux", not(strandline_portable)))]
+        #[cfg(target_os = "linux")]
         SyncMethod::Pwritev2 => pwritev2::DEPTH_MAX,
         _ => fdatasync::DEPTH_MAX,
     }
