@@ -62,7 +62,11 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     let mut node = start::start(config.clone()).map_err(explain)?;
     signals.attach(node.server());
     let _files = RuntimeFiles::create(&config);
+    if cfg!(debug_assertions) {
+        tracing::warn!("this build is not optimised: use `cargo build --release` for full speed");
+    }
     announce_ready(&config, &node);
+
     loop {
         runtime.block_on(node.server().shutdown.asked());
         if signals.is_stopping() || !node.server().shutdown.is_restart() {

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::common::process::{await_true, binary, clean_command};
+use crate::common::process::{await_true, binary, binary_path, clean_command};
 
 fn bench(arguments: &[&str]) -> Value {
     let mut command = binary();
@@ -93,7 +93,7 @@ fn interrupt_a_run(signal: Signal) {
     let temp = tempfile::tempdir().unwrap();
     // The tests themselves may run under `nohup`.
     let mut command = clean_command("env");
-    command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_strandline")]);
+    command.args(["--default-signal=HUP", binary_path()]);
     command.args(["bench", "--seconds", "3600", "--dir"]).arg(temp.path());
     let mut child = command.arg("--report").arg(temp.path().join("report.html")).spawn().unwrap();
 

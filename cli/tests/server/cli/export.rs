@@ -11,7 +11,7 @@ use crate::common::client::encode;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    assert_exit, await_answer, await_true, clean_command, copy_directory, send_signal,
+    assert_exit, await_answer, await_true, binary_path, clean_command, copy_directory, send_signal,
 };
 use crate::sharding::harness::three_nodes;
 
@@ -29,7 +29,7 @@ impl Export {
 
     fn start_to(wrapper: &str, port: u16, url: &str) -> Export {
         let mut child = clean_command("env")
-            .args([wrapper, env!("CARGO_BIN_EXE_strandline"), "export", "--follow", "--node"])
+            .args([wrapper, binary_path(), "export", "--follow", "--node"])
             .args([&format!("127.0.0.1:{port}"), url])
             .stdin(Stdio::null())
             .stdout(Stdio::null())

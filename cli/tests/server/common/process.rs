@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
@@ -24,9 +24,18 @@ pub(crate) fn clean_command(program: &str) -> Command {
     command
 }
 
+/// Returns the binary under test: the absolute path in `STRANDLINE_TEST_BINARY`, such as that of an
+/// optimised build, or else the one that Cargo has built with the tests.
+pub(crate) fn binary_path() -> &'static str {
+    static CHOSEN: LazyLock<Option<String>> =
+        LazyLock::new(|| std::env::var("STRANDLINE_TEST_BINARY").ok());
+
+    CHOSEN.as_deref().unwrap_or(env!("CARGO_BIN_EXE_strandline"))
+}
+
 /// Returns a command for the binary under test.
 pub(crate) fn binary() -> Command {
-    clean_command(env!("CARGO_BIN_EXE_strandline"))
+    clean_command(binary_path())
 }
 
 /// Runs a command with further arguments, and returns its exit code and all its output.
@@ -48,7 +57,7 @@ pub(crate) fn strandline(dir: &Directory, arguments: &str) -> (i32, String) {
 
 /// Like [`run`], for a shell command that runs in `dir` and can call `strandline`.
 pub(crate) fn shell(dir: &Path, command_line: &str) -> (i32, String) {
-    let binaries = Path::new(env!("CARGO_BIN_EXE_strandline")).parent().unwrap();
+    let binaries = Path::new(binary_path()).parent().unwrap();
     let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap());
     run(clean_command("sh").args(["-c", command_line]).env("PATH", path).current_dir(dir), "")
 }

@@ -9,8 +9,8 @@ use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    PATIENCE, assert_exit, await_answer, await_file, await_true, clean_command, is_available,
-    own_port, strandline,
+    PATIENCE, assert_exit, await_answer, await_file, await_true, binary_path, clean_command,
+    is_available, own_port, strandline,
 };
 
 #[test]
@@ -59,7 +59,7 @@ fn as_pid_1_the_server_reaps_orphans_and_stops_on_sigterm() {
     let script = "sleep 0 & exec $0 serve --dir data --port 0 --daemonize yes --logfile log";
     let mut command = clean_command("unshare");
     command.args(UNSHARE.split(' ').skip(1)).args(["sh", "-c", script]);
-    command.arg(env!("CARGO_BIN_EXE_strandline")).current_dir(dir.sibling(""));
+    command.arg(binary_path()).current_dir(dir.sibling(""));
     let mut server = Node::adopt(dir, &mut command);
     await_file(&server.dir.sibling("log"), "accepting connections");
     let children = |pid: &str| fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok();

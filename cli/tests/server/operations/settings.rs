@@ -4,7 +4,9 @@ use std::fs;
 
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, await_file, clean_command, is_available, strandline};
+use crate::common::process::{
+    assert_exit, await_file, binary_path, clean_command, is_available, strandline,
+};
 
 #[test]
 fn flags_are_written_as_for_redis_server() {
@@ -38,6 +40,14 @@ fn weak_durability_is_announced_in_json_logs() {
 }
 
 #[test]
+fn only_a_build_without_optimisation_warns_about_its_speed() {
+    let server = Node::standalone("--logfile log");
+    let log = await_file(&server.dir.sibling("log"), "accepting connections");
+    let is_debug_build = binary_path().ends_with("/debug/strandline");
+    assert_eq!(log.contains("this build is not optimised"), is_debug_build, "{log}");
+}
+
+#[test]
 fn proto_max_bulk_len_limits_an_argument_to_at_most_the_largest_value() {
     let server = Node::standalone("--proto-max-bulk-len 512mb");
     let mut client = server.client();
@@ -59,7 +69,7 @@ fn the_memory_budget_follows_the_cgroup_limit_and_maxmemory() {
         let dir = Directory::new();
         let script = format!("{LIMIT} && exec $0 serve --port 0 --logfile log");
         let mut command = clean_command("unshare");
-        command.args(["-rm", "sh", "-c", &script, env!("CARGO_BIN_EXE_strandline")]);
+        command.args(["-rm", "sh", "-c", &script, binary_path()]);
         command.current_dir(dir.sibling(""));
         let server = Node::adopt(dir, &mut command);
         await_file(&server.dir.sibling("log"), "the memory budget is 64 MiB");
