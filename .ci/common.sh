@@ -8,7 +8,7 @@ export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_TERM_COLOR=never RUST_BAC
 # Splitting a crate helps a machine with idle processors. Here it only repeats the work on shared code.
 export CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
 
-export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.ci/rustc-huge-pages}
+export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.ci/rustc}
 
 have() {
     command -v "$1" >/dev/null 2>&1
@@ -19,13 +19,16 @@ skip() {
     printf 'skipped: %s\n' "$*"
 }
 
-# Prints the first seed for random tests: STRANDLINE_SEED, or a hash of the committed code. Every
-# change to the code gets new seeds, and running the same commit again repeats them.
-first_seed() {
-    local hash
-    hash=$({ git ls-tree -r HEAD | grep -v '\.md$' | git hash-object --stdin; } 2>/dev/null || true)
-    [[ $hash =~ ^[0-9a-f]{7} ]] || hash=$(printf '%07x' $((RANDOM << 12)))
-    echo "${STRANDLINE_SEED:-$((16#${hash:0:7}))}"
+# The seed of the random tests. It is fixed, so that a change fails only for what it has changed, and
+# far from the small seeds that are written in the tests. A server ignores variables with this prefix.
+export STRANDLINE_TEST_SEED=${STRANDLINE_SEED:-${STRANDLINE_TEST_SEED:-233795778}} PYTHONHASHSEED=0
+[ -z "${STRANDLINE_SEED:-}" ] || export CI_IS_REPLAY=1
+unset STRANDLINE_SEED
+
+# Replaces the fixed seed for a long run, unless STRANDLINE_SEED has chosen one.
+use_new_seed() {
+    [ -n "${CI_IS_REPLAY:-}" ] || STRANDLINE_TEST_SEED=$((RANDOM << 15 | RANDOM))
+    echo "to repeat the random choices, set STRANDLINE_SEED=$STRANDLINE_TEST_SEED"
 }
 
 # The server, the simulator and the protocol models share one release build. It contains the
@@ -46,6 +49,10 @@ unoptimised=(
 # Arguments of a test program that add the slow tests. The other ignored tests write golden files.
 with_slow=(--include-ignored --skip write_missing)
 
+# Arguments of `cargo test` that end a test program that hangs. Its output names the tests that were
+# still running.
+time_limit=(--config 'target."cfg(all())".runner="timeout -k 10 1800"')
+
 # Naming a test makes cargo choose the same features as for `test_simulators`.
 build_release() {
     cargo build "${release[@]}" --bins --test seeds
@@ -58,6 +65,20 @@ test_simulators() {
 # Naming the default members makes cargo reuse what `cargo test` has built.
 test_corpora() {
     cargo test --locked -p strandline -p strandline-cli -p strandline-fuzz --test corpora "$@"
+}
+
+# The dependencies of these two packages change the features of basic crates such as libc and serde.
+# They cannot reuse what `cargo test` has built, so they share a second build.
+test_with_other_stores() {
+    cargo test --locked "${unoptimised[@]}" -p strandline-benches -p strandline-openraft "$@" -- --show-output
+}
+
+# Usage: test_portably CARGO_ARGUMENTS... -- FILTERS...
+# Runs tests on the portable disk backend, except those of what only the Linux backend does.
+test_portably() {
+    STRANDLINE_TEST_PORTABLE=1 cargo test --locked --no-fail-fast "${time_limit[@]}" "$@" "${with_slow[@]}" \
+        --skip platform::linux:: --skip sync_method::uring:: --skip sync_method::mixed:: \
+        --skip a_cold_read_fetches_only_its_own_pages
 }
 
 have cargo || . "$HOME/.cargo/env"

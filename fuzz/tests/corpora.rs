@@ -2,7 +2,8 @@
 //!
 //! Half of the random inputs are noise and half are mutations of corpus files. `STRANDLINE_SEED`
 //! sets the first seed and `STRANDLINE_SEEDS` their number. `STRANDLINE_FUZZ_SECONDS` sets a time
-//! limit per target instead. A failure prints its seed.
+//! limit per target instead, and `STRANDLINE_EXHAUSTIVE` raises the default number. A failure prints
+//! its seed.
 #![allow(clippy::unwrap_used)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -62,7 +63,8 @@ fn try_all(name: &str) {
     let first = number("STRANDLINE_SEED", 1);
     let seconds = number("STRANDLINE_FUZZ_SECONDS", 0);
     let (began, time) = (Instant::now(), Duration::from_secs(seconds));
-    let count = number("STRANDLINE_SEEDS", if seconds > 0 { u64::MAX - first } else { 20 * pace });
+    let usual = pace * if std::env::var_os("STRANDLINE_EXHAUSTIVE").is_some() { 100 } else { 20 };
+    let count = number("STRANDLINE_SEEDS", if seconds > 0 { u64::MAX - first } else { usual });
     let mut tried = 0;
     for seed in first..first + count {
         if seconds > 0 && began.elapsed() >= time {

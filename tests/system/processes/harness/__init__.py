@@ -353,13 +353,15 @@ def arguments(description, **more):
     here = os.path.dirname(os.path.abspath(__file__))
     binary = os.path.normpath(os.path.join(here, "..", "..", "..", "..", "target", "release", "strandline"))
     parser.add_argument("--binary", default=binary)
-    parser.add_argument("--seed", type=int, default=None, help="repeats a run's random choices")
+    parser.add_argument("--seed", type=int, default=os.environ.get("STRANDLINE_TEST_SEED"),
+                        help="repeats a run's random choices")
     parser.add_argument("--dir", default=None, help="where to make the temporary directory")
     for name, default in more.items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=type(default), default=default)
     parsed = parser.parse_args()
     if parsed.seed is None:
         parsed.seed = random.SystemRandom().randrange(1 << 32)
+    random.seed(parsed.seed)
     return parsed
 
 
