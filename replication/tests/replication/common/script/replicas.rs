@@ -207,6 +207,7 @@ fn act(cluster: &mut Cluster, verb: &str, id: u64, arguments: &[&str], names: &N
         ("scrub", []) => _ = cluster.replica(id).db().scrub_tables(1 << 30),
 
         ("lose-log", []) => cluster.lose_log(id),
+        ("lose-watermark", []) => remove_files(cluster.disk(id), "/log/WATERMARK"),
         ("lose-slot", [slot]) => {
             cluster.disk(id).make_unreadable(&group_file("hard-state"), 4096 * names.get(slot));
         }
