@@ -236,6 +236,10 @@ pub const ACCEPTED_VALUE_IGNORED: u8 = 74;
 pub const ACCEPTOR_NOT_SAVED: u8 = 75;
 /// A node that has lost its directory answers as the acceptor that it was before.
 pub const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
+/// A change of the users is acknowledged while a node that lacks it still has a lease.
+pub const USERS_ACKNOWLEDGED_EARLY: u8 = 184;
+/// One acceptor is enough to renew the lease on the users.
+pub const USERS_LEASE_WITHOUT_MAJORITY: u8 = 185;
 /// A cluster is founded although a listed node has not answered.
 pub const FOUNDED_WITHOUT_ALL_NODES: u8 = 150;
 /// `cluster init` founds a cluster although a listed node belongs to one.

@@ -19,8 +19,8 @@ use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve};
 use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
-    ChangeError, ClusterMap, ClusterVersion, Controller, DEFAULT_DATABASE, Health, Liveness,
-    MapChange, NODE_REPLICAS_MAX, NodeEntry,
+    ChangeError, ClusterMap, ClusterVersion, ControlInput, Controller, DEFAULT_DATABASE, Health,
+    Liveness, MapChange, NODE_REPLICAS_MAX, NodeEntry,
 };
 use strandline_replication::group::{
     ClusterId, Failure, GroupConfig, GroupId, GroupMember, Machine, NodeId, NodeList, Refusal,
@@ -197,6 +197,31 @@ impl Node {
             departure::call_off(self, warned);
         }
         Ok(changed?)
+    }
+
+    /// Reports that the program enforces the [users](ClusterMap::users) of this version of the map.
+    /// A program that relies on [`users_lease_end_us`](Self::users_lease_end_us) calls it for each
+    /// map that it sees.
+    pub fn set_users_applied(&self, version: u64) {
+        self.inner.network.control.step(ControlInput::UsersApplied(version));
+    }
+
+    /// The time on [`steady_us`](crate::clock::steady_us) until which the applied users contain every
+    /// change for which [`await_users`](Self::await_users) has returned on any node. It stays about
+    /// 2 s ahead while the node hears from a majority of the acceptors.
+    pub fn users_lease_end_us(&self) -> u64 {
+        self.inner.network.control.lease_end_us()
+    }
+
+    /// Waits until every node has applied the users in this node's map, or has lost its lease. That
+    /// takes at most 3 s.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`] if the node stops, or if too many callers wait.
+    pub async fn await_users(&self) -> Result<()> {
+        self.inner.network.control.await_users().await?;
+        Ok(())
     }
 
     /// Changes the route, the commit rule or the minimum of replicas in sync, and blocks until the

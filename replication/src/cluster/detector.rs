@@ -95,6 +95,22 @@ pub(super) struct Heartbeat {
     pub(super) supported: ClusterVersion,
     /// The cluster version that the map on the sender's disk requires.
     pub(super) required: ClusterVersion,
+    pub(super) lease: LeaseReport,
+}
+
+/// The part of a heartbeat that renews the leases on the users. It differs for each recipient.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LeaseReport {
+    /// The sender's monotonic clock.
+    pub(super) sent_us: u64,
+    /// The sum of the nonce and `sent_us` in the recipient's last heartbeat.
+    pub(super) echo: Option<u64>,
+    /// If the sender is an acceptor, the version that a map needs in order to be confirmed by it.
+    pub(super) newest: Option<u64>,
+    /// The time since a majority of the acceptors have confirmed the sender's map.
+    pub(super) age_us: Option<u64>,
+    /// The last version whose users the sender has applied.
+    pub(super) applied_version: u64,
 }
 
 #[derive(Debug)]
@@ -154,6 +170,11 @@ impl Detector {
         peers
             .filter(|(id, latest)| latest.sequence > 0 && !self.suspected().contains(id))
             .chain([(self.own, &self.report)])
+    }
+
+    /// Returns the last heartbeat of a peer, however old it is.
+    pub(super) fn latest(&self, id: NodeId) -> Option<&Heartbeat> {
+        Some(&self.peers.get(&id)?.latest).filter(|latest| latest.sequence > 0)
     }
 
     pub(super) fn next_heartbeat(&mut self) -> Heartbeat {

@@ -38,7 +38,7 @@ pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
     Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
-    MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove,
+    MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove, USERS_HEADER,
 };
 pub use recover::{GroupRecovery, NodeReport, RecoveryHistory, RecoveryPlan, Survivor};
 

@@ -1,13 +1,13 @@
 //! The encoding of a request to the executor, after the engine's entry header.
 //!
 //! ```text
-//! 0        2         3       4       8        16       24        32
-//! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
-//! | opcode | version | flags | count | client | ticket | tracker | length | argument |   repeated
-//! +--------+---------+-------+-------+--------+--------+---------+--------+----------+
+//! 0        2         3       4       8        16       24        32      36
+//! +--------+---------+-------+-------+--------+--------+---------+-------+--------+----------+
+//! | opcode | version | flags | count | client | ticket | tracker | users | length | argument | ...
+//! +--------+---------+-------+-------+--------+--------+---------+-------+--------+----------+
 //! ```
 //!
-//! If the request has a [`Receipt`], its 16 bytes stand between the tracker and the arguments.
+//! If the request has a [`Receipt`], its 16 bytes precede the arguments.
 //!
 //! Requests travel from a connection to the leader of its group. They are never logged.
 
@@ -20,7 +20,8 @@ const FLAGS_AT: usize = 3;
 const CLIENT_AT: usize = 8;
 const TICKET_AT: usize = 16;
 const TRACKER_AT: usize = 24;
-const HEADER_LEN: usize = 32;
+const USERS_AT: usize = 32;
+const HEADER_LEN: usize = 36;
 const RECEIPT_LEN: usize = 16;
 const LENGTH_LEN: usize = 4;
 
@@ -57,6 +58,8 @@ pub struct Envelope {
     pub ticket: u64,
     /// The token of the client in its node's tracking table, or 0.
     pub tracker: u64,
+    /// The checksum of the cluster's users by which the sender has allowed it, or 0.
+    pub users: u32,
     /// Identifies the request, if its sender may repeat it.
     pub receipt: Option<Receipt>,
     /// Whether it was sent with this receipt before, and the outcome is unknown to the sender.
@@ -95,6 +98,7 @@ pub fn encode<'a>(
     into.extend_from_slice(&envelope.client.to_le_bytes());
     into.extend_from_slice(&envelope.ticket.to_le_bytes());
     into.extend_from_slice(&envelope.tracker.to_le_bytes());
+    into.extend_from_slice(&envelope.users.to_le_bytes());
     if let Some(Receipt { id, sent_ms }) = envelope.receipt {
         into.extend_from_slice(&id.to_le_bytes());
         into.extend_from_slice(&sent_ms.to_le_bytes());
@@ -162,6 +166,7 @@ pub fn decode(request: &[u8], spans: &mut Vec<Span>) -> Result<Envelope> {
         client: word(CLIENT_AT),
         ticket: word(TICKET_AT),
         tracker: word(TRACKER_AT),
+        users: u32::from_le_bytes(*header[USERS_AT..].first_chunk().expect("it is in range")),
         receipt: has_receipt
             .then(|| Receipt { id: word(HEADER_LEN), sent_ms: word(HEADER_LEN + 8) }),
         is_repeated: header[FLAGS_AT] & REPEATED != 0,
@@ -197,7 +202,7 @@ mod tests {
         let mut bytes = Vec::new();
         let header = EntryHeader::of_kind(EntryKind::COMMAND);
         let flags = Envelope { is_brief: true, is_proxied: true, ..Envelope::internal(1024) };
-        let envelope = Envelope { client: 8, ticket: 5, tracker: 7, ..flags };
+        let envelope = Envelope { client: 8, ticket: 5, tracker: 7, users: 6, ..flags };
         encode(&mut bytes, &header, envelope, [&b"key"[..], b"", b"v"].into_iter());
         assert_eq!(decode(&bytes[ENTRY_HEADER_LEN..], &mut Vec::new()).unwrap(), envelope);
         set_ticket(&mut bytes, 9);
@@ -206,7 +211,10 @@ mod tests {
         let request = &bytes[ENTRY_HEADER_LEN..];
         let start = [0, 4, FORMAT_VERSION, 3, 3, 0, 0, 0];
         let ids = [8_u64, 9, 7].map(u64::to_le_bytes).concat();
-        assert_eq!(request, [&start[..], &ids, b"\x03\0\0\0key\0\0\0\0\x01\0\0\0v"].concat());
+        assert_eq!(
+            request,
+            [&start[..], &ids, &[6, 0, 0, 0], b"\x03\0\0\0key\0\0\0\0\x01\0\0\0v"].concat()
+        );
 
         let mut spans = Vec::new();
         assert_eq!(decode(request, &mut spans).unwrap(), Envelope { ticket: 9, ..envelope });
@@ -228,8 +236,8 @@ mod tests {
 
         let request = &bytes[ENTRY_HEADER_LEN..];
         let start = [0, 4, FORMAT_VERSION, 12, 1, 0, 0, 0];
-        let words = [0_u64, 0, 0, 5, 6].map(u64::to_le_bytes).concat();
-        assert_eq!(request, [&start[..], &words, b"\x01\0\0\0v"].concat());
+        let words = [5_u64, 6].map(u64::to_le_bytes).concat();
+        assert_eq!(request, [&start[..], &[0; 28], &words, b"\x01\0\0\0v"].concat());
 
         let mut spans = Vec::new();
         assert_eq!(decode(request, &mut spans).unwrap(), envelope);

@@ -31,7 +31,7 @@ use strandline_redis::executor::run_without_rows;
 use strandline_redis::feed::{Feed, FeedError};
 use strandline_redis::slots::{Ledger, Ownership, Step};
 use strandline_replication::cluster::joining::Part;
-use strandline_replication::cluster::{NODE_REPLICAS_MAX, Rule, SlotSet};
+use strandline_replication::cluster::{NODE_REPLICAS_MAX, Rule, SlotSet, USERS_HEADER};
 use strandline_replication::group::round_entry;
 
 use super::PROGRAM;
@@ -151,7 +151,8 @@ pub fn run_keeping(
 
     let staying: Vec<&Restored> = groups.iter().filter(|one| is_kept(one.group)).collect();
     for one in staying.iter().filter(|one| one.index > Index(0)) {
-        restart(&restore, &layout, one.group, &states[&one.group.0], time_ms)?;
+        let state = copy_users(&restore, &layout, &states[&one.group.0], time_ms)?;
+        restart(&restore, &layout, one.group, &state, time_ms)?;
     }
     restore.retain(|group| staying.iter().any(|one| one.group == group))?;
 
@@ -187,6 +188,28 @@ fn checksum(layout: &Layout, groups: &[Restored], parts: &BTreeMap<u64, u16>) ->
         }
     }
     hasher.finalize()
+}
+
+/// Gives the only group of a cluster the users of its map, because a standalone server may open the
+/// directory. Returns the new state of the group's machine.
+fn copy_users(
+    restore: &Restore,
+    layout: &Layout,
+    state: &Arc<Shared>,
+    time_ms: u64,
+) -> Result<Arc<Shared>> {
+    let mut own = Vec::new();
+    state.users.table().encode(&mut own);
+    let table = layout.users.strip_prefix(USERS_HEADER).unwrap_or(&own);
+    if table == own || !layout.is_single() {
+        return Ok(state.clone());
+    }
+
+    let mut entry = round_entry(time_ms);
+    state.push_users_round(table, &mut entry);
+    let (machine, state) = machine(GroupId::FIRST, None);
+    restore.append(DbOptions::default(), machine, &entry)?;
+    Ok(state)
 }
 
 /// Makes a group forget the moves and the map's versions of the old cluster, and keep the slots

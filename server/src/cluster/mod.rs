@@ -1,7 +1,6 @@
 //! The work of a server as a node of a cluster: joining one, moving slots, passing messages between
 //! the nodes, and the commands `CLUSTER`, `DATABASE`, `MEMBER` and `ROLE`.
 
-pub(crate) mod agreement;
 pub(crate) mod commands;
 pub(crate) mod credentials;
 pub(crate) mod elected;

@@ -1,59 +1,152 @@
-//! Decides whether a node takes its users from the first group or from the cluster map.
+//! The users and settings of a cluster, which are in its map.
+//!
+//! A cluster that is founded with a standalone store, or was written by an earlier version, has them
+//! in its first group. That group's leader imports them once, and no node serves clients before.
+//!
+//! Before a change, a node asks the others whether their own files would defeat it. See
+//! `docs/format/peer-protocol.md` for the message.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_node::{GroupId, Node, NodeId};
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use strandline_node::{Node, service};
+use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS};
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, USERS_HEADER};
+use tokio::time::{sleep, timeout};
 
-use crate::core::{Core, Store};
+use crate::core::routing::peers::running_peers;
+use crate::core::{Core, WOULD_BE_OPEN};
 
-/// The longest wait for the first group to confirm a read.
-const CONFIRM_MAX: Duration = Duration::from_millis(500);
+/// The longest wait for an answer. A node that hangs must not keep an operator from taking a
+/// permission away.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// Returns whether a node has the users in its replica of the first group. A sharded cluster keeps
-/// them in the map instead. An unsharded one has a copy there for witnesses, proxies and nodes that
-/// are catching up.
-pub(crate) fn stores_users(core: &Core, map: &ClusterMap, node: NodeId) -> bool {
-    !core.is_sharded(DEFAULT_DATABASE)
-        && map.hosts(GroupId::FIRST, node)
-        && map.nodes.get(&node).is_some_and(|entry| !entry.is_witness)
+/// The interval at which a node checks whether it can import the users.
+const IMPORT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The reply to a change before the users are in the map.
+pub(super) const NOT_IMPORTED: &str =
+    "CLUSTERDOWN the first group has had no leader yet; the command was not executed";
+
+/// A request that changes the table of users and settings.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Change {
+    pub(crate) opcode: u16,
+    pub(crate) arguments: Vec<String>,
 }
 
-/// Passes the users in `map` to the server.
-pub(crate) fn take_users(core: &Core, node: &Node, map: &ClusterMap) {
-    core.users.follow_map(map.version, &map.users, stores_users(core, map, node.id()));
-}
+impl Change {
+    /// Returns whether it comes from `CONFIG`, and not from `ACL`.
+    pub(crate) fn is_of_settings(&self) -> bool {
+        matches!(self.opcode, acl::OPCODE_SET_SETTINGS | acl::OPCODE_UNSET_SETTINGS)
+    }
 
-/// Returns the store whose state machine holds the users, if this node has it.
-pub(crate) fn user_store(core: &Core) -> Option<Arc<Store>> {
-    core.main_store().filter(|_| !core.is_sharded(DEFAULT_DATABASE))
-}
-
-/// Ends the catch-up of this node's users if its replica of the first group is current.
-pub(crate) async fn catch_up(core: &Core) {
-    if let Some(store) = user_store(core)
-        && store.catch_up(CONFIRM_MAX).await
-    {
-        core.users.note_confirmed(store.redis());
+    /// Returns whether it is `CONFIG SET requirepass ""`.
+    pub(crate) fn removes_password(&self) -> bool {
+        self.opcode == acl::OPCODE_SET_SETTINGS
+            && self.arguments.chunks(2).any(|pair| pair == [REQUIREPASS, ""])
     }
 }
 
-/// Returns the change that updates the copy in the map, if this node leads the first group.
-pub(crate) async fn users_for_map(core: &Core, map: &ClusterMap) -> Option<MapChange> {
-    let store = user_store(core).filter(|store| store.is_leader() && store.has_data())?;
-    copy_for_map(&store, map).await
+/// Returns the encoded table in `map`, unless it has yet to be imported.
+pub(super) fn table_in(map: &ClusterMap) -> Option<&[u8]> {
+    // A sharded cluster has never had its users elsewhere.
+    let is_sharded = map.databases.get(DEFAULT_DATABASE).is_some_and(|entry| entry.is_sharded);
+    map.users.strip_prefix(USERS_HEADER).or(is_sharded.then_some(&map.users))
 }
 
-/// Returns the change that copies the users of `store` to `map`, unless they are the same.
-pub(crate) async fn copy_for_map(store: &Store, map: &ClusterMap) -> Option<MapChange> {
-    let change = || {
-        let mut after = Vec::new();
-        store.redis().users.table().encode(&mut after);
-        (after != map.users).then(|| MapChange::SetUsers { before: map.users.clone(), after })
-    };
-    change()?;
+/// Passes the users in `map` to the server. Returns false if clients must not be served by them.
+pub(crate) fn take(core: &Core, map: &ClusterMap) -> bool {
+    // Before the import, the map may have an old copy, which at least keeps strangers out.
+    let table = table_in(map);
+    let taken = core.users.follow_map(map.version, table.unwrap_or(&map.users));
+    if let Err(error) = &taken {
+        tracing::error!(%error, "cannot read the users in the cluster map");
+    }
+    taken.is_ok() && table.is_some()
+}
 
-    // A new leader may not have applied the latest changes yet, and a deposed one never will.
-    store.catch_up(CONFIRM_MAX).await.then(change).flatten()
+/// Starts to answer the other nodes, and to import the users if that is necessary.
+pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
+    let weak = Arc::downgrade(core);
+    node.spawn(import(weak.clone(), node.clone()));
+    node.serve(service::USERS, move |_, request| std::future::ready(answer(&weak, &request)));
+}
+
+/// Runs until the map has the users.
+async fn import(core: Weak<Core>, node: Node) {
+    while let Some(map) = node.map().filter(|map| table_in(map).is_none()) {
+        let Some(store) = core.upgrade().map(|core| core.main_store()) else { return };
+
+        // A new leader may not have applied the last changes yet, and a deposed one never will.
+        if let Some(store) = store.filter(|store| store.is_leader() && store.has_data())
+            && store.catch_up(ANSWER_MAX).await
+        {
+            let mut after = USERS_HEADER.to_vec();
+            store.redis().users.table().encode(&mut after);
+            drop(store);
+
+            let change = MapChange::SetUsers { before: map.users.clone(), after };
+            if let Err(error) = node.change_map(change).await {
+                tracing::debug!(%error, "cannot move the users to the cluster map yet");
+            }
+        }
+        sleep(IMPORT_INTERVAL).await;
+    }
+}
+
+fn answer(core: &Weak<Core>, request: &[u8]) -> Result<Vec<u8>, String> {
+    let core = core.upgrade().ok_or("the server has stopped")?;
+    let change = postcard::from_bytes(request).map_err(|error| error.to_string())?;
+    Ok(objection(&core, &change).unwrap_or_default().into_bytes())
+}
+
+/// Returns why this node's own settings would defeat a change.
+fn objection(core: &Core, change: &Change) -> Option<String> {
+    let (names, rules) = match change.opcode {
+        acl::OPCODE_SET_USER => change.arguments.split_at_checked(1)?,
+        acl::OPCODE_DELETE_USERS => (&change.arguments[..], &[][..]),
+        _ => {
+            let would_open =
+                change.removes_password() && core.depends_on_requirepass(&core.config());
+            return would_open.then(|| WOULD_BE_OPEN.to_owned());
+        }
+    };
+
+    if let Some(name) = names.iter().find(|name| core.users.is_from_file(name)) {
+        return Some(format!("user '{name}' is defined in aclfile or the settings: edit it there"));
+    }
+    let keeps_password = names == [DEFAULT_USER]
+        && rules.iter().any(|rule| rule.eq_ignore_ascii_case("nopass"))
+        && core.users.requirepass_rule().is_some();
+    keeps_password.then(|| "requirepass would still apply: clear that setting first".to_owned())
+}
+
+/// Fails with the error for the client if a running node would not follow a change.
+pub(crate) async fn check(core: &Core, change: &Change) -> Result<(), String> {
+    let Some(node) = core.node() else { return Ok(()) };
+    let request = &postcard::to_stdvec(change).expect("a change is plain data");
+    let ask_peer = |peer| async move {
+        let answer = timeout(ANSWER_MAX, node.request(peer, service::USERS, request.clone())).await;
+        let reason = String::from_utf8(answer.ok()?.ok()?).ok()?;
+        (!reason.is_empty()).then_some((peer, reason))
+    };
+
+    let own = objection(core, change).map(|reason| (node.id(), reason));
+    let others = join_all(running_peers(core).into_iter().map(ask_peer)).await;
+    let first = own.or_else(|| others.into_iter().flatten().next());
+    first.map_or(Ok(()), |(id, reason)| Err(format!("ERR on node {id}, {reason}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_has_a_fixed_encoding() {
+        let change = Change { opcode: 7, arguments: vec!["a".into()] };
+        assert_eq!(postcard::to_stdvec(&change).unwrap(), b"\x07\x01\x01a");
+    }
 }

@@ -24,10 +24,6 @@ const OPERATION_LEN: usize = 100;
 /// The reply to any command other than the handshake before authentication.
 pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
-/// The reply to an administrative command on a node that does not know the users yet.
-pub(super) const NO_USERS: &str = "CLUSTERDOWN this node has not received the cluster's users yet; the \
-     command was not executed. Try again, or log in as a user from aclfile.";
-
 /// The reply to a client that wants to listen on a node that sends its waiting clients away.
 pub(super) const NOT_SERVING: &str =
     "CLUSTERDOWN this node cannot serve at present; connect to another one";

@@ -135,18 +135,20 @@ impl Batch {
     }
 
     /// Applies a change of the client's permissions. `check` gets the opcode, the database and the
-    /// arguments of each request, and `user` replaces the rules that scripts run with.
+    /// arguments of each request, and `user` replaces the rules that scripts run with. `users` is the
+    /// checksum of the table that it comes from.
     pub(super) fn review(
         &mut self,
         user: &[u8],
+        users: u32,
         check: impl Fn(u16, usize, Args<'_>) -> Result<(), Denied>,
     ) {
         let before = std::mem::take(&mut self.requests);
         let mut spans = Vec::new();
         for item in &mut self.items {
-            let encoded = &before[item.bytes.clone()];
-            let bytes = &encoded[ENTRY_HEADER_LEN..];
+            let bytes = &before[item.bytes.clone()][ENTRY_HEADER_LEN..];
             let envelope = request::decode(bytes, &mut spans).expect("this batch has encoded it");
+            let envelope = Envelope { users, ..envelope };
             let args = Args::new(bytes, &spans);
             item.denied =
                 check(envelope.opcode, item.header.database.into(), args).err().map(Box::new);
@@ -156,7 +158,7 @@ impl Batch {
                 let arguments = [user].into_iter().chain(args.from(2));
                 request::encode(&mut self.requests, &item.header, envelope, arguments);
             } else {
-                self.requests.extend_from_slice(encoded);
+                request::encode(&mut self.requests, &item.header, envelope, args.from(1));
             }
             item.bytes = start..self.requests.len();
         }

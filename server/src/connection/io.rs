@@ -291,7 +291,12 @@ impl Connection {
     }
 
     /// Moves invalidations and messages to the output. Returns false if the connection must close.
-    pub(super) fn take_messages(&mut self) -> bool {
+    pub(super) async fn take_messages(&mut self) -> bool {
+        // After a pause, messages can arrive before the map that takes their channel away.
+        if self.state.session.subscriber.is_some() || self.state.session.tracker.is_some() {
+            self.server.users.await_confirmation().await;
+        }
+
         self.state.take_messages(&self.server, &self.client, &mut self.output, OUTPUT_LEN_MAX)
     }
 

@@ -41,7 +41,7 @@ pub use server::Server;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use strandline_node::LogId;
@@ -54,6 +54,7 @@ use strandline_redis::resp::{Args, Limits, Parsed, Reply};
 use strandline_redis::state::budget::Budget;
 use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
+use tokio::time::MissedTickBehavior;
 
 use crate::clients::message_feeds::PendingSubscription;
 use crate::clients::overload::{Account, Gate, Verdict};
@@ -61,10 +62,12 @@ use crate::clients::state::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
 use crate::clients::{ClientState, Context, Next, ReplyMode};
 use crate::connection::event_loop::{Inbox, Slot};
+use crate::core::auth::CONFIRMATION_POLL;
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Reach, Route};
 use crate::core::scripts::NO_SCRIPT;
+use crate::core::stores::Fault;
 use crate::core::stores::admission_flags::READ_ONLY;
 use crate::core::{CommandId, audit};
 use crate::net::socket;
@@ -136,6 +139,8 @@ enum Step {
     Return(String),
     /// It must be retried in a moment, when its slot may have a leader or have finished moving.
     Wait,
+    /// It must be retried in a moment, when the node may have confirmed its users.
+    AwaitUsers,
     /// It must be retried after the group has confirmed that reads are up to date.
     ConfirmFirst,
     /// It must be retried after this delay, which a rate limit imposes.
@@ -202,6 +207,8 @@ pub struct Connection {
     subscribing: Option<PendingSubscription>,
     /// Whether this pipeline has waited for the subscriptions of other clients.
     has_awaited_subscriptions: bool,
+    /// Since when this pipeline has waited for the node to learn or confirm the users.
+    awaits_users_since: Option<Instant>,
     randomness: Randomness,
 }
 
@@ -249,6 +256,7 @@ impl Connection {
             is_route_stale: false,
             subscribing: None,
             has_awaited_subscriptions: false,
+            awaits_users_since: None,
             randomness: Randomness::new(),
         }
     }
@@ -310,7 +318,7 @@ impl Connection {
 
         self.reads.limit_replies(self.server.client_memory.reply_len_max());
 
-        let mut stays_open = self.take_messages();
+        let mut stays_open = self.take_messages().await;
         let mut requests = 0;
         let mut slice = TimeSlice::default();
         while stays_open {
@@ -375,6 +383,7 @@ impl Connection {
         self.subscribing = None;
         self.has_awaited_subscriptions = false;
         self.commit_batch().await;
+        self.awaits_users_since = None;
         if stays_open {
             self.take_invalidations();
         } else {
@@ -446,6 +455,10 @@ impl Connection {
                 Box::pin(lanes::end(self, &reason)).await;
             }
             Step::Wait => self.wait_for_route().await,
+            Step::AwaitUsers => {
+                Box::pin(users::pause(self)).await;
+                self.refresh_route();
+            }
             Step::Paused => {
                 self.gate.skip_timing();
                 self.commit_batch().await;
@@ -564,8 +577,17 @@ impl Connection {
             let args = self.input.args();
             let command = CommandId::of(args.at(0)).command();
             let login = &mut self.state.login;
+            let mut polls = tokio::time::interval(CONFIRMATION_POLL);
+            polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
             std::future::poll_fn(|context| {
                 login.refresh(&self.server.users, &self.client);
+                while !login.is_reliable(&self.server) {
+                    if !self.server.users.expect_confirmation() {
+                        return Poll::Ready(Err(Fault::Unconfirmed.text().into()));
+                    }
+                    ready!(polls.poll_tick(context));
+                    login.refresh(&self.server.users, &self.client);
+                }
                 if !login.allows(command, args, self.state.database) {
                     return Poll::Ready(Err("its user has lost the permission".into()));
                 }
@@ -616,7 +638,7 @@ impl Connection {
     /// This never waits. It returns what to wait for instead, and is then called again, because
     /// permissions, routes and the role of the node may have changed meanwhile.
     fn step(&mut self) -> Step {
-        if self.state.login.is_early()
+        if !self.state.login.is_confirmed()
             && let Some(step) = users::hold_until_confirmed(self)
         {
             return step;
@@ -652,11 +674,6 @@ impl Connection {
             Ok(id) => id,
             Err(step) => return step,
         };
-        if self.state.login.is_early()
-            && let Some(step) = self.wait_for_users(id)
-        {
-            return step;
-        }
         let command = id.command();
         let path = Path::of(command, self.input.args());
 
@@ -787,13 +804,9 @@ impl Connection {
         }
 
         // Catching up keeps older messages from reaching a new subscriber. A node that cannot catch
-        // up continues with the users and the messages that it has.
-        let must_catch_up = path == Path::Subscribe
-            || path == Path::Barrier && self.server.users.needs_catch_up(command, args);
-        let is_behind = || {
-            self.reads.confirmation().is_none()
-                && (self.state.login.is_early() || !self.is_readable())
-        };
+        // up continues with the messages that it has.
+        let must_catch_up = path == Path::Subscribe;
+        let is_behind = || self.reads.confirmation().is_none() && !self.is_readable();
         (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
     }
 
@@ -817,24 +830,6 @@ impl Connection {
 
         self.reject(id, admission::NOT_SERVING);
         Some(Step::Next { next: Next::Close, is_muted: true })
-    }
-
-    /// Holds back an administrative command while the node cannot know
-    /// whether its sender needs a password. Such a node has no store, so data commands wait anyway.
-    fn wait_for_users(&mut self, id: CommandId) -> Option<Step> {
-        let command = id.command();
-        let must_wait = self.state.login.is_assumed(&self.server.users)
-            && audit::is_logged(command, self.input.args())
-            // An operator must be able to stop a node that finds no cluster, or to found one on it.
-            && command.name != "shutdown"
-            && !(command.name == "member" && self.input.args().is(1, "init"));
-        must_wait.then(|| {
-            if self.state.route.may_wait(&self.server) {
-                Step::Wait
-            } else {
-                self.reject(id, admission::NO_USERS)
-            }
-        })
     }
 
     /// Applies the rate limits and load shedding to the current request, which is the command

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};
-use super::commands::{forwarding, lanes};
+use super::commands::{forwarding, lanes, users};
 use super::parts::failed;
 use super::routing::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
@@ -124,6 +124,7 @@ impl Connection {
             client,
             ticket: 0,
             tracker,
+            users: self.state.login.users_checksum(),
             receipt: self.state.lane.stamp.map(Stamp::receipt),
             is_repeated: self.state.lane.is_repeated(),
         };
@@ -219,6 +220,9 @@ impl Connection {
         let executed = usize::try_from(executed).expect("it is at most the length of the batch");
         self.batch.answer(executed - usize::from(stop.is_some()), &replies, &mut self.output);
         self.batch.return_buffer(replies);
+        if executed > usize::from(stop == Some(Stop::OtherUsers)) {
+            self.awaits_users_since = None;
+        }
 
         let failure = failure.filter(|failure| *failure != Failure::Refused(Refusal::Deferred));
         match (stop, wait, failure) {
@@ -261,17 +265,21 @@ impl Connection {
         }
         let Some(user) = login.user() else { return false };
 
-        self.batch.review(login.description(), |opcode, mut database, args| {
-            if opcode == OPCODE_WATCH {
-                // The flag stands in the place of the name.
-                return user.check(CommandId::of(b"watch").command(), args.rest(1), database);
-            }
-            executor::commands(opcode, args).try_for_each(|args| {
-                let command = CommandId::of(args.at(0)).command();
-                database = selected_by(command, args).unwrap_or(database);
-                user.check(command, args, database)
-            })
-        });
+        self.batch.review(
+            login.description(),
+            login.users_checksum(),
+            |opcode, mut database, args| {
+                if opcode == OPCODE_WATCH {
+                    // The flag stands in the place of the name.
+                    return user.check(CommandId::of(b"watch").command(), args.rest(1), database);
+                }
+                executor::commands(opcode, args).try_for_each(|args| {
+                    let command = CommandId::of(args.at(0)).command();
+                    database = selected_by(command, args).unwrap_or(database);
+                    user.check(command, args, database)
+                })
+            },
+        );
         true
     }
 
@@ -344,6 +352,7 @@ impl Connection {
             Stop::Paused => self.wait_for_leaders_pause().await,
             Stop::Congested => self.wait_for_leaders_window().await,
             Stop::MemoryBusy => self.wait_for_leaders_memory(first_started).await,
+            Stop::OtherUsers => users::await_same_users(self).await,
             Stop::Blocked => unreachable!("the caller waits for the delivery"),
         }
     }

@@ -318,16 +318,10 @@ impl Connection {
             }
         };
         let outcome = store.await_read(self.server.write_timeout(), confirmed).await;
-        let result = match outcome {
+        match outcome {
             Some(result) => result.map_err(|refusal| refusal_text(&refusal)),
             None => Err(error.map_or_else(|| unconfirmed(store), |refusal| refusal_text(&refusal))),
-        };
-
-        // The next command must see the replica's own users, and not the copy in the map.
-        if result.is_ok() && self.state.login.is_early() {
-            self.server.users.note_confirmed(store.redis());
         }
-        result
     }
 
     /// Like [`confirm_read`](Self::confirm_read), unless a read needs no confirmation.

@@ -27,11 +27,6 @@ pub(crate) fn may_log(command: &Command) -> bool {
     !command.has_data() || command.has(Trait::Numbered) || command.replaces_databases()
 }
 
-/// Returns whether a command copies or destroys data, or is administrative.
-pub(crate) fn is_logged(command: &Command, args: Args<'_>) -> bool {
-    logged_words(command, args).is_some()
-}
-
 /// Returns the positions of the words to log, or `None` if the command is not logged. Values of
 /// settings and rules of users are left out, because they can be passwords.
 fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
@@ -70,7 +65,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
     is_logged.then(|| (0..args.len()).collect())
 }
 
-/// Logs a command that is about to run, if it [is logged](is_logged) at all.
+/// Logs a command that is about to run, if it is logged at all.
 pub(crate) fn log(stores: &Stores, sender: &Sender<'_>, command: &Command, args: Args<'_>) {
     let (command, args) = numbered::inner_command(command, args).unwrap_or((command, args));
     let Some(positions) = logged_words(command, args) else { return };
@@ -128,7 +123,7 @@ mod tests {
         for name in categories::names_in_category("dangerous") {
             let words = OwnedArgs::new(name.split('|').map(str::as_bytes));
             let command = table::find(words.args().at(0)).unwrap();
-            let is_logged = may_log(command) && is_logged(command, words.args());
+            let is_logged = may_log(command) && logged_words(command, words.args()).is_some();
             assert_eq!(is_logged, !NOT_LOGGED.contains(&name.as_str()), "{name}");
         }
     }

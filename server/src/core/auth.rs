@@ -4,24 +4,23 @@
 //!
 //! 1. The node's `aclfile` and `user` settings. Commands cannot change these users, so the file is
 //!    always the truth, and it lets an operator back in after a mistake with `ACL SETUSER`.
-//! 2. The replicated table that `ACL SETUSER` changes. It is part of the state of the first group,
-//!    or of the cluster map if the cluster is sharded.
+//! 2. The replicated table that `ACL SETUSER` changes. It is in the cluster map, or in the store
+//!    of a standalone server.
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
 //! In a cluster, `CONFIG SET requirepass` sets them too, in the same table.
 //!
-//! A replica that has just been opened holds the users of its last flush, which may be none. The
-//! map of an unsharded cluster therefore has a copy, which applies until the replica has caught up.
-//! The map on a node's disk can be old too, so the node serves no data until it is confirmed.
+//! A cluster node may have missed a change. Its users are *confirmed* only while it has a
+//! [lease](Node::users_lease_end_us) on them, which ends before such a change is acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use strandline_node::clock;
-use strandline_redis::acl::{self, DEFAULT_USER, Denied, SharedUsers, User, UserTable};
+use strandline_node::{Node, clock};
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, User, UserTable};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, table};
 use strandline_redis::error::CommandError;
@@ -29,17 +28,33 @@ use strandline_redis::executor::machine::Shared;
 use strandline_redis::resp::Args;
 
 use super::client::{Client, Clients};
+use super::{Absence, Core};
 use crate::config::{Config, ConfigError};
 use crate::sync::lock;
 
 /// The number of bytes of a key, channel or user name that the ACL log keeps.
 const LOGGED_LEN_MAX: usize = 256;
 
+/// The time that a node which has started or was paused gets to confirm its users. After that, it is
+/// taken to be cut off, and its operators are no longer kept waiting.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
+
+/// The interval at which a waiting client checks whether the users are confirmed.
+pub(crate) const CONFIRMATION_POLL: Duration = Duration::from_millis(5);
+
 type FileUsers = BTreeMap<String, Arc<User>>;
 
 /// All users that a server knows.
 #[derive(Debug)]
 pub struct Users {
+    /// The state machine that holds the replicated table, if the server is standalone.
+    machine: Option<Arc<Shared>>,
+    /// The holder of the lease, once the server has a cluster.
+    node: OnceLock<Node>,
+    /// The end of the last lease that was found to be over, and when that was noticed.
+    lapse: Mutex<Option<(u64, Instant)>>,
+    /// The checksum of the table in the cluster map, or 0 if there is none.
+    checksum: AtomicU32,
     local: Mutex<Local>,
     /// Increases after each change of `local` or of the replicated table.
     version: Arc<AtomicU64>,
@@ -48,18 +63,10 @@ pub struct Users {
     log: Mutex<VecDeque<Denial>>,
 }
 
-/// This node's settings, and its source of the replicated table.
+/// This node's settings, and the users in its map.
 #[derive(Debug, Default)]
 struct Local {
-    /// The state machine that holds the replicated table.
-    machine: Option<Arc<Shared>>,
-    /// Whether `machine` has caught up with its leader since it was opened.
-    is_machine_current: bool,
     map: Option<MapUsers>,
-    /// Whether `map` may lack changes that were made while this node was down.
-    is_map_unconfirmed: bool,
-    /// The version of [`Users`] at which the server became a cluster node, or 0 if it is none.
-    joined_version: u64,
     file: FileUsers,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
@@ -72,41 +79,6 @@ struct MapUsers {
     version: u64,
     encoded: Vec<u8>,
     table: UserTable,
-    /// Whether this node has the original, in its replica of the first group.
-    is_copy: bool,
-}
-
-/// How well a node knows the replicated users.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Knowledge {
-    /// It is a cluster node that has not received a map yet.
-    Missing,
-    /// It has a map, but no other node has confirmed that the users in it are recent.
-    Unconfirmed,
-    /// Its replica of the first group has not caught up yet.
-    Old,
-    #[default]
-    Current,
-}
-
-impl Local {
-    fn knowledge(&self) -> Knowledge {
-        match &self.map {
-            None if self.joined_version != 0 => Knowledge::Missing,
-            Some(_) if self.is_map_unconfirmed => Knowledge::Unconfirmed,
-            Some(map) if map.is_copy && !self.is_machine_current => Knowledge::Old,
-            _ => Knowledge::Current,
-        }
-    }
-
-    /// Returns the users that `ACL SETUSER` has created.
-    fn table(&self) -> UserTable {
-        // An empty copy may not have been made yet, as when a standalone store founds a cluster.
-        let applies =
-            |map: &&MapUsers| !map.is_copy || !self.is_machine_current && !map.encoded.is_empty();
-        let from_map = self.map.as_ref().filter(applies).map(|map| map.table.clone());
-        from_map.or_else(|| Some(self.machine.as_ref()?.users.table())).unwrap_or_default()
-    }
 }
 
 /// An entry of `ACL LOG`. Repeated denials share one entry.
@@ -130,99 +102,95 @@ impl Denial {
 }
 
 impl Users {
-    /// Creates the users of a server without local settings.
+    /// Creates the users of a server without local settings. A cluster node has no `machine`.
     pub fn new(machine: Option<Arc<Shared>>) -> Self {
         let version =
             machine.as_ref().map(|shared| shared.users.version().clone()).unwrap_or_default();
         // Version 0 is reserved for a connection that has not looked up its user yet.
         version.fetch_add(1, Ordering::Release);
-        let local = Mutex::new(Local { machine, ..Local::default() });
-        Self { local, version, swept_version: AtomicU64::new(0), log: Mutex::default() }
-    }
-
-    /// Returns the table for a state machine that will be passed to [`read_from`](Self::read_from).
-    pub(crate) fn new_table(&self) -> SharedUsers {
-        SharedUsers::counting(self.version.clone())
-    }
-
-    /// Takes the replicated users from this state machine, once it has caught up.
-    pub(crate) fn read_from(&self, machine: Arc<Shared>) {
-        self.change_local(|local| {
-            local.machine = Some(machine);
-            local.is_machine_current = false;
-        });
-    }
-
-    /// Records that the server is becoming a cluster node. Its clients so far have logged in
-    /// without regard to the cluster's users.
-    pub(crate) fn join_cluster(&self) {
-        self.change_local(|local| local.joined_version = self.version() + 1);
-    }
-
-    /// Records whether the users in this node's map may be older than an acknowledged change.
-    pub(crate) fn set_map_unconfirmed(&self, is_unconfirmed: bool) {
-        self.change_local(|local| local.is_map_unconfirmed = is_unconfirmed);
-    }
-
-    /// Returns whether neither the first group nor the other nodes have confirmed the users yet.
-    pub(crate) fn is_map_unconfirmed(&self) -> bool {
-        lock(&self.local).is_map_unconfirmed
-    }
-
-    /// Returns whether the replicated users may be missing or out of date.
-    pub(crate) fn is_catching_up(&self) -> bool {
-        lock(&self.local).knowledge() != Knowledge::Current
-    }
-
-    /// Records that the group of `machine` has confirmed a read. That ends the catch-up if it is
-    /// the machine with the users.
-    pub(crate) fn note_confirmed(&self, machine: &Arc<Shared>) {
-        let mut local = lock(&self.local);
-        let has_users = local.machine.as_ref().is_some_and(|own| Arc::ptr_eq(own, machine));
-        if has_users
-            && !local.is_machine_current
-            && local.map.as_ref().is_some_and(|map| map.is_copy)
-        {
-            local.is_machine_current = true;
-            local.is_map_unconfirmed = false;
-            self.version.fetch_add(1, Ordering::Release);
+        Self {
+            machine,
+            node: OnceLock::new(),
+            lapse: Mutex::default(),
+            checksum: AtomicU32::new(0),
+            local: Mutex::default(),
+            version,
+            swept_version: AtomicU64::new(0),
+            log: Mutex::default(),
         }
+    }
+
+    pub(super) fn set_node(&self, node: Node) {
+        assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
+    }
+
+    /// Returns whether the users and settings contain every change that has been acknowledged.
+    pub(crate) fn are_confirmed(&self) -> bool {
+        self.machine.is_some() || clock::steady_us() < self.lease_end_us()
+    }
+
+    /// Returns whether the node has had a lease since it started.
+    pub(crate) fn were_confirmed(&self) -> bool {
+        self.lease_end_us() > 0
+    }
+
+    fn lease_end_us(&self) -> u64 {
+        self.node.get().map_or(0, Node::users_lease_end_us)
+    }
+
+    /// Returns whether a node whose users were just found unconfirmed may confirm them in a moment.
+    pub(crate) fn expect_confirmation(&self) -> bool {
+        let Some(end_us) = self.node.get().map(Node::users_lease_end_us) else { return false };
+        if clock::steady_us() < end_us {
+            return true;
+        }
+
+        let mut lapse = lock(&self.lapse);
+        lapse.take_if(|(known_us, _)| *known_us < end_us);
+        let (_, noticed) = lapse.get_or_insert_with(|| (end_us, Instant::now()));
+        noticed.elapsed() < CONFIRMATION_TIME
+    }
+
+    /// Waits while a confirmation is [expected](Self::expect_confirmation). Returns whether the users
+    /// are confirmed.
+    pub(crate) async fn await_confirmation(&self) -> bool {
+        while !self.are_confirmed() {
+            if !self.expect_confirmation() {
+                return false;
+            }
+            Box::pin(tokio::time::sleep(CONFIRMATION_POLL)).await;
+        }
+        true
     }
 
     /// Returns the replicated users and settings, as far as this node knows them.
     pub(crate) fn table(&self) -> UserTable {
-        lock(&self.local).table()
+        match &self.machine {
+            Some(machine) => machine.users.table(),
+            None => lock(&self.local).map.as_ref().map(|map| map.table.clone()).unwrap_or_default(),
+        }
     }
 
-    /// Returns a text that is equal on two nodes if they have the same replicated table.
-    pub(crate) fn digest(&self) -> String {
-        let mut encoded = Vec::new();
-        self.table().encode(&mut encoded);
-        acl::hash_password(&encoded)
+    /// Returns a number that is equal on two nodes if they have the same table.
+    pub(crate) fn checksum(&self) -> u32 {
+        self.checksum.load(Ordering::Acquire)
     }
 
-    /// Takes the `encoded` users of a `version` of the cluster map. `is_copy` says whether that map
-    /// gives this node a replica with the original.
-    pub(crate) fn follow_map(&self, version: u64, encoded: &[u8], is_copy: bool) {
+    /// Takes the `encoded` table of a `version` of the cluster map. Fails if it is malformed.
+    pub(crate) fn follow_map(&self, version: u64, encoded: &[u8]) -> strandline_engine::Result<()> {
         let mut local = lock(&self.local);
-        match &mut local.map {
-            Some(known) if version <= known.version => return,
-            Some(known) if known.encoded == encoded && known.is_copy == is_copy => {
-                known.version = version;
-                return;
-            }
-            _ => {}
+        if let Some(known) = &mut local.map
+            && (version <= known.version || known.encoded == encoded)
+        {
+            known.version = known.version.max(version);
+            return Ok(());
         }
 
-        let table = match UserTable::decode(encoded) {
-            Ok((table, _)) => table,
-            Err(error) => {
-                return tracing::error!(%error, "the users in the cluster map are ignored");
-            }
-        };
-        local.map = Some(MapUsers { version, encoded: encoded.to_vec(), table, is_copy });
-        local.is_machine_current &= is_copy;
+        let (table, _) = UserTable::decode(encoded)?;
+        local.map = Some(MapUsers { version, encoded: encoded.to_vec(), table });
+        self.checksum.store(crc32fast::hash(encoded).max(1), Ordering::Release);
         self.version.fetch_add(1, Ordering::Release);
+        Ok(())
     }
 
     /// Splits a login of the form `user@database`, unless a user has that whole name.
@@ -298,24 +266,6 @@ impl Users {
         lock(&self.local).file.contains_key(name)
     }
 
-    /// Returns whether a cluster node should apply all committed entries before it runs this
-    /// command, because the command reads the replicated users. Authenticating a local user does
-    /// not wait, so that an operator can get into a node that has no leader.
-    pub(crate) fn needs_catch_up(&self, command: &Command, args: Args<'_>) -> bool {
-        let name = match command.name {
-            "acl" => return true,
-            "auth" if args.len() == 3 => args.at(1),
-            "hello" => match (2..args.len() - 1).find(|at| args.is(*at, "auth")) {
-                Some(at) => args.at(at + 1),
-                None => return false,
-            },
-            _ => return false,
-        };
-        let name = String::from_utf8_lossy(name);
-        let (name, _) = self.split_login(&name);
-        name != DEFAULT_USER && !self.is_from_file(name)
-    }
-
     /// Returns the rule that adds the password in `requirepass`, if that is set.
     pub(crate) fn requirepass_rule(&self) -> Option<String> {
         lock(&self.local).password_rule.clone()
@@ -345,8 +295,8 @@ impl Users {
         self.get(user.name()).filter(|current| current.created() == user.created())
     }
 
-    /// Returns whether a client that has logged in as `old`, before this node knew the replicated
-    /// users, could also log in as `new`.
+    /// Returns whether a client that has logged in as `old`, while the users were not
+    /// confirmed, could also log in as `new`.
     fn confirms_login(&self, old: &User, new: &User) -> bool {
         let table = self.table();
         let is_replicated = if self.is_from_file(new.name()) {
@@ -418,15 +368,15 @@ pub struct Login {
     user: Option<Arc<User>>,
     /// The version of [`Users`] at which `user` was looked up.
     version: u64,
-    /// Whether the login outlasts a change of passwords. One that was accepted before the node had
-    /// caught up does not, because the node may not have known of any password.
+    /// Whether the login outlasts a change of passwords. One that was accepted while the users were
+    /// not confirmed does not, because the node may not have known of any password.
     is_verified: bool,
-    /// How well the node knew the replicated users at `version`.
-    knowledge: Knowledge,
+    /// Whether the users were confirmed at the last [`refresh`](Self::refresh).
+    is_confirmed: bool,
+    /// The [checksum](Users::checksum) of the users at `version`, or 0 if `user` is borrowed.
+    checksum: u32,
     /// Whether `user` is that of another node's settings, which this node cannot look up.
     is_borrowed: bool,
-    /// When a command first had to wait for the node to learn the users.
-    waiting_since: Option<Instant>,
     /// The number of times that `user` was replaced.
     changes: u64,
     /// The description of `user`, once a request has needed it.
@@ -467,29 +417,24 @@ impl Login {
         self.user.is_some()
     }
 
-    /// Returns whether the node had not caught up when the user was looked up.
-    pub(crate) fn is_early(&self) -> bool {
-        self.knowledge != Knowledge::Current
+    /// Returns whether the users were [confirmed](Users::are_confirmed) at the last refresh.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.is_confirmed
     }
 
-    /// Returns whether the user is only assumed to be as it is, because the node has none of the
-    /// replicated users yet.
-    pub(crate) fn is_assumed(&self, users: &Users) -> bool {
-        self.knowledge == Knowledge::Missing
-            && self.user.as_ref().is_some_and(|user| !users.is_from_file(user.name()))
-    }
-
-    /// Returns whether the login rests on a map that may be out of date. The cluster's
+    /// Returns whether no change that this node may have missed can concern the user. The cluster's
     /// `requirepass` also applies to a default user from the file.
-    pub(crate) fn is_unconfirmed(&self, users: &Users) -> bool {
-        let is_replicated = |name| name == DEFAULT_USER || !users.is_from_file(name);
-        self.knowledge == Knowledge::Unconfirmed
-            && self.user.as_ref().is_some_and(|user| is_replicated(user.name()))
+    pub(crate) fn is_reliable(&self, core: &Core) -> bool {
+        let is_own = |name| name != DEFAULT_USER && core.users.is_from_file(name);
+        self.is_confirmed
+            || self.user.as_ref().is_some_and(|user| is_own(user.name()))
+            // A node that waits for `CLUSTER MEET` is still a server of its own.
+            || matches!(core.absence(), Some(Absence::Unformed(_)))
     }
 
-    /// Returns how long ago the connection first waited for the node to learn the users.
-    pub(crate) fn time_waited(&mut self) -> Duration {
-        self.waiting_since.get_or_insert_with(Instant::now).elapsed()
+    /// Returns the [checksum](Users::checksum) that the leader must have to execute a request.
+    pub(crate) fn users_checksum(&self) -> u32 {
+        self.checksum
     }
 
     /// Checks that the user may run a command, whose number of arguments is valid, in a numbered
@@ -527,7 +472,7 @@ impl Login {
         denied.into()
     }
 
-    /// Keeps the login when passwords change, because this connection has changed the users itself.
+    /// Keeps the login when passwords change, because the client's own node has verified it.
     pub(crate) fn mark_verified(&mut self) {
         self.is_verified = true;
     }
@@ -535,38 +480,43 @@ impl Login {
     /// Acts as a user that the client's own node has authenticated and keeps checking.
     pub(crate) fn borrow_from_peer(&mut self, user: Arc<User>, client: &Client) {
         self.is_borrowed = true;
-        self.knowledge = Knowledge::Current;
+        self.checksum = 0;
         self.set(Some(user), client);
     }
 
     /// Picks up changes to the users. A connection whose user was deleted is closed, and one that
     /// has not authenticated becomes `default` if that needs no password.
     pub(crate) fn refresh(&mut self, users: &Users, client: &Client) {
+        // The lease and the checksum come before the lookup, so the user is at least that recent.
+        self.is_confirmed = users.are_confirmed();
         let version = users.version();
         let previous = std::mem::replace(&mut self.version, version);
+        let was_verified = self.is_verified && self.user.is_some();
         if previous == version || self.is_borrowed {
+            self.is_verified |= self.is_confirmed;
             return;
         }
-
-        // This comes before the lookup, so the user is at least as current as it says.
-        let local = lock(&users.local);
-        let was_verified = self.is_verified && previous >= local.joined_version;
-        self.knowledge = local.knowledge();
-        drop(local);
-        self.is_verified = was_verified || !self.is_early();
+        self.checksum = users.checksum();
 
         let is_valid = |old: &User, new: &User| was_verified || users.confirms_login(old, new);
         let user = match &self.user {
             None => users.anonymous(),
-            Some(user) => users.current(user).filter(|new| is_valid(user, new)).or_else(|| {
-                client.kill();
-                None
-            }),
+            Some(user) => users.current(user).filter(|new| is_valid(user, new)),
         };
+
+        // A client that has merely come too early may still send the right password.
+        let is_deleted = self.user.as_ref().is_some_and(|user| users.current(user).is_none());
+        if is_deleted {
+            client.kill();
+        } else if user.is_none() && self.user.is_some() {
+            client.is_known.store(false, Ordering::Relaxed);
+        }
         self.set(user, client);
+        self.is_verified |= was_verified;
     }
 
     pub(crate) fn set(&mut self, user: Option<Arc<User>>, client: &Client) {
+        self.is_verified = self.is_confirmed;
         self.description.take();
         client.is_known.fetch_or(user.is_some(), Ordering::Relaxed);
         client.identity().user.clone_from(&user);

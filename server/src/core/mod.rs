@@ -454,6 +454,7 @@ impl Core {
 
     /// Makes this server a member of a cluster.
     pub(crate) fn set_node(&self, node: Node) {
+        self.users.set_node(node.clone());
         assert!(self.node.set(node).is_ok(), "a server joins only one cluster");
     }
 

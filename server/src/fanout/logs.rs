@@ -26,6 +26,8 @@ pub(crate) enum Request {
     Denials,
     /// Empties the ACL log.
     ResetDenials,
+    /// Resets the counters of `INFO`.
+    ResetStatistics,
 }
 
 pub(super) fn answer(core: &Core, request: Request) -> Vec<u8> {
@@ -38,6 +40,7 @@ pub(super) fn answer(core: &Core, request: Request) -> Vec<u8> {
             core.stats.spikes().retain(|event, _| !events.contains(event));
         }
         Request::ResetDenials => core.users.log().clear(),
+        Request::ResetStatistics => core.stats.reset(),
     }
     Vec::new()
 }

@@ -97,7 +97,8 @@ pub(crate) async fn info_of_all_nodes(
 pub(crate) fn status(monitor: &Arc<Monitor>, context: &Context<'_>) -> Next {
     let monitor = monitor.clone();
     let is_tls = context.state.route.is_tls();
-    let user = context.state.login.user().cloned();
+    let login = &context.state.login;
+    let user = login.user().filter(|_| login.is_reliable(context.core)).cloned();
 
     let json = async move {
         let mut status = Snapshot::gather(&monitor).await.shown_to(user.as_deref());

@@ -58,6 +58,10 @@ impl Host for ServerHost {
         })
     }
 
+    fn users_checksum(&self) -> u32 {
+        self.server.upgrade().map_or(0, |server| server.users.checksum())
+    }
+
     fn is_paused(&self) -> bool {
         self.server.upgrade().is_some_and(|server| server.is_paused(true))
     }

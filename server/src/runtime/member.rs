@@ -10,29 +10,20 @@ use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 
 use super::start;
-use crate::cluster::users::{catch_up, take_users, users_for_map};
-use crate::cluster::{agreement, relay};
+use crate::cluster::{relay, users};
 use crate::connection::Server;
 use crate::core::Store;
 use crate::error::Result;
 use crate::replicaof::store::ownership;
 
-/// The interval at which the users in the map are compared with those in the first group.
-const USERS_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The interval at which a node whose users may be old checks whether it has caught up.
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval at which the feeds of spread keys are reviewed while the map does not change.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The interval at which a server without a cluster checks whether it should stop.
 const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Attaches a node that has belonged to a cluster before this start.
 pub(super) fn begin(server: &Arc<Server>) -> Result<()> {
-    // A node without a list is set up by commands, which cannot wait for the cluster's users.
-    if server.config().join.is_some() {
-        server.users.join_cluster();
-    }
-
     let forming = server.cluster.forming().expect("the server is a cluster node");
     forming.joining.wait(Duration::ZERO).map_or(Ok(()), |node| attach(server, node))
 }
@@ -56,9 +47,12 @@ pub(super) fn attach_when_joined(server: &Arc<Server>) -> Result<()> {
 ///
 /// If the directory holds a standalone store, or none of its replicas can be opened.
 fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
-    server.users.set_map_unconfirmed(true);
-    server.users.join_cluster();
     server.set_node(node.clone());
+    if let Some(map) = node.map() {
+        users::take(server, &map);
+        server.follow_cluster_settings();
+    }
+
     crate::backup::serve(&server.backups, &node);
     let config = server.config().clone();
     if server.needs_password() && !config.authenticates_peers() {
@@ -88,12 +82,7 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     if node.fenced().is_none() {
         hosted?;
     }
-    node.map().inspect(|map| take_users(server, &node, map));
-    let weak = Arc::downgrade(server);
-    agreement::attach(&server.core, &node, move || {
-        weak.upgrade().inspect(|server| server.follow_cluster_settings());
-    });
-    node.spawn(follow_map(Arc::downgrade(server), node.clone()));
+    users::attach(&server.core, &node);
     relay::listen(&server.cluster, &node);
     crate::cluster::lifecycle::watch(&server.cluster, &node);
     crate::clients::state::feeds::serve(&server.core, &node);
@@ -104,6 +93,9 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     crate::sentinel::attach(&server.core, &node);
     crate::cluster::moves::start(&server.cluster, &node);
     crate::cluster::moves::start_planner(&server.core, &node)?;
+
+    // This lets clients in, so it comes last.
+    node.spawn(follow_map(Arc::downgrade(server), node.clone()));
     Ok(())
 }
 
@@ -111,10 +103,11 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
 async fn follow_map(server: Weak<Server>, node: Node) {
     let mut maps = node.watch_map();
     let mut known = node.map();
-    let mut interval = CATCH_UP_INTERVAL;
+    let mut applied_version = 0;
     let mut feeds = Vec::new();
+    maps.mark_changed();
     loop {
-        let _ = tokio::time::timeout(interval, maps.changed()).await;
+        let _ = tokio::time::timeout(REVIEW_INTERVAL, maps.changed()).await;
         let Some(server) = server.upgrade() else { return };
         let Some(map) = node.map() else { continue };
         if let Some(before) = known.replace(map.clone()) {
@@ -125,25 +118,11 @@ async fn follow_map(server: Weak<Server>, node: Node) {
         }
         server.note_rules(&map);
         feeds.splice(.., server.message_feeds.followed.for_spread_keys(&server.core));
-        take_users(&server, &node, &map);
-        server.follow_cluster_settings();
 
-        if server.users.is_catching_up() {
-            // A newer map can have newer users, which must not wait for a leader.
-            tokio::select! {
-                () = catch_up(&server) => {}
-                _ = maps.changed() => maps.mark_changed(),
-            }
+        if map.version > applied_version && users::take(&server, &map) {
             server.follow_cluster_settings();
-        }
-        interval = if server.users.is_catching_up() { CATCH_UP_INTERVAL } else { USERS_INTERVAL };
-
-        let change = users_for_map(&server, &map).await;
-        drop(server);
-        if let Some(change) = change
-            && let Err(error) = node.change_map(change).await
-        {
-            tracing::debug!(%error, "cannot copy the users to the cluster map");
+            node.set_users_applied(map.version);
+            applied_version = map.version;
         }
     }
 }
@@ -162,13 +141,9 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
     };
     redis.is_replicated = true;
     redis.window = Some(Window::default());
-    let holds_users = database == DEFAULT_DATABASE && is_home;
     if let Some(server) = server.upgrade() {
-        // No client may reach a store before the users of the map apply.
-        server.node().inspect(|node| take_users(&server, node, map));
         server.note_rules(map);
         redis.broker = server.broker_of(&database);
-        redis.users = server.users.new_table();
         super::host::attach(&server, &redis, &database, id);
     }
 
@@ -188,9 +163,6 @@ fn host(server: &Weak<Server>, disk: &Arc<dyn Disk>, id: GroupId, map: &ClusterM
         let subscribed = redis.clone();
         group.on_missed_broadcast(move || subscribed.end_subscriptions());
 
-        if holds_users {
-            server.users.read_from(redis.clone());
-        }
         let dir = server.config().dir.clone();
         let redis = redis.clone();
         let database = database.clone();

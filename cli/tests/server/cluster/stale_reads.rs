@@ -33,9 +33,14 @@ fn a_pipeline_on_a_follower_reads_what_it_wrote() {
 #[test]
 #[ignore = "slow"]
 fn a_follower_serves_stale_reads_only_within_the_bound() {
-    let mut cluster = Cluster::start(3);
+    // Only the users of a node's own file keep their rights on it without a majority.
+    let mut cluster = Cluster::start_with(3, |_| "user = [\"local on nopass ~* +@all\"]");
     let at = follower(&cluster);
-    let mut strict = cluster.client(at);
+    let [mut strict, mut loose, mut other] = [at; 3].map(|index| cluster.client(index));
+    strict.run(&["auth local any"]);
+    loose.run(&["auth local any"]);
+    other.run(&["readonly"]);
+
     strict.await_answer("set colour blue", "OK");
     assert_eq!(strict.ask("get colour"), "blue");
     assert_eq!(strict.info("stale_reads"), 0, "no client sent READONLY");
@@ -44,7 +49,6 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
     strict.ask("config set stale-read-max-ms 600000");
     let setting = strict.ask("config get stale-read-max-ms");
     assert_eq!(setting, "stale-read-max-ms 600000");
-    let mut loose = cluster.client(at);
     assert_eq!(loose.ask("readonly"), "OK");
     loose.await_answer("get colour", "blue");
     await_true("a stale read", || {
@@ -59,6 +63,7 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
     // Each failing read first waits this long for an election.
     assert_eq!(strict.ask("config set write-timeout-ms 100"), "OK");
     strict.await_word("get colour", "CLUSTERDOWN");
+    other.await_word("get colour", "may be out of date");
     assert_eq!(loose.ask("get colour"), "blue");
     // Stale reads stop when the bound is exceeded or after `READWRITE`.
     strict.ask("config set stale-read-max-ms 1");

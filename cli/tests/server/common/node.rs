@@ -106,6 +106,11 @@ impl Node {
         self.launch(|_| {});
     }
 
+    /// Makes a node of a `Cluster` refuse requests as early as those of users do, from its next start.
+    pub(crate) fn use_default_write_timeout(&mut self) {
+        self.fixed_flags = "";
+    }
+
     /// Like `restart`, with other flags.
     pub(crate) fn restart_with(&mut self, flags: &str) {
         self.flags = flags.to_owned();

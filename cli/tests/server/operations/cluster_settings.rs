@@ -126,23 +126,19 @@ fn a_password_locks_all_nodes(front: &Fronted) {
 }
 
 fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted) {
-    // The node restarts with the users in its map, which may still have the previous password.
-    let version = |index: usize| front.cluster.status(index)["map_version"].as_u64().unwrap();
-    let newest = (0..4).map(version).max().unwrap();
-    await_true("the newest map", || version(1) >= newest);
-
     front.cluster.kill(1);
     let mut admin = front.client(0);
     admin.await_answer("config set requirepass tide hz 40", "OK");
     (0..4).for_each(|index| front.cluster.kill(index));
 
+    front.cluster.nodes[1].use_default_write_timeout();
     front.cluster.restart(1);
     let mut impatient = front.cluster.client(1);
-    impatient.check(&[("config set write-timeout-ms 1", "OK")]);
     for line in [
         "get key",
         "backup create stolen",
-        "config set hz 10 backup-to stolen",
+        "config set hz 10",
+        "shutdown",
         "member remove 3",
         "member set groups-per-node 2",
         "monitor",
@@ -151,7 +147,6 @@ fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted)
     }
     assert_has(front.client(1).ask("slowlog get"), "may be out of date");
     assert_has(impatient.ask("status"), "summary");
-    impatient.check(&[("config set write-timeout-ms 20000", "OK")]);
 
     let mut waiting = [front.client(1), front.cluster.client(1)].map(|mut client| {
         client.check(&[("ping", "PONG")]);

@@ -1,5 +1,7 @@
 //! Running the real binary as a service: settings, sockets, signals, secrets, TLS and users.
 
+#[cfg(feature = "tls")]
+mod access;
 mod attacks;
 mod audit;
 mod backups;

@@ -3,10 +3,10 @@
 use std::io::BufRead;
 
 use crate::cluster::harness::Cluster;
-use crate::common::client::{Client, encode, field};
+use crate::common::client::{Client, encode};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{await_answer, await_true, clean_command, is_available, run};
+use crate::common::process::{await_true, clean_command, is_available, run};
 
 const CREATE_ALICE: &str = "acl setuser alice on >wonder-land ~app:* +@read +set +acl|whoami";
 
@@ -81,16 +81,11 @@ fn a_stream_of_all_data_ends_when_its_user_loses_the_command() {
     }
 }
 
-/// Waits until the server has closed a connection.
-fn await_closed(client: &mut Client) {
-    client.await_word("ping", "no answer");
-}
-
 #[test]
 fn a_witness_requires_the_password_too() {
     let cluster = Cluster::launch(3, |index| if index == 2 { "witness = true" } else { "" });
     cluster.client(0).await_answer("acl setuser default >secret", "OK");
-    await_answer("the witness", || Some(cluster.client(2).ask("ping")), |it| it.contains("NOAUTH"));
+    cluster.client(2).check(&[("ping", "-NOAUTH")]);
 }
 
 /// Regression: such a node executed the writes of any client until it had caught up.
@@ -98,24 +93,8 @@ fn a_witness_requires_the_password_too() {
 #[ignore = "slow"]
 fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     let mut cluster = Cluster::start(3);
-    let mut admin = cluster.client(2);
-    admin.await_word("info replication", "map_version:");
-    let before = admin.info("map_version");
-    admin.await_answer("acl setuser default >secret", "OK");
-    await_true("the copy", || admin.info("map_version") != before);
-    let copied = admin.info("map_version");
+    cluster.client(2).await_answer("acl setuser default >secret", "OK");
 
-    // An empty disk gets its map from one of the other nodes, so they need the copy too.
-    for index in 0..2 {
-        await_true("the copy", || {
-            let mut peer = cluster.client(index);
-            peer.ask("auth default secret");
-            let info = peer.ask("info replication");
-            info.contains("map_version:") && field(&info, "map_version") >= copied
-        });
-    }
-
-    // Without a leader, the node cannot apply the change from its log.
     (0..3).for_each(|index| cluster.kill(index));
     cluster.restart(2);
     assert!(cluster.client(2).ask("ping").starts_with("-NOAUTH"));
@@ -130,7 +109,7 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     (0..2).for_each(|index| cluster.restart(index));
     for client in &mut early {
         assert_ne!(client.take().ok().as_deref(), Some("OK"));
-        await_closed(client);
+        client.await_word("ping", "NOAUTH");
     }
 }
 
@@ -144,14 +123,15 @@ fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
     cluster.client(0).await_answer("acl setuser default off", "OK");
     (0..2).for_each(|index| cluster.kill(index));
 
+    cluster.nodes[2].use_default_write_timeout();
     cluster.restart(2);
     let (mut idle, mut changer) = (cluster.client(2), cluster.client(2));
-    assert_eq!(idle.ask("config set write-timeout-ms 100"), "OK");
+    assert_eq!(idle.ask("ping"), "PONG");
     assert!(changer.ask("acl setuser eve").starts_with('-'));
 
     (0..2).for_each(|index| cluster.restart(index));
-    await_closed(&mut idle);
-    await_closed(&mut changer);
+    idle.await_word("ping", "NOAUTH");
+    changer.await_word("ping", "NOAUTH");
 }
 
 #[test]

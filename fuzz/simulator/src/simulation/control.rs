@@ -72,7 +72,28 @@ impl Simulation {
     pub(crate) fn start_control(&mut self, id: ReplicaId) -> CheckResult {
         let Some(map) = self.nodes[&id].controller().map(Controller::map) else { return Ok(()) };
         self.state.maps.adopted(NodeId::hosting(id), map)?;
-        self.step(id, Input::Map(map.clone()))
+        self.apply_map(id, map.clone())
+    }
+
+    /// Gives a map to a node's replica. Like a server, the node then applies the users in it, and
+    /// waits until it could acknowledge them to a client.
+    fn apply_map(&mut self, id: ReplicaId, map: Arc<ClusterMap>) -> CheckResult {
+        let version = map.version;
+        self.step(id, Input::Map(map))?;
+        self.control(id, ControlInput::UsersApplied(version))?;
+        self.control(id, ControlInput::AwaitUsers { token: version })
+    }
+
+    /// Checks the users of all nodes that would serve a client now.
+    fn check_leases(&self) -> CheckResult {
+        for (id, node) in &self.nodes {
+            if let Some(controller) = node.controller()
+                && controller.lease_end_us() > node.clock.steady_us(self.queue.now())
+            {
+                self.state.maps.check_lease(NodeId::hosting(*id), controller.map())?;
+            }
+        }
+        Ok(())
     }
 
     /// Passes the changes of role and the wishes of a replica to its controller.
@@ -93,9 +114,11 @@ impl Simulation {
 
     /// Delivers one input to a node's controller and handles all of its effects.
     pub(crate) fn control(&mut self, id: ReplicaId, input: ControlInput) -> CheckResult {
+        let Some(node) = self.nodes.get(&id) else { return Ok(()) };
+        let steady_us = node.clock.steady_us(self.queue.now());
         let Some(local) = self.local(id) else { return Ok(()) };
         let mut effects = ControlEffects::default();
-        let stepped = local.controller.step(input, &mut effects);
+        let stepped = local.controller.step(steady_us, input, &mut effects);
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "in its controller");
         }
@@ -111,6 +134,11 @@ impl Simulation {
             Err(error) => self.trace(|| format!("{id} cannot save its map: {error}")),
         }
 
+        for (version, _) in effects.results.iter().filter(|(_, result)| result.is_ok()) {
+            self.state.maps.acknowledge_users(*version);
+        }
+        self.check_leases()?;
+
         let messages = effects.messages.into_iter().map(|message| (message, false));
         let datagrams = effects.datagrams.into_iter().map(|datagram| (datagram, true));
         for ((to, bytes), is_datagram) in messages.chain(datagrams) {
@@ -121,7 +149,7 @@ impl Simulation {
             self.stats.maps_adopted += 1;
             self.state.maps.adopted(NodeId::hosting(id), &map)?;
             self.check_in_sync()?;
-            self.step(id, Input::Map(map))?;
+            self.apply_map(id, map)?;
         }
         if let Some(liveness) = effects.liveness {
             self.trace(|| format!("{id} sees {:?}", liveness.nodes));
@@ -168,12 +196,17 @@ impl Simulation {
         Ok(())
     }
 
-    /// Makes several nodes propose different changes at the same moment. Each gives a node a new
-    /// address for clients, which nothing in the simulation uses.
+    /// Makes several nodes propose different changes at the same moment. Each replaces the users,
+    /// or gives a node a new address for clients, which nothing in the simulation uses.
     pub(crate) fn propose_competing_changes(&mut self) -> CheckResult {
         for id in self.running() {
             if !self.is_ready(id) || self.random.chance(300) {
                 continue;
+            }
+            if let Some(controller) = self.nodes[&id].controller() {
+                let before = controller.map().users.clone();
+                let after = self.next_serial().to_le_bytes().to_vec();
+                self.suggest(id, MapChange::SetUsers { before, after })?;
             }
             for _ in 0..=self.random.below(3) {
                 let address = format!("client-{}:1", self.next_serial());

@@ -21,7 +21,7 @@ use strandline_engine::{Db, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId,
-    Formats, GroupPlan, MAP_LOCK_FILE, MapChange, Placement, Rules,
+    Formats, GroupPlan, MAP_LOCK_FILE, MapChange, Placement, Rules, USERS_HEADER,
 };
 use strandline_replication::{ReplicaId, found_group, restored_directory, stored_replica};
 
@@ -132,7 +132,8 @@ impl Directory {
                 (own, self.bring_data(map, own, &holders, local)?, "founded")
             }
             Outcome::Founded(own, map, _) => {
-                (own, ClusterMap { formats: Formats::of(ClusterVersion::NEWEST), ..map }, "founded")
+                let formats = Formats::of(ClusterVersion::NEWEST);
+                (own, ClusterMap { formats, users: USERS_HEADER.to_vec(), ..map }, "founded")
             }
             Outcome::Admitted(own, map) if contents.part.is_some() => {
                 self.bring_part(&map, own)?;

@@ -10,6 +10,7 @@
 mod attempt;
 pub(super) mod codec;
 mod file;
+mod lease;
 mod queue;
 #[cfg(test)]
 mod tests;
@@ -24,8 +25,9 @@ use strandline_disk::{Disk, canary};
 use self::attempt::{Attempt, Progress};
 use self::codec::{Envelope, Message, Value};
 use self::file::{MapFile, Record};
+use self::lease::{Lease, ends_confirmations};
 use self::queue::{CHANGES_MAX, Queue};
-use super::detector::{Detector, HEARTBEAT_US};
+use super::detector::{Detector, HEARTBEAT_US, Heartbeat};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
 use super::{
     ClusterMap, ClusterVersion, DirectoryId, Formats, Health, Liveness, MapChange, MapError,
@@ -120,6 +122,14 @@ pub enum ControlInput {
     },
     /// This node leads a group in the given term, or no longer leads it.
     Leading(GroupId, Option<Term>),
+    /// The program enforces the users of this version of the map, or of a later one.
+    UsersApplied(u64),
+    /// Waits until no node with a [lease](Controller::lease_end_us) has older users than this node's
+    /// map. That takes a round trip if all nodes answer, and 3 s otherwise.
+    AwaitUsers {
+        /// Identifies the request in [`ControlEffects::results`].
+        token: u64,
+    },
 }
 
 /// The work that a step leaves for the driver, which must empty every field.
@@ -169,7 +179,7 @@ struct Timers {
 /// let mut controller = Controller::create(disk, "/node".as_ref(), config, nodes.own, directory, first)?;
 ///
 /// let change = MapChange::add_node(&NodeInfo::parse_peer("2=localhost:7102")?);
-/// controller.step(ControlInput::Change { token: 1, change }, &mut ControlEffects::default())?;
+/// controller.step(0, ControlInput::Change { token: 1, change }, &mut ControlEffects::default())?;
 /// assert_eq!(controller.map().version, 2);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -181,6 +191,7 @@ pub struct Controller {
     /// The map in `file`.
     map: Arc<ClusterMap>,
     detector: Detector,
+    lease: Lease,
     liveness: Arc<Liveness>,
     queue: Queue,
     /// Removals, with their tokens, that wait until the detector has an opinion of every node.
@@ -249,6 +260,7 @@ impl Controller {
             map: Arc::from(file.get().map.clone()),
             file,
             detector: Detector::new(node, nonce),
+            lease: Lease::new(node, nonce),
             liveness: Arc::default(),
             queue: Queue::default(),
             early_removals: Vec::new(),
@@ -295,14 +307,28 @@ impl Controller {
         self.file.get().acceptor.promised()
     }
 
+    /// The time until which the users that the program has [applied](ControlInput::UsersApplied)
+    /// contain every [acknowledged](ControlInput::AwaitUsers) change, on the clock of
+    /// [`step`](Self::step). It is 0 until a majority of the acceptors have confirmed them.
+    pub fn lease_end_us(&self) -> u64 {
+        self.lease.end_us()
+    }
+
     /// Handles one input and adds its consequences to `effects`. It may wait for an fsync.
+    /// `steady_us` is the time on a monotonic clock that keeps running while the process is paused.
     ///
     /// # Errors
     ///
     /// [`Error::Message`] if a message was rejected, [`Error::Identity`] if a peer has the map of
     /// another cluster, and the disk's error if the file cannot be saved. The controller keeps
     /// working after any error, and the effects are valid.
-    pub fn step(&mut self, input: ControlInput, effects: &mut ControlEffects) -> Result<()> {
+    pub fn step(
+        &mut self,
+        steady_us: u64,
+        input: ControlInput,
+        effects: &mut ControlEffects,
+    ) -> Result<()> {
+        self.lease.advance(steady_us, &self.map);
         let mut result = self.handle(input, effects);
         if self.detector.review(self.now_us) {
             // The other nodes need this node's opinion to declare a peer down.
@@ -314,6 +340,8 @@ impl Controller {
             result = result.and(self.deliver(own, own, message, effects));
             self.run_proposer(effects);
         }
+
+        self.lease.review(&self.map, self.newest(), &self.detector, effects);
         self.publish_liveness(effects);
         result
     }
@@ -354,6 +382,12 @@ impl Controller {
                 let result = self.force(map, effects);
                 effects.results.push((token, result));
             }
+            ControlInput::UsersApplied(version) => {
+                if self.lease.set_applied(version) {
+                    self.send_heartbeats(effects);
+                }
+            }
+            ControlInput::AwaitUsers { token } => self.lease.add_waiter(token, effects),
             ControlInput::Leading(group, term) => {
                 if self.detector.set_leading(group, term) {
                     // Clients are routed by this, so it should not wait for a datagram.
@@ -381,6 +415,9 @@ impl Controller {
             self.send_heartbeats(effects);
             self.register_directory();
             self.activate_version();
+
+            // The leases would end before `maintain` takes over from a proposer that has failed.
+            self.must_finish |= self.lease.is_running_out() && self.newest() > Some(self.version());
         }
         if is_due(&mut self.due.spread, now_us, SPREAD_US) {
             let behind = self.detector.peers().filter(|peer| self.detector.may_lack_map(*peer));
@@ -677,6 +714,13 @@ impl Controller {
         })
     }
 
+    /// The version that a map needs in order to be confirmed by this node, if it is an acceptor.
+    fn newest(&self) -> Option<u64> {
+        let accepted = self.file.get().acceptor.accepted();
+        let is_in_doubt = accepted.is_some_and(|next| ends_confirmations(&self.map, &next.value));
+        self.is_acceptor().then(|| self.version() + u64::from(is_in_doubt))
+    }
+
     fn watch_nodes(&mut self) {
         let nodes = self.map.nodes.keys().copied().collect();
         self.detector.watch(&nodes, self.version(), self.now_us);
@@ -699,8 +743,10 @@ impl Controller {
         let heartbeat = self.detector.next_heartbeat();
         let from = self.own;
         for to in self.detector.peers() {
+            let lease = self.lease.report(self.detector.latest(to), self.newest());
             let encode = |wants_reply| {
-                let message = Message::Heartbeat { heartbeat: heartbeat.clone(), wants_reply };
+                let heartbeat = Heartbeat { lease, ..heartbeat.clone() };
+                let message = Message::Heartbeat { heartbeat, wants_reply };
                 (to, codec::encode(&Envelope { from, to, message }))
             };
             let datagram = encode(false);
@@ -716,7 +762,8 @@ impl Controller {
     }
 
     fn send_heartbeat(&mut self, to: NodeId, wants_reply: bool, effects: &mut ControlEffects) {
-        let heartbeat = self.detector.next_heartbeat();
+        let lease = self.lease.report(self.detector.latest(to), self.newest());
+        let heartbeat = Heartbeat { lease, ..self.detector.next_heartbeat() };
         self.send(to, to, Message::Heartbeat { heartbeat, wants_reply }, effects);
     }
 

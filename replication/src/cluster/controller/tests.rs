@@ -6,7 +6,7 @@ use strandline_disk::SimulatedDisk;
 
 use super::*;
 use crate::cluster::RecoveryPlan;
-use crate::cluster::detector::Heartbeat;
+use crate::cluster::detector::LeaseReport;
 use crate::cluster::nodes::{NodeInfo, numbered};
 use crate::cluster::paxos::Proposal;
 use crate::cluster::{Leader, MapError, SlotSet};
@@ -30,6 +30,7 @@ struct Cluster {
     results: BTreeMap<u64, Outcome>,
     errors: Vec<Error>,
     counter: u64,
+    now_us: u64,
 }
 
 fn info(id: u64) -> NodeInfo {
@@ -53,6 +54,7 @@ impl Cluster {
             results: BTreeMap::new(),
             errors: Vec::new(),
             counter: 0,
+            now_us: 0,
         }
     }
 
@@ -102,7 +104,7 @@ impl Cluster {
         while let Some((id, input)) = queue.pop_front() {
             let Some(controller) = self.running.get_mut(&id) else { continue };
             let mut effects = ControlEffects::default();
-            self.errors.extend(controller.step(input, &mut effects).err());
+            self.errors.extend(controller.step(self.now_us, input, &mut effects).err());
             if let Some(map) = effects.map {
                 assert_eq!(*self.chosen.entry(map.version).or_insert(map.clone()), map);
             }
@@ -123,6 +125,7 @@ impl Cluster {
 
     fn run(&mut self, ms: u64) {
         for _ in 0..ms * 1000 / TICK_US {
+            self.now_us += TICK_US;
             for id in self.running.keys().copied().collect::<Vec<_>>() {
                 self.step(id, ControlInput::Tick);
             }
@@ -149,6 +152,34 @@ impl Cluster {
 
     fn add(&mut self, via: u64, id: u64) -> Outcome {
         self.change(via, MapChange::add_node(&info(id)))
+    }
+
+    /// Like `run`, with programs that apply each map.
+    fn serve(&mut self, ms: u64) {
+        for _ in 0..ms / 10 {
+            for id in self.running.keys().copied().collect::<Vec<_>>() {
+                self.step(id, ControlInput::UsersApplied(self.map(id).version));
+            }
+            self.run(10);
+        }
+    }
+
+    /// Changes the users through node 1, and returns the milliseconds until that is acknowledged.
+    fn revoke(&mut self) -> u64 {
+        let after = self.counter.to_le_bytes().to_vec();
+        self.change(1, MapChange::SetUsers { before: self.map(1).users.clone(), after }).unwrap();
+
+        let began_us = self.now_us;
+        self.step(1, ControlInput::AwaitUsers { token: 0 });
+        while self.results.remove(&0).is_none() {
+            self.serve(10);
+        }
+        (self.now_us - began_us) / 1000
+    }
+
+    fn lease_holders(&self) -> Vec<u64> {
+        let holders = self.running.iter().filter(|(_, one)| one.lease_end_us() > self.now_us);
+        holders.map(|(id, _)| *id).collect()
     }
 
     fn map(&self, id: u64) -> Arc<ClusterMap> {
@@ -339,7 +370,7 @@ fn a_map_from_a_separate_recovery_is_not_adopted() {
     for (id, other) in [(1, 2), (2, 1)] {
         let input = ControlInput::Learned(Box::new((*cluster.map(other)).clone()));
         let mut effects = ControlEffects::default();
-        let _ = cluster.running.get_mut(&id).unwrap().step(input, &mut effects);
+        let _ = cluster.running.get_mut(&id).unwrap().step(cluster.now_us, input, &mut effects);
         assert_eq!(effects.is_superseded, id == 1);
     }
 }
@@ -404,6 +435,13 @@ fn samples() -> Vec<Vec<u8>> {
         leads: BTreeMap::from([(1, Term(5))]),
         supported: ClusterVersion(3),
         required: ClusterVersion(2),
+        lease: LeaseReport {
+            sent_us: 7,
+            echo: Some(6),
+            newest: Some(2),
+            age_us: Some(4),
+            applied_version: 1,
+        },
     };
     let promise = Reply::Promise { ballot, accepted: Some(proposal.clone()) };
     let messages = [
@@ -415,6 +453,76 @@ fn samples() -> Vec<Vec<u8>> {
     ];
     let encode = |message| codec::encode(&Envelope { from: NodeId(2), to: NodeId(1), message });
     messages.into_iter().map(encode).collect()
+}
+
+#[test]
+fn a_change_of_the_users_waits_only_for_the_leases_of_silent_nodes() {
+    let mut cluster = Cluster::founded(5);
+    cluster.serve(500);
+    assert_eq!(cluster.revoke(), 10);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+
+    // The two nodes of the minority still hear each other.
+    cluster.drops = Box::new(|from, to, _| (from > 3) != (to > 3));
+    assert_eq!(cluster.revoke(), 3000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
+
+    // Neither heartbeats nor the map are enough, until the program has applied it.
+    cluster.drops = Box::new(|_, _, message| matches!(message, Message::Chosen(_)));
+    cluster.serve(500);
+    cluster.drops = Box::new(|_, _, _| false);
+    cluster.run(1000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
+    cluster.serve(10);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_node_that_reaches_only_one_other_keeps_its_lease() {
+    let mut cluster = Cluster::founded(5);
+    cluster.drops = Box::new(|from, to, _| from.max(to) == 5 && from.min(to) != 1);
+    cluster.serve(5000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn acceptors_that_have_not_learnt_the_outcome_do_not_confirm_the_old_users() {
+    let mut cluster = Cluster::founded(3);
+    cluster.serve(500);
+    cluster.drops = Box::new(|from, _, message| match message {
+        Message::Request { .. } => from != 1,
+        _ => matches!(message, Message::Chosen(_)),
+    });
+    cluster.revoke();
+    assert_eq!(cluster.lease_holders(), [1]);
+}
+
+#[test]
+fn the_death_of_a_proposer_costs_no_lease() {
+    let mut cluster = Cluster::founded(3);
+    cluster.serve(500);
+    cluster.drops = Box::new(|from, _, message| from == 1 && matches!(message, Message::Chosen(_)));
+    cluster.change(1, MapChange::SetUsers { before: Vec::new(), after: vec![1] }).unwrap();
+    cluster.crash(1);
+
+    for _ in 0..500 {
+        cluster.serve(10);
+        assert_eq!(cluster.lease_holders(), [2, 3]);
+    }
+}
+
+#[test]
+fn a_change_of_the_users_outlasts_the_lease_of_a_removed_node() {
+    let mut cluster = Cluster::founded(3);
+    cluster.add(1, 4).unwrap();
+    cluster.admit(1, 4);
+    cluster.serve(500);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4]);
+
+    cluster.drops = Box::new(|_, to, _| to == 4);
+    cluster.change(1, MapChange::RemoveNode(NodeId(4))).unwrap();
+    cluster.revoke();
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
 }
 
 #[test]
@@ -452,7 +560,7 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
             ControlInput::Tick,
         ];
         for input in inputs {
-            let _ = controller.step(input, &mut ControlEffects::default());
+            let _ = controller.step(0, input, &mut ControlEffects::default());
         }
         for database in controller.map().databases.values() {
             assert!(database.slots.assigned().is_subset(&SlotSet::all()));
@@ -469,7 +577,7 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
     for _ in 0..1_000_000 / TICK_US {
         let mut effects = ControlEffects::default();
         let controller = cluster.running.get_mut(&50).unwrap();
-        controller.step(ControlInput::Tick, &mut effects).unwrap();
+        controller.step(cluster.now_us, ControlInput::Tick, &mut effects).unwrap();
         assert_eq!(effects.messages, [], "a quiet cluster needs no TCP");
         for (to, payload) in effects.datagrams {
             count += 1;

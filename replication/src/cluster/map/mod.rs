@@ -66,8 +66,8 @@ pub struct ClusterMap {
     /// All replication groups.
     #[serde(with = "group_ids::keys")]
     pub groups: BTreeMap<GroupId, GroupPlan>,
-    /// The server's access control list, for nodes that do not read it from a group's state. The
-    /// bytes contain password hashes, and must not be displayed.
+    /// The server's users and settings, after [`USERS_HEADER`]. The bytes contain password hashes,
+    /// and must not be displayed.
     pub users: Vec<u8>,
     /// The highest node id ever used. An unlisted node with a lower id may not join.
     pub last_node: u64,
@@ -82,6 +82,10 @@ pub struct ClusterMap {
     /// The cluster version.
     pub formats: Formats,
 }
+
+/// Starts [`ClusterMap::users`]. Without it, the server has yet to move them into the map from the
+/// data with which the cluster was founded.
+pub const USERS_HEADER: &[u8] = b"SLU2";
 
 /// The settings of automatic repair and balancing, which all nodes share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,5 @@
-//! The replicated users and the settings of a cluster, which are part of the machine's state.
+//! The stored users, and the settings of a cluster. They are in the cluster map, or in the machine's
+//! state on a standalone server.
 //!
 //! The table is encoded as a 32-bit little-endian length and that many bytes of text. That has one
 //! line per user, `created name rule ...`, and then one per setting, `set name stamp value`. It
@@ -136,7 +137,7 @@ impl UserTable {
 
     /// Applies the request with this `opcode` to the encoded table `before`, and returns the new
     /// encoding. `version` dates a new user or setting. It is the stamp of the machine state, or
-    /// the version of the cluster map, in which a sharded cluster keeps its users.
+    /// the time in a cluster.
     ///
     /// # Errors
     ///
@@ -233,11 +234,6 @@ impl SharedUsers {
     /// Returns the current table.
     pub fn table(&self) -> UserTable {
         self.table.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Creates an empty table whose changes increase `version`.
-    pub fn counting(version: Arc<AtomicU64>) -> Self {
-        Self { table: RwLock::default(), version }
     }
 
     /// Returns a counter that increases after each change, so that a connection can cache its user.

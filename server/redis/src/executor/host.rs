@@ -30,6 +30,11 @@ pub trait Host: Send + Sync {
         None
     }
 
+    /// Returns the checksum of the cluster's users on this node, or 0 if it is standalone.
+    fn users_checksum(&self) -> u32 {
+        0
+    }
+
     /// Returns whether `CLIENT PAUSE` holds back writes at present.
     fn is_paused(&self) -> bool {
         false

@@ -81,6 +81,13 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Appends to `entry` the round that gives a closed store this encoded `table` of users.
+    pub fn push_users_round(&self, table: &[u8], entry: &mut Vec<u8>) {
+        let counters = self.published.counters();
+        round::begin(entry, counters.round + 1);
+        Change::Users(counters.stamp, table).push(entry);
+    }
+
     /// Creates the state of a group of a sharded database. It has no slots until its log
     /// [grants](crate::slots::Step::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {

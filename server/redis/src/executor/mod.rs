@@ -653,6 +653,12 @@ impl RedisExecutor {
             return Ok(Some(Stop::Paused));
         }
 
+        // The sender's lease does not cover a request that was delayed, or a clock that has stopped.
+        let users = request.envelope.users;
+        if users != 0 && users != self.draft.shared.host().users_checksum() {
+            return Ok(Some(Stop::OtherUsers));
+        }
+
         let ticket = request.envelope.ticket;
         let args = request.args;
         let reply = &mut Reply::new(replies, request.protocol);

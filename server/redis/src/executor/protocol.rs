@@ -113,6 +113,9 @@ pub enum Stop {
     /// Nothing was executed, because other requests hold the leader's [memory](crate::memory). Send
     /// it again soon, or it is overtaken.
     MemoryBusy,
+    /// Nothing was executed, because the sender has checked the permissions against other users than
+    /// the leader has. Check them again when both have the same.
+    OtherUsers,
 }
 
 impl Stop {
@@ -128,6 +131,7 @@ impl Stop {
             Self::Paused => replies.push(b'P'),
             Self::Congested => replies.push(b'W'),
             Self::MemoryBusy => replies.push(b'M'),
+            Self::OtherUsers => replies.push(b'U'),
         }
     }
 
@@ -144,6 +148,7 @@ impl Stop {
             [.., b'P'] => (Self::Paused, 1),
             [.., b'W'] => (Self::Congested, 1),
             [.., b'M'] => (Self::MemoryBusy, 1),
+            [.., b'U'] => (Self::OtherUsers, 1),
             _ => return None,
         };
         replies.truncate(replies.len() - len);

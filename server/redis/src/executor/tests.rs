@@ -117,6 +117,19 @@ fn a_full_window_stops_only_the_requests_that_publish() {
 }
 
 #[test]
+fn a_request_that_other_users_have_allowed_is_sent_back() {
+    let mut stale = Vec::new();
+    let header = EntryHeader::of_kind(EntryKind::COMMAND);
+    let envelope = Envelope { users: 7, ..Envelope::internal(OPCODE_COMMAND) };
+    crate::request::encode(&mut stale, &header, envelope, [&b""[..], b"incr", b"n"].into_iter());
+
+    let mut fixture = Fixture::default();
+    let mut replies = fixture.submit(&[stale, request("incr n")]);
+    assert_eq!(Stop::take(&mut replies), Some(Stop::OtherUsers));
+    check(&mut fixture, &[("get n", "$-1")]);
+}
+
+#[test]
 fn a_panic_undoes_only_its_request() {
     let mut fixture = with_scripts();
     let lines = ["incr n", "eval panic 0", "incr n", "evalsha x 0", "incr n"];

@@ -52,9 +52,12 @@ impl ClientState {
     /// Returns whether the user may still use all subscribed channels, and `MONITOR` if that is on.
     /// This must hold whenever messages are taken from the queue.
     pub(crate) fn may_receive_messages(&mut self, core: &Core, client: &Client) -> bool {
-        let ClientState { session, login, .. } = self;
+        let ClientState { session, login, is_sentinel, .. } = self;
         let Some(subscriber) = &session.subscriber else { return true };
         login.refresh(&core.users, client);
+        if !login.is_reliable(core) && !*is_sentinel && subscriber.queued_len() > 0 {
+            return false;
+        }
         if session.checked_version == login.changes() {
             return true;
         }

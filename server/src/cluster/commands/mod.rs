@@ -19,17 +19,19 @@ mod transfer;
 use std::sync::Arc;
 use std::time::Instant;
 
-use strandline_node::{Node, NodeId};
+use strandline_node::{Node, NodeId, clock};
 use strandline_redis::acl::UserTable;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::Failure;
 use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
-use strandline_replication::cluster::{ChangeError, ClusterMap, MapChange, SLOT_COUNT};
+use strandline_replication::cluster::{
+    ChangeError, ClusterMap, MapChange, SLOT_COUNT, USERS_HEADER,
+};
 
 use crate::clients::{Context, coded_error, error};
 use crate::cluster::state::ClusterState;
-use crate::cluster::users::take_users;
+use crate::cluster::users;
 use crate::core::Core;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
@@ -89,18 +91,19 @@ pub(crate) async fn change_users(core: &Core, opcode: u16, args: Args<'_>) -> Re
         // The change itself does not matter. It returns the newest map.
         let map = change_map(node, MapChange::ReviewAcceptors).await?;
         let before = map.users.clone();
+        let table = users::table_in(&map).ok_or_else(|| coded_error(users::NOT_IMPORTED))?;
+
+        // Unlike the version of the map, the time does not start again after a restore.
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-        let after = UserTable::edit(&before, map.version + 1, opcode, args, &mut reply)?;
+        let table = UserTable::edit(table, clock::now_us(), opcode, args, &mut reply)?;
+        let after = [USERS_HEADER, &table].concat();
 
         match node.change_map(MapChange::SetUsers { before, after }).await {
             // Another change came first, as when many clients start and send `CONFIG SET`.
             Err(strandline_node::Error::Map(ChangeError::Refused(_)))
                 if Instant::now() < deadline => {}
-            changed => {
-                take_users(core, node, &*changed.map_err(map_failure)?);
-                return Ok(bytes);
-            }
+            changed => return changed.map(|_| bytes).map_err(map_failure),
         }
     }
 }

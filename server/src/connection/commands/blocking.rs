@@ -433,6 +433,7 @@ async fn await_entries(
         while connection.server.is_paused(false) {
             connection.sit_out_pause().await;
         }
+        connection.server.users.await_confirmation().await;
         let end = reason_to_end(connection, ticket, command, deadline);
         if let Some(End::Error(text)) = end {
             return Err(text);
@@ -472,7 +473,12 @@ async fn await_entries(
         // As in Redis, a value of another type is an error only before the wait begins.
         let is_replaced = input_len_max.is_some() && reply.starts_with(b"-WRONGTYPE");
         if !is_null(&reply) && !is_replaced {
-            return Ok(Some(reply));
+            let is_allowed = connection.state.login.is_reliable(&connection.server);
+            return if is_allowed {
+                Ok(Some(reply))
+            } else {
+                Err(super::users::UNCONFIRMED.into())
+            };
         }
         if end.is_some() {
             return Ok(Some(connection.encode_reply(|reply| reply.null_array())));
@@ -495,7 +501,7 @@ async fn wait_for_change(
     deadline: Option<Instant>,
     input_len_max: usize,
 ) -> bool {
-    if !connection.take_messages()
+    if !connection.take_messages().await
         || connection.send().await.is_err()
         || connection.stream.has_closed().await
     {

@@ -529,7 +529,7 @@ async fn forward_blocking(
             () = connection.count_while_blocked() => connection.evict_blocked().await,
             () = tokio::time::sleep(blocking::CHECK_INTERVAL) => {}
         }
-        if !connection.take_messages() || connection.send().await.is_err() {
+        if !connection.take_messages().await || connection.send().await.is_err() {
             connection.close().await;
         }
     };

@@ -60,6 +60,10 @@ pub(crate) async fn execute_on_all_nodes(
             None => return execute_here(server, id, context, args, reply),
         },
 
+        ("config", b"resetstat", 2) => {
+            execute_here(server, id, context, args, reply)?;
+            logs::reset_others(core, Request::ResetStatistics).await?;
+        }
         ("slowlog", b"reset", 2) => {
             execute_here(server, id, context, args, reply)?;
             logs::reset_others(core, Request::ResetSlowCommands).await?;

@@ -13,7 +13,6 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Budget;
 
 use crate::clients::{Context, Next, Result, error};
-use crate::cluster::agreement;
 use crate::config::{self, ConfigError, Deployment, Effect, Origin, Owner};
 use crate::connection::Server;
 use crate::core::Absence;
@@ -38,9 +37,6 @@ pub(super) fn config(
             return set(server, args, is_for_all, reply);
         }
         (b"unset", 3..) => return unset(context, args),
-        (b"resetstat", 2) if is_for_all => {
-            return Ok(Next::ok_later(agreement::reset_statistics(server.core.clone())));
-        }
         (b"resetstat", 2) => {
             server.stats.reset();
             reply.ok();
@@ -89,7 +85,6 @@ const HIDDEN: [&str; 1] = ["key-load-delay"];
 const FOLLOWS: [&str; 2] = ["replicaof", "slaveof"];
 
 fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
-    server.follow_cluster_settings();
     let config = server.config();
     let known = config.all().map(|(name, value, _)| match config.password_hash() {
         Some(hash) if name == REQUIREPASS => (name, hash.to_owned()),
@@ -142,7 +137,6 @@ fn set(server: &Server, args: Args<'_>, is_for_all: bool, reply: &mut Reply<'_>)
     // A node that waits for `CLUSTER MEET` is still a server of its own.
     let is_in_cluster = server.config().deployment() == Deployment::Cluster
         && !matches!(server.absence(), Some(Absence::Unformed(_)));
-    server.follow_cluster_settings();
     let is_replicated =
         |name: &str| is_for_all || is_in_cluster && name.eq_ignore_ascii_case(REQUIREPASS);
     let (replicated, own): (Vec<_>, Vec<_>) =

@@ -15,6 +15,8 @@ pub(crate) enum Fault {
     FullDisk,
     Behind,
     NoLeader,
+    /// The node has no lease on the users.
+    Unconfirmed,
 }
 
 impl Fault {
@@ -26,6 +28,7 @@ impl Fault {
             Fault::FullDisk => "this node has fallen behind, because its disk is full",
             Fault::Behind => "this node is far behind its leader",
             Fault::NoLeader => "this node knows no leader, or cannot reach it",
+            Fault::Unconfirmed => "no majority confirms the users and settings of this node",
         }
     }
 }

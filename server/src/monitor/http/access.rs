@@ -42,6 +42,11 @@ pub(super) async fn require(
     next: Next,
 ) -> Response {
     let monitor = &site.monitor;
+
+    // A node that is cut off must still say so, but shows nobody the names of keys.
+    let is_confirmed = monitor.core.users.await_confirmation().await;
+    let reader = |user: Option<Arc<User>>| Reader(user.filter(|_| is_confirmed));
+
     let headers = request.headers();
     let is_open = allows_open_access(&monitor.core.config()) && !monitor.core.needs_password();
 
@@ -50,7 +55,7 @@ pub(super) async fn require(
     let logs_in = anonymous.is_none() && headers.contains_key(AUTHORIZATION);
     let is_local = !site.is_public && names_this_machine(headers);
     if is_open || is_local && !logs_in {
-        request.extensions_mut().insert(Reader(anonymous));
+        request.extensions_mut().insert(reader(anonymous));
         return next.run(request).await;
     }
     if !headers.contains_key(AUTHORIZATION) {
@@ -62,7 +67,7 @@ pub(super) async fn require(
     tokio::time::sleep(delay).await;
     match verdict {
         Verdict::Accepted => {
-            request.extensions_mut().insert(Reader(user));
+            request.extensions_mut().insert(reader(user));
             next.run(request).await
         }
         // This machine may read the pages anyway.

@@ -5,7 +5,8 @@
 //! node's replica lags. It needs no log entry, and wakes no idle group.
 //!
 //! A group *fails* on a node if its leader does not answer, or if the node's clients depend on a
-//! replica with a [`Fault`]. The node is *impaired* if some groups fail, and:
+//! replica with a [`Fault`]. The node is *impaired* if its users are not confirmed, or if some
+//! groups fail, and:
 //!
 //! - those are all groups, or
 //! - it reaches only a minority of the nodes, or
@@ -136,11 +137,14 @@ impl Judge {
         let failing: BTreeSet<u64> = faults.keys().map(|group| group.0).collect();
         let others = answers.values().filter_map(|answer| answer.failing.as_ref());
         let is_minority = 2 * (answers.len() + 1) < map.nodes.len();
-        let is_impaired = is_impaired(&failing, map.groups.len(), is_minority, others);
+        let is_confirmed = core.users.are_confirmed();
+        let is_impaired =
+            !is_confirmed || is_impaired(&failing, map.groups.len(), is_minority, others);
 
         self.has_served |= !is_impaired;
         self.impaired = if is_impaired { self.impaired + passed } else { Duration::ZERO };
-        let fault = faults.into_values().next().unwrap_or(Fault::NoLeader);
+        let otherwise = if is_confirmed { Fault::NoLeader } else { Fault::Unconfirmed };
+        let fault = faults.into_values().next().unwrap_or(otherwise);
         let fault = (self.impaired >= self.hold || !self.has_served).then_some(fault);
         Service { is_hung, fault, failing: Some(failing) }
     }

@@ -314,6 +314,7 @@ impl Snapshot {
         let shutdown = &monitor.core.shutdown;
         let is_leaving = own.mode == Mode::Draining || shutdown.is_asked() || shutdown.is_removed();
         let is_outside = is_leaving || self.absence.is_some();
+        let outside = fails(is_outside, "this node is not a member, or is leaving");
         let copying = fails(is_copying, "this node is copying its data or has lost its primary");
 
         [
@@ -323,7 +324,7 @@ impl Snapshot {
             ("leader", fails(is_unknown, Fault::NoLeader.text()).or(has(Fault::NoLeader))),
             ("data", copying.or(has(Fault::Behind))),
             ("start", fails(is_behind, "this node has not caught up since it started")),
-            ("membership", fails(is_outside, "this node is not a member, or is leaving")),
+            ("membership", outside.or(has(Fault::Unconfirmed))),
         ]
     }
 }

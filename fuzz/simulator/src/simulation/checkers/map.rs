@@ -1,5 +1,6 @@
 //! Checks that a version of the cluster map never has two values, and that acceptors keep their
-//! promises, including across restarts.
+//! promises, including across restarts. Also checks that no node has a lease on users that an
+//! acknowledged change has replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ pub struct Maps {
     versions: BTreeMap<u64, (NodeId, Arc<ClusterMap>)>,
     /// The version that each directory knew last, and its promise for the next one.
     promises: BTreeMap<DirectoryId, (u64, Ballot)>,
+    /// The newest version whose users have been acknowledged.
+    acknowledged: u64,
 }
 
 impl Maps {
@@ -54,6 +57,31 @@ impl Maps {
         } else {
             return Ok(());
         };
+        Err(Violation::new(Checker::Map, reason))
+    }
+
+    /// Records that the users of `version` have been acknowledged.
+    pub fn acknowledge_users(&mut self, version: u64) {
+        self.acknowledged = self.acknowledged.max(version);
+    }
+
+    /// Checks the `map` of a node that has a lease.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it lacks an acknowledged change, unless a recovery has overruled the acceptors.
+    pub fn check_lease(&self, node: NodeId, map: &ClusterMap) -> CheckResult {
+        let version = self.acknowledged;
+        let is_stale = map.version < version && self.versions[&version].1.users != map.users;
+        if !is_stale || self.newest().is_some_and(|newest| !newest.recoveries_ms.is_empty()) {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "node {node} has a lease on the users of map {}, but those of map {version} have been \
+             acknowledged",
+            map.version
+        );
         Err(Violation::new(Checker::Map, reason))
     }
 

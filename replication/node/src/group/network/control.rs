@@ -61,6 +61,7 @@ pub(super) enum Request {
     Change(MapChange, oneshot::Sender<ChangeResult>),
     Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
     RaiseVersion(oneshot::Sender<ChangeResult>),
+    AwaitUsers(oneshot::Sender<ChangeResult>),
     Locate(Sighting),
     Fence { is_permanent: bool },
     Stop,
@@ -77,6 +78,7 @@ impl Request {
             Request::Step(ControlInput::Suggest(_))
             | Request::Change(..)
             | Request::RaiseVersion(_)
+            | Request::AwaitUsers(_)
             | Request::Locate(_) => REQUEST_COST,
             Request::Step(_) | Request::Force(..) | Request::Fence { .. } | Request::Stop => 0,
         }
@@ -90,6 +92,8 @@ pub(crate) struct Control {
     inbox_bytes: AtomicUsize,
     /// The time of the last tick on the steady clock, in microseconds.
     ticked_us: AtomicU64,
+    /// See [`Controller::lease_end_us`].
+    lease_end_us: AtomicU64,
     is_authenticated: bool,
     directory: DirectoryId,
     /// Why the node has stopped serving.
@@ -111,6 +115,7 @@ impl Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
             ticked_us: AtomicU64::new(steady_us()),
+            lease_end_us: AtomicU64::new(0),
             is_authenticated,
             directory: controller.directory(),
             fenced: OnceLock::new(),
@@ -218,6 +223,17 @@ impl Control {
         result.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
+    /// See [`ControlInput::AwaitUsers`].
+    pub(crate) async fn await_users(&self) -> ChangeResult {
+        let (responder, result) = oneshot::channel();
+        self.send(Request::AwaitUsers(responder))?;
+        result.await.unwrap_or(Err(ChangeError::Unknown))
+    }
+
+    pub(crate) fn lease_end_us(&self) -> u64 {
+        self.lease_end_us.load(Ordering::Acquire)
+    }
+
     /// Replaces the map by an edited copy without asking the acceptors, and returns it as it was
     /// stored. See [`ControlInput::Force`] for the conditions.
     pub(crate) async fn force(&self, map: ClusterMap) -> ChangeResult {
@@ -299,6 +315,10 @@ impl Driver {
                         let token = self.register(responder);
                         self.step(ControlInput::RaiseVersion { token });
                     }
+                    Request::AwaitUsers(responder) => {
+                        let token = self.register(responder);
+                        self.step(ControlInput::AwaitUsers { token });
+                    }
                     Request::Locate(sighting) => {
                         self.locations.record(sighting);
                         self.update_peers();
@@ -363,7 +383,7 @@ impl Driver {
 
     fn step(&mut self, input: ControlInput) {
         let mut effects = ControlEffects::default();
-        if let Err(error) = self.controller.step(input, &mut effects)
+        if let Err(error) = self.controller.step(steady_us(), input, &mut effects)
             && self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
         {
             self.logged_at = Some(Instant::now());
@@ -377,6 +397,7 @@ impl Driver {
             return self.control.stop_serving(error.to_string(), false);
         }
 
+        self.control.lease_end_us.store(self.controller.lease_end_us(), Ordering::Release);
         for (to, bytes) in effects.messages {
             self.peers.send(to, Frame::new(FrameKind::Control, bytes));
         }

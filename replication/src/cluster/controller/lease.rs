@@ -1,0 +1,224 @@
+//! The lease under which a node may rely on the [users](ClusterMap::users) in its map.
+//!
+//! A change of the users is acknowledged once every node has applied it, or once the leases of the
+//! others have ended (Gray and Cheriton, "Leases", SOSP 1989). No node then uses the old ones.
+//!
+//! A lease starts at a time at which the node had missed no change. Heartbeats prove such a time,
+//! because each one echoes the time of the last heartbeat in the other direction:
+//!
+//! - A majority of the acceptors have reported since then that they know of no newer map.
+//! - Or one peer has such a majority, and no newer map. This serves a node with a broken link.
+//!
+//! Clocks need not agree, but none may run more than 1.5 times as fast as another.
+
+use std::sync::Arc;
+
+use strandline_disk::canary;
+
+use super::ControlEffects;
+use super::queue::{CHANGES_MAX, ChangeError};
+use crate::cluster::ClusterMap;
+use crate::cluster::detector::{Detector, Heartbeat, LeaseReport};
+use crate::ids::NodeId;
+
+/// The length of a lease. It spans twenty heartbeats, so that a busy or distant node keeps it.
+const LEASE_US: u64 = 2_000_000;
+
+/// After this long on one node's clock, a lease has ended on that of any other.
+const EXPIRY_US: u64 = LEASE_US * 3 / 2;
+
+/// A caller that waits until no node uses older users than those of `version`.
+#[derive(Debug)]
+struct Waiter {
+    token: u64,
+    version: u64,
+    expiry_us: u64,
+}
+
+/// One node's lease, and its waits for those of the others. Times are on its monotonic clock.
+#[derive(Debug)]
+pub(super) struct Lease {
+    own: NodeId,
+    /// The nonce of this node's heartbeats.
+    nonce: u64,
+    now_us: u64,
+    /// The node's map, from the first step onwards.
+    map: Option<Arc<ClusterMap>>,
+    /// The last version that may have changed the users, and when this node learnt of it.
+    changed_version: u64,
+    changed_us: u64,
+    /// Until then, a node that has left the map may still have a lease.
+    removal_expiry_us: u64,
+    /// The last version whose users the program has applied.
+    applied_version: u64,
+    /// The last time for which a majority of the acceptors have confirmed the map.
+    confirmed_us: Option<u64>,
+    end_us: u64,
+    waiters: Vec<Waiter>,
+}
+
+impl Lease {
+    pub(super) fn new(own: NodeId, nonce: u64) -> Self {
+        Self {
+            own,
+            nonce,
+            now_us: 0,
+            map: None,
+            changed_version: 0,
+            changed_us: 0,
+            removal_expiry_us: 0,
+            applied_version: 0,
+            confirmed_us: None,
+            end_us: 0,
+            waiters: Vec::new(),
+        }
+    }
+
+    pub(super) fn end_us(&self) -> u64 {
+        self.end_us
+    }
+
+    /// Begins a step. A map that the last step has adopted is dated only now, because its deciding
+    /// vote may have been this node's own, after a slow sync in that step.
+    pub(super) fn advance(&mut self, now_us: u64, map: &Arc<ClusterMap>) {
+        assert!(now_us >= self.now_us, "the clock is monotonic");
+        self.now_us = now_us;
+        if self.follows(map) {
+            return;
+        }
+
+        // A version that this node has never seen may have had any users.
+        let before = self.map.replace(map.clone());
+        let before = before.as_deref();
+        if before.is_none_or(|old| old.version + 1 != map.version || old.users != map.users) {
+            self.changed_version = map.version;
+            self.changed_us = now_us;
+        }
+        if before.map_or(0, removed_count) != removed_count(map) {
+            self.removal_expiry_us = now_us + EXPIRY_US;
+        }
+    }
+
+    fn follows(&self, map: &ClusterMap) -> bool {
+        self.map.as_ref().is_some_and(|known| known.version == map.version)
+    }
+
+    /// Records that the program has applied a version. Returns whether a peer may wait for that.
+    pub(super) fn set_applied(&mut self, version: u64) -> bool {
+        let before = self.applied_version;
+        self.applied_version = before.max(version);
+        before < self.changed_version && before < version
+    }
+
+    /// Queues a caller until no node uses older users than those in this node's map.
+    pub(super) fn add_waiter(&mut self, token: u64, effects: &mut ControlEffects) {
+        if self.waiters.len() >= CHANGES_MAX {
+            return effects.results.push((token, Err(ChangeError::Overloaded)));
+        }
+
+        let wait_us = if canary::is_on(canary::USERS_ACKNOWLEDGED_EARLY) { 0 } else { EXPIRY_US };
+        let expiry_us = self.changed_us + wait_us;
+        self.waiters.push(Waiter { token, version: self.changed_version, expiry_us });
+    }
+
+    /// Whether half of the lease has passed without a renewal by the acceptors.
+    pub(super) fn is_running_out(&self) -> bool {
+        self.confirmed_us.is_none_or(|time_us| self.now_us - time_us >= LEASE_US / 2)
+    }
+
+    /// Returns this node's report to a peer whose last heartbeat was `heard`.
+    pub(super) fn report(&self, heard: Option<&Heartbeat>, newest: Option<u64>) -> LeaseReport {
+        LeaseReport {
+            sent_us: self.now_us,
+            echo: heard.map(|heard| heard.nonce.wrapping_add(heard.lease.sent_us)),
+            newest,
+            age_us: self.confirmed_us.map(|time_us| self.now_us - time_us),
+            applied_version: self.applied_version,
+        }
+    }
+
+    /// Ends a step. `newest` is this node's own [`LeaseReport::newest`].
+    pub(super) fn review(
+        &mut self,
+        map: &Arc<ClusterMap>,
+        newest: Option<u64>,
+        detector: &Detector,
+        effects: &mut ControlEffects,
+    ) {
+        if !self.follows(map) {
+            return;
+        }
+
+        // Nobody waits for a node that has been removed.
+        if map.nodes.contains_key(&self.own) {
+            self.renew(map, newest, detector);
+        }
+        if !self.waiters.is_empty() {
+            self.release_waiters(map, detector, effects);
+        }
+    }
+
+    fn renew(&mut self, map: &ClusterMap, newest: Option<u64>, detector: &Detector) {
+        let confirms = |newest: Option<u64>| newest.is_some_and(|newest| newest <= map.version);
+        let confirmed_by = |id: &NodeId| match detector.latest(*id) {
+            Some(heard) => self.echoed_us(heard).filter(|_| confirms(heard.lease.newest)),
+            None => (*id == self.own && confirms(newest)).then_some(self.now_us),
+        };
+        let mut times: Vec<u64> = map.acceptors.keys().filter_map(confirmed_by).collect();
+        times.sort_unstable();
+
+        let is_buggy = canary::is_on(canary::USERS_LEASE_WITHOUT_MAJORITY);
+        let minority = if is_buggy { 0 } else { map.acceptors.len() / 2 };
+        self.confirmed_us = self.confirmed_us.max(times.into_iter().nth_back(minority));
+
+        // Only a majority's confirmation is passed on, so two nodes cannot renew each other.
+        let through_peers = detector.peers().filter_map(|id| {
+            let heard = detector.latest(id).filter(|heard| heard.map_version <= map.version)?;
+            self.echoed_us(heard)?.checked_sub(heard.lease.age_us?)
+        });
+        if let Some(start_us) = through_peers.max().max(self.confirmed_us)
+            && self.applied_version >= self.changed_version
+        {
+            assert!(start_us <= self.now_us, "a lease starts in the past");
+            self.end_us = self.end_us.max(start_us + LEASE_US);
+        }
+    }
+
+    /// Returns a time before which the peer cannot have sent `heard`. An echo from an earlier run of
+    /// this node has another nonce, and so yields a random number that is not a recent time.
+    fn echoed_us(&self, heard: &Heartbeat) -> Option<u64> {
+        Some(heard.lease.echo?.wrapping_sub(self.nonce)).filter(|time_us| *time_us <= self.now_us)
+    }
+
+    fn release_waiters(
+        &mut self,
+        map: &Arc<ClusterMap>,
+        detector: &Detector,
+        effects: &mut ControlEffects,
+    ) {
+        let applied_by = |id| detector.latest(id).map_or(0, |heard| heard.lease.applied_version);
+        let everywhere = detector.peers().map(applied_by).fold(self.applied_version, u64::min);
+        let lists_all_holders = self.now_us >= self.removal_expiry_us;
+
+        let is_over = |waiter: &mut Waiter| {
+            self.now_us >= waiter.expiry_us || lists_all_holders && everywhere >= waiter.version
+        };
+        for waiter in self.waiters.extract_if(.., is_over) {
+            effects.results.push((waiter.token, Ok(map.clone())));
+        }
+    }
+}
+
+/// Whether an acceptor must stop confirming `map` once it has accepted `next`, which may be chosen
+/// without its knowledge. Other acceptors could go on to change the users, and such a change would
+/// not wait for a removed node.
+pub(super) fn ends_confirmations(map: &ClusterMap, next: &ClusterMap) -> bool {
+    next.users != map.users
+        || next.acceptors != map.acceptors
+        || removed_count(next) != removed_count(map)
+}
+
+/// Returns a number that grows whenever a node is removed.
+fn removed_count(map: &ClusterMap) -> u64 {
+    map.last_node.saturating_sub(map.nodes.len() as u64)
+}
