@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_backup::{EMBEDDED, Restore, format_time};
+use strandline_backup::{Archiver, EMBEDDED, Restore, format_time};
 use strandline_disk::RealDisk;
 use strandline_engine::{Db, DbOptions, GroupId, Index, StateMachine};
 use strandline_node::backup::{
@@ -137,6 +137,15 @@ pub fn run_keeping(
             return run_keeping(kept, archives, dir, &point, progress);
         }
         return Err(absence.or(later_absence).unwrap_or_else(|| disagreement(&slots, earliest_ms)));
+    }
+
+    // A change of the users is dated only when the log is next archived. Users that are slightly too
+    // new are better than data without the password that has protected it.
+    if let Point::Time(time_ms) = point {
+        let lag_ms = Archiver::LOG_INTERVAL.as_secs() * 1500;
+        if let Some(later) = Layout::at(archives, &Point::Time(time_ms.saturating_add(lag_ms)))? {
+            layout.users = later.users;
+        }
     }
 
     groups.retain(|one| layout.groups().any(|(id, _)| id == one.group));

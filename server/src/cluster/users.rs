@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use strandline_node::{Node, service};
-use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS};
+use strandline_node::{Node, clock, service};
+use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS, UserTable};
+use strandline_redis::clients::OwnedArgs;
+use strandline_redis::resp::{Protocol, Reply};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, USERS_HEADER};
 use tokio::time::{sleep, timeout};
 
@@ -37,7 +39,23 @@ pub(crate) struct Change {
     pub(crate) arguments: Vec<String>,
 }
 
+/// The encoded reply to a [`Change`], or the text of an error.
+pub(super) type Outcome = Result<Vec<u8>, String>;
+
 impl Change {
+    /// Edits an encoded table. An error leaves it as it is.
+    pub(super) fn apply(&self, core: &Core, table: &mut Vec<u8>) -> Outcome {
+        let arguments = self.arguments.iter().map(String::as_bytes);
+        let args = OwnedArgs::new([&b""[..]].into_iter().chain(arguments));
+        let mut bytes = Vec::new();
+        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
+
+        // Unlike the version of the map, the time does not start again after a restore.
+        let edited = UserTable::edit(table, clock::now_us(), self.opcode, args.args(), &mut reply);
+        *table = edited.map_err(|failure| core.error_of(failure).to_string())?;
+        Ok(bytes)
+    }
+
     /// Returns whether it comes from `CONFIG`, and not from `ACL`.
     pub(crate) fn is_of_settings(&self) -> bool {
         matches!(self.opcode, acl::OPCODE_SET_SETTINGS | acl::OPCODE_UNSET_SETTINGS)

@@ -7,7 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
 use rustix::process::Signal;
+use strandline_backup::format_time;
 use strandline_client::{Connection, NameCheck, Options, Tls, TlsFiles};
+use strandline_node::clock;
 
 use super::monitoring::get;
 use crate::cluster::harness::{Cluster, node_list};
@@ -19,6 +21,8 @@ use crate::common::process::{PATIENCE, await_true, copy_directory, own_port, suc
 /// The node that is attacked, and the others.
 const TARGET: usize = 2;
 const OTHERS: [usize; 2] = [0, 1];
+/// The node that runs a copy of the target's directory for a while.
+const CLONE: usize = 3;
 
 /// The first command of each intruder, and the same for HTTP.
 const LOGINS: [(&str, &str); 3] = [
@@ -100,9 +104,9 @@ const STAGES: [Stage; 10] = [
     },
     Stage {
         name: "fenced",
-        before: Site::replace_directory,
-        enter: Site::return_to_old_directory,
-        leave: |site| site.cluster.wipe(TARGET),
+        before: Site::replace_by_clone,
+        enter: Site::return_beside_clone,
+        leave: Site::take_over_from_clone,
         ..SERVING
     },
     Stage {
@@ -181,17 +185,26 @@ impl Site {
         let dir = cluster.dir.0.display().to_string();
         succeed(&format!("cluster certificates --dir {dir}/tls"));
 
-        let [forward, sentinel, tls, http] = [(); 4].map(|()| own_port());
+        let tls_ports = [(); 3].map(|()| own_port());
+        for (index, port) in tls_ports.into_iter().enumerate() {
+            let lines = format!(
+                "tls-port = {port}\ntls-auth-clients = \"no\"\n\
+                 tls-cert-file = \"{dir}/tls/node.pem\"\ntls-key-file = \"{dir}/tls/node.key\"\n\
+                 tls-ca-cert-file = \"{dir}/tls/authority.pem\""
+            );
+            cluster.configure(index, &lines);
+        }
+
+        let [forward, sentinel, http] = [(); 3].map(|()| own_port());
         let lines = format!(
             "forward-port = {forward}\nsentinel-port = {sentinel}\nhttp = \"127.0.0.1:{http}\"\n\
-             unixsocket = \"{dir}/socket\"\ntls-port = {tls}\ntls-auth-clients = \"no\"\n\
-             tls-cert-file = \"{dir}/tls/node.pem\"\ntls-key-file = \"{dir}/tls/node.key\"\n\
-             tls-ca-cert-file = \"{dir}/tls/authority.pem\""
+             unixsocket = \"{dir}/socket\""
         );
         cluster.configure(TARGET, &lines);
         cluster.nodes[TARGET].use_default_write_timeout();
 
         let client = cluster.ports[TARGET];
+        let tls = tls_ports[TARGET];
         let ports =
             [("client", client), ("forward", forward), ("Sentinel", sentinel), ("TLS", tls)];
         let site = Site { cluster: cluster.found(), ports, http };
@@ -247,19 +260,25 @@ impl Site {
         }
     }
 
-    fn replace_directory(&mut self) {
+    fn replace_by_clone(&mut self) {
+        assert_eq!(self.cluster.prepare_another(), CLONE);
         self.cluster.kill(TARGET);
-        copy_directory(&self.cluster.data(TARGET), &self.path("replaced"));
-        self.cluster.wipe(TARGET);
-        self.await_well();
+        copy_directory(&self.cluster.data(TARGET), &self.cluster.data(CLONE));
+        self.cluster.restart(CLONE);
+        self.admin().await_word("status", &format!("127.0.0.1:{}", self.cluster.ports[CLONE]));
     }
 
-    fn return_to_old_directory(&mut self) {
-        self.cluster.kill(TARGET);
-        fs::remove_dir_all(self.cluster.data(TARGET)).unwrap();
-        fs::rename(self.path("replaced"), self.cluster.data(TARGET)).unwrap();
+    fn return_beside_clone(&mut self) {
         self.cluster.restart(TARGET);
         await_true("the fence", || self.cluster.data(TARGET).join("FENCED").exists());
+    }
+
+    fn take_over_from_clone(&mut self) {
+        self.cluster.kill(TARGET);
+        self.cluster.kill(CLONE);
+        fs::remove_dir_all(self.cluster.data(TARGET)).unwrap();
+        fs::rename(self.cluster.data(CLONE), self.cluster.data(TARGET)).unwrap();
+        self.cluster.restart(TARGET);
     }
 
     fn restore_alone(&mut self) {
@@ -415,21 +434,52 @@ fn users_follow_their_data_into_a_cluster_and_out_of_its_backup() {
     let mut node = Node::standalone("");
     node.client().run(&["set key 1", "acl setuser ann on >a ~* +@all", "acl setuser eve on >e"]);
     let port = node.port;
-    node.restart_with(&format!("--port {port} --join 127.0.0.1:{port}@{}", own_port()));
+    let backups = node.dir.sibling("backups").display().to_string();
+    node.restart_with(&format!(
+        "--port {port} --backup-to {backups} --join 127.0.0.1:{port}@{}",
+        own_port()
+    ));
     node.init();
 
     let mut client = node.client();
     client.await_answer("acl users", "ann default eve");
+    client.await_backup();
     client.run(&["acl deluser eve", "config set requirepass tide"]);
+
+    // The archive learns of these changes only after the time that is restored.
+    let time_ms = clock::now_ms();
+    await_true("a later time", || clock::now_ms() > time_ms + 100);
+    node.terminate();
+    assert!(node.await_exit());
+
+    let restored = Directory::new();
+    succeed(&format!("restore {backups} {} --at {}", restored.0.display(), format_time(time_ms)));
 
     // The table in the first group still has eve, and must never count again.
     let expected = [("get key", "-NOAUTH"), ("auth tide", "OK"), ("acl users", "ann default")];
     node.restart();
     node.client().check(&expected);
-
-    let restored = Directory::new();
-    let backups = restored.sibling("backups").display().to_string();
-    succeed(&format!("backup create --node 127.0.0.1:{port} --to {backups} --password tide"));
-    succeed(&format!("restore {backups} {}", restored.0.display()));
     Node::standalone_in(restored, "", |_| {}).client().check(&expected);
+}
+
+#[test]
+fn concurrent_changes_share_versions_of_the_map() {
+    let cluster = Cluster::start(1);
+    let mut admin = cluster.client(0);
+    admin.await_answer("acl users", "default");
+    let before = admin.info("map_version");
+    let mut clients: Vec<_> = (0..60).map(|_| cluster.client(0)).collect();
+
+    // The pause makes all requests arrive together.
+    cluster.signal(0, Signal::STOP);
+    for (number, client) in clients.iter_mut().enumerate() {
+        client.send(&format!("acl setuser user-{number}"));
+    }
+    cluster.signal(0, Signal::CONT);
+
+    for mut client in clients {
+        assert_eq!(client.reply(), "OK");
+    }
+    assert_eq!(admin.ask("acl users").split(' ').count(), 61);
+    assert!(admin.info("map_version") - before < 60);
 }

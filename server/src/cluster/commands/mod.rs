@@ -19,20 +19,22 @@ mod transfer;
 use std::sync::Arc;
 use std::time::Instant;
 
-use strandline_node::{Node, NodeId, clock};
-use strandline_redis::acl::UserTable;
+use strandline_node::{Node, NodeId};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::Failure;
-use strandline_redis::resp::{Args, Protocol, Reply, parse_integer};
+use strandline_redis::resp::{Args, Reply, parse_integer};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, MapChange, SLOT_COUNT, USERS_HEADER,
 };
+use tokio::sync::oneshot;
 
 use crate::clients::{Context, coded_error, error};
 use crate::cluster::state::ClusterState;
-use crate::cluster::users;
+use crate::cluster::users::{self, Change, Outcome};
 use crate::core::Core;
+use crate::core::routing::UNKNOWN;
+use crate::sync::lock;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -84,26 +86,58 @@ fn map_failure(failure: strandline_node::Error) -> Failure {
 }
 
 /// Applies a request of `ACL` or `CONFIG` to the table in the cluster map, and returns its reply.
-pub(crate) async fn change_users(core: &Core, opcode: u16, args: Args<'_>) -> Result<Vec<u8>> {
+///
+/// The requests that arrive during one change of the map share the next. Many clients send
+/// `CONFIG SET` when they start, and would otherwise keep a revocation waiting.
+pub(crate) async fn change_users(cluster: &Arc<ClusterState>, change: Change) -> Result<Vec<u8>> {
+    let (node, _) = member(&cluster.core)?;
+    let (responder, reply) = oneshot::channel();
+    lock(&cluster.user_changes).push((change, responder));
+
+    // This is a task of its own, so that the other requests survive the end of this connection.
+    let cluster = cluster.clone();
+    node.spawn(async move {
+        let _turn = cluster.users_turn.lock().await;
+        let waiting = std::mem::take(&mut *lock(&cluster.user_changes));
+        let (changes, responders): (Vec<_>, Vec<_>) = waiting.into_iter().unzip();
+        if changes.is_empty() {
+            return;
+        }
+
+        let replies = store_users(&cluster.core, &changes).await.unwrap_or_else(|failure| {
+            vec![Err(cluster.core.error_of(failure).to_string()); changes.len()]
+        });
+        for (responder, reply) in responders.into_iter().zip(replies) {
+            let _ = responder.send(reply);
+        }
+    });
+
+    reply.await.unwrap_or_else(|_| Err(UNKNOWN.into())).map_err(coded_error)
+}
+
+/// Makes those of the `changes` that are valid in one version of the map.
+async fn store_users(core: &Core, changes: &[Change]) -> Result<Vec<Outcome>> {
     let (node, _) = member(core)?;
     let deadline = Instant::now() + core.job_timeout();
     loop {
         // The change itself does not matter. It returns the newest map.
         let map = change_map(node, MapChange::ReviewAcceptors).await?;
-        let before = map.users.clone();
         let table = users::table_in(&map).ok_or_else(|| coded_error(users::NOT_IMPORTED))?;
 
-        // Unlike the version of the map, the time does not start again after a restore.
-        let mut bytes = Vec::new();
-        let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
-        let table = UserTable::edit(table, clock::now_us(), opcode, args, &mut reply)?;
-        let after = [USERS_HEADER, &table].concat();
+        let mut table = table.to_vec();
+        let mut outcomes = Vec::new();
+        for change in changes {
+            outcomes.push(change.apply(core, &mut table));
+            // A large table takes milliseconds, and this thread also serves the links.
+            tokio::task::yield_now().await;
+        }
 
-        match node.change_map(MapChange::SetUsers { before, after }).await {
-            // Another change came first, as when many clients start and send `CONFIG SET`.
+        let after = [USERS_HEADER, &table].concat();
+        match node.change_map(MapChange::SetUsers { before: map.users.clone(), after }).await {
+            // Another node came first.
             Err(strandline_node::Error::Map(ChangeError::Refused(_)))
                 if Instant::now() < deadline => {}
-            changed => return changed.map(|_| bytes).map_err(map_failure),
+            changed => return changed.map(|_| outcomes).map_err(map_failure),
         }
     }
 }

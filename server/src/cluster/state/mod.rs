@@ -11,8 +11,10 @@ use std::time::Instant;
 
 use strandline_node::{GroupId, NodeId};
 use strandline_redis::moves::Progress;
+use tokio::sync::oneshot;
 
 use super::relay::Sender;
+use super::users::{Change, Outcome};
 use crate::core::Core;
 use crate::sync::lock;
 
@@ -32,6 +34,10 @@ pub struct ClusterState {
     room_waits: Mutex<BTreeMap<GroupId, (NodeId, Instant)>>,
     /// The messages of sharded databases that this node has sent or skipped.
     pub(super) relay: Mutex<Sender>,
+    /// The changes of the users that wait for `users_turn`. Each connection has at most one.
+    pub(super) user_changes: Mutex<Vec<(Change, oneshot::Sender<Outcome>)>>,
+    /// Held while this node stores such changes.
+    pub(super) users_turn: tokio::sync::Mutex<()>,
     /// Whether the node's replicas have caught up since it started.
     pub(crate) has_caught_up: AtomicBool,
 }
@@ -45,6 +51,8 @@ impl ClusterState {
             moves: Mutex::default(),
             room_waits: Mutex::default(),
             relay: Mutex::default(),
+            user_changes: Mutex::default(),
+            users_turn: tokio::sync::Mutex::default(),
             has_caught_up: AtomicBool::new(false),
         }
     }

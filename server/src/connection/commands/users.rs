@@ -1,9 +1,9 @@
 //! Changes the replicated users and settings for `ACL` and `CONFIG`, and holds back commands while
 //! the node may have missed such a change.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Args;
 
@@ -62,6 +62,7 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
         return Some(step);
     }
     if may_wait && time_waited(connection) < limit * 2 / 3 {
+        connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
         return Some(Step::AwaitUsers);
     }
 
@@ -98,6 +99,7 @@ fn is_needed_without_majority(command: &Command, args: Args<'_>) -> bool {
         // If one of these were refused, the rest of its pipeline could run with another meaning.
         "select" | "multi" | "discard" | "unwatch" | "readonly" | "readwrite" | "asking" => true,
         "client" => is_one_of(&["id", "info", "getname", "setname", "setinfo", "reply"]),
+        "acl" => is_one_of(&["whoami"]),
         "info" | "status" | "role" => true,
         "cluster" => is_one_of(&["info", "myid", "nodes", "slots", "shards", "keyslot"]),
         "sentinel" => !is_one_of(&["failover"]),
@@ -161,7 +163,7 @@ pub(in crate::connection) async fn change_users(
     own: &[(String, String)],
 ) {
     let change = Change { opcode, arguments: arguments.to_vec() };
-    let mut reply = store(connection, &change).await.unwrap_or_else(|text| encode_error(&text));
+    let mut reply = store(connection, change).await.unwrap_or_else(|text| encode_error(&text));
 
     let server = &connection.server;
     if !reply.starts_with(b"-") {
@@ -182,10 +184,10 @@ pub(in crate::connection) async fn change_users(
 }
 
 /// Returns the encoded reply of the change itself, or the text of an error.
-async fn store(connection: &mut Connection, change: &Change) -> Result<Vec<u8>, String> {
+async fn store(connection: &mut Connection, change: Change) -> Result<Vec<u8>, String> {
     let server = connection.server.clone();
-    let arguments: Vec<_> = change.arguments.iter().map(String::as_bytes).collect();
     if server.config().deployment() == Deployment::Standalone {
+        let arguments: Vec<_> = change.arguments.iter().map(String::as_bytes).collect();
         connection.enter(server.main_store().ok_or(NO_REPLICA)?, None);
         return Ok(connection.execute_built(change.opcode, &arguments).await.0);
     }
@@ -193,10 +195,9 @@ async fn store(connection: &mut Connection, change: &Change) -> Result<Vec<u8>, 
     // On a client port, a change of users may concern only the nodes whose files lack them.
     let is_for_all = connection.state.uses_forward_port() && !change.is_of_settings();
     if is_for_all || change.removes_password() {
-        users::check(&server, change).await?;
+        users::check(&server, &change).await?;
     }
 
-    let args = OwnedArgs::new([&b""[..]].into_iter().chain(arguments));
-    let changed = commands::change_users(&server, change.opcode, args.args()).await;
+    let changed = commands::change_users(&server.cluster, change).await;
     Ok(changed.unwrap_or_else(|failure| encode_failure(&server, failure)))
 }
