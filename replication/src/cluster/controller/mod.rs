@@ -255,6 +255,7 @@ impl Controller {
         let mut random = Random::new(config.seed);
         let nonce = random.next_u64();
         let node = file.get().node;
+
         let mut controller = Controller {
             own: node,
             map: Arc::from(file.get().map.clone()),
@@ -278,6 +279,7 @@ impl Controller {
             due: Timers::default(),
             config,
         };
+
         controller.watch_nodes();
         controller
     }
@@ -717,8 +719,8 @@ impl Controller {
     /// The version that a map needs in order to be confirmed by this node, if it is an acceptor.
     fn newest(&self) -> Option<u64> {
         let accepted = self.file.get().acceptor.accepted();
-        let is_in_doubt = accepted.is_some_and(|next| ends_confirmations(&self.map, &next.value));
-        self.is_acceptor().then(|| self.version() + u64::from(is_in_doubt))
+        let is_pending = accepted.is_some_and(|next| ends_confirmations(&self.map, &next.value));
+        self.is_acceptor().then(|| self.version() + u64::from(is_pending))
     }
 
     fn watch_nodes(&mut self) {
