@@ -164,7 +164,7 @@ pub const CANARIES: &[Canary] = &[
         .within(500, "reads")
         .by(&[Linearizability]),
     canary(114, "a round without changes replies without confirming the leader")
-        .within(500, "reads")
+        .within(500, "rare-writes")
         .by(&[Linearizability]),
     canary(115, "the overlay drops a row before its last change is installed")
         .within(200, "default")

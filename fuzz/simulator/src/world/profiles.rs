@@ -336,6 +336,17 @@ pub const ALL: &[Profile] = &[
         shape: many_reads,
     },
     Profile {
+        name: "rare-writes",
+        about: "reads reach a deposed leader that has no write in progress to hold them back",
+        others: Off,
+        biases: &[(Strong, &[Partitions, Pauses, StaleLeader])],
+        shape: |shape| {
+            many_reads(shape);
+            shape.keys = 1;
+            shape.reads = 950;
+        },
+    },
+    Profile {
         name: "new-leader",
         about: "many reads on new leaders that do not know the commit index yet",
         others: Off,
