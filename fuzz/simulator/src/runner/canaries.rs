@@ -129,8 +129,6 @@ pub const CANARIES: &[Canary] = &[
     canary(74, "a proposer ignores an accepted value").within(200, "paxos").by(&[Map]),
     canary(75, "an acceptor answers without saving").within(200, "paxos").by(&[Map]),
     canary(76, "a wiped acceptor answers under its old identity").within(200, "paxos").by(&[Map]),
-    canary(184, "a change of the users does not wait for leases").within(200, "paxos").by(&[Map]),
-    canary(185, "a minority renews a lease on the users").within(200, "paxos").by(&[Map]),
     canary(81, "new leader commits before the map records its term")
         .within(200, "in-sync")
         .by(&[InSync]),
@@ -257,6 +255,8 @@ pub const CANARIES: &[Canary] = &[
     canary(178, "a move sends the deletion of a flushed head")
         .within(50, "sharded")
         .by(&[Durability]),
+    canary(184, "a change of the users does not wait for leases").within(200, "paxos").by(&[Map]),
+    canary(185, "a minority renews a lease on the users").within(200, "paxos").by(&[Map]),
     canary(211, "a round overtakes the fragments of an earlier round").within(50, "default").by(&[
         Opening,
         Agreement,
