@@ -200,6 +200,12 @@ impl Duplicates {
         self.0.remove(&peer);
     }
 
+    /// Forgets the peers that `map` does not have. They are no longer called, so their refusals would
+    /// never end.
+    pub fn retain(&mut self, map: &ClusterMap) {
+        self.0.retain(|peer, _| map.nodes.contains_key(peer));
+    }
+
     /// Returns whether no peer objects. Until then the node must open no link, not even to another.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -322,6 +322,9 @@ impl Calls {
     fn heed(&self, peer: NodeId, verdict: Verdict, asked_us: u64) -> bool {
         let mut duplicates = lock(&self.duplicates);
         let is_clone = duplicates.record(peer, &verdict, asked_us, steady_us());
+        if let Some(map) = self.control.map() {
+            duplicates.retain(&map);
+        }
 
         match verdict {
             Verdict::Linked(seen) => {
@@ -457,6 +460,16 @@ mod tests {
         // A heartbeat from the future cannot expire while the test runs.
         assert!(lock(&calls.processes).accept(NodeId(2), 0, u64::MAX));
         assert!(has_leader());
+    }
+
+    #[test]
+    fn the_objection_of_a_removed_node_prevents_no_link() {
+        let dir = tempfile::tempdir().unwrap();
+        for (objector, is_approved) in [(3, false), (4, true)] {
+            let calls = member(dir.path(), map(1), "a:1", "");
+            lock(&calls.duplicates).record(NodeId(objector), &Verdict::Duplicate, 0, 0);
+            assert_eq!(calls.heed(NodeId(2), Verdict::Linked(Vec::new()), 0), is_approved);
+        }
     }
 
     #[test]
