@@ -8,13 +8,13 @@ use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
-use crate::commit::journal::PageCache;
-use crate::commit::writer::Log;
 use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::Layout;
 use crate::read_only;
+use crate::store::journal::PageCache;
+use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
+use crate::store::writer::Log;
 use crate::store::{Store, recover_local};
-use crate::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
     Result, Snapshot, Statistics, Transaction, ValueType, View,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use strandline_engine::{KeyspaceOptions, KeyspaceRules};
 
+use crate::bulk::temporary::future_name;
 use crate::keys::layout::Layout;
-use crate::temporary::future_name;
 use crate::{CachePriority, Compression, Error, Options, Result};
 
 /// The longest prefix of a filter, in bytes.

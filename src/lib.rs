@@ -78,50 +78,42 @@
 
 #[cfg(feature = "backup")]
 pub mod backup;
+mod bulk;
 mod changes;
-mod commit;
 mod db;
 mod error;
 #[cfg(test)]
 mod fixture;
-mod fork;
 mod handles;
-mod ingest;
 mod keys;
-mod keyspace;
 mod keyspace_options;
 mod machine;
-mod migration;
 mod options;
 mod read_only;
 #[cfg(feature = "replicated")]
 pub mod replicated;
-#[cfg(feature = "replicated")]
-mod replicated_log;
 mod statistics;
 mod store;
-mod temporary;
 pub mod testing;
-mod write;
 
+pub use bulk::ingest::Ingestion;
 pub use changes::{Change, ChangeFeed, Commit, Position};
-#[doc(hidden)]
-pub use commit::journal::paths as journal_files;
 pub use db::Db;
 pub use error::{Error, Result, StorageError};
 pub use handles::batch::Batch;
 pub use handles::cursor::Cursor;
 pub use handles::iter::Iter;
+pub use handles::keyspace::Keyspace;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;
 pub use handles::view::{Readable, View};
-pub use ingest::Ingestion;
 pub use keys::range::KeyRange;
 pub use keys::types::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
-pub use keyspace::Keyspace;
 pub use machine::Machine;
 pub use options::Options;
 pub use statistics::Statistics;
+#[doc(hidden)]
+pub use store::journal::paths as journal_files;
 pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     ThrottleCause, VALUE_LEN_MAX, Value,

@@ -7,9 +7,9 @@ use std::time::Duration;
 use strandline_disk::{RealDisk, SyncMethod};
 use strandline_engine::DbOptions;
 
-use crate::commit::journal::PageCache;
 use crate::keyspace_options::PerKeyspace;
 use crate::store::check_exists;
+use crate::store::journal::PageCache;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.

@@ -1,6 +1,6 @@
 //! Runs a transaction until it commits.
 //!
-//! The first attempt is optimistic. Each later one has a [turn](crate::commit::writer) and claims
+//! The first attempt is optimistic. Each later one has a [turn](crate::store::writer) and claims
 //! what the earlier ones have read and written. If that is not enough, the claim *escalates*: it is
 //! announced to the other nodes, and covers the whole of a keyspace in which the reads keep moving.
 
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::transaction::{OpenSnapshot, Transaction};
-use crate::commit::writer::{Appended, Turn, Writer};
 use crate::store::Store;
-use crate::write::history::{Footprint, ReadSet};
-use crate::write::turns::{Claim, TURN_MIN};
-use crate::write::{Write, closure};
+use crate::store::write::history::{Footprint, ReadSet};
+use crate::store::write::turns::{Claim, TURN_MIN};
+use crate::store::write::{Write, closure};
+use crate::store::writer::{Appended, Turn, Writer};
 use crate::{Error, Result, StorageError};
 
 /// A conflict is reported after this many attempts, or after this many turns that ran out although

@@ -1,4 +1,4 @@
-//! Transactions. The [`writer`](crate::commit::writer) explains why they are serializable and finish.
+//! Transactions. The [`writer`](crate::store::writer) explains why they are serializable and finish.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -14,11 +14,11 @@ use super::view::Source;
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
-#[cfg(feature = "replicated")]
-use crate::replicated_log::proof;
 use crate::store::Store;
-use crate::write::history::ReadSet;
-use crate::write::{Reads, Write, lock};
+#[cfg(feature = "replicated")]
+use crate::store::raft::proof;
+use crate::store::write::history::ReadSet;
+use crate::store::write::{Reads, Write, lock};
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,

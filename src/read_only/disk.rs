@@ -12,8 +12,8 @@ use strandline_disk::{
 };
 use strandline_wal::Result as DiskResult;
 
-use crate::commit::tail::Descriptors;
-use crate::write::lock;
+use crate::store::tail::Descriptors;
+use crate::store::write::lock;
 
 const PAGE_LEN: usize = 4096;
 

@@ -8,7 +8,7 @@
 //! accepts no gap. It is then repeated. Once it has succeeded, the reader needs only its memtable
 //! and the tables, which never change and stay readable through its descriptors.
 //!
-//! To catch up, it applies the new entries at the [tail](crate::commit::tail) of the files. After a
+//! To catch up, it applies the new entries at the [tail](crate::store::tail) of the files. After a
 //! flush or compaction it recovers again, but takes over the tables that it has open.
 
 mod disk;
@@ -21,9 +21,9 @@ use std::sync::Arc;
 use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
 
-use crate::commit::journal::{self, PageCache};
-use crate::commit::tail::{Descriptors, Progress, Tail};
-use crate::commit::writer::Log;
+use crate::store::journal::{self, PageCache};
+use crate::store::tail::{Descriptors, Progress, Tail};
+use crate::store::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};
 use disk::CopyOnWrite;

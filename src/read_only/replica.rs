@@ -9,8 +9,8 @@ use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::replication_state_len;
 
-use crate::replicated_log::format::INTERNAL;
-use crate::replicated_log::machine::RequestMachine;
+use crate::store::raft::applier::RequestApplier;
+use crate::store::raft::format::INTERNAL;
 use crate::{Error, Options, Result};
 
 /// Applies the whole log, because only a majority knows how much of it is committed.
@@ -22,7 +22,7 @@ pub(super) fn recover(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Re
     engine::Db::refuse_incomplete_restore(&*disk, path)?;
 
     let machine =
-        WithoutMembers(GroupMachine::new(Box::new(RequestMachine::new()), Arc::default()));
+        WithoutMembers(GroupMachine::new(Box::new(RequestApplier::new()), Arc::default()));
     let engine = engine::Db::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
     engine.check_running()?;
 

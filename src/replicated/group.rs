@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use strandline_node::{MemberRole, NodeId};
 
-use crate::replicated_log::ReplicatedLog;
 use crate::store::Store;
-use crate::write::waiting::block_on;
+use crate::store::raft::ReplicatedLog;
+use crate::store::write::waiting::block_on;
 use crate::{Db, Position, Result, Snapshot};
 
 /// The Raft group behind a replicated [`Db`]: its members and its leader.

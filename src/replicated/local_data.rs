@@ -10,10 +10,10 @@ use strandline_engine::{self as engine, DbOptions};
 use strandline_node as node;
 use strandline_node::backup::{Layout, prepare_founder, replaying};
 
-use crate::replicated_log::format::INTERNAL;
-use crate::replicated_log::machine::RequestMachine;
 use crate::store::is_of_node;
-use crate::write::INTERNAL_KEYSPACE;
+use crate::store::raft::applier::RequestApplier;
+use crate::store::raft::format::INTERNAL;
+use crate::store::write::INTERNAL_KEYSPACE;
 use crate::{Db, Error, Result};
 
 /// Adds the local store in `dir` to a node's options, if there is one with data.
@@ -69,5 +69,5 @@ fn convert(dir: &Path) -> Result<()> {
     Db::open(dir)?.close()?;
     let engine = open()?;
     prepare_founder(&engine, dir)?;
-    Ok(engine.close_with_machine_state(replaying(Box::new(RequestMachine::new())).state())?)
+    Ok(engine.close_with_machine_state(replaying(Box::new(RequestApplier::new())).state())?)
 }

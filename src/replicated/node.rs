@@ -12,15 +12,15 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
-use crate::commit::writer::Log;
-use crate::replicated_log::ReplicatedLog;
-use crate::replicated_log::machine::RequestMachine;
-use crate::replicated_log::proposer::Proposer;
-use crate::replicated_log::room::RoomService;
+use crate::store::raft::ReplicatedLog;
+use crate::store::raft::applier::RequestApplier;
+use crate::store::raft::proposer::Proposer;
+use crate::store::raft::room::RoomService;
+use crate::store::write::lock;
+use crate::store::write::turns::Turns;
+use crate::store::write::waiting::block_on;
+use crate::store::writer::Log;
 use crate::store::{Lifecycle, Store};
-use crate::write::lock;
-use crate::write::turns::Turns;
-use crate::write::waiting::block_on;
 use crate::{Db, Error, Options, Position, Result};
 
 /// One process's membership in a cluster, which hosts up to 32 independent stores.
@@ -149,7 +149,7 @@ impl Node {
         let node = self.member()?;
         let stores = &self.0.stores;
         let turns = Arc::new(Turns::new());
-        let applier = RequestMachine::with_turns(Arc::clone(&turns));
+        let applier = RequestApplier::with_turns(Arc::clone(&turns));
         let recent = applier.recent_writes();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 

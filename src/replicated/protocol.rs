@@ -9,17 +9,17 @@ use strandline_replication::group;
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
-use crate::replicated_log::format::Body;
-use crate::replicated_log::machine::RequestMachine;
-use crate::replicated_log::proof::{limit, prove};
-use crate::write::history::ReadSet;
+use crate::store::raft::applier::RequestApplier;
+use crate::store::raft::format::Body;
+use crate::store::raft::proof::{limit, prove};
+use crate::store::write::history::ReadSet;
 
-pub use crate::replicated_log::format::{Outcome, Reply};
-pub use crate::replicated_log::session::{Session, Setback};
+pub use crate::store::raft::format::{Outcome, Reply};
+pub use crate::store::raft::session::{Session, Setback};
 
 /// Returns the state machine that every replica runs.
-pub fn applier() -> Box<dyn group::Machine> {
-    Box::new(RequestMachine::new())
+pub fn applier() -> Box<dyn group::Application> {
+    Box::new(RequestApplier::new())
 }
 
 /// A committed state, with the writes that a process has proposed since on top.

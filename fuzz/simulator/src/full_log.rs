@@ -23,7 +23,7 @@ use std::time::Duration;
 use strandline_disk::Disk;
 use strandline_disk::simulated::Fault;
 use strandline_engine::{Batch, Changes, Entry, KeyspaceId};
-use strandline_replication::group::{Completion, Input, Machine, ReplyBuffer};
+use strandline_replication::group::{Application, Completion, Input, ReplyBuffer};
 use strandline_replication::{Event as ReplicaEvent, Options, ReplicaId, Role, Status};
 
 use crate::driver::node::Node;
@@ -56,7 +56,7 @@ pub(crate) struct FullLog {
 /// The writes are batches, which the engine executes itself.
 struct NoCommands;
 
-impl Machine for NoCommands {
+impl Application for NoCommands {
     fn apply(
         &mut self,
         _: &Entry<'_>,

@@ -17,7 +17,7 @@ use strandline_replication::group::GroupMachine;
 
 use crate::sync::until;
 use crate::transport::secret::open_private;
-use crate::{GroupHandle, Machine, Node};
+use crate::{Application, GroupHandle, Node};
 
 pub use strandline_backup::{
     Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
@@ -66,7 +66,7 @@ pub fn prepare_founder(db: &Db, dir: &Path) -> strandline_engine::Result<()> {
 
 /// Wraps a machine so that it can replay a group's entries outside of any group.
 #[doc(hidden)]
-pub fn replaying(machine: Box<dyn Machine>) -> Box<dyn StateMachine> {
+pub fn replaying(machine: Box<dyn Application>) -> Box<dyn StateMachine> {
     Box::new(GroupMachine::new(machine, Arc::default()))
 }
 

@@ -72,8 +72,8 @@ pub use strandline_engine::{
 pub use strandline_replication::cluster;
 pub use strandline_replication::cluster::{CommitRule, Mode, ModeChange, Route};
 pub use strandline_replication::group::{
-    AdminCommand, ClusterId, Completion, CompletionSink, Copies, Failure, GroupId, LogId, Machine,
-    NodeId, NodeInfo, NodeList, Refusal, ReplyBuffer, Tag, Waiter,
+    AdminCommand, Application, ClusterId, Completion, CompletionSink, Copies, Failure, GroupId,
+    LogId, NodeId, NodeInfo, NodeList, Refusal, ReplyBuffer, Tag, Waiter,
 };
 pub use strandline_replication::group::{Hop, ModeStatus};
 pub use strandline_replication::{MemberRole, PeerState, PeerStatus, Request, Role, Status};

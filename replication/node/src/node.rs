@@ -23,7 +23,7 @@ use strandline_replication::cluster::{
     Liveness, MapChange, NODE_REPLICAS_MAX, NodeEntry,
 };
 use strandline_replication::group::{
-    ClusterId, Failure, GroupConfig, GroupId, GroupMember, Machine, NodeId, NodeList, Refusal,
+    Application, ClusterId, Failure, GroupConfig, GroupId, GroupMember, NodeId, NodeList, Refusal,
 };
 use strandline_replication::{Options, ReplicaId, SetAside};
 use tokio::sync::{oneshot, watch};
@@ -293,11 +293,11 @@ impl Node {
     ///
     /// [`Error::WrongDirectory`] if the directory belongs to another node or cluster,
     /// [`Error::InvalidInput`] if the group is already open or the machine's
-    /// [keyspaces](Machine::keyspaces) are invalid, and storage errors.
+    /// [keyspaces](Application::keyspaces) are invalid, and storage errors.
     pub fn group(
         &self,
         options: GroupOptions,
-        machine: impl Machine + 'static,
+        machine: impl Application + 'static,
     ) -> Result<GroupHandle> {
         self.open_group(&options, Box::new(machine))
     }
@@ -318,7 +318,7 @@ impl Node {
         &self,
         name: &str,
         mut options: GroupOptions,
-        machine: impl Machine + 'static,
+        machine: impl Application + 'static,
     ) -> Result<GroupHandle> {
         let found = named::find_or_create(self, name, options.request_timeout);
         options.db.group = pollster::block_on(found)?;
@@ -589,7 +589,11 @@ impl Node {
         inner.upgrade().map(|inner| Node { _upkeep: None, inner })
     }
 
-    fn open_group(&self, options: &GroupOptions, machine: Box<dyn Machine>) -> Result<GroupHandle> {
+    fn open_group(
+        &self,
+        options: &GroupOptions,
+        machine: Box<dyn Application>,
+    ) -> Result<GroupHandle> {
         let Inner { dir, network, groups, .. } = &*self.inner;
         let id = options.db.group;
         let mut storage = lock(&self.inner.storage);

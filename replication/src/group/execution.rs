@@ -1,6 +1,6 @@
 //! Executes requests once, on the leader, and logs their effects.
 //!
-//! A group whose [`Machine`](super::Machine) has an [`Executor`] does not log proposals. It queues
+//! A group whose [`Application`](super::Application) has an [`Executor`] does not log proposals. It queues
 //! them, and the executor works through the queue in *rounds*. A round becomes one log entry, which
 //! the machine installs on every replica once it is committed. The next round starts while earlier
 //! ones are still being replicated, and sees their changes.
@@ -72,7 +72,7 @@ pub type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// Executes requests against the committed state plus its own uncommitted changes.
 ///
-/// Unlike a [`Machine`](super::Machine), it need not be deterministic.
+/// Unlike an [`Application`](super::Application), it need not be deterministic.
 pub trait Executor: Send {
     /// Forgets all uncommitted changes. Every round that was appended has been settled.
     ///

@@ -18,7 +18,7 @@ const STATE_MAGIC: [u8; 4] = *b"SLG3";
 ///
 /// Every replica executes the same commands in the same order, so `apply` must depend only on the
 /// entry and on the stored data. Take time and randomness from the entry's header.
-pub trait Machine: Send {
+pub trait Application: Send {
     /// The keyspaces that this machine needs in addition to the default one. Their ids must count
     /// up from 1, and their names must differ from each other and from `default`. The
     /// group creates them before the first command. `apply` must not write to any others.
@@ -163,9 +163,9 @@ impl std::fmt::Debug for Shared {
     }
 }
 
-/// Runs a [`Machine`] in the engine, and routes its replies to the proposers.
+/// Runs an [`Application`] in the engine, and routes its replies to the proposers.
 pub struct GroupMachine {
-    inner: Box<dyn Machine>,
+    inner: Box<dyn Application>,
     shared: Arc<Shared>,
     matcher: Matcher,
     last_entry: Index,
@@ -175,7 +175,7 @@ pub struct GroupMachine {
 
 impl GroupMachine {
     /// Wraps `inner`. Proposals are registered through `shared`.
-    pub fn new(inner: Box<dyn Machine>, shared: Arc<Shared>) -> Self {
+    pub fn new(inner: Box<dyn Application>, shared: Arc<Shared>) -> Self {
         let matcher = Matcher::new(shared.registry.clone());
         if let Some(executor) = inner.executor() {
             shared.execution.get_or_init(|| Arc::new(Execution::new(executor)));
@@ -288,7 +288,7 @@ mod tests {
 
     struct Echo;
 
-    impl Machine for Echo {
+    impl Application for Echo {
         fn apply(
             &mut self,
             entry: &Entry<'_>,

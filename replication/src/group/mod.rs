@@ -9,7 +9,7 @@
 //!                                                |        |
 //!                      registers each proposal   |        | ApplyTask, run on any thread
 //!                                                v        v
-//!                                             Shared <--- GroupMachine ---> the user's Machine
+//!                                             Shared <--- GroupMachine ---> the user's Application
 //!                                                              |
 //!                                                              +---> Completion, to the proposer
 //! ```
@@ -40,7 +40,7 @@ mod throttle;
 mod time;
 
 pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
-pub use machine::{GroupMachine, Machine, ReplyBuffer, Shared, keyspace_entries};
+pub use machine::{Application, GroupMachine, ReplyBuffer, Shared, keyspace_entries};
 pub use membership::AdminCommand;
 pub use message::{Copies, ForwardNumber, PeerMessage};
 #[doc(hidden)]

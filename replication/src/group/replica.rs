@@ -18,8 +18,9 @@ use super::proposals::Forwarded;
 use super::throttle::GroupThrottle;
 use super::time::LeaderClock;
 use super::{
-    Accepted, AdminCommand, Copies, Execution, Failure, GroupMachine, LogId, Machine, ModeMessage,
-    NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
+    Accepted, AdminCommand, Application, Copies, Execution, Failure, GroupMachine, LogId,
+    ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter,
+    keyspace_entries,
 };
 use crate::cluster::{ClusterMap, MapChange};
 use crate::{
@@ -209,7 +210,7 @@ impl GroupMember {
         dir: &Path,
         mut options: Options,
         config: GroupConfig,
-        machine: Box<dyn Machine>,
+        machine: Box<dyn Application>,
     ) -> Result<Self> {
         options.prefers_snapshots |= machine.may_refuse_old_commands();
         let keyspaces = machine.keyspaces().iter().map(|(name, _)| (*name).to_owned()).collect();

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use strandline_disk::Disk;
 use strandline_disk::simulated::Random;
 use strandline_replication::group::{
-    Completion, Effects, GroupId, Input, Machine, NodeId, PeerMessage,
+    Application, Completion, Effects, GroupId, Input, NodeId, PeerMessage,
 };
 use strandline_replication::{Options, ReplicaId};
 
@@ -80,7 +80,7 @@ impl Address for ReplicaId {
 }
 
 /// The state machine for a new process and the state beside it, or `None` if it cannot start yet.
-pub(crate) type Launch<P> = strandline_replication::Result<Option<(Box<dyn Machine>, P)>>;
+pub(crate) type Launch<P> = strandline_replication::Result<Option<(Box<dyn Application>, P)>>;
 
 /// One kind of simulation. The methods with a default tell it what a replica does.
 pub(crate) trait Scenario: Default {

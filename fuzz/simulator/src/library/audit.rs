@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{
     Changes, Entry, GrowthCheck, Index, KeyspaceId, Range, Read, Result, Value, View,
 };
-use strandline_replication::group::{Machine, ReplyBuffer};
+use strandline_replication::group::{Application, ReplyBuffer};
 
 use crate::hash::Hash;
 use crate::lock;
@@ -130,7 +130,7 @@ impl Audit {
 
 /// Runs the library's state machine, and audits the result of each entry.
 pub(super) struct AuditedMachine {
-    applier: Box<dyn Machine>,
+    applier: Box<dyn Application>,
     audit: Arc<Mutex<Audit>>,
 }
 
@@ -140,7 +140,7 @@ impl AuditedMachine {
     }
 }
 
-impl Machine for AuditedMachine {
+impl Application for AuditedMachine {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         self.applier.keyspaces()
     }

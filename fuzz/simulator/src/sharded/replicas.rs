@@ -7,7 +7,7 @@ use strandline_redis::executor::Stop;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::moves::SlotManager;
 use strandline_replication::ReplicaId;
-use strandline_replication::group::{Completion, Failure, Machine};
+use strandline_replication::group::{Application, Completion, Failure};
 
 use super::messages::Audience;
 use super::spreading::Call;
@@ -40,7 +40,7 @@ pub(crate) struct Local {
     pub(super) audience: Audience,
 }
 
-pub(super) fn launch(group: GroupId, swarm: &Swarm) -> (Box<dyn Machine>, Server<Sharded>) {
+pub(super) fn launch(group: GroupId, swarm: &Swarm) -> (Box<dyn Application>, Server<Sharded>) {
     let mut redis = match swarm.profile {
         profiles::SPREAD if group == GROUPS[0] => Shared::default(),
         profiles::SPREAD => Shared::for_prefixes(group),

@@ -26,7 +26,7 @@ use std::time::Duration;
 use strandline_disk::Disk;
 use strandline_engine::{Db, DbOptions, Durability, Index};
 use strandline_replication::group::{
-    AdminCommand, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, Machine, NodeId,
+    AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, NodeId,
     NodeList, Refusal, Shared, Waiter,
 };
 use strandline_replication::{Participation, Status};
@@ -106,7 +106,7 @@ impl GroupHandle {
         disk: Arc<dyn Disk>,
         dir: &Path,
         mut options: DbOptions,
-        machine: impl Machine + 'static,
+        machine: impl Application + 'static,
     ) -> strandline_engine::Result<GroupHandle> {
         let id = options.group;
         options.wal.events = true;

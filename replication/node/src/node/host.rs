@@ -24,7 +24,7 @@ use std::{fs, io};
 use strandline_disk::Disk;
 use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
-use strandline_replication::group::{GroupId, Machine};
+use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{Participation, ReplicaId, set_aside, stored_replica};
 
 use super::{Inner, Node};
@@ -47,7 +47,7 @@ const DELETED: &str = "deleted";
 /// The application's part of one replica. See [`Node::host_groups`].
 pub struct Hosted {
     /// The replica's state machine.
-    pub machine: Box<dyn Machine>,
+    pub machine: Box<dyn Application>,
     /// Called with the group once it is open, and with `None` before it is closed.
     pub on_change: OnChange,
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use strandline_engine::EntryKind;
 use strandline_node::{
-    Batch, Changes, Entry, EntryHeader, Error, Failure, GroupHandle, GroupOptions, Joining,
-    KeyspaceId, Machine, Node, NodeOptions, Read, ReplyBuffer, Secret, StorageError,
+    Application, Batch, Changes, Entry, EntryHeader, Error, Failure, GroupHandle, GroupOptions,
+    Joining, KeyspaceId, Node, NodeOptions, Read, ReplyBuffer, Secret, StorageError,
 };
 use tempfile::TempDir;
 
@@ -18,7 +18,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Counts its commands and replies with the count. The command `slow` takes two seconds.
 pub(crate) struct Counter;
 
-impl Machine for Counter {
+impl Application for Counter {
     fn apply(
         &mut self,
         entry: &Entry<'_>,
@@ -40,7 +40,7 @@ pub(crate) struct Stub {
     pub(crate) apply: fn(&[u8]) -> Result<(), StorageError>,
 }
 
-impl Machine for Stub {
+impl Application for Stub {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &self.keyspaces
     }

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 
 use pollster::block_on;
 use strandline_node::cluster::{DatabaseChange, MapChange};
-use strandline_node::{GroupHandle, GroupId, Hosted, Machine, Node, NodeId, StorageError};
+use strandline_node::{Application, GroupHandle, GroupId, Hosted, Node, NodeId, StorageError};
 
 use crate::cluster::{Cluster, Counter, Stub, Writes, get, wait_for, wait_until};
 
-fn hosted(machine: impl Machine + 'static) -> Hosted {
+fn hosted(machine: impl Application + 'static) -> Hosted {
     Hosted { machine: Box::new(machine), on_change: Box::new(|_| {}) }
 }
 

@@ -9,8 +9,8 @@ use strandline_disk::SimulatedDisk;
 use strandline_engine::{Changes, Entry, KeyspaceId};
 use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Mode, Placement};
 use strandline_replication::group::{
-    AdminCommand, ClusterId, Completion, Effects, Failure, GroupConfig, GroupId, GroupMember,
-    Input, LogId, Machine, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer,
+    AdminCommand, Application, ClusterId, Completion, Effects, Failure, GroupConfig, GroupId,
+    GroupMember, Input, LogId, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer,
     Tag, Waiter,
 };
 use strandline_replication::{MemberRole, Options, Participation, Role, Status};
@@ -26,7 +26,7 @@ type LossRule = Box<dyn Fn(u64, u64, &PeerMessage) -> bool>;
 /// Stores each command as a key, and replies with it.
 struct Keys;
 
-impl Machine for Keys {
+impl Application for Keys {
     fn apply(
         &mut self,
         entry: &Entry<'_>,

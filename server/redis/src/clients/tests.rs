@@ -3,7 +3,7 @@
 use std::task::{Context, Waker};
 
 use strandline_engine::Index;
-use strandline_replication::group::Machine;
+use strandline_replication::group::Application;
 
 use super::*;
 use crate::commands::{BlockingRequest, table};

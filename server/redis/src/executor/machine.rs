@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use strandline_engine::{Changes, Db, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
 use strandline_engine::{Range, Result, View};
 use strandline_replication::cluster::SlotSet;
-use strandline_replication::group::{Executor, Machine, ROUND, ReplyBuffer, ReplyCache};
+use strandline_replication::group::{Application, Executor, ROUND, ReplyBuffer, ReplyCache};
 
 use super::broadcasts::Broadcasts;
 use super::expiry::Tally;
@@ -438,7 +438,7 @@ fn unsupported(entry: &Entry<'_>) -> Error {
     }
 }
 
-impl Machine for RedisMachine {
+impl Application for RedisMachine {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &KEYSPACES
     }

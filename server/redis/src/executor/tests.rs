@@ -3,7 +3,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use strandline_replication::group::Machine;
+use strandline_replication::group::Application;
 
 use super::*;
 use crate::clients::Ticket;

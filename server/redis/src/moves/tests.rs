@@ -11,7 +11,7 @@ use strandline_engine::{
     StateMachine,
 };
 use strandline_replication::cluster::{MapChange, MoveIntent, SlotMove, SlotSet};
-use strandline_replication::group::{Machine, ReplyBuffer, Work};
+use strandline_replication::group::{Application, ReplyBuffer, Work};
 
 use super::Action;
 use super::mover::Mover;

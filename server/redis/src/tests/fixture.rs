@@ -9,7 +9,9 @@ use strandline_engine::{
     Batch, Changes, Direction, Entry, EntryHeader, EntryKind, Index, KeyspaceId, OpKind, Pair,
     Range, Read, Result, ScanItem, Value,
 };
-use strandline_replication::group::{Executor, Machine, NodeId, ReplyBuffer, Work, round_entry};
+use strandline_replication::group::{
+    Application, Executor, NodeId, ReplyBuffer, Work, round_entry,
+};
 
 use super::runner::expand;
 use crate::clients::OwnedArgs;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use strandline_replication::group::Machine as _;
+use strandline_replication::group::Application as _;
 
 use super::fixture::Fixture;
 

@@ -356,14 +356,14 @@ mod tests {
         Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
     };
     use strandline_redis::executor::RedisExecutor;
-    use strandline_replication::group::{Executor, Machine, ReplyBuffer};
+    use strandline_replication::group::{Application, Executor, ReplyBuffer};
 
     use super::*;
 
     /// Sends a handle when it is to be restored, and waits until that is dropped.
     struct Paused(Sender<Sender<()>>);
 
-    impl Machine for Paused {
+    impl Application for Paused {
         fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>, _: ReplyBuffer<'_>) -> Result<()> {
             Ok(())
         }

@@ -19,7 +19,7 @@ use strandline_redis::encoding::number::{push_sized, take_sized};
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::state::round::{self, Change};
 use strandline_replication::group::{
-    Executor, Listener, Machine, NodeId, Progress, ReplyBuffer, Work,
+    Application, Executor, Listener, NodeId, Progress, ReplyBuffer, Work,
 };
 
 use crate::hash::Hash;
@@ -167,7 +167,7 @@ impl RecordingMachine {
     }
 }
 
-impl Machine for RecordingMachine {
+impl Application for RecordingMachine {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &self.keyspaces
     }

@@ -1,5 +1,5 @@
 use strandline_engine::{Entry, Index};
-use strandline_replication::group::{Executor, Machine, ReplyBuffer, Work};
+use strandline_replication::group::{Application, Executor, ReplyBuffer, Work};
 
 use super::*;
 use crate::clients::Ticket;

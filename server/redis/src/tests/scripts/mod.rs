@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use strandline_replication::cluster::RuleStage::{self, Apart, Relocating, Together, Trial};
-use strandline_replication::group::{Executor as _, Machine as _, NodeId};
+use strandline_replication::group::{Application as _, Executor as _, NodeId};
 
 use super::fixture::{Fixture, flatten, request};
 use super::runner::{Subject, run};

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use strandline_engine::{KeyspaceId, Range};
 
-use crate::commit::orphans;
 use crate::handles::retry::transact;
 use crate::handles::view::Source;
 use crate::keys::layout::Layout;
 use crate::keys::range::Bounds;
 use crate::store::Store;
+use crate::store::cleaning::orphans;
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Bytes, ChangeFeed, Error, Iter, KeyRange, KeyType, Position,
     Readable, Result, Snapshot, ValueType, View,

@@ -5,8 +5,8 @@ use strandline_engine::{EntryHeader, EntryKind, Index, KeyspaceId};
 use strandline_replication::Request;
 
 use crate::keys::range::Bounds;
-use crate::write::history::ReadSet;
-use crate::write::turns::{Claim, PlaceId};
+use crate::store::write::history::ReadSet;
+use crate::store::write::turns::{Claim, PlaceId};
 
 /// Opens a session, whose id is the entry's index.
 pub(crate) const OPEN_SESSION: EntryKind = EntryKind(32);

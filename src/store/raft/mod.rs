@@ -1,9 +1,9 @@
 //! Carries the writes of a replicated store through its Raft group: their encoding, their proposal
 //! and their application. [`replicated`](crate::replicated) is the public interface.
-//! The [writer](crate::commit::writer) and the change feed use it through [`ReplicatedLog`].
+//! The [writer](crate::store::writer) and the change feed use it through [`ReplicatedLog`].
 
+pub(crate) mod applier;
 pub(crate) mod format;
-pub(crate) mod machine;
 pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
@@ -28,8 +28,8 @@ use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
 use self::recent::RecentWrites;
 use crate::keys::overlay::Layered;
-use crate::write::turns::{Claim, PlaceId, Turns};
-use crate::write::{Action, Write, lock};
+use crate::store::write::turns::{Claim, PlaceId, Turns};
+use crate::store::write::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.

@@ -1,7 +1,7 @@
 //! Numbers one process's requests, so that each is executed at most once and none overtakes another.
 //!
 //! Requests are proposed in *attempts*, of which several can be in flight. A request keeps its number
-//! until it has a final reply, and the [applier](super::machine) recognizes a repeated number. The
+//! until it has a final reply, and the [applier](super::applier) recognizes a repeated number. The
 //! applier also refuses a request that arrives before the one that it follows, so no order of
 //! delivery can change the order of execution.
 //!

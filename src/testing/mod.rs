@@ -31,10 +31,10 @@ use std::time::{Duration, SystemTime};
 
 use strandline_disk::{Disk, SimulatedDisk};
 
-use crate::commit::journal::PageCache;
-use crate::commit::purge;
+use crate::store::cleaning::purge;
+use crate::store::journal::PageCache;
+use crate::store::write::lock;
 use crate::store::{Store, check_exists};
-use crate::write::lock;
 use crate::{Db, Options, Result, read_only};
 
 pub use cases::Fault;

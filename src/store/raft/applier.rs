@@ -26,22 +26,22 @@ use super::format::{
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
-use crate::write::history::Footprint;
-use crate::write::turns::{Claim, PlaceId, Turns};
-use crate::write::{INTERNAL_KEYSPACE, lock};
+use crate::store::write::history::Footprint;
+use crate::store::write::turns::{Claim, PlaceId, Turns};
+use crate::store::write::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, followed by the table of sessions.
 const STATE_MAGIC: [u8; 4] = *b"SLE1";
 
 /// The state machine of a replicated store's group.
-pub(crate) struct RequestMachine {
+pub(crate) struct RequestApplier {
     replies: ReplyCache,
     recent: Arc<Mutex<RecentWrites>>,
     /// The line of an open store, which learns of the claims in the log. They decide nothing here.
     turns: Option<Arc<Turns>>,
 }
 
-impl RequestMachine {
+impl RequestApplier {
     pub(crate) fn new() -> Self {
         Self { replies: ReplyCache::new(INTERNAL), recent: Arc::default(), turns: None }
     }
@@ -170,7 +170,7 @@ type Verdict = (Outcome, Vec<u8>);
 
 const DONE: Verdict = (Outcome::Done, Vec::new());
 
-impl group::Machine for RequestMachine {
+impl group::Application for RequestApplier {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[(INTERNAL_KEYSPACE, INTERNAL)]
     }
@@ -242,7 +242,7 @@ mod tests {
     use crate::keys::layout::Deadline;
     use crate::keys::overlay::{Layered, Overlay};
     use crate::keys::range::Bounds;
-    use crate::write::history::ReadSet;
+    use crate::store::write::history::ReadSet;
 
     const NOW_MS: u64 = 1000;
 
@@ -255,7 +255,7 @@ mod tests {
     impl Log {
         fn open(disk: &Arc<SimulatedDisk>) -> Self {
             let shared = Arc::<Shared>::default();
-            let machine = GroupMachine::new(Box::new(RequestMachine::new()), shared.clone());
+            let machine = GroupMachine::new(Box::new(RequestApplier::new()), shared.clone());
             let options = DbOptions { background: false, ..DbOptions::default() };
             let db =
                 engine::Db::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
@@ -331,7 +331,7 @@ mod tests {
             }
             (key, value)
         };
-        let text = include_str!("../../tests/testdata/format/v1/library-state.txt");
+        let text = include_str!("../../../tests/testdata/format/v1/library-state.txt");
         text.split("\n\n").skip(1).map(pair).collect()
     }
 
@@ -352,9 +352,9 @@ mod tests {
         let rows = view.range(INTERNAL, engine::Range::all()).map(Result::unwrap);
         assert_eq!(rows.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>(), golden);
 
-        let mut restored = RequestMachine::new();
-        group::Machine::restore(&mut restored, &state).unwrap();
-        assert_eq!(group::Machine::state(&restored), state);
+        let mut restored = RequestApplier::new();
+        group::Application::restore(&mut restored, &state).unwrap();
+        assert_eq!(group::Application::state(&restored), state);
     }
 
     #[test]

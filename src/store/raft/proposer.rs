@@ -26,8 +26,8 @@ use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter}
 use super::format::{Body, Outcome, Reply};
 use super::session::{Session, Setback};
 use crate::keys::layout::Layout;
-use crate::write::waiting::block_on;
-use crate::write::{Action, Write, lock};
+use crate::store::write::waiting::block_on;
+use crate::store::write::{Action, Write, lock};
 use crate::{Error, Position, Result};
 
 /// An attempt takes further writes only while it stays below this many bytes.

@@ -1,4 +1,25 @@
 //! The state that all handles of a store share, and whether they may still use it.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`mod@write`] | what a batch, transaction or command becomes, and how writes conflict |
+//! | [`queue`] | where async writes wait for the writer |
+//! | [`writer`] | orders and validates all writes, and appends them to the local or the replicated log |
+//! | [`journal`] | repeats the writes that are not synced |
+//! | `raft` | carries the writes of a replicated store through its group |
+//! | [`cleaning`] | deletes expired and abandoned data |
+//! | [`tail`] | follows the writer of another process |
+//! | [`fork`] | keeps a forked child away from the store |
+
+pub(crate) mod cleaning;
+mod fork;
+pub(crate) mod journal;
+mod queue;
+#[cfg(feature = "replicated")]
+pub(crate) mod raft;
+pub(crate) mod tail;
+pub(crate) mod write;
+pub(crate) mod writer;
 
 use std::borrow::Cow;
 use std::hash::{BuildHasher, RandomState};
@@ -11,13 +32,13 @@ use strandline_disk::pool::Job;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
-use crate::commit::journal::{Journal, PageCache};
-use crate::commit::purge;
-use crate::commit::queue::Queue;
-use crate::commit::tail::{Descriptors, Progress, Tail};
-use crate::commit::writer::{Log, Writer};
-use crate::fork::{self, NotInherited};
-use crate::write::{Write, closure, lock};
+use self::cleaning::purge;
+use self::fork::NotInherited;
+use self::journal::{Journal, PageCache};
+use self::queue::Queue;
+use self::tail::{Descriptors, Progress, Tail};
+use self::write::{Write, closure, lock};
+use self::writer::{Log, Writer};
 use crate::{Durability, Error, Options, Position, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
@@ -120,7 +141,7 @@ impl Store {
 
     /// Returns this node's replica, if the store is replicated. This works on a closed store too.
     #[cfg(feature = "replicated")]
-    pub(crate) fn replica(&self) -> Option<&crate::replicated_log::ReplicatedLog> {
+    pub(crate) fn replica(&self) -> Option<&crate::store::raft::ReplicatedLog> {
         match &self.access {
             Access::Writing { writer, .. } => writer.replica(),
             Access::Reading { .. } => None,

@@ -1,4 +1,4 @@
-//! Drops the [temporary](crate::temporary) keyspaces whose owners are gone.
+//! Drops the [temporary](crate::bulk::temporary) keyspaces whose owners are gone.
 //!
 //! A node drops those that have its id and that it is not using. The leader also drops those of
 //! nodes that have left the store. This adds no data, so it works on a full disk.
@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex};
 
 use strandline_engine::{KeyspaceId, Rename, Renaming, View};
 
-use super::writer::Writer;
 use crate::keys::layout::Layout;
-use crate::write::{Action, Write, lock};
+use crate::store::write::{Action, Write, lock};
+use crate::store::writer::Writer;
 use crate::{Error, Result};
 
 /// A name is this prefix, the node, a token and the future name, each ended by a dot.

@@ -16,12 +16,12 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, OpKind, Read};
 
 use super::purge::{self, STEP_ROWS, STEP_SIZE};
-use super::writer::{Appended, Writer};
 use crate::keys::layout::{data_key, index_bounds, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::write::history::ReadSet;
-use crate::write::{Action, Write, lock};
+use crate::store::write::history::ReadSet;
+use crate::store::write::{Action, Write, lock};
+use crate::store::writer::{Appended, Writer};
 use crate::{Error, Result};
 
 /// The job hurries after a step that has removed this many rows.
@@ -65,7 +65,7 @@ impl Account {
 }
 
 /// Returns the credit that a write earns in each expiring keyspace in which it deletes.
-pub(super) fn credits_of(write: &Write) -> BTreeMap<KeyspaceId, usize> {
+pub(crate) fn credits_of(write: &Write) -> BTreeMap<KeyspaceId, usize> {
     if write.orphans_in.is_empty() {
         return BTreeMap::new();
     }
@@ -87,7 +87,7 @@ pub(super) fn credits_of(write: &Write) -> BTreeMap<KeyspaceId, usize> {
 
 impl Orphans {
     /// Notes that the write with this sequence number deletes keys in `keyspace`.
-    pub(super) fn request(&self, keyspace: KeyspaceId, sequence: u64, credit: usize) {
+    pub(crate) fn request(&self, keyspace: KeyspaceId, sequence: u64, credit: usize) {
         assert!(credit > 0, "a lap that is not parked has credit");
         let mut state = lock(&self.0);
         let State { accounts, laps } = &mut *state;

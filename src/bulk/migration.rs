@@ -6,10 +6,10 @@
 
 use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_create_entry};
 
-use crate::commit::abandoned;
+use crate::bulk::temporary::Temporary;
 use crate::keys::layout::Layout;
-use crate::temporary::Temporary;
-use crate::write::{Action, Write};
+use crate::store::cleaning::abandoned;
+use crate::store::write::{Action, Write};
 use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
 
 /// A renaming gives up after this many attempts, each of which another one has overtaken.

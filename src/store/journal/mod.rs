@@ -17,6 +17,8 @@
 //! written. The names of the files therefore identify the page cache that held them. If that is
 //! still the same, and a record proves that a missing entry was written, opening fails.
 
+pub(super) mod tail;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -26,7 +28,7 @@ use strandline_disk::{Disk, File, OpenMode};
 use strandline_engine as engine;
 use strandline_engine::Index;
 
-use crate::write::lock;
+use crate::store::write::lock;
 use crate::{Error, Result, StorageError};
 
 /// The name of a file is this prefix, the version, the page cache, the salt, and a number.
@@ -115,7 +117,7 @@ struct Part {
     /// The offset of the next record.
     len: u64,
     highest: Index,
-    /// Whether the last write has failed. A [reader](super::journal_tail) would not look beyond it.
+    /// Whether the last write has failed. A [reader](tail) would not look beyond it.
     has_failed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Claims the [room](crate::write::room) for an ingestion on the other replicas.
+//! Claims the [room](crate::store::write::room) for an ingestion on the other replicas.
 //!
 //! A replica that does not answer is passed over, because a minority must not hold up writes.
 
@@ -12,9 +12,9 @@ use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
 use super::ReplicatedLog;
 use super::format::Input;
-use crate::write::lock;
-use crate::write::room::{Offer, Room, Staged};
-use crate::write::waiting::block_on;
+use crate::store::write::lock;
+use crate::store::write::room::{Offer, Room, Staged};
+use crate::store::write::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@
 //! once the write has its index. Concurrent writers therefore write the journal and insert their
 //! rows in parallel, and share an fsync.
 //!
-//! The [history](crate::write::history) may have forgotten some of those writes. The transaction is
+//! The [history](crate::store::write::history) may have forgotten some of those writes. The transaction is
 //! then valid if its reads give the same pairs in a later state, and no write has changed them
 //! since.
 //!
@@ -41,19 +41,19 @@ use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
-use super::abandoned::Temporaries;
+use super::cleaning::abandoned::Temporaries;
+use super::cleaning::orphans::{self, Orphans};
+use super::cleaning::sweep::Sweep;
 use super::journal::Journal;
-use super::orphans::{self, Orphans};
-use super::sweep::Sweep;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
-use crate::replicated_log::{ReplicatedLog, proposer::Ticket};
-use crate::write::history::{Footprint, History, ReadSet, Watch};
-use crate::write::room::Room;
-use crate::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
-use crate::write::waiting::PeriodicSync;
-use crate::write::{Action, Reads, Write, command_of, lock};
+use crate::store::raft::{ReplicatedLog, proposer::Ticket};
+use crate::store::write::history::{Footprint, History, ReadSet, Watch};
+use crate::store::write::room::Room;
+use crate::store::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
+use crate::store::write::waiting::PeriodicSync;
+use crate::store::write::{Action, Reads, Write, command_of, lock};
 use crate::{Durability, Error, Options, Position, Result};
 
 /// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
@@ -689,8 +689,8 @@ mod tests {
     use strandline_disk::SimulatedDisk;
 
     use super::*;
-    use crate::commit::journal::PageCache;
     use crate::keys::range::Bounds;
+    use crate::store::journal::PageCache;
 
     fn open() -> Writer {
         let mut options = Options::default();

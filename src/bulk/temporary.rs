@@ -5,9 +5,9 @@
 
 use strandline_engine::KeyspaceId;
 
-use crate::commit::abandoned::{self, PREFIX};
 use crate::keys::layout::Layout;
-use crate::write::{Action, Write};
+use crate::store::cleaning::abandoned::{self, PREFIX};
+use crate::store::write::{Action, Write};
 use crate::{Db, Error, Result};
 
 /// The most bytes of the future name that it includes.

@@ -5,7 +5,7 @@
 //!
 //! - A local store writes them straight into tables, which the entry names.
 //! - Replicas and a log archive get only what is in the log. With either, the batches are logged as
-//!   rows of a [temporary](crate::temporary) keyspace. Applying the entry turns those into tables.
+//!   rows of a [temporary](crate::bulk::temporary) keyspace. Applying the entry turns those into tables.
 //!
 //! The entry also states the range of keys that it changes in each keyspace. Transactions are
 //! validated against these ranges, and the change feed reports them.
@@ -18,12 +18,12 @@ use std::time::Duration;
 use strandline_engine as engine;
 use strandline_engine::{Index, Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
 
-use crate::commit::abandoned;
+use crate::bulk::temporary::Temporary;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
-use crate::temporary::Temporary;
-use crate::write::room::Staged;
-use crate::write::{Action, Write};
+use crate::store::cleaning::abandoned;
+use crate::store::write::room::Staged;
+use crate::store::write::{Action, Write};
 use crate::{AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result};
 
 /// A batch is full at this many bytes, or at this fraction of a memtable if that is less.
@@ -358,7 +358,7 @@ fn commit_staged(
     writer.room().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
-        crate::replicated_log::room::require(replica, staging.id(), batches)?;
+        crate::store::raft::room::require(replica, staging.id(), batches)?;
     }
 
     let source = IngestSource::Staged(staging.id());

@@ -13,7 +13,7 @@ use strandline_engine as engine;
 use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestStamp};
 use strandline_wal::Follower;
 
-use super::journal_tail::JournalTail;
+use super::journal::tail::JournalTail;
 
 /// The most bytes that a reader adds to its WAL, which is in memory, before it recovers again.
 const APPENDED_LEN_MAX: usize = 64 << 20;

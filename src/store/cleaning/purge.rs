@@ -15,7 +15,6 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
 use super::sweep::expiring_keyspaces;
-use super::writer::{Appended, Writer};
 use super::{abandoned, orphans};
 use crate::Result;
 use crate::keys::layout::{
@@ -23,8 +22,9 @@ use crate::keys::layout::{
 };
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::write::history::ReadSet;
-use crate::write::{Action, Reads, Write};
+use crate::store::write::history::ReadSet;
+use crate::store::write::{Action, Reads, Write};
+use crate::store::writer::{Appended, Writer};
 
 /// How often the job looks for expired keys.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -168,7 +168,7 @@ pub(super) fn transaction(
     let reads = Reads {
         #[cfg(feature = "replicated")]
         proof: match writer.replica() {
-            Some(_) => crate::replicated_log::proof::prove(&set, snapshot)?,
+            Some(_) => crate::store::raft::proof::prove(&set, snapshot)?,
             None => Vec::new(),
         },
         set,

@@ -1,4 +1,4 @@
-//! Reads what another process adds to its [journal](super::journal).
+//! Reads what another process adds to its [journal](super).
 //!
 //! A file holds an unbroken series of records from its start, each of which names the one before.
 //! An empty record ends the series, and the next write replaces it. A reader therefore continues at
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use strandline_disk::{Disk, File, OpenMode};
 use strandline_engine::Index;
 
-use super::journal::{RECORD_HEADER_LEN, Record, parse_name, paths};
+use super::{RECORD_HEADER_LEN, Record, parse_name, paths};
 
 /// The size of a read, unless a record is larger.
 const READ_LEN: usize = 64 << 10;

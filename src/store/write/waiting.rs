@@ -12,7 +12,7 @@ use strandline_disk::pool::{Job, Lane, Next};
 use strandline_wal::Wal;
 
 use crate::Result;
-use crate::write::lock;
+use crate::store::write::lock;
 
 /// A sync starts early once this many bytes wait for it. The WAL can then reuse its buffers and the
 /// journal its pages, whereas new memory would make writes wait for page faults.

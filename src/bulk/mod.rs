@@ -1,0 +1,6 @@
+//! Operations on any amount of data: an [`ingest`]ion, and the [`migration`] of whole keyspaces. Both
+//! keep their unfinished work in [`temporary`] keyspaces.
+
+pub(crate) mod ingest;
+mod migration;
+pub(crate) mod temporary;
