@@ -385,7 +385,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         {
             use crate::store::raft::format::Body;
             return match replica.executed(entry, self.position)? {
-                Some(Body::Write { batch, .. }) => self.decode_batch(batch),
+                Some(Body::Write { batch, .. } | Body::Result { batch, .. }) => {
+                    self.decode_batch(batch)
+                }
                 Some(Body::Keyspace(command)) => {
                     self.decode_keyspace_entry(&Entry { command, ..*entry })
                 }

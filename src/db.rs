@@ -16,8 +16,8 @@ use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
 use crate::store::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{
-    Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Machine, Options, Position, Readable,
-    Result, Snapshot, Statistics, Transaction, ValueType, View,
+    Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Options, Position, Readable, Result,
+    Snapshot, Statistics, Transaction, ValueType, View,
 };
 
 /// A store in a directory, which may be one replica of a replicated store.
@@ -353,16 +353,6 @@ impl Db {
         body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
         transact_async(self.store(), body).await
-    }
-
-    /// Executes `command` in `machine` as one transaction, and returns the reply. [`Machine`] has an
-    /// example.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`transact`](Db::transact).
-    pub fn execute<M: Machine>(&self, machine: &M, command: &M::Command) -> Result<M::Reply> {
-        self.transact(|tx| machine.apply(tx, command))
     }
 
     /// Returns the position of the last commit that this node has applied.

@@ -1,5 +1,6 @@
 //! The error type of the embedded store.
 
+use std::any::Any;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of the store.
 ///
-/// A write that fails has changed nothing, except after [`Storage`](Error::Storage) and
-/// [`Unknown`](Error::Unknown).
+/// A write that fails has changed nothing, except after [`Storage`](Error::Storage),
+/// [`Unknown`](Error::Unknown) and [`UnreadableReply`](Error::UnreadableReply).
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -22,12 +23,18 @@ pub enum Error {
     #[error("the transaction conflicts with a concurrent write; run it again")]
     Conflict,
     /// The closure of [`transact`](crate::Db::transact) has called `transact` or another method
-    /// that runs a transaction of its own.
+    /// that runs a transaction of its own, or a command has used its store without its transaction.
     #[error(
-        "a transaction cannot be run inside another one; use the outer transaction, or make the \
-         call before or after it"
+        "this call cannot be made inside a transaction or a command; use the outer transaction, or \
+         make the call before or after it"
     )]
     NestedTransaction,
+    /// A command of a `Machine` has failed, and has changed nothing.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    /// A command has taken effect, but the leader runs a version of the machine with other replies.
+    #[error("the command has taken effect, but this version cannot decode its reply: {0}")]
+    UnreadableReply(String),
     /// A key, value, batch, name, option or other argument is invalid or exceeds its limit.
     #[error("{0}")]
     InvalidArgument(String),
@@ -123,9 +130,39 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
-            Error::Conflict | Error::Unavailable(_) | Error::Locked(_) | Error::DiskFull(_)
+            Error::Conflict
+                | Error::Unavailable(_)
+                | Error::Locked(_)
+                | Error::DiskFull(_)
+                | Error::Command(CommandError::NoMachine)
         )
     }
+}
+
+/// The reason why a command of a `Machine` has had no effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CommandError {
+    /// `apply` has returned an error with this message.
+    #[error("the command failed: {0}")]
+    Failed(String),
+    /// `apply` has panicked with this message. The machine continues with the next command.
+    #[error("the command panicked: {0}")]
+    Panicked(String),
+    /// The leader's version of the machine cannot decode the command.
+    #[error("the leader does not know this command: {0}; upgrade all nodes before you use it")]
+    Unrecognized(String),
+    /// The command, its reply or its writes exceed their limit.
+    #[error("the command is too large: {0}")]
+    TooLarge(String),
+    /// The leader has had no machine for half of the request timeout.
+    #[error("the leader has no machine; call `Db::register` on every node, and keep the handle")]
+    NoMachine,
+}
+
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic")
 }
 
 /// The details of a failure of the files or the disk: the path, the operation and the remedy.

@@ -48,7 +48,8 @@
 //! | list keys without reading values | [`Iter::keys`], [`Iter::sizes`] |
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
 //! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
-//! | express your logic as commands | [`Machine`] |
+//! | run your own state machine | `Machine`, with the feature `typed` |
+//! | run a task only on the leader | [`Db::leadership`] |
 //! | write any amount of data atomically | [`Db::ingest`] |
 //! | migrate data | [`Db::rename_keyspace`], [`Db::swap_keyspaces`], [`Db::copy_keyspace`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
@@ -87,6 +88,8 @@ mod fixture;
 mod handles;
 mod keys;
 mod keyspace_options;
+mod leadership;
+#[cfg(feature = "typed")]
 mod machine;
 mod options;
 mod read_only;
@@ -99,7 +102,7 @@ pub mod testing;
 pub use bulk::ingest::Ingestion;
 pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;
-pub use error::{Error, Result, StorageError};
+pub use error::{CommandError, Error, Result, StorageError};
 pub use handles::batch::Batch;
 pub use handles::cursor::Cursor;
 pub use handles::iter::Iter;
@@ -109,7 +112,9 @@ pub use handles::transaction::Transaction;
 pub use handles::view::{Readable, View};
 pub use keys::range::KeyRange;
 pub use keys::types::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
-pub use machine::Machine;
+pub use leadership::{Leadership, LeadershipFeed};
+#[cfg(feature = "typed")]
+pub use machine::{Machine, MachineHandle};
 pub use options::Options;
 pub use statistics::Statistics;
 #[doc(hidden)]

@@ -328,6 +328,16 @@ pub const RENAME_NOT_IN_MANIFEST: u8 = 251;
 pub const SWAP_HALF_APPLIED: u8 = 252;
 /// An outdated row of the expiry index deletes a key that has been renewed.
 pub const RENEWED_KEY_PURGED: u8 = 253;
+/// The first command of a term runs before the writes that were logged earlier are applied.
+pub const EXECUTOR_TRIGGERED_EARLY: u8 = 254;
+/// A command does not see the uncommitted plain writes and transactions before it.
+pub const COMMAND_MISSES_PENDING_WRITES: u8 = 243;
+/// A command sees the writes of a transaction that the replicas will refuse.
+pub const COMMAND_READS_CONFLICTING_WRITE: u8 = 229;
+/// A command sees the writes of a repeated request, which the replicas will skip.
+pub const REPEATED_REQUEST_FOLLOWED: u8 = 228;
+/// A command runs before a request is applied whose effect the executor does not know.
+pub const UNFOLLOWED_REQUEST_NOT_AWAITED: u8 = 227;
 /// A lookup ignores slot 0 while the keys of its prefix are being relocated.
 pub const RELOCATION_WITHOUT_FALLBACK: u8 = 170;
 /// A collection keeps its id when its head goes to another slot.

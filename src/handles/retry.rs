@@ -130,7 +130,7 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
 
 /// An inner transaction would wait for the turn of the outer one, and all other writers with it. It
 /// is refused even without a turn, so that the mistake shows before there is any contention.
-fn refuse_nesting() -> Result<()> {
+pub(crate) fn refuse_nesting() -> Result<()> {
     if closure::is_running() { Err(Error::NestedTransaction) } else { Ok(()) }
 }
 

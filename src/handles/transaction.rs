@@ -17,6 +17,8 @@ use crate::keys::range::Bounds;
 use crate::store::Store;
 #[cfg(feature = "replicated")]
 use crate::store::raft::proof;
+#[cfg(feature = "typed")]
+use crate::store::write::command::Context;
 use crate::store::write::history::ReadSet;
 use crate::store::write::{Reads, Write, lock};
 use crate::{
@@ -61,6 +63,8 @@ pub struct Transaction {
     batch: Batch,
     savepoints: Vec<Savepoint>,
     now_ms: u64,
+    /// The term, if this is the transaction of a command.
+    term: Option<u64>,
 }
 
 /// The writes of a transaction at one moment. The large parts are persistent, so a copy is cheap.
@@ -151,7 +155,29 @@ impl Transaction {
             batch,
             savepoints: Vec::new(),
             now_ms: store.now_ms(),
+            term: None,
         }
+    }
+
+    /// Nothing can be written while a command runs, so it is not validated and keeps no history.
+    #[cfg(feature = "typed")]
+    pub(crate) fn of_command(store: &Arc<Store>, Context { state, now_ms, term }: Context) -> Self {
+        Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, u64::MAX)), false) }
+    }
+
+    #[cfg(feature = "typed")]
+    pub(crate) fn into_command_batch(self) -> Result<Batch> {
+        if self.term.is_none() {
+            return Err(Error::InvalidArgument("a command cannot replace its transaction".into()));
+        }
+        Ok(self.batch)
+    }
+
+    /// In a command of a `Machine`, returns the [term](crate::Leadership::term) of the leader that
+    /// runs it. Its writes enter the log in that term or never. A command that carries the term of
+    /// a leader's task can thus refuse to act for a deposed leader. Elsewhere this returns `None`.
+    pub fn term(&self) -> Option<u64> {
+        self.term
     }
 
     pub(super) fn open(&self) -> Result<&OpenSnapshot> {

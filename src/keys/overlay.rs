@@ -134,6 +134,10 @@ pub(crate) struct Layered {
 }
 
 impl Read for Layered {
+    fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        self.view.has_keyspace(keyspace)
+    }
+
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> engine::Result<Option<Value>> {
         self.overlay.get(keyspace, key).map_or_else(|| self.view.get(keyspace, key), Ok)
     }

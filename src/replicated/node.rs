@@ -17,7 +17,6 @@ use crate::store::raft::applier::RequestApplier;
 use crate::store::raft::proposer::Proposer;
 use crate::store::raft::room::RoomService;
 use crate::store::write::lock;
-use crate::store::write::turns::Turns;
 use crate::store::write::waiting::block_on;
 use crate::store::writer::Log;
 use crate::store::{Lifecycle, Store};
@@ -148,9 +147,8 @@ impl Node {
         check_options(options)?;
         let node = self.member()?;
         let stores = &self.0.stores;
-        let turns = Arc::new(Turns::new());
-        let applier = RequestApplier::with_turns(Arc::clone(&turns));
-        let recent = applier.recent_writes();
+        let applier = RequestApplier::new();
+        let shared = applier.shared();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 
         let group_options = self.0.options.of_group(options);
@@ -162,7 +160,7 @@ impl Node {
         let id = group.id();
         let engine = group.db().clone();
         let proposer = Proposer::new(group, node.dir(), timeout);
-        let replica = ReplicatedLog::start(proposer, recent, turns, node.clone(), owns_node)?;
+        let replica = ReplicatedLog::start(proposer, shared, node.clone(), owns_node)?;
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);

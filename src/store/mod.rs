@@ -37,7 +37,7 @@ use self::fork::NotInherited;
 use self::journal::{Journal, PageCache};
 use self::queue::Queue;
 use self::tail::{Descriptors, Progress, Tail};
-use self::write::{Write, closure, lock};
+use self::write::{Action, Write, closure, lock};
 use self::writer::{Log, Writer};
 use crate::{Durability, Error, Options, Position, Result, Value};
 
@@ -225,6 +225,7 @@ impl Store {
 
     /// Waits like [`current`](Self::current), but does not block.
     pub(crate) async fn catch_up_async(&self) -> Result<()> {
+        self.writer()?.machine().check_outside_command()?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.writer()?.replica() {
             return replica.catch_up_async().await;
@@ -309,10 +310,18 @@ impl Store {
     pub(crate) fn commit(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
         let writer = self.writer()?;
+        writer.machine().check_outside_command()?;
+
         match &self.access {
             // The queue may be waiting for this thread's turn to end.
             Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
                 queue.submit(write)?.wait()
+            }
+            // The size of a command's writes is known only once it has run.
+            _ if matches!(write.action, Action::Command(_)) => {
+                let position = writer.finish(writer.append(Arc::clone(&write))?)?;
+                writer.engine().throttle(write.size());
+                Ok(position)
             }
             _ => {
                 // The pause comes before any lock, so that other writers do not wait for it.
@@ -328,7 +337,8 @@ impl Store {
         let write = write.into();
         // A closure that blocks on this future may have the turn for which the queue would wait.
         let has_turn = closure::is_running() && self.writer()?.has_turn();
-        self.lifecycle.check()?;
+        self.writer()?.machine().check_outside_command()?;
+
         match &self.access {
             Access::Writing { queue, .. } if !self.is_simulated && !has_turn => {
                 queue.submit(write)?.outcome().await
@@ -337,7 +347,20 @@ impl Store {
         }
     }
 
+    /// Drops the registered machine, even if the store is closed.
+    #[cfg(feature = "typed")]
+    pub(crate) fn unregister_machine(&self) {
+        // After a fork, a thread that no longer exists may hold the lock.
+        if !self.lifecycle.is_forked() {
+            self.writer_unchecked().machine().unregister();
+        }
+    }
+
     pub(crate) fn close(&self) -> Result<()> {
+        if let Ok(writer) = self.writer() {
+            writer.machine().check_outside_command()?;
+        }
+
         let was_open = self.lifecycle.check().is_ok();
         self.lifecycle.close()?;
         let Access::Writing { queue, writer, purger, .. } = &self.access else {

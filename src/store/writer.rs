@@ -29,8 +29,14 @@
 //!
 //! Validation is the same with and without a turn, so a turn affects only progress.
 //!
+//! # Commands
+//!
+//! A local store runs a command while it holds `order` exclusively, on top of the pending writes, and
+//! appends its batch. A replicated store proposes the command, and its leader does the same.
+//!
 //! Lock order: `order`, the log's lock, `history`. The line of turns comes last.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -49,17 +55,21 @@ use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 #[cfg(feature = "replicated")]
 use crate::store::raft::{ReplicatedLog, proposer::Ticket};
+use crate::store::write::command::{Command, Context, Effect, MachineSlot, PendingWrites};
 use crate::store::write::history::{Footprint, History, ReadSet, Watch};
 use crate::store::write::room::Room;
 use crate::store::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::store::write::waiting::PeriodicSync;
 use crate::store::write::{Action, Reads, Write, command_of, lock};
-use crate::{Durability, Error, Options, Position, Result};
+use crate::{Durability, Error, Leadership, Options, Position, Result};
 
 /// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
 /// has been measured, it is assumed to take [`ROUND_TRIP_GUESS`].
 const TURN_ROUND_TRIPS: u32 = 4;
 const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
+
+/// A command waits for the pending writes once it would have to keep this many bytes of them.
+const PENDING_LEN_MAX: usize = 1 << 20;
 
 /// Where writes go.
 pub(crate) enum Log {
@@ -90,11 +100,15 @@ pub(crate) struct Writer {
     order: RwLock<()>,
     history: Mutex<History>,
     turns: Arc<Turns>,
+    machine: Arc<MachineSlot>,
+    /// The pending writes that the last local command has read.
+    pending: Mutex<PendingWrites>,
     orphans: Orphans,
     temporaries: Temporaries,
     room: Arc<Room>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
+    closed: Event,
     /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
     has_listeners: AtomicBool,
     /// The disk whose clock a crash test uses, to be repeatable.
@@ -112,10 +126,12 @@ impl Writer {
         let committed = Arc::<Event>::default();
         let start_sync =
             || PeriodicSync::new(engine.log().clone(), options.sync_interval, committed.clone());
-        let turns = match &log {
+        let (turns, machine) = match &log {
             #[cfg(feature = "replicated")]
-            Log::Replicated(replica) => Arc::clone(replica.turns()),
-            _ => Arc::new(Turns::new()),
+            Log::Replicated(replica) => {
+                (Arc::clone(&replica.applier().turns), Arc::clone(&replica.applier().machine))
+            }
+            _ => (Arc::new(Turns::new()), Arc::default()),
         };
 
         Ok(Self {
@@ -126,9 +142,12 @@ impl Writer {
             order: RwLock::default(),
             history: Mutex::default(),
             turns,
+            machine,
+            pending: Mutex::default(),
             orphans: Orphans::default(),
             temporaries: Temporaries::default(),
             committed,
+            closed: Event::new(),
             has_listeners: AtomicBool::new(false),
             clock: options.is_simulated.then(|| Arc::clone(disk)),
             sweep: Mutex::new(Sweep::new()),
@@ -170,6 +189,26 @@ impl Writer {
             return replica.group().status().leader == Some(replica.node().id());
         }
         true
+    }
+
+    pub(crate) fn leadership(&self) -> Result<Leadership> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.leadership();
+        }
+        Ok(Leadership { is_leader: self.is_local(), leader: None, term: 0 })
+    }
+
+    /// Returns a future that completes when the [leadership](Self::leadership) may have changed
+    /// since this call, or the store is closed.
+    pub(crate) fn listen_to_leadership(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return Box::pin(replica.group().role_change());
+        }
+
+        // A reader replaces its writer when it catches up, and then notifies only these listeners.
+        if self.is_local() { Box::pin(self.closed.listen()) } else { self.listen() }
     }
 
     /// Returns the leader's time, in milliseconds since the Unix epoch.
@@ -217,10 +256,14 @@ impl Writer {
 
     /// Validates a write and appends it, without waiting for the disk.
     pub(crate) fn append(&self, write: Arc<Write>) -> Result<Appended> {
+        self.machine.check_outside_command()?;
         if write.is_empty() {
             return self.confirm_reads(write);
         }
         self.check_writable()?;
+        if let Action::Command(command) = &write.action {
+            return self.append_command(&write, command);
+        }
 
         // A closure that writes outside of its transaction could end up waiting for its own turn.
         let is_retried = write.reads.as_ref().is_some_and(|reads| reads.is_retried);
@@ -235,15 +278,18 @@ impl Writer {
                 return Ok(Appended::Conflict(0));
             }
 
-            // Earlier writes of an async round must not wait for this turn.
-            #[cfg(feature = "replicated")]
-            if let Some(replica) = self.replica() {
-                replica.proposer().send();
-            }
-
+            self.send_proposals();
             let mut claim = Claim::default();
             claim.extend(&ReadSet::default(), &Footprint::of(&write).to_set());
             turn.get_or_insert_with(|| self.turn(false)).take(&claim, TURN_MIN)?;
+        }
+    }
+
+    /// Sends the earlier writes of an async round, which must not wait for the turn of a later one.
+    fn send_proposals(&self) {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            replica.proposer().send();
         }
     }
 
@@ -251,11 +297,7 @@ impl Writer {
     fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
         let footprint = Footprint::of(write);
         let credits = orphans::credits_of(write);
-        let is_catalogue = matches!(
-            write.action,
-            Action::CreateKeyspace(_) | Action::DropKeyspace(_) | Action::Entry(_)
-        );
-        let is_plain = write.reads.is_none() && !is_catalogue;
+        let is_plain = write.reads.is_none() && !is_catalogue(write);
         let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
 
         if let Some(reads) = &write.reads
@@ -285,7 +327,17 @@ impl Writer {
         if gives_way && self.turns.blocks(&footprint) {
             return Ok(None);
         }
+        self.append_in_order(write, footprint, credits, order).map(Some)
+    }
 
+    /// Appends a write whose reads are valid. `order` is the guard of that lock.
+    fn append_in_order(
+        &self,
+        write: &Arc<Write>,
+        footprint: Footprint,
+        credits: BTreeMap<KeyspaceId, usize>,
+        order: impl Sized,
+    ) -> Result<Appended> {
         match &write.action {
             Action::Batch(batch) => {
                 batch.ops().try_for_each(|op| self.check_keyspace(op.keyspace))?;
@@ -293,7 +345,7 @@ impl Writer {
             Action::DropKeyspace(keyspace) => self.check_keyspace(*keyspace)?,
             // A racing creation must not appear twice in the change feed.
             Action::CreateKeyspace(name) if self.engine.keyspace(name).is_some() => {
-                return Ok(Some(Appended::Unneeded(0)));
+                return Ok(Appended::Unneeded(0));
             }
             Action::Entry(entry) => self.check_command(&command_of(entry))?,
             _ => {}
@@ -312,16 +364,16 @@ impl Writer {
                 self.engine.append_batch(batch, write.durability, |index| record(index.0))?;
             drop(order);
             let index = self.prepare(journal, pending, batch.as_entry(), write.durability)?;
-            return Ok(Some(Appended::Local(index, Arc::clone(write))));
+            return Ok(Appended::Local(index, Arc::clone(write)));
         }
 
         let appended = self.append_to_log(write, record)?;
-        if is_catalogue {
+        if is_catalogue(write) {
             // Keep the lock until the change is visible. A write that was appended after a drop
             // would be acknowledged and then ignored.
-            return Ok(Some(Appended::Finished(self.finish(appended)?)));
+            return Ok(Appended::Finished(self.finish(appended)?));
         }
-        Ok(Some(appended))
+        Ok(appended)
     }
 
     /// Fails if the engine would ignore any of `command`. The caller holds `order` exclusively.
@@ -446,6 +498,7 @@ impl Writer {
 
     /// Waits until the engine has every write that was acknowledged, on any node, before the call.
     pub(crate) fn catch_up(&self) -> Result<()> {
+        self.machine.check_outside_command()?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
             return replica.catch_up(Duration::ZERO);
@@ -470,6 +523,7 @@ impl Writer {
             _ => self.engine.close().map_err(Error::from),
         };
         self.notify_listeners();
+        self.closed.notify(usize::MAX);
         closed
     }
 
@@ -487,6 +541,75 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         self.close_journal();
+    }
+}
+
+fn is_catalogue(write: &Write) -> bool {
+    matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_) | Action::Entry(_))
+}
+
+/// Commands.
+impl Writer {
+    pub(crate) fn machine(&self) -> &MachineSlot {
+        &self.machine
+    }
+
+    fn append_command(&self, write: &Arc<Write>, command: &Command) -> Result<Appended> {
+        // A command never conflicts, so a stream of them would starve a transaction on its keys.
+        if let Some(claim) = self.turns.claim_of_command() {
+            self.send_proposals();
+            self.turn(false).take(&claim, TURN_MIN)?;
+        }
+        if self.is_replicated() {
+            return self.append_to_log(write, |_| ());
+        }
+
+        let order = self.exclusive();
+        let (state, last) = self.state_after_all_writes()?;
+        let context = Context { state, now_ms: self.now_ms(), term: 0 };
+        let (write, reply) =
+            match self.machine.run(command.bytes(), context).ok_or(Error::Closed)?.result {
+                Ok(Effect { write, reply }) => (Some(write), Ok(reply)),
+                Err(error) => (None, Err(error)),
+            };
+        command.answer(reply);
+
+        // Even an error may stem from a pending write, and so must not be reported before that.
+        let Some(write) = write.filter(|write| !write.is_empty()).map(Arc::new) else {
+            return Ok(Appended::Unneeded(last));
+        };
+
+        command.note_written(write.size());
+        let footprint = Footprint::of(&write);
+        self.turns.contest(&footprint);
+        self.append_in_order(&write, footprint, orphans::credits_of(&write), order)
+    }
+
+    /// Returns the state at the end of a local log, and its index. The caller holds `order`
+    /// exclusively.
+    fn state_after_all_writes(&self) -> Result<(Layered, u64)> {
+        let mut pending = lock(&self.pending);
+        let (mut view, visible) = self.view();
+        pending.forget_through(visible);
+
+        let history = lock(&self.history);
+        let last = history.last().max(visible);
+        let missing = history.pending(visible.max(pending.last()));
+        drop(history);
+
+        match missing {
+            Some(writes) if pending.len() < PENDING_LEN_MAX => {
+                for batch in writes.iter().filter_map(|write| write.batch()) {
+                    pending.push(last, batch.encoded());
+                }
+            }
+            _ => {
+                self.wait_until_visible(last)?;
+                pending.forget_through(last);
+                (view, _) = self.view();
+            }
+        }
+        Ok((pending.on_top_of(&view), last))
     }
 }
 

@@ -20,7 +20,6 @@
 mod cases;
 mod threads;
 
-use std::any::Any;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -31,6 +30,7 @@ use std::time::{Duration, SystemTime};
 
 use strandline_disk::{Disk, SimulatedDisk};
 
+use crate::error::panic_message;
 use crate::store::cleaning::purge;
 use crate::store::journal::PageCache;
 use crate::store::write::lock;
@@ -307,9 +307,4 @@ fn catch<E: Debug>(call: impl FnOnce() -> Result<(), E>) -> Result<(), Stop> {
         Ok(ended) => ended.map_err(|error| Stop::Error(format!("{error:?}"))),
         Err(payload) => Err(Stop::Panic(panic_message(&*payload).into())),
     }
-}
-
-fn panic_message(payload: &(dyn Any + Send)) -> &str {
-    let formatted = payload.downcast_ref::<String>().map(String::as_str);
-    formatted.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("a panic")
 }

@@ -32,6 +32,10 @@ impl Place {
         db
     }
 
+    fn other_nodes(&self) -> Vec<Db> {
+        self.others.to_vec()
+    }
+
     /// Returns a handle on the same data that shares as little as possible with `db`.
     fn elsewhere(&self, _: &Db) -> Db {
         self.others[0].clone()

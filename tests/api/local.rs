@@ -17,6 +17,10 @@ impl Place {
         options.open(&self.0).unwrap()
     }
 
+    fn other_nodes(&self) -> Vec<Db> {
+        Vec::new()
+    }
+
     /// Returns a handle on the same data that shares as little as possible with `db`.
     fn elsewhere(&self, db: &Db) -> Db {
         db.clone()

@@ -30,6 +30,9 @@
 //! leaves with the round's replies. No round starts until then, so no later entry overtakes it.
 //! A replica drops a broadcast that a later one has overtaken, such as that of a deposed leader.
 //!
+//! An executor can instead *rewrite* a proposal into [one entry for each request](Progress::entries).
+//! That proposal is a round by itself, and gets its replies when the entries are applied.
+//!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
 use std::collections::VecDeque;
@@ -74,6 +77,12 @@ pub type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
 ///
 /// Unlike an [`Application`](super::Application), it need not be deterministic.
 pub trait Executor: Send {
+    /// Returns the function that recognizes the requests which need the executor, unless all do.
+    /// Until the first of them in a term, the leader logs proposals as they are. It is called once.
+    fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
+        None
+    }
+
     /// Forgets all uncommitted changes. Every round that was appended has been settled.
     ///
     /// Within one term, `first_dropped` is the serial number of the first round whose replies were
@@ -81,11 +90,15 @@ pub trait Executor: Send {
     fn restart(&mut self, first_dropped: Option<u64>);
 
     /// Forgets what it keeps for the clients of a node that has probably failed.
-    fn forget(&mut self, node: NodeId);
+    fn forget(&mut self, _node: NodeId) {}
 
     /// Tells it before each round whether requests that add data must be refused. A round that adds
     /// data would be refused as a whole, with the deletions in it.
-    fn set_disk_full(&mut self, is_full: bool);
+    fn set_disk_full(&mut self, _is_full: bool) {}
+
+    /// Tells it before each round its term, and the serial number of the last round that is known
+    /// to be in the committed state.
+    fn set_progress(&mut self, _term: u64, _installed: u64) {}
 
     /// Starts the round with this serial number, and returns the committed state that it reads.
     ///
@@ -103,27 +116,39 @@ pub trait Executor: Send {
     fn execute(&mut self, view: &View, work: Work<'_>, reply: ReplyBuffer<'_>) -> Result<Progress>;
 
     /// Whether the round is so large that it must end.
-    fn is_full(&self) -> bool;
+    fn is_full(&self) -> bool {
+        false
+    }
 
     /// If the round is too large for one entry, appends a command with some changes that readers
     /// cannot see yet, and returns true. It is called until it returns false, before the round
     /// ends.
-    fn write_part(&mut self, entry: &mut Vec<u8>) -> bool;
+    fn write_part(&mut self, _entry: &mut Vec<u8>) -> bool {
+        false
+    }
 
     /// If the effects of the round need not be logged, removes and returns them. The round then
     /// ends without changes, and each replica's [`listener`](Self::listener) gets the bytes at most
     /// once.
-    fn take_broadcast(&mut self) -> Option<Vec<u8>>;
+    fn take_broadcast(&mut self) -> Option<Vec<u8>> {
+        None
+    }
 
     /// Returns the function that receives broadcasts on this replica. It is called once.
-    fn listener(&self) -> Listener;
+    fn listener(&self) -> Listener {
+        Box::new(|_| {})
+    }
 
     /// Ends the round. If it has changes, appends the command that installs them to `entry` and
     /// returns true.
-    fn end_round(&mut self, entry: &mut Vec<u8>) -> bool;
+    fn end_round(&mut self, _entry: &mut Vec<u8>) -> bool {
+        false
+    }
 
     /// Whether it needs a round even without proposals.
-    fn has_work(&self) -> bool;
+    fn has_work(&self) -> bool {
+        false
+    }
 
     /// Returns the bytes of entries and replies that may wait for their commit before no further
     /// round starts. It is asked after each round, and can only lower the group's own limit.
@@ -173,6 +198,9 @@ pub struct Progress {
     pub has_written: bool,
     /// Reads the data that the next request needs into memory. It may block.
     pub load: Option<LoadJob>,
+    /// If it rewrites proposals, the entry for each request. Each keeps the seed in the header of its
+    /// request, by which a follower recognizes what it has forwarded.
+    pub entries: Vec<Vec<u8>>,
 }
 
 type LoadJob = Box<dyn FnOnce(&Db) + Send>;
@@ -195,15 +223,39 @@ struct Answered {
     is_complete: bool,
     has_written: bool,
     is_forwarded: bool,
+    replies: Replies,
+}
+
+/// Where the replies to a proposal come from.
+#[derive(Debug)]
+enum Replies {
+    /// The executor has written them.
+    Executed,
+    /// The proposal was rewritten, and its entries have no outcome yet.
+    Awaited,
+    /// This is the outcome of those entries. A new leader may have kept only the first of them.
+    Applied(Completion),
 }
 
 impl Answered {
     /// A proposal that receives the error which has ended its round.
     fn failed(waiter: Waiter) -> Self {
-        Self { waiter, executed: 0, is_complete: false, has_written: true, is_forwarded: false }
+        Self {
+            waiter,
+            executed: 0,
+            is_complete: false,
+            has_written: true,
+            is_forwarded: false,
+            replies: Replies::Executed,
+        }
     }
 
     fn complete(mut self, outcome: &Outcome) {
+        if let Replies::Applied(Completion { replies, executed, last, failure, .. }) = self.replies
+        {
+            return Waiter { replies, ..self.waiter }.complete(executed, last, failure);
+        }
+
         let failure = match outcome {
             Ok(last) => {
                 let rest = (!self.is_complete).then_some(Failure::Refused(Refusal::Deferred));
@@ -228,27 +280,32 @@ pub struct Round {
     first_serial: u64,
     generation: u64,
     base: Index,
-    /// The entry, or the error that ended the round.
-    entry: Result<Option<Vec<u8>>>,
+    /// The entries, or the error that ended the round. Only a rewritten proposal has several.
+    entries: Result<Vec<Vec<u8>>>,
     answers: Vec<Answered>,
     /// The bytes of the entry and of the replies.
     len: usize,
 }
 
 impl Round {
-    /// The length of the round's entry, if it has one.
-    pub fn entry_len(&self) -> Option<usize> {
-        self.entry.as_ref().ok()?.as_ref().map(Vec::len)
+    /// The entries that the round adds to the log.
+    pub fn entries(&self) -> &[Vec<u8>] {
+        self.entries.as_deref().unwrap_or_default()
+    }
+
+    /// The bytes of those entries.
+    pub fn entries_len(&self) -> usize {
+        self.entries().iter().map(Vec::len).sum()
     }
 }
 
 /// The driver's next step for a round that was accepted.
 #[derive(Debug)]
 pub enum Accepted {
-    /// Append `entry` and register `waiter` for it, or else fail `waiter`.
+    /// Append `entries` and register `waiter` for them, or else fail `waiter`.
     Append {
-        /// The entry.
-        entry: Vec<u8>,
+        /// The entries.
+        entries: Vec<Vec<u8>>,
         /// The last entry that the round has read from the committed state.
         base: Index,
         /// Releases the replies of the round.
@@ -328,6 +385,8 @@ struct Pipeline {
     executor_has_work: bool,
     executor_holds_memory: bool,
     last_serial: u64,
+    /// The last round that was released without a failure.
+    installed_serial: u64,
     /// The start of the running round on the steady clock.
     running_since_us: Option<u64>,
     held: VecDeque<Held>,
@@ -408,6 +467,9 @@ impl Pipeline {
             let held = self.held.pop_front().expect("the front was just examined");
             let outcome = held.outcome.expect("the round is settled");
             self.held_len -= held.len;
+            if outcome.is_ok() {
+                self.installed_serial = held.serial;
+            }
 
             // The next round has seen these changes. If it has an entry, the log decides its fate.
             if let Err(failure) = &outcome
@@ -462,6 +524,7 @@ pub struct Execution {
     last_broadcast: Mutex<(u64, u64)>,
     /// See [`Executor::patience_check`].
     is_patient: fn(&[u8]) -> bool,
+    trigger: Option<fn(&[u8]) -> bool>,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// When the leader's executor was last known to be busy, on the steady clock.
     busy_us: AtomicU64,
@@ -474,12 +537,18 @@ impl Execution {
             listener: executor.listener(),
             last_broadcast: Mutex::default(),
             is_patient: executor.patience_check(),
+            trigger: executor.trigger(),
             executor: Mutex::new(executor),
             pipeline: Mutex::default(),
             wake: OnceLock::new(),
             busy_us: AtomicU64::new(0),
             is_quorum_full: AtomicBool::new(false),
         }
+    }
+
+    /// See [`Executor::trigger`].
+    pub fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
+        self.trigger
     }
 
     /// Sets the function that makes the driver call [`run`](Self::run). It must not block.
@@ -706,24 +775,24 @@ impl Execution {
         if executed.is_ok() && executor.write_part(&mut part) {
             self.note_busy(clock().steady_us);
             let part = Round {
-                entry: Ok(Some(part)),
+                entries: Ok(vec![part]),
                 answers: Vec::new(),
                 first_serial: round.serial,
                 ..round
             };
             open = Some(std::mem::replace(&mut round, part));
-        } else {
+        } else if round.entries().is_empty() {
             if let Some(bytes) = executed.is_ok().then(|| executor.take_broadcast()).flatten() {
                 has_broadcast = true;
                 round.answers.insert(0, self.broadcast(round.serial, bytes));
             }
             let is_short_of_space = self.is_quorum_full.load(Ordering::Relaxed)
                 || db.reserve().is_some_and(|reserve| reserve.is_low());
-            round.entry = executed
+            round.entries = executed
                 .map(|()| end_round(&mut **executor, &round.answers, time_ms, is_short_of_space));
         }
         let replies = round.answers.iter().map(|answer| answer.waiter.replies.len());
-        round.len = size_of::<Held>() + round.entry_len().unwrap_or(0) + replies.sum::<usize>();
+        round.len = size_of::<Held>() + round.entries_len() + replies.sum::<usize>();
 
         let mut pipeline = lock(&self.pipeline);
         pipeline.running_since_us = None;
@@ -731,10 +800,10 @@ impl Execution {
         pipeline.open = open;
         pipeline.has_broadcast = has_broadcast;
         let stale = pipeline.drop_stale_round();
-        pipeline.executor_has_work = round.entry.is_ok() && executor.has_work();
+        pipeline.executor_has_work = round.entries.is_ok() && executor.has_work();
         pipeline.executor_holds_memory = executor.holds_memory();
         pipeline.held_len_max = Some(executor.held_len_max().min(HELD_LEN_MAX));
-        if round.entry.is_err() {
+        if round.entries.is_err() {
             // The executor's state is unusable, even before the driver has accepted this round.
             pipeline.started = Some((term, u64::MAX));
         }
@@ -771,7 +840,14 @@ impl Execution {
         let sink = Arc::new(BroadcastSink(self.clone()));
         let tag = Tag { sequence: serial, ..Tag::default() };
         let waiter = Waiter { tag, format: 0, replies: bytes, sink };
-        Answered { waiter, executed: 0, is_complete: true, has_written: false, is_forwarded: false }
+        Answered {
+            waiter,
+            executed: 0,
+            is_complete: true,
+            has_written: false,
+            is_forwarded: false,
+            replies: Replies::Executed,
+        }
     }
 
     /// Returns an empty round and its term, if one can start. Restarts the executor if necessary.
@@ -798,18 +874,21 @@ impl Execution {
         let before = pipeline.started.replace((term, generation));
         let first_dropped = pipeline.first_dropped.take();
         let lost_nodes = std::mem::take(&mut pipeline.lost_nodes);
+        let installed = pipeline.installed_serial;
         drop(pipeline);
 
         if before != Some((term, generation)) {
             executor.restart(first_dropped.filter(|_| before.is_some_and(|old| old.0 == term)));
         }
         lost_nodes.into_iter().for_each(|node| executor.forget(node));
+        executor.set_progress(term, installed);
+
         let round = Round {
             serial,
             first_serial: serial,
             generation,
             base: Index(0),
-            entry: Ok(None),
+            entries: Ok(Vec::new()),
             answers: Vec::new(),
             len: 0,
         };
@@ -818,20 +897,25 @@ impl Execution {
 
     /// Takes the next round. Returns `None` if it was dropped, and its proposals were refused.
     pub fn accept(self: &Arc<Self>, round: Round) -> Option<Accepted> {
-        let Round { serial, mut first_serial, generation, base, entry, mut answers, mut len } =
+        let Round { serial, mut first_serial, generation, base, entries, mut answers, mut len } =
             round;
         let mut pipeline = lock(&self.pipeline);
         if generation == pipeline.generation
-            && let Err(error) = &entry
+            && let Err(error) = &entries
         {
             let reason = format!("stored data cannot be read: {error}; nothing was written");
             pipeline.drop_from(serial, &Refusal::Storage(reason));
         }
-        let Some(entry) = entry.ok().filter(|_| generation == pipeline.generation) else {
+        let (Ok(entries), true) = (entries, generation == pipeline.generation) else {
             pipeline.held_len -= len;
             pipeline.note_dropped(first_serial);
             let refusal = pipeline.refusal.clone().unwrap_or(Refusal::Overwritten);
             drop(pipeline);
+
+            // A rewritten proposal has not been offered to the log, so the reason is not its own.
+            for answer in &mut answers {
+                answer.has_written &= matches!(answer.replies, Replies::Executed);
+            }
             complete(vec![(answers, Err(Failure::Refused(refusal)))]);
             self.wake();
             return None;
@@ -839,13 +923,13 @@ impl Execution {
 
         // The entry may depend on what unconfirmed rounds left in the executor's memory, so they
         // can no longer be refused alone. Its commit confirms them instead.
-        while entry.is_some() && pipeline.held.back().is_some_and(Held::is_unconfirmed) {
+        let has_entry = !entries.is_empty();
+        while has_entry && pipeline.held.back().is_some_and(Held::is_unconfirmed) {
             let earlier = pipeline.held.pop_back().expect("the back was just examined");
             answers.extend(earlier.answers);
             first_serial = first_serial.min(earlier.serial);
             len += earlier.len;
         }
-        let has_entry = entry.is_some();
         let mut early = Released::new();
         if has_entry && canary::is_on(canary::REPLY_BEFORE_COMMIT) {
             let last = LogId { index: Index(0), term: pipeline.term.unwrap_or(0) };
@@ -857,10 +941,12 @@ impl Execution {
         drop(pipeline);
         complete(early);
 
-        let Some(entry) = entry else { return Some(Accepted::Confirm(serial)) };
+        if !has_entry {
+            return Some(Accepted::Confirm(serial));
+        }
         let tag = Tag { sequence: serial, ..Tag::default() };
         let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.clone() };
-        Some(Accepted::Append { entry, base, waiter })
+        Some(Accepted::Append { entries, base, waiter })
     }
 
     /// Takes the result of the confirmation that [`Accepted::Confirm`] asked for.
@@ -912,7 +998,12 @@ impl CompletionSink for Execution {
         let held = pipeline.held.iter_mut().find(|held| held.serial == completion.tag.sequence);
         let held = held.expect("an appended round is held");
         let has_failed = completion.failure.is_some();
-        held.outcome = Some(completion.failure.map_or(Ok(completion.last), Err));
+        held.outcome = Some(completion.failure.clone().map_or(Ok(completion.last), Err));
+        if let Some(Answered { replies: replies @ Replies::Awaited, .. }) = held.answers.first_mut()
+        {
+            *replies = Replies::Applied(completion);
+        }
+
         if has_failed {
             // The executor still has changes that may never be installed.
             let unaccepted = pipeline.held.back().map_or(0, |last| last.serial + 1);
@@ -990,6 +1081,7 @@ impl Running<'_> {
 
         let mut now = began;
         while !self.executor.is_full()
+            && self.round.entries().is_empty()
             && let Some(queued) = self.next(is_brief)
         {
             self.execute(&view, queued, now.wall_ms)?;
@@ -1023,7 +1115,7 @@ impl Running<'_> {
         let must_wait = queued.parkings >= PARKINGS_MAX;
         let work = Work { requests: entries, origin: queued.origin, time_ms, must_wait };
         let reply = ReplyBuffer { bytes: &mut waiter.replies, format: waiter.format };
-        let Progress { executed, has_written, load } =
+        let Progress { executed, has_written, load, entries } =
             match self.executor.execute(view, work, reply) {
                 Ok(progress) => progress,
                 Err(error) => {
@@ -1036,6 +1128,14 @@ impl Running<'_> {
             };
         assert!(executed > 0 || load.is_some(), "the executor makes progress");
 
+        let mut replies = Replies::Executed;
+        if !entries.is_empty() {
+            assert!(self.round.answers.is_empty(), "a rewritten proposal is a round by itself");
+            assert_eq!(entries.len(), queued.proposal.entries.len(), "each request has an entry");
+            self.round.entries = Ok(entries);
+            replies = Replies::Awaited;
+        }
+
         let mut parked = None;
         if executed == 0 {
             queued.parkings += 1;
@@ -1047,6 +1147,7 @@ impl Running<'_> {
                 executed: executed as u64,
                 has_written,
                 is_forwarded: queued.origin.is_some(),
+                replies,
             });
         }
         if let Some(job) = load {
@@ -1067,7 +1168,7 @@ fn end_round(
     answers: &[Answered],
     time_ms: u64,
     is_short_of_space: bool,
-) -> Option<Vec<u8>> {
+) -> Vec<Vec<u8>> {
     let forwarded = answers.iter().filter(|answer| answer.is_forwarded && answer.has_written);
     let replies = forwarded.map(|Answered { waiter, executed, .. }| ForwardedReply {
         id: waiter.tag.sequence,
@@ -1076,7 +1177,7 @@ fn end_round(
     });
     let replies = replies.collect::<Vec<_>>().into_iter();
     let mut entry = round::begin_entry(time_ms, replies, is_short_of_space);
-    executor.end_round(&mut entry).then_some(entry)
+    if executor.end_round(&mut entry) { vec![entry] } else { Vec::new() }
 }
 
 fn refuse(queue: impl IntoIterator<Item = Queued>, reason: &Refusal) {
@@ -1138,40 +1239,12 @@ mod tests {
     impl Executor for Idle {
         fn restart(&mut self, _: Option<u64>) {}
 
-        fn forget(&mut self, _: NodeId) {}
-
-        fn set_disk_full(&mut self, _: bool) {}
-
         fn begin_round(&mut self, db: &Db, _: u64, _: u64) -> Result<View> {
             Ok(db.view())
         }
 
         fn execute(&mut self, _: &View, _: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
             Ok(Progress::default())
-        }
-
-        fn is_full(&self) -> bool {
-            false
-        }
-
-        fn write_part(&mut self, _: &mut Vec<u8>) -> bool {
-            false
-        }
-
-        fn take_broadcast(&mut self) -> Option<Vec<u8>> {
-            None
-        }
-
-        fn listener(&self) -> Listener {
-            Box::new(|_| {})
-        }
-
-        fn end_round(&mut self, _: &mut Vec<u8>) -> bool {
-            false
-        }
-
-        fn has_work(&self) -> bool {
-            false
         }
 
         fn is_brief(&self, _: &[u8]) -> bool {

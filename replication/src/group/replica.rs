@@ -180,6 +180,8 @@ pub struct GroupMember {
     leader: Option<NodeId>,
     /// The term in which this leader last proposed the machine's missing keyspaces.
     prepared_term: u64,
+    /// The last term in which a request has [triggered](super::Executor::trigger) the executor.
+    triggered_term: Option<u64>,
     clock: LeaderClock,
     throttle: GroupThrottle,
     now: Now,
@@ -250,6 +252,7 @@ impl GroupMember {
             term: status.term.0,
             leader: status.leader.map(NodeId::hosting),
             prepared_term: 0,
+            triggered_term: None,
             clock: LeaderClock::default(),
             throttle: GroupThrottle::default(),
             now: Now::default(),
@@ -423,6 +426,15 @@ impl GroupMember {
         self.shared.execution()
     }
 
+    /// Whether this node leads, and passes all proposals to its executor.
+    pub fn is_executing(&self) -> bool {
+        let is_triggered = self.triggered_term == Some(self.term);
+        self.is_leader()
+            && self
+                .execution()
+                .is_some_and(|execution| is_triggered || execution.trigger().is_none())
+    }
+
     /// The newest known list of nodes.
     pub fn nodes(&self) -> &Arc<NodeList> {
         &self.nodes
@@ -564,12 +576,15 @@ impl GroupMember {
                 return;
             }
 
-            let whole_len = round.entry_len().filter(|len| *len <= self.fragmenter.entry_len_max());
-            let must_wait = whole_len.is_some_and(|len| {
-                self.is_leader()
-                    && !self.replica.has_stopped()
-                    && (self.is_changing_members() || !self.may_append(1, len))
-            });
+            let entries = round.entries();
+            let is_whole =
+                entries.iter().all(|entry| entry.len() <= self.fragmenter.entry_len_max());
+            let must_wait = is_whole
+                && !entries.is_empty()
+                && self.is_leader()
+                && !self.replica.has_stopped()
+                && (self.is_changing_members()
+                    || !self.may_append(entries.len(), round.entries_len()));
             if must_wait {
                 return;
             }
@@ -585,11 +600,11 @@ impl GroupMember {
                 Some(Accepted::Confirm(serial)) => {
                     self.step_replica(Event::Read { token: ROUND_TOKEN | serial }, effects);
                 }
-                Some(Accepted::Append { entry, waiter, .. }) => {
-                    let proposal = Proposal { entries: vec![entry], waiter };
+                Some(Accepted::Append { entries, waiter, .. }) => {
+                    let proposal = Proposal { entries, waiter };
                     match self.mode.check_in_sync().and_then(|()| self.prepare(effects)) {
                         Err(refusal) => self.refuse(proposal.waiter, Source::Executor, refusal),
-                        Ok(()) if whole_len.is_none() => {
+                        Ok(()) if !is_whole => {
                             self.queue_fragmented(proposal, Source::Executor, effects);
                             self.append_fragments(effects);
                         }
@@ -1022,7 +1037,24 @@ impl GroupMember {
                 queued.proposal.waiter.fail(Failure::Refused(Refusal::Stopped));
                 continue;
             }
-            if let Some(execution) = self.execution().filter(|_| self.is_leader()) {
+
+            if self.triggers_executor(&queued.proposal) {
+                // The executor starts from the committed state, so what has passed it must be
+                // applied first. Later proposals queue behind this one.
+                let is_settled = offer.entries.is_empty()
+                    && self.held.is_empty()
+                    && self.fragmenter.len() == 0
+                    && !self.has_logged_proposals();
+                if !is_settled && !canary::is_on(canary::EXECUTOR_TRIGGERED_EARLY) {
+                    self.held.push(queued);
+                    continue;
+                }
+                self.triggered_term = Some(self.term);
+            }
+
+            if self.is_executing()
+                && let Some(execution) = self.execution()
+            {
                 let Queued { proposal, term } = queued;
                 let origin = term.map(|_| NodeId(proposal.waiter.tag.client));
                 execution.submit(proposal, origin, term.unwrap_or(self.term));
@@ -1051,6 +1083,16 @@ impl GroupMember {
             offer.entries.extend(entries);
         }
         self.offer(offer, effects);
+    }
+
+    /// Whether a proposal is the first in this leader's term that needs the executor.
+    fn triggers_executor(&self, proposal: &Proposal) -> bool {
+        let Some(trigger) = self.execution().and_then(|execution| execution.trigger()) else {
+            return false;
+        };
+        self.is_leader()
+            && !self.is_executing()
+            && proposal.entries.iter().any(|entry| trigger(entry))
     }
 
     /// Returns the proposal if it is to be appended now. Otherwise holds, forwards or refuses it.

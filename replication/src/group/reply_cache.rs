@@ -33,6 +33,7 @@ const KIND_TOO_LONG: u8 = 2;
 pub struct ReplyCache {
     sessions: Sessions,
     keyspace: KeyspaceId,
+    reply_len_max: usize,
 }
 
 /// The state of a numbered request in the cache.
@@ -61,7 +62,13 @@ pub enum RequestState {
 impl ReplyCache {
     /// Creates an empty table that stores replies in `keyspace`.
     pub fn new(keyspace: KeyspaceId) -> Self {
-        Self { sessions: Sessions::default(), keyspace }
+        Self { sessions: Sessions::default(), keyspace, reply_len_max: CACHED_REPLY_LEN_MAX }
+    }
+
+    /// Lifts [`CACHED_REPLY_LEN_MAX`], for a caller that limits its replies itself.
+    #[must_use]
+    pub fn keeping_long_replies(self) -> Self {
+        Self { reply_len_max: usize::MAX, ..self }
     }
 
     /// Opens the session named by the entry's `index`, evicting the least recently used session if
@@ -150,7 +157,7 @@ impl ReplyCache {
         reply: &[u8],
         changes: &mut Changes<'_>,
     ) -> Result<()> {
-        changes.put(self.keyspace, &key(request), &encode(digest, reply))
+        changes.put(self.keyspace, &key(request), &encode(digest, reply, self.reply_len_max))
     }
 
     /// Repeats what [`open_session`](Self::open_session), or [`begin`](Self::begin) with a
@@ -210,13 +217,10 @@ fn key(request: Request) -> [u8; 16] {
     key
 }
 
-fn encode(digest: u32, reply: &[u8]) -> Vec<u8> {
+fn encode(digest: u32, reply: &[u8], len_max: usize) -> Vec<u8> {
     let len = u64::try_from(reply.len()).unwrap_or(u64::MAX).to_le_bytes();
-    let (kind, body) = if reply.len() > CACHED_REPLY_LEN_MAX {
-        (KIND_TOO_LONG, &len[..])
-    } else {
-        (KIND_REPLY, reply)
-    };
+    let (kind, body) =
+        if reply.len() > len_max { (KIND_TOO_LONG, &len[..]) } else { (KIND_REPLY, reply) };
     [&[kind, 0, 0, 0], &digest.to_le_bytes()[..], body].concat()
 }
 
@@ -262,7 +266,7 @@ mod tests {
                 RequestState::TooLong { len: 1025 },
             ),
         ] {
-            assert_eq!(encode(9, reply), bytes);
+            assert_eq!(encode(9, reply, CACHED_REPLY_LEN_MAX), bytes);
             assert_eq!(decode(&bytes, 9).unwrap(), state);
             assert_eq!(decode(&bytes, 8).unwrap(), RequestState::Mismatch);
             for (at, byte) in [(0, 3), (1, 1), (3, 1)] {

@@ -7,7 +7,8 @@
 //! 3. A transaction is applied only if its proof still holds, and no key that it saw has expired by
 //!    the time in the entry.
 //!
-//! No code of the program runs here, so nothing that it does can make the replicas differ.
+//! A command arrives as its writes and its reply. No code of the program runs here, so nothing that
+//! it does can make the replicas differ.
 //!
 //! The log holds every attempt, and the change feed must report only those that had an effect. The
 //! index of each other one is therefore stored.
@@ -17,15 +18,18 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
-use strandline_replication::group::{self, ReplyBuffer, ReplyCache, RequestState};
+use strandline_engine::{Changes, Entry, EntryKind, KeyspaceCommand, KeyspaceId, OpKind, Read};
+use strandline_replication::group::{self, ReplyBuffer, ReplyCache, Request, RequestState};
 
+use super::executor::CommandExecutor;
 use super::format::{
     Body, FOLLOWING_REQUEST, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request,
     malformed, skipped_key,
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
+use crate::keys::overlay::Overlay;
+use crate::store::write::command::MachineSlot;
 use crate::store::write::history::Footprint;
 use crate::store::write::turns::{Claim, PlaceId, Turns};
 use crate::store::write::{INTERNAL_KEYSPACE, lock};
@@ -33,29 +37,91 @@ use crate::store::write::{INTERNAL_KEYSPACE, lock};
 /// The saved state is this magic, followed by the table of sessions.
 const STATE_MAGIC: [u8; 4] = *b"SLE1";
 
-/// The state machine of a replicated store's group.
-pub(crate) struct RequestApplier {
-    replies: ReplyCache,
-    recent: Arc<Mutex<RecentWrites>>,
-    /// The line of an open store, which learns of the claims in the log. They decide nothing here.
-    turns: Option<Arc<Turns>>,
+/// A longer reply to a command counts as data, which a full disk refuses.
+const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
+
+/// The state of an applier that the store and the [executor](super::executor) use too.
+pub(crate) struct ApplierState {
+    pub(super) replies: Mutex<ReplyCache>,
+    pub(super) recent: Mutex<RecentWrites>,
+    /// The store's line, which learns of the claims in the log. They decide nothing here.
+    pub turns: Arc<Turns>,
+    pub machine: Arc<MachineSlot>,
 }
+
+impl ApplierState {
+    /// Decides whether a batch is applied to `state`, in an entry with the time `time_ms`. `pending`
+    /// has the writes in `state` that this replica may not have applied yet.
+    pub(super) fn validate(
+        &self,
+        proof: &[u8],
+        batch: &[u8],
+        time_ms: u64,
+        state: &dyn Read,
+        pending: Option<&Overlay>,
+    ) -> engine::Result<Verdict> {
+        if !proof.is_empty() {
+            let proof = Proof::decode(proof)?;
+            let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
+            let has_expired = has_expired && !canary::is_on(canary::DEADLINE_IGNORED);
+            if has_expired || !self.holds(&proof, state, pending)? {
+                return Ok((Outcome::Conflict, Vec::new()));
+            }
+        }
+
+        // Another node may have dropped a keyspace, and the engine would ignore writes to it.
+        for op in engine::Batch::decode(batch) {
+            let keyspace = op?.keyspace;
+            if !state.has_keyspace(keyspace) {
+                return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+            }
+        }
+        Ok(DONE)
+    }
+
+    pub(super) fn holds(
+        &self,
+        proof: &Proof,
+        state: &dyn Read,
+        pending: Option<&Overlay>,
+    ) -> engine::Result<bool> {
+        let mut written = lock(&self.recent).written(proof);
+        if let (Some(written), Some(pending)) = (&mut written, pending) {
+            for (is_written, (id, bounds)) in written.iter_mut().zip(proof.reads.ranges()) {
+                *is_written |= pending.touches(*id, bounds);
+            }
+        }
+        proof.holds(state, written.as_deref())
+    }
+}
+
+/// Whether a request has arrived before the one that it follows. The proposer does not wait for one
+/// request before it sends the next, and an election can lose the first but not the second.
+pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request) -> bool {
+    kind == FOLLOWING_REQUEST
+        && sessions.leaves_gap(request)
+        && !canary::is_on(canary::EARLY_REQUEST_EXECUTED)
+}
+
+/// Applies the log of a replicated store's group.
+pub(crate) struct RequestApplier(Arc<ApplierState>);
 
 impl RequestApplier {
     pub(crate) fn new() -> Self {
-        Self { replies: ReplyCache::new(INTERNAL), recent: Arc::default(), turns: None }
+        Self(Arc::new(ApplierState {
+            replies: ReplyCache::new(INTERNAL).keeping_long_replies().into(),
+            recent: Mutex::default(),
+            turns: Arc::new(Turns::new()),
+            machine: Arc::default(),
+        }))
     }
 
-    pub(crate) fn with_turns(turns: Arc<Turns>) -> Self {
-        Self { turns: Some(turns), ..Self::new() }
-    }
-
-    pub(crate) fn recent_writes(&self) -> Arc<Mutex<RecentWrites>> {
-        Arc::clone(&self.recent)
+    pub(crate) fn shared(&self) -> Arc<ApplierState> {
+        Arc::clone(&self.0)
     }
 
     /// Handles one attempt of a request, and returns the encoded reply.
-    fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
+    fn attempt(&self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
         let (request, owner, body) = decode_request(entry.command)?;
         let reply = |outcome, detail| Reply { outcome, index: entry.index, detail }.encode();
         let skip = |changes: &mut Changes<'_>, reply| {
@@ -63,14 +129,20 @@ impl RequestApplier {
             Ok(reply)
         };
 
-        // The proposer does not wait for one request before it sends the next, and an election can
-        // lose the first while the second reaches the new leader.
-        let is_early = entry.header.kind == FOLLOWING_REQUEST && self.replies.leaves_gap(request);
-        if is_early && !canary::is_on(canary::EARLY_REQUEST_EXECUTED) {
+        let mut replies = lock(&self.0.replies);
+        if is_early(&replies, entry.header.kind, request) {
             return skip(changes, reply(Outcome::Early, Vec::new()));
         }
 
-        let unexecuted = match self.replies.begin(entry.index, request, owner, changes)? {
+        // A command that the leader has not run keeps its number for the next attempt.
+        if let Body::Result { outcome, .. } = body
+            && !outcome.is_final()
+            && replies.is_new(request)
+        {
+            return skip(changes, reply(outcome, Vec::new()));
+        }
+
+        let unexecuted = match replies.begin(entry.index, request, owner, changes)? {
             RequestState::New => None,
             RequestState::Cached(first_reply) => Some(first_reply),
             RequestState::TooLong { .. } => {
@@ -84,54 +156,52 @@ impl RequestApplier {
             return skip(changes, reply);
         }
 
-        let (outcome, detail) = match body {
-            Body::Write { proof, batch } => {
-                self.write(proof, batch, entry.header.time_ms, changes)?
-            }
-            Body::Claim { id, length_ms, claim } => self.announce(id, length_ms, claim),
-            Body::Keyspace(command) => self.change_keyspaces(command, changes)?,
-        };
+        let (outcome, detail) = self.execute(body, entry.header.time_ms, changes)?;
         let reply = reply(outcome, detail);
-        self.replies.record(request, owner, &reply, changes)?;
+        replies.record(request, owner, &reply, changes)?;
         if outcome == Outcome::Done { Ok(reply) } else { skip(changes, reply) }
     }
 
-    fn write(
+    fn execute(
         &self,
-        proof: &[u8],
-        batch: &[u8],
+        body: Body<'_>,
         time_ms: u64,
         changes: &mut Changes<'_>,
     ) -> engine::Result<Verdict> {
-        let proof = Proof::decode(proof)?;
-        let written = lock(&self.recent).written(&proof);
-        let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
-        let has_expired = has_expired && !canary::is_on(canary::DEADLINE_IGNORED);
-        if has_expired || !proof.holds(changes, written.as_deref())? {
-            return Ok((Outcome::Conflict, Vec::new()));
-        }
-
-        // Another node may have dropped a keyspace, and the engine would ignore writes to it.
-        for op in engine::Batch::decode(batch) {
-            let keyspace = op?.keyspace;
-            if !changes.has_keyspace(keyspace) {
-                return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
+        let (proof, batch, command_reply) = match body {
+            Body::Write { proof, batch } => (proof, batch, None),
+            Body::Result { outcome: Outcome::Done, detail, batch } => {
+                (&[][..], batch, Some(detail))
             }
-        }
+            Body::Result { outcome, detail, .. } => return Ok((outcome, detail.into())),
+            Body::Claim { id, length_ms, claim } => return Ok(self.announce(id, length_ms, claim)),
+            Body::Keyspace(command) => return self.change_keyspaces(command, changes),
+            Body::Command(_) => {
+                return Err(malformed("a command was logged without its result".into()));
+            }
+        };
 
+        let verdict = self.0.validate(proof, batch, time_ms, changes, None)?;
+        if verdict != DONE {
+            return Ok(verdict);
+        }
         changes.put_batch(batch)?;
+
         let is_faulty = canary::is_on(canary::RECENT_DELETIONS_IGNORED);
         let ops = engine::Batch::decode(batch).flatten();
-        let ops = ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete));
-        lock(&self.recent).record(Footprint::of_ops(ops));
-        Ok(DONE)
+        let footprint =
+            Footprint::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)));
+        if command_reply.is_some() {
+            self.0.turns.contest(&footprint);
+        }
+        lock(&self.0.recent).record(footprint);
+        Ok((Outcome::Done, command_reply.unwrap_or_default().into()))
     }
 
     fn announce(&self, id: PlaceId, length_ms: u32, claim: Claim) -> Verdict {
-        match &self.turns {
-            Some(turns) if length_ms == 0 => turns.leave(id),
-            Some(turns) => turns.announce(id, claim, Duration::from_millis(length_ms.into())),
-            None => {}
+        match length_ms {
+            0 => self.0.turns.leave(id),
+            _ => self.0.turns.announce(id, claim, Duration::from_millis(length_ms.into())),
         }
         DONE
     }
@@ -147,13 +217,13 @@ impl RequestApplier {
                 if !changes.has_keyspace(keyspace) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.recent).record(Footprint::of_keyspace(keyspace));
+                lock(&self.0.recent).record(Footprint::of_keyspace(keyspace));
             }
             KeyspaceCommand::Ingest(ingest) => {
                 if let Some(keyspace) = ingest.keyspaces().find(|id| !changes.has_keyspace(*id)) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.recent).record(Footprint::of_ops(ingest.ranges()));
+                lock(&self.0.recent).record(Footprint::of_ops(ingest.ranges()));
             }
             KeyspaceCommand::Rename(renaming) => {
                 if !renaming.is_possible(|name| changes.find_keyspace(name)) {
@@ -178,7 +248,8 @@ impl group::Application for RequestApplier {
     fn growth_check(&self) -> engine::GrowthCheck {
         // Sessions and the other internal rows are bounded, so only the enclosed write counts.
         Box::new(|entry| match decode_request(entry.command) {
-            Ok((_, _, Body::Write { batch, .. })) => {
+            Ok((_, _, Body::Result { detail, .. })) if detail.len() > SHORT_REPLY_LEN_MAX => true,
+            Ok((_, _, Body::Write { batch, .. } | Body::Result { batch, .. })) => {
                 engine::Batch::decode(batch).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
             }
             Ok((_, _, Body::Keyspace(command))) => {
@@ -187,7 +258,7 @@ impl group::Application for RequestApplier {
                     Ok(KeyspaceCommand::Create(_) | KeyspaceCommand::Ingest(_))
                 )
             }
-            Ok((_, _, Body::Claim { .. })) => false,
+            Ok((_, _, Body::Claim { .. } | Body::Command(_))) => false,
             Err(_) => entry.header.kind != OPEN_SESSION,
         })
     }
@@ -198,10 +269,10 @@ impl group::Application for RequestApplier {
         changes: &mut Changes<'_>,
         reply: ReplyBuffer<'_>,
     ) -> engine::Result<()> {
-        lock(&self.recent).begin_entry(entry.index);
+        lock(&self.0.recent).begin_entry(entry.index);
         match entry.header.kind {
             OPEN_SESSION if changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL) => {
-                self.replies.open_session(entry.index, changes)
+                lock(&self.0.replies).open_session(entry.index, changes)
             }
             REQUEST | FOLLOWING_REQUEST => {
                 self.attempt(entry, changes).map(|bytes| reply.bytes.extend(bytes))
@@ -210,21 +281,25 @@ impl group::Application for RequestApplier {
         }
     }
 
+    fn executor(&self) -> Option<Box<dyn group::Executor>> {
+        Some(Box::new(CommandExecutor::new(self.shared())))
+    }
+
     fn state(&self) -> Vec<u8> {
         let mut state = STATE_MAGIC.to_vec();
-        self.replies.encode(&mut state);
+        lock(&self.0.replies).encode(&mut state);
         state
     }
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
         // A snapshot skips entries, whose writes are then unknown.
         if !canary::is_on(canary::RECENT_WRITES_OUTLIVE_SNAPSHOT) {
-            *lock(&self.recent) = RecentWrites::default();
+            *lock(&self.0.recent) = RecentWrites::default();
         }
 
         let sessions = state.strip_prefix(&STATE_MAGIC);
         let foreign = || malformed("another program or version wrote this directory".into());
-        self.replies.restore(sessions.ok_or_else(foreign)?).map(drop)
+        lock(&self.0.replies).restore(sessions.ok_or_else(foreign)?).map(drop)
     }
 }
 
@@ -232,7 +307,6 @@ impl group::Application for RequestApplier {
 mod tests {
     use strandline_disk::SimulatedDisk;
     use strandline_engine::{DbOptions, Durability, EntryHeader, Index};
-    use strandline_replication::Request;
     use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
 
     use super::super::format::request_prefix;
@@ -240,7 +314,7 @@ mod tests {
     use super::super::session::{Session, Setback};
     use super::*;
     use crate::keys::layout::Deadline;
-    use crate::keys::overlay::{Layered, Overlay};
+    use crate::keys::overlay::Layered;
     use crate::keys::range::Bounds;
     use crate::store::write::history::ReadSet;
 

@@ -4,6 +4,7 @@ use strandline_engine as engine;
 use strandline_engine::{EntryHeader, EntryKind, Index, KeyspaceId};
 use strandline_replication::Request;
 
+use crate::CommandError;
 use crate::keys::range::Bounds;
 use crate::store::write::history::ReadSet;
 use crate::store::write::turns::{Claim, PlaceId};
@@ -29,6 +30,8 @@ pub(crate) const WRITE_LEN_MAX: usize = engine::BATCH_LEN_MAX - (64 << 10);
 const TAG_KEYSPACE: u8 = 5;
 const TAG_WRITE: u8 = 7;
 const TAG_CLAIM: u8 = 8;
+const TAG_COMMAND: u8 = 9;
+const TAG_RESULT: u8 = 10;
 
 /// Returns the key of the slot for `index`.
 pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
@@ -44,6 +47,10 @@ pub(crate) enum Body<'a> {
     Claim { id: PlaceId, length_ms: u32, claim: Claim },
     /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),
+    /// A command for the program's machine. The leader logs a `Result` in its place.
+    Command(&'a [u8]),
+    /// The reply and the writes of a command. Unless the outcome is final, it has not run.
+    Result { outcome: Outcome, detail: &'a [u8], batch: &'a [u8] },
 }
 
 impl<'a> Body<'a> {
@@ -64,6 +71,15 @@ impl<'a> Body<'a> {
             Body::Keyspace(command) => {
                 out.push(TAG_KEYSPACE);
                 out.extend_from_slice(command);
+            }
+            Body::Command(command) => {
+                out.push(TAG_COMMAND);
+                out.extend_from_slice(command);
+            }
+            Body::Result { outcome, detail, batch } => {
+                out.extend_from_slice(&[TAG_RESULT, *outcome as u8]);
+                put_bytes(out, detail);
+                out.extend_from_slice(batch);
             }
         }
     }
@@ -89,6 +105,10 @@ impl<'a> Body<'a> {
                 engine::decode_keyspace_command(input.0)?;
                 Body::Keyspace(input.0)
             }
+            [TAG_COMMAND] => Body::Command(input.0),
+            [TAG_RESULT] => {
+                Body::Result { outcome: input.outcome()?, detail: input.bytes()?, batch: input.0 }
+            }
             [tag] => return Err(malformed(format!("a request has the unknown tag {tag}"))),
         })
     }
@@ -112,16 +132,50 @@ pub(crate) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Bo
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The request has taken effect.
+    /// The request has taken effect. The detail is the reply, if it is a command.
     Done = 0,
     /// The proof of a transaction no longer holds, or a renaming is no longer possible.
     Conflict = 1,
     /// The detail is the number of a keyspace that does not exist.
     NoKeyspace = 2,
+    /// A command has failed. The detail says why.
+    Failed = 8,
     /// The request was not executed now, and it is not known whether it was earlier.
     Expired = 6,
-    /// The request was not executed, because the one that it follows has not been.
+    /// The request was not executed, because the one that it follows has not been, or because the
+    /// leader has postponed it.
     Early = 7,
+    /// A command was not executed, because the leader has no machine at present.
+    NoMachine = 9,
+}
+
+impl Outcome {
+    /// Whether the request has used its number, so that a retry gets the same reply.
+    pub(crate) fn is_final(self) -> bool {
+        !matches!(self, Outcome::Expired | Outcome::Early | Outcome::NoMachine)
+    }
+}
+
+/// Returns the detail of [`Outcome::Failed`].
+pub(crate) fn encode_failure(error: &CommandError) -> Vec<u8> {
+    let (kind, message) = match error {
+        CommandError::Failed(message) => (0, message),
+        CommandError::Panicked(message) => (1, message),
+        CommandError::Unrecognized(message) => (2, message),
+        CommandError::TooLarge(message) => (3, message),
+        CommandError::NoMachine => unreachable!("this has an outcome of its own"),
+    };
+    [&[kind], message.as_bytes()].concat()
+}
+
+pub(crate) fn decode_failure(detail: &[u8]) -> CommandError {
+    let message = String::from_utf8_lossy(detail.get(1..).unwrap_or_default()).into();
+    match detail.first() {
+        Some(1) => CommandError::Panicked(message),
+        Some(2) => CommandError::Unrecognized(message),
+        Some(3) => CommandError::TooLarge(message),
+        _ => CommandError::Failed(message),
+    }
 }
 
 /// The answer to a request.
@@ -144,17 +198,11 @@ impl Reply {
 
     /// Decodes the concatenated replies of a proposal.
     pub(crate) fn decode_all(bytes: &[u8]) -> engine::Result<Vec<Reply>> {
-        use Outcome::*;
-        const ALL: [Outcome; 5] = [Done, Conflict, NoKeyspace, Expired, Early];
-
         let mut input = Input(bytes);
         let mut replies = Vec::new();
         while !input.0.is_empty() {
-            let [code] = input.array()?;
-            let outcome = ALL.into_iter().find(|outcome| *outcome as u8 == code);
-            let outcome = outcome.ok_or_else(|| malformed(format!("unknown outcome {code}")))?;
             replies.push(Reply {
-                outcome,
+                outcome: input.outcome()?,
                 index: Index(input.u64()?),
                 detail: input.bytes()?.into(),
             });
@@ -206,6 +254,15 @@ impl<'a> Input<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
+    fn outcome(&mut self) -> engine::Result<Outcome> {
+        use Outcome::*;
+        const ALL: [Outcome; 7] = [Done, Conflict, NoKeyspace, Failed, Expired, Early, NoMachine];
+
+        let [code] = self.array()?;
+        let outcome = ALL.into_iter().find(|outcome| *outcome as u8 == code);
+        outcome.ok_or_else(|| malformed(format!("unknown outcome {code}")))
+    }
+
     fn bytes(&mut self) -> engine::Result<&'a [u8]> {
         let len = self.u32()?;
         self.take(usize::try_from(len).unwrap_or(usize::MAX))
@@ -235,7 +292,11 @@ mod tests {
     fn requests_and_replies_have_a_fixed_encoding() {
         let reads = ReadSet::new([(KeyspaceId(3), Bounds::default())].into_iter());
         let claim = Claim { reads, ..Claim::default() };
-        let golden: [(Body<'_>, &[u8]); 3] = [
+        let golden: [(Body<'_>, &[u8]); 4] = [
+            (
+                Body::Result { outcome: Outcome::Failed, detail: b"d", batch: b"b" },
+                b"\x0a\x08\x01\0\0\0db",
+            ),
             (Body::Write { proof: b"p", batch: b"b" }, b"\x07\x01\0\0\0pb"),
             (
                 Body::Claim { id: PlaceId { origin: 1, ticket: 2 }, length_ms: 9, claim },
@@ -254,6 +315,18 @@ mod tests {
             let command = [prefix, bytes].concat();
             assert_eq!(decode_request(&command).unwrap(), (request, 7, body));
             assert!((0..prefix.len() + 5).all(|len| decode_request(&command[..len]).is_err()));
+        }
+
+        assert_eq!(Body::Command(b"c").encode(), b"\x09c");
+        let failures = [
+            CommandError::Failed,
+            CommandError::Panicked,
+            CommandError::Unrecognized,
+            CommandError::TooLarge,
+        ];
+        for (kind, failure) in (0..).zip(failures) {
+            assert_eq!(encode_failure(&failure("m".into())), [kind, b'm']);
+            assert_eq!(decode_failure(&[kind, b'm']), failure("m".into()));
         }
 
         let reply = Reply { outcome: Outcome::NoKeyspace, index: Index(3), detail: b"d".into() };

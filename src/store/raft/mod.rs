@@ -3,6 +3,7 @@
 //! The [writer](crate::store::writer) and the change feed use it through [`ReplicatedLog`].
 
 pub(crate) mod applier;
+mod executor;
 pub(crate) mod format;
 pub(crate) mod proof;
 pub(crate) mod proposer;
@@ -20,23 +21,22 @@ use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
+use self::applier::ApplierState;
 use self::format::{
     Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
     skipped_key,
 };
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
-use self::recent::RecentWrites;
 use crate::keys::overlay::Layered;
-use crate::store::write::turns::{Claim, PlaceId, Turns};
+use crate::store::write::turns::{Claim, PlaceId};
 use crate::store::write::{Action, Write, lock};
-use crate::{Error, Position, Result, StorageError};
+use crate::{Error, Leadership, Position, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.
 pub(crate) struct ReplicatedLog {
     proposer: Arc<Proposer>,
-    recent: Arc<Mutex<RecentWrites>>,
-    turns: Arc<Turns>,
+    applier: Arc<ApplierState>,
     /// `None` once the replica is closed.
     thread: Mutex<Option<JoinHandle<()>>>,
     node: node::Node,
@@ -47,8 +47,7 @@ pub(crate) struct ReplicatedLog {
 impl ReplicatedLog {
     pub(crate) fn start(
         proposer: Proposer,
-        recent: Arc<Mutex<RecentWrites>>,
-        turns: Arc<Turns>,
+        applier: Arc<ApplierState>,
         node: node::Node,
         owns_node: bool,
     ) -> Result<Self> {
@@ -56,7 +55,7 @@ impl ReplicatedLog {
         let own = Arc::clone(&proposer);
         let thread = std::thread::Builder::new().name("strandline-propose".into());
         let thread = thread.spawn(move || own.run()).map_err(node::Error::System)?;
-        Ok(Self { proposer, recent, turns, thread: Mutex::new(Some(thread)), node, owns_node })
+        Ok(Self { proposer, applier, thread: Mutex::new(Some(thread)), node, owns_node })
     }
 
     pub(crate) fn node(&self) -> &node::Node {
@@ -77,6 +76,7 @@ impl ReplicatedLog {
             Action::Batch(batch) => batch.encoded().len(),
             Action::Request(bytes) | Action::Entry(bytes) => bytes.len(),
             Action::CreateKeyspace(name) => engine::keyspace_create_entry(name)?.len(),
+            Action::Command(command) => command.bytes().len(),
             Action::DropKeyspace(_) => 0,
         };
         if len > WRITE_LEN_MAX {
@@ -87,27 +87,42 @@ impl ReplicatedLog {
         self.proposer.push(write, then)
     }
 
-    pub(crate) fn turns(&self) -> &Arc<Turns> {
-        &self.turns
+    pub(crate) fn applier(&self) -> &ApplierState {
+        &self.applier
+    }
+
+    pub(crate) fn leadership(&self) -> Result<Leadership> {
+        if let Some(failure) = self.proposer.failure() {
+            return Err(failure);
+        }
+
+        let status = self.group().status();
+        let cluster = status.cluster.expect("the group is replicated");
+        if cluster.has_stopped {
+            return Err(node::Error::from(Refusal::Stopped).into());
+        }
+
+        // A witness leads only until a node with data has caught up, and serves nothing.
+        Ok(Leadership {
+            is_leader: status.is_leader && !self.group().is_witness(),
+            leader: status.leader.map(|leader| leader.0),
+            term: cluster.replica.term.0,
+        })
     }
 
     /// Returns whether the replicas would apply `write` if they had this state.
     pub(crate) fn is_valid(&self, write: &Write, state: &Layered) -> bool {
         let Some(reads) = &write.reads else { return true };
         let Ok(proof) = Proof::decode(&reads.proof) else { return false };
-
-        let mut written = lock(&self.recent).written(&proof);
-        for (is_written, (id, bounds)) in written.iter_mut().flatten().zip(proof.reads.ranges()) {
-            *is_written |= state.overlay.touches(*id, bounds);
-        }
-        proof.holds(state, written.as_deref()).unwrap_or(false)
+        self.applier.holds(&proof, state, Some(&state.overlay)).unwrap_or(false)
     }
 
     /// Returns whether this node has already applied a write to what `proof` has read. Refusing the
     /// transaction here saves a round trip.
     pub(crate) fn is_outdated(&self, proof: &[u8]) -> Result<bool> {
         let proof = Proof::decode(proof)?;
-        Ok(lock(&self.recent).written(&proof).is_some_and(|written| proof.is_outdated(&written)))
+        let written = lock(&self.applier.recent).written(&proof);
+        Ok(written.is_some_and(|written| proof.is_outdated(&written)))
     }
 
     /// Puts a claim into the line of every node, or takes it out if `length` is zero.

@@ -23,12 +23,12 @@ use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId};
 use strandline_node as node;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 
-use super::format::{Body, Outcome, Reply};
+use super::format::{Body, Outcome, Reply, decode_failure};
 use super::session::{Session, Setback};
 use crate::keys::layout::Layout;
 use crate::store::write::waiting::block_on;
 use crate::store::write::{Action, Write, lock};
-use crate::{Error, Position, Result};
+use crate::{CommandError, Error, Position, Result};
 
 /// An attempt takes further writes only while it stays below this many bytes.
 const ATTEMPT_SIZE: usize = 4 << 20;
@@ -41,6 +41,9 @@ const DIRECT_REPLIES_MAX: usize = 4;
 
 /// The pause before a proposal that met an election is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// A command that the leader is still running is given up this long after the request timeout.
+const SLOW_COMMAND_WAIT: Duration = Duration::from_secs(60);
 
 /// The longest wait for this node to apply an entry.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
@@ -95,7 +98,7 @@ pub(crate) struct Ticket {
     sequence: u64,
     outcome: mpsc::Receiver<(Result<Reply>, Index)>,
     /// Transactions read the write until it has settled.
-    _write: Arc<Write>,
+    write: Arc<Write>,
 }
 
 impl Ticket {
@@ -103,7 +106,12 @@ impl Ticket {
         self.proposer.send();
         let (reply, index) = self.outcome.recv().map_err(|_| Error::Unknown)?;
         self.proposer.settle(self.sequence, index);
-        self.proposer.outcome(reply?)
+
+        let mut reply = reply?;
+        if let (Action::Command(command), Outcome::Done) = (&self.write.action, reply.outcome) {
+            command.answer(Ok(std::mem::take(&mut reply.detail)));
+        }
+        self.proposer.outcome(reply)
     }
 }
 
@@ -154,13 +162,13 @@ impl Proposer {
 
         let (reply, outcome) = mpsc::sync_channel(1);
         state.jobs.push_back(Job { write: Arc::clone(&write), submitted: Instant::now(), reply });
-        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, _write: write })
+        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, write })
     }
 
     /// Proposes the queued writes for which the session has room.
     pub(crate) fn send(&self) {
         while self.submit_attempt() {
-            self.group.drive();
+            self.group.flush();
         }
     }
 
@@ -237,7 +245,10 @@ impl Proposer {
                     name: Layout::decode(&name.unwrap_or_default()).name().into(),
                 }
             }
-            Outcome::Expired | Outcome::Early => unreachable!("this outcome is not final"),
+            Outcome::Failed => decode_failure(&detail).into(),
+            Outcome::Expired | Outcome::Early | Outcome::NoMachine => {
+                unreachable!("this outcome is not final")
+            }
         })
     }
 
@@ -292,6 +303,12 @@ impl Proposer {
         let len = state.jobs.front().map_or(0, |job| job.write.size());
         let sending = Duration::from_secs((len / FORWARDED_BYTES_PER_SECOND_MIN) as u64);
         let waited = state.waited().saturating_sub(sending);
+
+        // Unlike a large write, a command can keep the leader busy for ever.
+        let is_command = |job: &Job| matches!(job.write.action, Action::Command(_));
+        if waited >= self.timeout + SLOW_COMMAND_WAIT && state.jobs.iter().any(is_command) {
+            return waited;
+        }
         self.group.since_busy().map_or(waited, |since_busy| waited.min(since_busy))
     }
 
@@ -305,11 +322,25 @@ impl Proposer {
         // A stopped or removed replica will never learn of a leader.
         let has_stopped = self.group.status().cluster.is_some_and(|cluster| cluster.has_stopped);
         let refusal = if has_stopped { Refusal::Stopped } else { refusal };
-        let is_lasting = !refusal.is_transient() || self.group.is_removed();
-        if !is_lasting && matches!(setback, Setback::Failed(_)) {
+        let waited = lock(&self.queue.state).waited();
+        let lacks_machine = setback == Setback::NoMachine && !has_stopped;
+        let is_lasting = match refusal {
+            _ if self.group.is_removed() => true,
+            // A leader that has just started registers its machine soon. The writes behind the
+            // command keep the other half of their time.
+            _ if lacks_machine => waited >= self.timeout / 2,
+            Refusal::Busy => waited >= self.timeout,
+            _ => !refusal.is_transient(),
+        };
+        if !is_lasting && matches!(setback, Setback::Failed(_) | Setback::NoMachine) {
             std::thread::sleep(RETRY_PAUSE);
         }
-        let error = self.explain(self.group.explain(refusal));
+
+        let error = if lacks_machine {
+            self.failure().unwrap_or(CommandError::NoMachine.into())
+        } else {
+            self.explain(self.group.explain(refusal))
+        };
 
         let mut state = lock(&self.queue.state);
         let is_late = self.waited(&state) + RETRY_PAUSE >= self.timeout;
@@ -440,6 +471,7 @@ fn encode_into(entry: &mut Vec<u8>, write: &Write) {
             let proof = write.reads.as_ref().map_or(&[][..], |reads| &reads.proof);
             return Body::Write { proof, batch: batch.encoded() }.encode_into(entry);
         }
+        Action::Command(command) => return Body::Command(command.bytes()).encode_into(entry),
         Action::Request(body) => return entry.extend_from_slice(body),
         Action::CreateKeyspace(name) => {
             engine::keyspace_create_entry(name).expect("the name was checked before it was queued")

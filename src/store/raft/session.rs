@@ -56,8 +56,10 @@ struct Attempt {
 pub enum Setback {
     /// An attempt has failed.
     Failed(Failure),
-    /// A request has reached the log before the one that it follows.
+    /// A request has reached the log before the one that it follows, or was postponed.
     Overtaken,
+    /// The first request is a command, and the leader has no machine.
+    NoMachine,
     /// The session was evicted or lost. [Uncertain](Session::uncertain) requests must be given up,
     /// because a new session would not recognize them.
     Forgotten,
@@ -147,6 +149,7 @@ impl Session {
             match reply.outcome {
                 Outcome::Expired => self.setback = Some(Setback::Forgotten),
                 Outcome::Early => _ = self.setback.get_or_insert(Setback::Overtaken),
+                Outcome::NoMachine => _ = self.setback.get_or_insert(Setback::NoMachine),
                 // Outcomes are reported in order, so this one is left to the retry. It can also
                 // follow an expired one: after a forced recovery, another session can have the same
                 // id. The numbers that it has used are then refused, but later ones are executed.

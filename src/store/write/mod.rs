@@ -1,6 +1,6 @@
-//! The [`Write`] that a batch or a transaction becomes, the [`history`] of recent writes against
-//! which it is validated, the [`turns`] that it takes after a conflict, and the [`waiting`] for its
-//! outcome.
+//! The [`Write`] that a batch, a transaction or a [`command`] becomes, the [`history`] of recent
+//! writes against which it is validated, the [`turns`] that it takes after a conflict, and the
+//! [`waiting`] for its outcome.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -15,6 +15,7 @@ use crate::keys::overlay::Layered;
 use history::{ReadSet, Watch};
 
 pub(crate) mod closure;
+pub(crate) mod command;
 pub(crate) mod history;
 pub(crate) mod room;
 pub(crate) mod turns;
@@ -51,6 +52,8 @@ pub(crate) enum Action {
     DropKeyspace(KeyspaceId),
     /// The `KEYSPACE` entry of a renaming or an ingestion.
     Entry(Vec<u8>),
+    #[cfg_attr(not(feature = "typed"), expect(dead_code))]
+    Command(Arc<command::Command>),
     /// An encoded request that only a replicated store executes, such as announcing a claim.
     #[cfg(feature = "replicated")]
     Request(Vec<u8>),
@@ -88,6 +91,13 @@ impl Write {
         }
     }
 
+    pub(crate) fn batch(&self) -> Option<&engine::Batch> {
+        match &self.action {
+            Action::Batch(batch) => Some(batch),
+            _ => None,
+        }
+    }
+
     /// Whether it changes nothing, like the commit of a transaction that only reads.
     pub(crate) fn is_empty(&self) -> bool {
         matches!(&self.action, Action::Batch(batch) if batch.is_empty())
@@ -99,6 +109,7 @@ impl Write {
             Action::Batch(batch) => batch.encoded().len(),
             Action::CreateKeyspace(_) | Action::DropKeyspace(_) => 0,
             Action::Entry(entry) => entry.len(),
+            Action::Command(command) => command.size(),
             #[cfg(feature = "replicated")]
             Action::Request(request) => request.len(),
         };

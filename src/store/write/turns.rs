@@ -4,6 +4,9 @@
 //! *turn* begins when no earlier claim conflicts with it, so unrelated turns run side by side. In a
 //! replicated store, the line also has the claims that any node has announced in the log.
 //!
+//! The keys of a command are not known before it runs. Once a command has changed what a place has
+//! claimed to read, that place is *contested*, and all commands wait for it.
+//!
 //! The owner of a turn runs a program's closure, which may wait for a thread that is in the line, or
 //! it may be on a node that has died. A turn therefore ends by itself, and safety must never depend
 //! on it.
@@ -72,6 +75,7 @@ struct Place {
     length: Duration,
     /// The end of the turn, once it has begun.
     until: Option<Instant>,
+    is_contested: bool,
 }
 
 impl Place {
@@ -93,7 +97,8 @@ impl Turns {
     /// Waits for a turn of at most `length`. A place that is in the line keeps its position.
     pub(crate) fn take(&self, id: PlaceId, claim: &Claim, length: Duration) {
         let thread = Some(std::thread::current());
-        let place = Place { id, thread, claim: claim.clone(), length, until: None };
+        let place =
+            Place { id, thread, claim: claim.clone(), length, until: None, is_contested: false };
         let is_waiting = |place: &Place| place.id == id && place.until.is_none();
 
         let mut line = self.update(|line| put(line, place));
@@ -116,7 +121,7 @@ impl Turns {
             let known = line.iter().find(|place| place.id == id);
             if known.is_some() || line.len() < PLACES_MAX {
                 let thread = known.and_then(|place| place.thread.clone());
-                put(line, Place { id, thread, claim, length, until: None });
+                put(line, Place { id, thread, claim, length, until: None, is_contested: false });
             }
         }));
     }
@@ -134,6 +139,28 @@ impl Turns {
         let line = self.update(|_| ());
         let mut earlier = line.iter().take_while(|place| !place.is_of_this_thread());
         earlier.any(|place| place.claim.reads.intersects(footprint))
+    }
+
+    /// Notes the keys that a command has written.
+    pub(crate) fn contest(&self, footprint: &Footprint) {
+        if self.len.load(Ordering::Acquire) > 0 {
+            for place in lock(&self.line).iter_mut() {
+                place.is_contested |= place.claim.reads.intersects(footprint);
+            }
+        }
+    }
+
+    /// Returns a claim that conflicts with all contested places, if there are any.
+    pub(crate) fn claim_of_command(&self) -> Option<Claim> {
+        if self.len.load(Ordering::Acquire) == 0 {
+            return None;
+        }
+
+        let mut claim: Option<Claim> = None;
+        for place in self.update(|_| ()).iter().filter(|place| place.is_contested) {
+            claim.get_or_insert_default().extend(&ReadSet::default(), &place.claim.reads);
+        }
+        claim
     }
 
     /// Returns whether this thread has a place.
@@ -172,7 +199,7 @@ impl Turns {
 
 fn put(line: &mut Vec<Place>, new: Place) {
     match line.iter_mut().find(|place| place.id == new.id) {
-        Some(place) => *place = new,
+        Some(place) => *place = Place { is_contested: place.is_contested, ..new },
         None => line.push(new),
     }
 }

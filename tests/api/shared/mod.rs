@@ -3,6 +3,7 @@
 mod arguments;
 mod basics;
 mod changes;
+mod commands;
 mod cursor;
 mod estimates;
 mod ingestion;

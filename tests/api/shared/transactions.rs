@@ -1,11 +1,10 @@
 //! Isolation of transactions and compare-and-swap.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, zip};
-use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Machine, Transaction, Value};
+use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Transaction, Value};
 
 use super::{Place, open};
 use crate::keys;
@@ -353,26 +352,4 @@ fn async_transactions_on_one_thread_lose_no_increment() {
     counts.sort_unstable();
     assert_eq!(counts.to_vec(), (1..=50).collect::<Vec<_>>());
     assert_eq!(number(&block_on(db.snapshot_async()).get(&db, "count").unwrap().unwrap()), 50);
-}
-
-/// Regression: each replica ran the command itself, and stored another value.
-#[test]
-fn a_machine_that_is_not_deterministic_leaves_all_replicas_equal() {
-    struct Lottery(Db);
-
-    impl Machine for Lottery {
-        type Command = str;
-        type Reply = u64;
-
-        fn apply(&self, tx: &mut Transaction, key: &str) -> strandline::Result<u64> {
-            let drawn = RandomState::new().hash_one(key);
-            tx.put(&self.0, key, drawn.to_le_bytes()).map(|()| drawn)
-        }
-    }
-
-    let (place, db) = open();
-    let drawn = db.execute(&Lottery(db.clone()), "winner").unwrap();
-    for db in [place.elsewhere(&db), db] {
-        assert_eq!(number(&db.get("winner").unwrap().unwrap()), drawn);
-    }
 }

@@ -93,7 +93,7 @@ pub(super) struct Driver {
     /// Whether [`Request::Stop`] has arrived.
     must_stop: bool,
     /// The first index of the log and the replica's participation at the last tick.
-    announced: Option<(Index, Participation)>,
+    announced: Option<(Index, Participation, bool)>,
     next_tick: Instant,
     last_token: u64,
     /// The reads of this pass. They share one confirmation.
@@ -230,7 +230,7 @@ impl Driver {
     /// queued for the executor, which the caller must then run. That happens outside the turn,
     /// because even a brief command can meet a large value, and must not delay a heartbeat.
     pub(super) fn brief_proposal(&mut self, proposals: Input) -> bool {
-        let executes = self.member.is_leader() && self.member.execution().is_some();
+        let executes = self.member.is_executing();
         if executes {
             self.step(proposals);
             self.flush_peers();
@@ -290,9 +290,9 @@ impl Driver {
         self.start_committing();
     }
 
-    /// Whether a task only copies a few rows. A machine without an executor runs commands instead.
+    /// Whether a task only copies a few rows. An entry that no executor wrote can take any time.
     fn is_brief_task(&self, task: &ApplyTask) -> bool {
-        self.member.execution().is_some()
+        self.member.execution().is_some_and(|execution| execution.trigger().is_none())
             && task.unapplied_len().is_some_and(|len| len <= BRIEF_LEN_MAX as u64)
     }
 
@@ -374,13 +374,14 @@ impl Driver {
             }
         }
         self.publish_mode();
-        let current = (status.first, status.participation);
+        let current = (status.first, status.participation, has_stopped);
         *lock(&self.mailbox.status) = (Arc::new(status), self.member.nodes().clone());
 
         // A reader of the log must learn that a snapshot has replaced the entries that it waits
         // for, or that none will come, although no entry is applied.
         if self.announced.replace(current) != Some(current) {
             self.mailbox.progress.notify_waiters();
+            self.mailbox.role_change.notify_waiters();
         }
     }
 
@@ -528,6 +529,7 @@ impl Driver {
                     tracing::debug!(?role, term = term.0, leader, group, "new role");
                 }
                 lock(&self.mailbox.status).0 = Arc::new(self.member.replica().status());
+                self.mailbox.role_change.notify_waiters();
                 self.announce_leadership((role == Role::Leader).then_some(term));
             }
         }
@@ -654,6 +656,7 @@ impl Drop for Driver {
         self.announce_leadership(None);
         if std::thread::panicking() {
             self.mailbox.has_stopped.store(true, Ordering::Release);
+            self.mailbox.role_change.notify_waiters();
         }
     }
 }

@@ -116,13 +116,17 @@ impl Local {
 
     /// Appends the entry of a round, and returns whether there was one.
     fn append(&self, execution: &Arc<Execution>, round: Round) -> bool {
-        let (entry, base, waiter) = match execution.accept(round) {
-            Some(Accepted::Append { entry, base, waiter }) => (entry, base, waiter),
+        let (entries, base, waiter) = match execution.accept(round) {
+            Some(Accepted::Append { entries, base, waiter }) => (entries, base, waiter),
             Some(Accepted::Confirm(serial)) => {
                 execution.confirm(serial, Ok(()));
                 return false;
             }
             None => return false,
+        };
+
+        let [entry] = &entries[..] else {
+            unreachable!("only replicated groups rewrite proposals")
         };
 
         // The log also takes the entries of a primary. The round must have seen all of those.
@@ -142,7 +146,7 @@ impl Local {
         };
         let appended = self
             .create_keyspaces()
-            .and_then(|()| self.db.append_then(&[&entry], self.durability(), register));
+            .and_then(|()| self.db.append_then(&[entry], self.durability(), register));
         if let (Err(error), Some(waiter)) = (&appended, waiter) {
             execution.refuse_append(waiter, &refusal(error));
         }

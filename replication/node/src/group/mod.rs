@@ -315,6 +315,15 @@ impl GroupHandle {
         self.inner.progress.notified()
     }
 
+    /// Completes when the term or the leader may have changed, or the replica stops, is removed or
+    /// is closed. Create the future before checking the [status](Self::status).
+    pub fn role_change(&self) -> Notified<'_> {
+        match self.replicated() {
+            Some(replicated) => replicated.mailbox.role_change.notified(),
+            None => self.progress(),
+        }
+    }
+
     /// The leader's wall clock, in milliseconds since the Unix epoch. Entries are stamped with it,
     /// so reads that depend on time should use it too.
     pub fn now_ms(&self) -> u64 {

@@ -90,6 +90,7 @@ impl Replicated {
             status: Mutex::new((Arc::new(replica.replica().status()), nodes.clone())),
             mode: Mutex::new(replica.mode_status()),
             progress,
+            role_change: Notify::new(),
             on_missed_broadcast: OnceLock::new(),
             fresh_us: AtomicU64::new(0),
             max_age_us: AtomicU64::new(0),
@@ -263,6 +264,7 @@ impl Replicated {
 
     pub(super) fn begin_close(&self) {
         if !self.is_closed.swap(true, Ordering::AcqRel) {
+            self.mailbox.role_change.notify_waiters();
             self.flush(false);
             // The replica transfers leadership while the links and the log still work.
             self.mailbox.send(Request::Stop);

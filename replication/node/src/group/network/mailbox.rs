@@ -60,6 +60,8 @@ pub(crate) struct Mailbox {
     pub(crate) mode: Mutex<ModeStatus>,
     /// See [`GroupHandle::progress`](crate::GroupHandle::progress).
     pub(crate) progress: Arc<Notify>,
+    /// See [`GroupHandle::role_change`](crate::GroupHandle::role_change).
+    pub(crate) role_change: Notify,
     /// See [`GroupHandle::on_missed_broadcast`](crate::GroupHandle::on_missed_broadcast).
     pub(crate) on_missed_broadcast: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// See [`GroupMember::fresh_us`]. It is 0 if unknown.
@@ -114,7 +116,7 @@ impl Mailbox {
     pub(in crate::group) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
         let len = match input {
             Input::Propose(all) => all.iter().flat_map(|one| &one.entries).map(Vec::len).sum(),
-            Input::Round(round) => round.entry_len().unwrap_or(0),
+            Input::Round(round) => round.entries_len(),
             _ => 0,
         };
         let turn = (len <= BRIEF_LEN_MAX).then(|| self.runner.brief_turn(input))??;

@@ -1,0 +1,262 @@
+//! Runs the commands of a program's machine on the leader, and replaces each by its result.
+//!
+//! From the first command of a term on, all requests pass through here, one proposal in each round.
+//! Every request stays one log entry, so it keeps its own position, and the [applier](super::applier)
+//! still decides its outcome. A command must read the state that the applier will have at its entry.
+//! The executor therefore *follows* the requests that it hands on: it takes the applier's decisions
+//! in advance, with the same code, on a copy of the sessions and on top of the pending writes.
+//!
+//! It does not follow the opening of a session, a change of keyspaces or a large batch. The next
+//! round then waits until everything is applied, and starts from the applier's state. A command
+//! that comes earlier is *postponed*: it is logged without using its number, and is proposed again.
+
+use std::sync::Arc;
+
+use strandline_disk::canary;
+use strandline_engine as engine;
+use strandline_engine::{Db, Entry, EntryHeader, Index, View};
+use strandline_replication::group::{Executor, Progress, ReplyBuffer, ReplyCache, Work};
+
+use super::applier::{ApplierState, is_early};
+use super::format::{
+    Body, FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, decode_request, encode_failure,
+    malformed, request_prefix,
+};
+use crate::keys::overlay::Layered;
+use crate::store::write::command::{Context, Effect, PendingWrites};
+use crate::store::write::lock;
+
+/// For a larger batch, waiting for the commit takes less time than copying it into the overlay.
+const FOLLOWED_LEN_MAX: usize = 1 << 20;
+
+/// A round postpones its remaining commands after this many bytes or milliseconds, so that its
+/// replies leave and the other nodes have their turn.
+const ROUND_LEN_MAX: usize = 4 << 20;
+const ROUND_MS_MAX: u64 = 100;
+
+/// No round starts while this many bytes are uncommitted. The overlay needs several times as much.
+const PENDING_LEN_MAX: usize = 16 << 20;
+
+/// An idle executor keeps pending writes of up to this many bytes, which saves waking its thread.
+const IDLE_LEN_MAX: usize = 64 << 10;
+
+/// The thread that proposes a plain write of up to this many bytes may follow it itself.
+const BRIEF_LEN_MAX: usize = 4 << 10;
+
+pub(super) struct CommandExecutor {
+    applier: Arc<ApplierState>,
+    /// The sessions after all pending requests, or `None` if one of those was not followed.
+    sessions: Option<ReplyCache>,
+    pending: PendingWrites,
+    term: u64,
+    serial: u64,
+    /// The committed state of the round that is starting. An idle executor must not hold its files.
+    view: Option<View>,
+}
+
+/// The round that is running.
+struct Round {
+    view: Arc<View>,
+    began_ms: u64,
+    time_ms: u64,
+    len: usize,
+}
+
+impl CommandExecutor {
+    pub(super) fn new(applier: Arc<ApplierState>) -> Self {
+        Self {
+            applier,
+            sessions: None,
+            pending: PendingWrites::default(),
+            term: 0,
+            serial: 0,
+            view: None,
+        }
+    }
+
+    /// Returns the entry that is logged for a request.
+    fn entry_for(&mut self, bytes: &[u8], round: &mut Round) -> engine::Result<Vec<u8>> {
+        let Entry { header, command, .. } = Entry::decode(Index(0), bytes)?;
+        match header.kind {
+            REQUEST | FOLLOWING_REQUEST => {}
+            OPEN_SESSION => {
+                self.stop_following();
+                return Ok(bytes.to_vec());
+            }
+            kind => return Err(malformed(format!("a request has the unknown kind {}", kind.0))),
+        }
+
+        // The applier skips a request that is repeated or out of order, so it has no effect here.
+        let (request, owner, body) = decode_request(command)?;
+        let is_due = self.sessions.as_ref().is_some_and(|sessions| {
+            let is_new =
+                sessions.is_new(request) || canary::is_on(canary::REPEATED_REQUEST_FOLLOWED);
+            is_new && !is_early(sessions, header.kind, request)
+        });
+
+        let (entry, uses_number) = if let Body::Command(command) = body {
+            let mut entry = request_prefix(header, request, owner);
+            let outcome = self.run(command, is_due, round, &mut entry);
+            (entry, outcome.is_final())
+        } else {
+            if is_due {
+                self.follow(&body, round);
+            }
+            (bytes.to_vec(), is_due)
+        };
+
+        if uses_number && let Some(sessions) = &mut self.sessions {
+            // The index only chooses the session to evict, which the executor never does.
+            sessions.replay(Index(0), Some(request));
+        }
+        Ok(entry)
+    }
+
+    /// Runs or postpones a command, and appends its result to `entry`.
+    fn run(
+        &mut self,
+        command: &[u8],
+        is_due: bool,
+        round: &mut Round,
+        entry: &mut Vec<u8>,
+    ) -> Outcome {
+        let mut log = |outcome, detail: &[u8], batch: &[u8]| {
+            Body::Result { outcome, detail, batch }.encode_into(entry);
+            outcome
+        };
+        if !is_due || round.len >= ROUND_LEN_MAX || round.time_ms >= round.began_ms + ROUND_MS_MAX {
+            return log(Outcome::Early, &[], &[]);
+        }
+
+        let context = Context { state: self.state(round), now_ms: round.time_ms, term: self.term };
+        let Some(run) = self.applier.machine.run(command, context) else {
+            return log(Outcome::NoMachine, &[], &[]);
+        };
+        round.time_ms += run.took_ms;
+
+        match run.result {
+            Ok(Effect { write, reply }) => {
+                let batch = write.batch().expect("a command writes a batch").encoded();
+                self.follow_write(&[], batch, round);
+                log(Outcome::Done, &reply, batch)
+            }
+            Err(error) => log(Outcome::Failed, &encode_failure(&error), &[]),
+        }
+    }
+
+    /// Anticipates the effect of a request that the applier will execute.
+    fn follow(&mut self, body: &Body<'_>, round: &Round) {
+        match body {
+            Body::Write { .. } if canary::is_on(canary::COMMAND_MISSES_PENDING_WRITES) => {}
+            Body::Write { proof, batch } => self.follow_write(proof, batch, round),
+            Body::Claim { .. } => {}
+            Body::Keyspace(_) | Body::Command(_) | Body::Result { .. } => self.stop_following(),
+        }
+    }
+
+    fn follow_write(&mut self, proof: &[u8], batch: &[u8], round: &Round) {
+        if batch.len() > FOLLOWED_LEN_MAX {
+            return self.stop_following();
+        }
+
+        let state = self.state(round);
+        let verdict =
+            self.applier.validate(proof, batch, round.time_ms, &state, Some(&state.overlay));
+        drop(state);
+
+        match verdict {
+            Ok((Outcome::Done, _)) => self.pending.push(self.serial, batch),
+            Ok(_) if canary::is_on(canary::COMMAND_READS_CONFLICTING_WRITE) => {
+                self.pending.push(self.serial, batch);
+            }
+            Ok(_) => {}
+            // The applier meets the same error, and has the means to deal with it.
+            Err(_) => self.stop_following(),
+        }
+    }
+
+    fn stop_following(&mut self) {
+        self.sessions = None;
+        self.pending = PendingWrites::default();
+    }
+
+    fn state(&self, round: &Round) -> Layered {
+        self.pending.on_top_of(&round.view)
+    }
+}
+
+impl Executor for CommandExecutor {
+    fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
+        Some(|request| matches!(body_of(request), Some(Body::Command(_))))
+    }
+
+    fn restart(&mut self, _: Option<u64>) {
+        self.stop_following();
+    }
+
+    fn set_progress(&mut self, term: u64, installed: u64) {
+        self.term = term;
+        self.pending.forget_through(installed);
+    }
+
+    fn begin_round(&mut self, db: &Db, serial: u64, _: u64) -> engine::Result<View> {
+        // All earlier rounds are applied then, because of `held_len_max`.
+        if self.sessions.is_none() {
+            self.sessions = Some(lock(&self.applier.replies).clone());
+        }
+
+        self.serial = serial;
+        self.view = Some(db.view());
+        Ok(db.view())
+    }
+
+    fn execute(
+        &mut self,
+        _: &View,
+        work: Work<'_>,
+        _: ReplyBuffer<'_>,
+    ) -> engine::Result<Progress> {
+        let view = Arc::new(self.view.take().expect("a round has one proposal"));
+        let mut round = Round { view, began_ms: work.time_ms, time_ms: work.time_ms, len: 0 };
+
+        let mut entries = Vec::with_capacity(work.requests.len());
+        for request in work.requests {
+            let mut entry = self.entry_for(request, &mut round)?;
+
+            // The applier must judge a transaction's deadline by the same time as the executor.
+            EntryHeader::stamp_time(&mut entry, round.time_ms).expect("the header was decoded");
+            round.len += entry.len();
+            entries.push(entry);
+        }
+        Ok(Progress { executed: entries.len(), has_written: true, load: None, entries })
+    }
+
+    fn end_round(&mut self, _: &mut Vec<u8>) -> bool {
+        self.view = None;
+        false
+    }
+
+    fn held_len_max(&self) -> usize {
+        let may_continue =
+            self.sessions.is_some() || canary::is_on(canary::UNFOLLOWED_REQUEST_NOT_AWAITED);
+        if may_continue { PENDING_LEN_MAX } else { 1 }
+    }
+
+    fn holds_memory(&self) -> bool {
+        self.pending.len() > IDLE_LEN_MAX
+    }
+
+    fn free_memory(&mut self, _: Option<&Db>) {
+        self.pending = PendingWrites::default();
+    }
+
+    fn is_brief(&self, request: &[u8]) -> bool {
+        request.len() <= BRIEF_LEN_MAX
+            && matches!(body_of(request), Some(Body::Write { proof: [], .. }))
+    }
+}
+
+fn body_of(request: &[u8]) -> Option<Body<'_>> {
+    let (_, _, body) = decode_request(Entry::decode(Index(0), request).ok()?.command).ok()?;
+    Some(body)
+}

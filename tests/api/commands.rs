@@ -1,0 +1,214 @@
+//! A machine for tests, and its commands when nodes differ or the leader changes.
+
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_lite::future::{block_on, poll_once};
+use serde::{Deserialize, Serialize};
+use strandline::{CommandError, Db, Error, Keyspace, Machine, MachineHandle, Transaction};
+
+use crate::cluster::Cluster;
+use crate::{PATIENCE, wait_for};
+
+/// Each command first adds 1 to the count.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Op {
+    Add,
+    Draw,
+    Fail,
+    Panic,
+    Reply(usize),
+    Carry(String),
+    Wait(PathBuf),
+    Fenced { term: u64 },
+    ReadOutside,
+    WriteOutside,
+}
+
+pub(crate) struct Counter {
+    pub counts: Keyspace<u8, u64>,
+}
+
+impl Counter {
+    pub(crate) fn open(db: &Db) -> Self {
+        Self { counts: db.typed_keyspace("counts").unwrap() }
+    }
+}
+
+impl Machine for Counter {
+    type Command = Op;
+    type Reply = (u64, String);
+    type Error = Box<dyn std::error::Error>;
+
+    fn apply(&self, tx: &mut Transaction, op: Op) -> Result<Self::Reply, Self::Error> {
+        let count = tx.get(&self.counts, 0)?.unwrap_or(0) + 1;
+        tx.put(&self.counts, 0, count)?;
+
+        match op {
+            Op::Draw => tx.put(&self.counts, 0, RandomState::new().hash_one(0))?,
+            Op::Fail => return Err("on purpose".into()),
+            Op::Panic => panic!("on purpose"),
+            Op::Reply(len) => return Ok((count, "x".repeat(len))),
+            Op::Wait(gate) => Gate::pass(&gate),
+            Op::Fenced { term } if tx.term() != Some(term) => return Err("deposed".into()),
+            Op::ReadOutside => _ = self.counts.get(0)?,
+            Op::WriteOutside => self.counts.put(0, 7)?,
+            Op::Add | Op::Carry(_) | Op::Fenced { .. } => {}
+        }
+        Ok((tx.get(&self.counts, 0)?.unwrap(), String::new()))
+    }
+}
+
+pub(crate) fn register(db: &Db) -> MachineHandle<Counter> {
+    db.register(Counter::open(db)).unwrap()
+}
+
+/// Holds up a command for as long as its directory exists.
+pub(crate) struct Gate(tempfile::TempDir);
+
+impl Gate {
+    pub(crate) fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.0.path().into()
+    }
+
+    /// Waits for the command to arrive, and lets it continue.
+    pub(crate) fn open(self) {
+        self.wait_for_command();
+    }
+
+    fn wait_for_command(&self) {
+        wait_for(|| self.path().join("arrived").exists().then_some(()));
+    }
+
+    fn pass(path: &std::path::Path) {
+        let _ = std::fs::write(path.join("arrived"), "");
+        wait_for(|| (!path.exists()).then_some(()));
+    }
+}
+
+/// Returns the position of the leader among `nodes`, and its term.
+fn leader(nodes: &[Db]) -> (usize, u64) {
+    wait_for(|| {
+        let all = nodes.iter().map(|db| db.leadership().next().unwrap().unwrap()).enumerate();
+        all.filter(|(_, own)| own.is_leader).map(|(position, own)| (position, own.term)).next()
+    })
+}
+
+#[test]
+fn commands_take_effect_once_and_a_task_is_fenced_when_the_leader_stops() {
+    let cluster = Cluster::new(3);
+    let mut nodes = Vec::from([1, 2, 3].map(|id| cluster.open(id)));
+    let mut counters: Vec<_> = nodes.iter().map(register).collect();
+    let (position, term) = leader(&nodes);
+    let (old, _old_counter) = (nodes.remove(position), counters.remove(position));
+
+    let counts = Counter::open(&nodes[0]).counts;
+    let make_progress = || {
+        let before = counts.get(0).unwrap().unwrap_or(0);
+        wait_for(|| (counts.get(0).unwrap() > Some(before + 20)).then_some(()));
+    };
+    let is_done = AtomicBool::new(false);
+    let add = |counter: &MachineHandle<Counter>| {
+        let mut replies = Vec::new();
+        while !is_done.load(Ordering::Relaxed) {
+            replies.push(counter.execute(&Op::Reply(2000)).unwrap().0);
+        }
+        replies
+    };
+
+    let mut feed = nodes[0].leadership();
+    let mut replies: Vec<_> = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            counters.iter().cycle().take(6).map(|one| scope.spawn(move || add(one))).collect();
+        let news =
+            scope.spawn(|| while feed.next_timeout(PATIENCE).unwrap().unwrap().term <= term {});
+        make_progress();
+        old.close().unwrap();
+        make_progress();
+
+        is_done.store(true, Ordering::Relaxed);
+        news.join().unwrap();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    replies.sort_unstable();
+    assert_eq!(replies, Vec::from_iter(1..=counts.get(0).unwrap().unwrap()));
+
+    let stale = counters[0].execute(&Op::Fenced { term });
+    assert!(matches!(stale, Err(Error::Command(CommandError::Failed(_)))));
+    let (_, term) = leader(&nodes);
+    assert!(counters[0].execute(&Op::Fenced { term }).is_ok() || leader(&nodes).1 > term);
+}
+
+#[test]
+fn a_majority_confirms_reads_while_a_command_runs() {
+    let cluster = Cluster::new(2);
+    let nodes = [1, 2].map(|id| cluster.open(id));
+    let counters = nodes.each_ref().map(register);
+
+    let gate = Gate::new();
+    let wait = Op::Wait(gate.path());
+    let mut slow = Box::pin(counters[0].execute_async(&wait));
+    assert!(block_on(poll_once(&mut slow)).is_none());
+    gate.wait_for_command();
+
+    // Each of these needs a round of the leader's heartbeats.
+    for db in nodes.iter().cycle().take(20) {
+        assert_eq!(Counter::open(db).counts.get(0).unwrap(), None);
+    }
+    gate.open();
+    assert_eq!(block_on(slow).unwrap().0, 1);
+}
+
+/// A later version of [`Counter`], on a node that never leads.
+struct Newer;
+
+#[derive(Serialize, Deserialize)]
+enum NewerOp {
+    Add,
+    Subtract,
+    Fenced { term: u64, is_dry_run: bool },
+}
+
+impl Machine for Newer {
+    type Command = NewerOp;
+    type Reply = bool;
+    type Error = Error;
+
+    fn apply(&self, _: &mut Transaction, _: NewerOp) -> Result<bool, Error> {
+        unreachable!("a witness runs no commands")
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_leader_without_the_machine_or_with_another_version_says_so() {
+    let cluster = Cluster::unfounded(3);
+    let witness = cluster.options(3).witness(true).request_timeout(Duration::from_secs(10));
+    let (nodes, witness) = std::thread::scope(|scope| {
+        let opening = [scope.spawn(|| cluster.open(1)), scope.spawn(|| cluster.open(2))];
+        let witness = cluster.open_with(3, witness).unwrap();
+        (opening.map(|node| node.join().unwrap()), witness)
+    });
+
+    let counts = Counter::open(&nodes[0]).counts;
+    let newer = witness.register(Newer).unwrap();
+    let early = newer.execute(&NewerOp::Add);
+    assert!(matches!(early, Err(Error::Command(CommandError::NoMachine))), "{early:?}");
+
+    // A command waits for a leader that is just starting.
+    let mut waiting = Box::pin(newer.execute_async(&NewerOp::Add));
+    assert!(block_on(poll_once(&mut waiting)).is_none());
+    let _counters = nodes.each_ref().map(register);
+    assert!(matches!(block_on(waiting), Err(Error::UnreadableReply(_))));
+
+    for op in [NewerOp::Subtract, NewerOp::Fenced { term: 0, is_dry_run: true }] {
+        assert!(matches!(newer.execute(&op), Err(Error::Command(CommandError::Unrecognized(_)))));
+    }
+    assert_eq!(counts.get(0).unwrap(), Some(1));
+}
