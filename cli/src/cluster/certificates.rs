@@ -59,7 +59,7 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
 #[cfg(feature = "tls")]
 fn make_in(dir: &Path, name: &str, hosts: &[&str]) -> Result<Vec<PathBuf>> {
     std::fs::create_dir_all(dir).map_err(Error::path("create directory", dir))?;
-    let now_s = strandline_node::clock::now_ms() / 1000;
+    let now_s = strandline_node::platform::clock::now_ms() / 1000;
     let made = strandline_node::transport::tls::make_certificates(dir, name, hosts, now_s);
     made.map_err(|error| Error::Refused { reason: error.to_string() })
 }

@@ -6,15 +6,16 @@
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_timer::Delay;
-use pollster::block_on;
 use strandline_backup::{RESTORED_FILE, Source, standalone_name};
-use strandline_disk::{RealDisk, SyncMethod, replace_file};
+use strandline_disk::replace_file;
 use strandline_engine::{Db, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
 
+use crate::platform::clock::{Delay, Instant};
+use crate::platform::disk;
+use crate::platform::thread::{self, block_on};
 use crate::sync::until;
 use crate::transport::secret::open_private;
 use crate::{Application, GroupHandle, Node};
@@ -60,8 +61,8 @@ pub fn prepare_founder(db: &Db, dir: &Path) -> strandline_engine::Result<()> {
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
 
-    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
-    Ok(replace_file(&disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?)
+    let disk = disk::open_plain(dir)?;
+    Ok(replace_file(&*disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?)
 }
 
 /// Wraps a machine so that it can replay a group's entries outside of any group.
@@ -90,7 +91,7 @@ pub fn archiver(
     let name = match node.map(Node::map) {
         Some(Some(map)) => format!("cluster-{}", map.cluster),
         Some(None) => return Err(Error::Unavailable("this node is fenced".into())),
-        None => standalone_name(&RealDisk::open(dir, Some(SyncMethod::PortableFsync))?, dir)?,
+        None => standalone_name(&*disk::open_plain(dir)?, dir)?,
     };
     let source = GroupSource { node: node.cloned(), group: group.clone(), program };
     Ok(Archiver::new(source, target.archive(&name, group.id())))
@@ -161,7 +162,7 @@ impl Source for GroupSource {
                 return Err(strandline_engine::Error::Closed.into());
             }
             self.committed();
-            std::thread::sleep(POLL_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

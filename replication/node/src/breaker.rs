@@ -2,7 +2,7 @@
 //!
 //! Without one, every call to a dead destination waits for its own timeout, and the waiting calls
 //! pile up. The breaker reads no clock: callers pass the time of a monotonic clock, such as
-//! [`steady_us`](crate::clock::steady_us).
+//! [`steady_us`](crate::platform::clock::steady_us).
 //!
 //! ```text
 //! closed --five failures in a row--> open --cooldown--> one probe --success--> closed

@@ -1,6 +1,6 @@
 //! [`Caller`]: what a node says about itself in a call, before and after it has joined a cluster.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use strandline_replication::cluster::joining::{
 };
 use strandline_replication::group::NodeId;
 
-use crate::clock::Randomness;
 use crate::logins::Attempt;
+use crate::platform::clock::Randomness;
+use crate::platform::net;
 use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Security, calls};
@@ -76,7 +77,7 @@ impl Caller {
     pub(crate) fn resume_host(&self, known: &NodeEntry) {
         let (host, _) = known.peer_address.rsplit_once(':').unwrap_or_default();
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        if self.is_host_unknown && !ip.is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err()) {
+        if self.is_host_unknown && !ip.is_ok_and(|ip| !net::is_local(ip)) {
             set_host(&mut lock(&self.entry), host);
         }
     }

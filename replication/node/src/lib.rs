@@ -40,10 +40,6 @@
 pub mod backup;
 #[doc(hidden)]
 pub mod breaker;
-#[doc(hidden)]
-pub mod clock;
-#[doc(hidden)]
-pub mod disk_reads;
 mod error;
 mod group;
 mod introduction;
@@ -54,6 +50,8 @@ pub mod logins;
 pub mod memory;
 mod node;
 mod options;
+#[doc(hidden)]
+pub mod platform;
 mod sync;
 #[doc(hidden)]
 pub mod transport;

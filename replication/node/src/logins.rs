@@ -21,7 +21,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::clock::steady_us;
+use crate::platform::clock::steady_us;
 use crate::sync::lock;
 
 /// The longest wait for an answer.

@@ -1,7 +1,8 @@
 //! The memory available to this process, according to the kernel and its cgroup (version 1 or 2).
 
-use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
+
+use crate::platform::disk::read_to_string;
 
 /// The file names of one version of cgroups.
 struct Version {

@@ -10,12 +10,11 @@ mod recover;
 mod upkeep;
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use strandline_disk::{Disk, RealDisk};
+use strandline_disk::Disk;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry, with_reserve};
 use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
@@ -28,10 +27,12 @@ use strandline_replication::group::{
 use strandline_replication::{Options, ReplicaId, SetAside};
 use tokio::sync::{oneshot, watch};
 
-use crate::clock::Randomness;
 use crate::group::network::Network;
 use crate::group::network::services::{RequestError, service};
 use crate::introduction::Caller;
+use crate::platform::clock::{Delay, Instant, Randomness};
+use crate::platform::net::Port;
+use crate::platform::{disk, thread};
 use crate::sync::{lock, until};
 use crate::transport::{DatagramStats, link};
 use crate::{Error, GroupHandle, GroupOptions, ModeChange, NodeOptions, Result, TICK};
@@ -89,7 +90,7 @@ impl Node {
         dir: &Path,
         options: &NodeOptions,
         caller: Arc<Caller>,
-        listener: TcpListener,
+        listener: Port,
         controller: Controller,
     ) -> Result<Node> {
         let own = controller.own();
@@ -128,7 +129,7 @@ impl Node {
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
 
         let calls = node.inner.network.calls.clone();
-        let _ = pollster::block_on(node.run(async move { calls.fence_if_cloned().await }));
+        let _ = thread::block_on(node.run(async move { calls.fence_if_cloned().await }));
         Ok(node)
     }
 
@@ -206,7 +207,7 @@ impl Node {
         self.inner.network.control.step(ControlInput::UsersApplied(version));
     }
 
-    /// The time on [`steady_us`](crate::clock::steady_us) until which the applied users contain every
+    /// The time on [`steady_us`](crate::platform::clock::steady_us) until which the applied users contain every
     /// change for which [`await_users`](Self::await_users) has returned on any node. It stays about
     /// 2 s ahead while the node hears from a majority of the acceptors.
     pub fn users_lease_end_us(&self) -> u64 {
@@ -242,7 +243,7 @@ impl Node {
     ///
     /// As for [`change_map`](Self::change_map).
     pub fn set_mode(&self, change: ModeChange) -> Result<()> {
-        pollster::block_on(self.change_map(MapChange::SetMode(change))).map(drop)
+        thread::block_on(self.change_map(MapChange::SetMode(change))).map(drop)
     }
 
     /// Raises the cluster version to the newest one that the nodes support, and returns it once it is
@@ -258,7 +259,7 @@ impl Node {
         let mut maps = self.watch_map();
         let is_active =
             maps.wait_for(|map| map.as_ref().is_some_and(|map| map.formats.active >= version));
-        match until(&mut futures_timer::Delay::new(ACTIVATION_TIMEOUT), is_active).await {
+        match until(&mut Delay::new(ACTIVATION_TIMEOUT), is_active).await {
             Some(Ok(_)) => Ok(version),
             _ => Err(ChangeError::Unknown.into()),
         }
@@ -321,7 +322,7 @@ impl Node {
         machine: impl Application + 'static,
     ) -> Result<GroupHandle> {
         let found = named::find_or_create(self, name, options.request_timeout);
-        options.db.group = pollster::block_on(found)?;
+        options.db.group = thread::block_on(found)?;
         self.group(options, machine)
     }
 
@@ -508,7 +509,7 @@ impl Node {
         let groups = self.groups();
         groups.values().for_each(GroupHandle::resign);
 
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         let mut pending: Vec<&GroupHandle> = groups.values().collect();
         pending.retain(|group| {
             let status = group.status();
@@ -518,7 +519,7 @@ impl Node {
         });
         let has_led = !pending.is_empty();
         while !pending.is_empty() && began.elapsed() < timeout {
-            std::thread::sleep(TICK);
+            thread::sleep(TICK);
             pending.retain(|group| group.status().leader.is_none_or(|leader| leader == self.id()));
             pending.retain(|group| !self.has_given_up_on(group.id()));
         }
@@ -560,7 +561,7 @@ impl Node {
         let calls = self.inner.network.calls.clone();
         let address = address.to_owned();
         let answer = self.run(async move { calls.call(&address, purpose, within).await });
-        pollster::block_on(answer).ok()
+        thread::block_on(answer).ok()
     }
 
     fn close_groups(&self) -> Result<()> {
@@ -613,7 +614,8 @@ impl Node {
             nodes: self.inner.nodes.after(&map),
             tick_us: u64::from(TICK.subsec_micros()),
         };
-        let replica_options = self.identify(replica_options);
+        let mut replica_options = self.identify(replica_options);
+        replica_options.db.background &= disk::has_store_threads();
         let replica = GroupMember::open(disk, dir, replica_options, config, machine)
             .map_err(|error| Error::of_opening(dir, error))?;
         if let Some(SetAside { path, reason }) = replica.replica().set_aside() {
@@ -682,8 +684,8 @@ impl Storage {
             return Ok(disk.clone());
         }
         let disk =
-            RealDisk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?;
-        Ok(self.disk.insert(with_reserve(Arc::new(disk), dir)).clone())
+            disk::open(dir, options.db.sync_method).map_err(strandline_engine::Error::from)?;
+        Ok(self.disk.insert(with_reserve(disk, dir)).clone())
     }
 }
 

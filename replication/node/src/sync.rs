@@ -3,17 +3,18 @@
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::Poll;
-use std::thread::JoinHandle;
 
-use futures_timer::Delay;
-pub(crate) use strandline_disk::sync::lock;
-use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+use crate::platform::channel;
+use crate::platform::clock::Delay;
+use crate::platform::task::{Handle, Runtime};
+pub(crate) use crate::platform::thread::lock;
+use crate::platform::thread::{self, JoinHandle};
 use crate::{Error, Result};
 
 pub(crate) fn join<T>(thread: JoinHandle<T>) -> Result<T> {
-    let name = thread.thread().name().unwrap_or("?").to_owned();
+    let name = thread.name().to_owned();
     thread.join().map_err(|_| Error::Panicked(name))
 }
 
@@ -42,15 +43,14 @@ impl RuntimeThread {
         main: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<RuntimeThread> {
         let (stop, stopped) = oneshot::channel();
-        let (report, started) = std::sync::mpsc::channel();
-        let mut builder = Builder::new_current_thread();
-        builder.enable_all().thread_name(format!("{name}-blocking"));
+        let (report, started) = channel::bounded(1);
+        let own_name = name.to_owned();
 
         // The new thread builds the runtime, because an async caller must never drop one.
-        let run = move || match builder.build() {
+        let run = move || match Runtime::new(&own_name) {
             Ok(runtime) => {
-                let _ = report.send(Ok(runtime.handle().clone()));
                 runtime.block_on(async {
+                    let _ = report.send(Ok(Handle::current()));
                     tokio::select! {
                         () = main => {}
                         _ = stopped => {}
@@ -62,7 +62,7 @@ impl RuntimeThread {
             Err(error) => _ = report.send(Err(error)),
         };
 
-        let thread = std::thread::Builder::new().name(name.into()).spawn(run)?;
+        let thread = thread::spawn(name, run)?;
         let runtime = started.recv().map_err(io::Error::other)??;
         Ok(RuntimeThread { runtime, stop, thread })
     }
@@ -70,7 +70,6 @@ impl RuntimeThread {
     /// Cancels all tasks, and waits for the thread unless that is the caller.
     pub(crate) fn stop(self) -> Result<()> {
         drop(self.stop);
-        let is_caller = self.thread.thread().id() == std::thread::current().id();
-        if is_caller { Ok(()) } else { join(self.thread) }
+        if self.thread.is_current() { Ok(()) } else { join(self.thread) }
     }
 }

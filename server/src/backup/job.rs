@@ -7,11 +7,13 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Error, Progress};
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::{Instant, Randomness};
+use strandline_node::platform::task::Runtime;
+use strandline_node::platform::thread;
 use strandline_node::{GroupId, Node, NodeId, service};
 
 use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
@@ -53,7 +55,7 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
     let id = Randomness::new().draw() >> 1;
     let is_running = &backups.core.stats.is_backing_up;
     let backups = backups.clone();
-    let thread = std::thread::Builder::new().name("backup-job".into()).spawn(move || {
+    let thread = thread::spawn("backup-job", move || {
         let error = run(&backups, id, &url).err();
         error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
         update(&backups, id, |job| {
@@ -86,7 +88,7 @@ fn update(backups: &Backups, id: u64, change: impl FnOnce(&mut JobState)) {
 fn run(backups: &Arc<Backups>, job: u64, url: &str) -> Result<(), String> {
     let back_up = |attempt, groups: &[GroupId]| {
         if attempt > 0 {
-            std::thread::sleep(NEW_GROUP_PAUSE);
+            thread::sleep(NEW_GROUP_PAUSE);
         }
         run_tasks(backups, job, job + attempt, groups, url)
     };
@@ -119,7 +121,7 @@ fn run_tasks(
     groups: &[GroupId],
     url: &str,
 ) -> Result<(), String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    let runtime = Runtime::new("backup");
     let runtime = runtime.map_err(|error| error.to_string())?;
 
     let placed = groups.iter().map(|&group| Ok((group, place(backups, group, url)?)));
@@ -155,7 +157,7 @@ fn run_tasks(
         if is_finished {
             return Ok(());
         }
-        std::thread::sleep(POLL_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
     Err("the node is shutting down".into())
 }
@@ -212,7 +214,7 @@ fn await_opening(backups: &Backups, group: GroupId) {
 
     let began = Instant::now();
     while is_opening() && began.elapsed() < OPENING_MAX && !core.shutdown.is_asked() {
-        std::thread::sleep(POLL_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -222,7 +224,7 @@ impl Task {
         let task =
             Arc::new(Task { progress: Progress::default(), state: Mutex::default(), polled });
         let running = task.clone();
-        let thread = std::thread::Builder::new().name("backup".into()).spawn(move || {
+        let thread = thread::spawn("backup", move || {
             let group = GroupId(poll.group);
             let url = &poll.url;
             await_opening(&backups, group);
@@ -282,7 +284,7 @@ impl Task {
             } else if polled.elapsed() > ABANDONED_AFTER || backups.core.shutdown.is_asked() {
                 return Err(Error::Cancelled);
             }
-            std::thread::sleep(POLL_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

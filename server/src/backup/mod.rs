@@ -19,11 +19,11 @@ pub mod state;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress, Target};
-use strandline_node::{GroupId, Node, NodeId, clock, service};
+use strandline_node::platform::clock::{self, Instant};
+use strandline_node::{GroupId, Node, NodeId, service};
 use strandline_replication::cluster::Health;
 
 use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};

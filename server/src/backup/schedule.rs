@@ -7,13 +7,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::GroupId;
 use strandline_node::backup::{self, Archiver, Error, Progress};
 use strandline_node::breaker::CircuitBreaker;
-use strandline_node::{GroupId, clock};
+use strandline_node::platform::channel::{self, Receiver, RecvTimeoutError};
+use strandline_node::platform::clock::{self, Instant};
+use strandline_node::platform::thread::{self, JoinHandle};
 
 use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
@@ -138,12 +139,12 @@ pub(crate) fn stop(backups: &Backups) {
     let threads: Vec<_> = workers.filter_map(|mut worker| worker.thread.take()).collect();
     let started = Instant::now();
     while !threads.iter().all(JoinHandle::is_finished) && started.elapsed() < STOP_TIMEOUT {
-        std::thread::sleep(Duration::from_millis(5));
+        thread::sleep(Duration::from_millis(5));
     }
 }
 
 fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
-    let (stop, stopped) = mpsc::channel();
+    let (stop, stopped) = channel::unbounded();
     let progress = Arc::<Progress>::default();
     let archiver = Arc::<SharedArchiver>::default();
     let started = Instant::now();
@@ -159,9 +160,8 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
         next_check: started,
         newest: Age::default(),
     };
-    let thread = std::thread::Builder::new().name("backup".into());
     // If no thread can be started, the next review tries again.
-    let thread = thread.spawn(move || schedule.run(&stopped)).ok();
+    let thread = thread::spawn("backup", move || schedule.run(&stopped)).ok();
 
     let url = url.into();
     let store = Arc::downgrade(store);

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;
-use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_engine::Index;
 use strandline_node::backup::{Archiver, GapMonitor, Progress};
+use strandline_node::platform::channel::Sender;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::thread::JoinHandle;
 use strandline_node::{GroupId, NodeId};
 
 use crate::core::{Core, Store};

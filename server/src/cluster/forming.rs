@@ -3,8 +3,9 @@
 //! All nodes have the same list in `join`. A node recognises itself in it by its client port and by
 //! a host that is its own. Any other node announces the address on which it listens.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
+use strandline_node::platform::net::is_local;
 use strandline_node::{Mode, NodeOptions};
 use strandline_replication::cluster::joining::ClusterSettings;
 use strandline_replication::cluster::nodes::{Listed, PEER_PORT_OFFSET};
@@ -97,7 +98,6 @@ fn is_own_host(config: &Config, host: &str, bound: &[SocketAddr]) -> Option<bool
     // Several nodes on one machine can have the same port, each on an address of its own.
     let listens_on_all = bound.iter().any(|address| address.ip().is_unspecified());
     let is_bound = |ip: IpAddr| bound.iter().any(|address| address.ip() == ip);
-    let is_local = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
     Some(resolve()?.any(|ip| is_bound(ip) || listens_on_all && is_local(ip)))
 }
 

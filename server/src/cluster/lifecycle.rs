@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupHandle, Node};
 use strandline_replication::cluster::{CommitRule, GroupPlan};
 use strandline_replication::{Participation, RecoveryStatus};

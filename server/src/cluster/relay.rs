@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use strandline_node::clock::{self, Randomness};
+use strandline_node::platform::clock::{self, Randomness};
 use strandline_node::{GroupId, Index, Node, NodeId, service};
 use strandline_redis::clients::{Outlet, Topic};
 

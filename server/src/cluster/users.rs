@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use strandline_node::{Node, clock, service};
+use strandline_node::platform::clock;
+use strandline_node::{Node, service};
 use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS, UserTable};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::resp::{Protocol, Reply};

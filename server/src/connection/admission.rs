@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use strandline_redis::commands::{Command, Handler};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use strandline_client::{split_array, split_replies};
 use strandline_engine::{ENTRY_HEADER_LEN, EntryHeader};
+use strandline_node::platform::clock::Instant;
 use strandline_redis::acl::Denied;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::executor::{self, Step};
 use strandline_redis::request::{self, Envelope};
 use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
-use tokio::time::Instant;
 
 use super::KEPT_LEN_MAX;
 use crate::clients::state::Claim;

@@ -22,9 +22,11 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_node::{Completion, NodeId, clock};
+use strandline_node::platform::clock::{self, Instant};
+use strandline_node::platform::task::Runtime;
+use strandline_node::{Completion, NodeId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::LocalSet;
@@ -219,14 +221,9 @@ impl EventLoop {
     ) -> std::io::Result<()> {
         let parking = server.clone();
         let mailbox = inbox.mailbox.clone();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .on_thread_park(move || flush_if_requested(&parking, &mailbox))
-            .build()?;
-        let completion_fd = {
-            let _entered = runtime.enter();
-            completion_fd.map(watch).transpose()?
-        };
+        let runtime =
+            Runtime::with_hook("connections", move || flush_if_requested(&parking, &mailbox))?;
+        let completion_fd = runtime.block_on(async { completion_fd.map(watch).transpose() })?;
 
         let connections = RefCell::new(HashMap::new());
         let event_loop = Rc::new(EventLoop { server, inbox, connections, completion_fd });

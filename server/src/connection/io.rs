@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::Instant;
 
 use super::memory::LOGIN_LEN;
 use super::parts::{Input, READ_LEN};
@@ -84,7 +84,7 @@ impl Connection {
         };
 
         let is_over = |limit| limit != 0 && len >= limit;
-        let since = self.over_soft_limit_since.unwrap_or_else(std::time::Instant::now);
+        let since = self.over_soft_limit_since.unwrap_or_else(Instant::now);
         self.over_soft_limit_since = is_over(limit.soft).then_some(since);
         if is_over(limit.hard) || is_over(limit.soft) && since.elapsed() > limit.soft_time {
             // The last send before the connection closes must not report it again.
@@ -345,7 +345,7 @@ impl Connection {
 /// Limits the time for which the commands of one pipeline or transaction keep their thread.
 #[derive(Debug, Default)]
 pub(super) struct TimeSlice {
-    began: Option<std::time::Instant>,
+    began: Option<Instant>,
     commands: u32,
 }
 
@@ -361,7 +361,7 @@ impl TimeSlice {
         if self.commands != 0 {
             return false;
         }
-        let now = std::time::Instant::now();
+        let now = Instant::now();
         let is_over = now - *self.began.get_or_insert(now) >= Self::TIME_MAX;
         if is_over {
             self.began = None;

@@ -4,14 +4,15 @@
 use std::io::{self, ErrorKind, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpListener, UnixListener};
+use strandline_node::platform::net::{Port, TcpListener, TcpStream};
+use tokio::net::UnixListener;
 
 use super::descriptors::clients_at_most;
 use super::event_loop::Inbox;
@@ -31,9 +32,11 @@ const FREE_PORT_ATTEMPTS: usize = 16;
 
 /// A listening socket.
 #[derive(Debug)]
-pub struct Listener {
-    socket: Socket,
-    tls: Option<ClientTls>,
+pub enum Listener {
+    /// A TCP port, with its TLS if it has any.
+    Tcp(Port, Option<ClientTls>),
+    /// The Unix socket, and its path.
+    Unix(Socket, PathBuf),
 }
 
 impl Listener {
@@ -43,7 +46,10 @@ impl Listener {
     ///
     /// Fails if the process is out of file descriptors.
     pub fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone() })
+        Ok(match self {
+            Self::Tcp(port, tls) => Self::Tcp(port.try_clone()?, tls.clone()),
+            Self::Unix(socket, path) => Self::Unix(socket.try_clone()?, path.clone()),
+        })
     }
 
     /// Returns the TCP address.
@@ -52,7 +58,10 @@ impl Listener {
     ///
     /// Fails for a Unix socket.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()?.as_socket().ok_or_else(|| ErrorKind::Unsupported.into())
+        match self {
+            Self::Tcp(port, _) => port.local_addr(),
+            Self::Unix(..) => Err(ErrorKind::Unsupported.into()),
+        }
     }
 }
 
@@ -96,7 +105,7 @@ pub(crate) fn listen(config: &Config) -> Result<Vec<Listener>> {
     if let Some(path) = &config.unixsocket {
         let socket = bind_unix(path, config.unixsocketperm.0, config.tcp_backlog)
             .map_err(|error| config.invalid("unixsocket", format!("cannot listen: {error}")))?;
-        listeners.push(Listener { socket, tls: None });
+        listeners.push(Listener::Unix(socket, path.clone()));
     }
     if listeners.is_empty() {
         return Err(config.invalid("bind", "none of these addresses is available").into());
@@ -115,8 +124,8 @@ fn listen_on_tcp(config: &Config, tls: Option<&ClientTls>) -> Result<Vec<Listene
             address.set_port(free_port);
         }
 
-        let socket = match bind_tcp(address, config.tcp_backlog) {
-            Ok(socket) => socket,
+        let port = match Port::bind_exactly(address, config.tcp_backlog) {
+            Ok(port) => port,
             Err(error) if is_skipped(&error, endpoint.is_optional) => {
                 tracing::warn!(%error, "not listening on {address}");
                 continue;
@@ -125,7 +134,7 @@ fn listen_on_tcp(config: &Config, tls: Option<&ClientTls>) -> Result<Vec<Listene
         };
         let mut tls = tls.filter(|_| endpoint.has_tls).cloned();
         tls.iter_mut().for_each(|tls| tls.is_optional = endpoint.has_plain);
-        let listener = Listener { socket, tls };
+        let listener = Listener::Tcp(port, tls);
         if is_any_port {
             free_port = listener.local_addr().map_err(Error::System)?.port();
         }
@@ -142,19 +151,6 @@ fn is_skipped(error: &io::Error, is_optional: bool) -> bool {
         Some(Errno::ADDRNOTAVAIL) => is_optional,
         _ => false,
     }
-}
-
-fn bind_tcp(address: SocketAddr, backlog: i32) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    if address.is_ipv6() {
-        // Otherwise `::` also claims the IPv4 port and conflicts with `0.0.0.0`.
-        socket.set_only_v6(address.ip().to_canonical().is_ipv6())?;
-    }
-    socket.bind(&address.into())?;
-    socket.listen(backlog)?;
-    socket.set_nonblocking(true)?;
-    Ok(socket)
 }
 
 fn bind_unix(path: &Path, mode: u32, backlog: i32) -> io::Result<Socket> {
@@ -180,12 +176,12 @@ enum Acceptor {
 }
 
 impl Acceptor {
-    fn new(Listener { socket, tls }: Listener) -> io::Result<Self> {
-        Ok(match socket.local_addr()?.as_pathname() {
-            Some(path) => {
-                Self::Unix(UnixListener::from_std(socket.into())?, Address::Unix(path.into()))
+    fn new(listener: Listener) -> io::Result<Self> {
+        Ok(match listener {
+            Listener::Tcp(port, tls) => Self::Tcp(port.attach()?, tls),
+            Listener::Unix(socket, path) => {
+                Self::Unix(UnixListener::from_std(socket.into())?, Address::Unix(path))
             }
-            None => Self::Tcp(TcpListener::from_std(socket.into())?, tls),
         })
     }
 
@@ -194,11 +190,10 @@ impl Acceptor {
         match self {
             Self::Tcp(listener, tls) => {
                 let (stream, remote) = listener.accept().await?;
-                let stream = stream.into_std()?;
                 stream.set_nodelay(true)?;
                 set_keepalive(&stream, core.config().tcp_keepalive);
                 let local = Address::Tcp(stream.local_addr()?);
-                Ok((Accepted::Tcp(stream, tls.clone()), Address::Tcp(remote), local))
+                Ok((Accepted::Tcp(stream.detach()?, tls.clone()), Address::Tcp(remote), local))
             }
             Self::Unix(listener, address) => {
                 let stream = listener.accept().await?.0.into_std()?;
@@ -251,7 +246,7 @@ fn reject(socket: Accepted) {
     const REPLY: &[u8] = b"-ERR max number of clients reached\r\n";
     // The send buffer is empty, so the write fails only if the client has already gone.
     let _ = match socket {
-        Accepted::Tcp(mut stream, None) => stream.write(REPLY),
+        Accepted::Tcp(mut stream, None) => stream.try_write(REPLY),
         Accepted::Unix(mut stream) => stream.write(REPLY),
         // A TLS client could not read the reply without a handshake. No pipe is refused.
         Accepted::Tcp(_, Some(_)) | Accepted::Pipe(_) => Ok(0),
@@ -259,7 +254,7 @@ fn reject(socket: Accepted) {
 }
 
 /// Enables keepalive probes. The connection works without them, so a failure is only logged.
-fn set_keepalive(stream: &std::net::TcpStream, seconds: u64) {
+fn set_keepalive(stream: &TcpStream, seconds: u64) {
     if seconds == 0 {
         return;
     }
@@ -267,7 +262,7 @@ fn set_keepalive(stream: &std::net::TcpStream, seconds: u64) {
         .with_time(Duration::from_secs(seconds))
         .with_interval(Duration::from_secs((seconds / 3).max(1)))
         .with_retries(3);
-    if let Err(error) = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive) {
+    if let Err(error) = stream.configure(|socket| socket.set_tcp_keepalive(&keepalive)) {
         tracing::debug!(%error, "cannot enable TCP keepalive");
     }
 }

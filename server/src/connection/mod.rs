@@ -42,10 +42,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_node::LogId;
-use strandline_node::clock::{self, Randomness};
+use strandline_node::platform::clock::{self, Instant, Randomness};
+use strandline_node::platform::task;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait};
 use strandline_redis::error::{CommandError, Failure};
@@ -499,7 +500,7 @@ impl Connection {
             Next::Close => return false,
             Next::Shutdown => {
                 let server = self.server.clone();
-                let _ = tokio::task::spawn_blocking(move || server.stop()).await;
+                let _ = task::spawn_blocking(move || server.stop()).await;
                 return false;
             }
             Next::Later(answer) => {
@@ -852,7 +853,7 @@ impl Connection {
 
     /// Completes the earlier requests and waits for the rest of `delay`.
     async fn wait_for_rate_limit(&mut self, delay: Duration) {
-        let deadline = tokio::time::Instant::now() + delay;
+        let deadline = Instant::now() + delay;
         self.commit_batch().await;
         self.send_what_fits();
         self.reads.release_view();

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind, Pause};
+use strandline_node::platform::clock::Instant;
 use strandline_node::{Completion, Failure, Refusal};
 use strandline_redis::acl::Denied;
 use strandline_redis::clients::OwnedArgs;
@@ -14,7 +15,6 @@ use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};

@@ -17,9 +17,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_node::{Node, clock};
+use strandline_node::Node;
+use strandline_node::platform::clock::{self, Instant};
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, User, UserTable};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, table};

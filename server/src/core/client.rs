@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use strandline_redis::acl::{DEFAULT_USER, User};
 use strandline_redis::clients::{Inbox, Waiter};
 use strandline_redis::resp::Args;

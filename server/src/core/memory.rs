@@ -21,8 +21,8 @@ use std::cell::Cell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
+use strandline_node::platform::clock::Instant;
 use strandline_redis::memory::{Conditions, RequestMemory};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

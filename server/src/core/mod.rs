@@ -25,10 +25,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_node::clock::{self, Randomness};
 use strandline_node::logins::Logins;
+use strandline_node::platform::clock::{self, Instant, Randomness};
+use strandline_node::platform::thread;
 use strandline_node::{GroupId, Joining, Node};
 use strandline_redis::clients::Broker;
 use strandline_redis::commands::table::COMMANDS;
@@ -164,7 +165,7 @@ pub struct Core {
     has_had_rules: AtomicBool,
     trials: Trials,
     /// The last thread that has freed disk space for a move.
-    room_maker: Mutex<Option<std::thread::JoinHandle<()>>>,
+    room_maker: Mutex<Option<thread::JoinHandle<()>>>,
     /// The subscriptions of this node's clients in the default database.
     pub broker: Arc<Broker>,
     /// The subscriptions in each of the other databases.
@@ -447,7 +448,7 @@ impl Core {
         let election_ms = self.config().election_ms;
         let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
         if self.node().is_some_and(|node| node.hand_over(timeout)) {
-            std::thread::sleep(REDIRECT_TIME);
+            thread::sleep(REDIRECT_TIME);
         }
         self.shutdown.ask();
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use strandline_node::platform::thread;
 use strandline_redis::encoding::{DATA, ELEMENTS};
 
 use super::Core;
@@ -37,7 +38,7 @@ impl Core {
         }
 
         let stores = self.stores();
-        let spawned = std::thread::Builder::new().name("make-room".into()).spawn(move || {
+        let spawned = thread::spawn("make-room", move || {
             let mut has_freed = false;
             for store in stores {
                 match store.db().free_garbage(&[DATA, ELEMENTS]) {
@@ -46,7 +47,7 @@ impl Core {
                 }
             }
             if !has_freed {
-                std::thread::sleep(PAUSE);
+                thread::sleep(PAUSE);
             }
         });
         *last = spawned.ok();

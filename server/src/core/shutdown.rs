@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use tokio::sync::Notify;
 
 /// A removal that has been announced is expected for this long. After that, it has failed.

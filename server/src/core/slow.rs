@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use strandline_node::platform::{task, thread};
 use strandline_redis::memory::{Meter, RequestMemory};
 use strandline_redis::state::kill_switch::{Cause, KillSwitch, TIME_MAX};
 use tokio::sync::Semaphore;
@@ -37,7 +38,7 @@ pub(crate) async fn run<T: Send + 'static>(
     let turn = TURNS.with(Arc::clone).acquire_owned().await.expect("it is never closed");
     let switch = KillSwitch::default();
     let watched = switch.clone();
-    let task = tokio::task::spawn_blocking(move || {
+    let task = task::spawn_blocking(move || {
         let _turn = turn;
         job(&watched)
     });
@@ -51,7 +52,7 @@ pub(crate) fn meter(memory: &Arc<RequestMemory>, switch: &KillSwitch) -> Arc<Met
 
     let switch = switch.clone();
     let pause = move || {
-        std::thread::sleep(MEMORY_PAUSE);
+        thread::sleep(MEMORY_PAUSE);
         switch.cause().map_or(Ok(()), |cause| Err(cause.into()))
     };
     Arc::new(Meter::waiting(memory.clone(), JOBS.fetch_add(1, Ordering::Relaxed), pause))

@@ -23,9 +23,10 @@ mod position;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_node::clock;
+use strandline_node::platform::clock::{self, Instant};
+use strandline_node::platform::{task, thread};
 use strandline_redis::feed::{Feed, FeedError, write_command};
 use strandline_redis::resp::{Args, Limits, Parsed, Parser, parse_unsigned};
 use strandline_replication::cluster::SlotSet;
@@ -76,7 +77,7 @@ struct Pieces(mpsc::Sender<Vec<u8>>);
 impl Write for Pieces {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let piece = &bytes[..bytes.len().min(PIECE_LEN)];
-        self.0.blocking_send(piece.to_vec()).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        thread::block_on(self.0.send(piece.to_vec())).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(piece.len())
     }
 
@@ -330,7 +331,7 @@ impl Exporter<'_> {
             }
             Ok(source)
         };
-        tokio::task::spawn_blocking(open).await.map_err(|error| format!("ERR {error}"))?
+        task::spawn_blocking(open).await.map_err(|error| format!("ERR {error}"))?
     }
 
     /// Waits until `store` has every write that has been acknowledged. An error is the reply.
@@ -398,9 +399,9 @@ impl Exporter<'_> {
         bytes: &mut Vec<u8>,
         requests: &mut Requests,
     ) -> Result<bool, Ended> {
-        let end = tokio::time::Instant::now() + time;
+        let end = Instant::now() + time;
         let mut received_len = 0;
-        while tokio::time::Instant::now() < end
+        while Instant::now() < end
             && received_len < RECEIVED_LEN_MAX
             && let Ok(read) = tokio::time::timeout_at(end, self.socket.stream.read_buf(bytes)).await
         {
@@ -439,7 +440,7 @@ impl Exporter<'_> {
         work: impl FnOnce(&mut [Source], &mut dyn Write) -> Result<(), FeedError> + Send + 'static,
     ) -> Result<Vec<Source>, Ended> {
         let (sender, mut pieces) = mpsc::channel(2);
-        let worker = tokio::task::spawn_blocking(move || -> Result<_, FeedError> {
+        let worker = task::spawn_blocking(move || -> Result<_, FeedError> {
             let mut out = BufWriter::with_capacity(PIECE_LEN, Pieces(sender));
             work(&mut sources, &mut out)?;
             out.flush()?;

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::select_all;
 use serde::{Deserialize, Serialize};
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_node::{Node, NodeId};
 use strandline_redis::clients::{Broker, Subscriber};
 use strandline_redis::resp::{Args, Protocol, Reply};

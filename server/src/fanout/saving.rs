@@ -1,9 +1,10 @@
 //! `SAVE`, and the state of a backup that another node has started.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_node::platform::clock::Instant;
 use strandline_redis::resp::{Args, parse_unsigned};
 
 use super::{Answer, change_all, encode, read_all};

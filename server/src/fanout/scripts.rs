@@ -11,12 +11,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::task;
 use strandline_node::{Node, NodeId};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::{Args, Protocol, Reply};
@@ -272,7 +274,7 @@ async fn report(core: &Arc<Core>, database: String, is_resp3: bool) -> Result<Re
     let core = core.clone();
 
     // The libraries may have to be read from the disk.
-    let report = tokio::task::spawn_blocking(move || {
+    let report = task::spawn_blocking(move || {
         let is_running = core.scripts.is_running_function();
         let view = store.as_ref().map(|store| store.view());
         let rows = view.as_ref().map(|view| view as &dyn strandline_engine::Read);

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use strandline_redis::executor::expiry;
 
 use super::TICK;

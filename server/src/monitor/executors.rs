@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_node::AdminCommand;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::task;
 use strandline_redis::state::kill_switch::Cause;
 use tokio::task::JoinHandle;
 
@@ -33,13 +35,13 @@ pub(super) async fn watch(core: Arc<Core>) {
             }
 
             if seen.running.origin.is_some() && seen.is_past_grace_time() {
-                let ask = || tokio::spawn(stop_if_abandoned(core.clone(), store.clone(), seen));
+                let ask = || task::spawn(stop_if_abandoned(core.clone(), store.clone(), seen));
                 questions.entry(store.id()).or_insert_with(ask);
             }
 
             if seen.needs_hand_over(situation) && !attempts.contains_key(&store.id()) {
                 attempts.insert(store.id(), Instant::now());
-                tokio::spawn(hand_over(store));
+                task::spawn(hand_over(store));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 
 use serde::{Deserialize, Serialize};
-use strandline_node::clock;
+use strandline_node::platform::clock;
 
 use crate::clients::overload::Overload;
 use crate::core::Core;

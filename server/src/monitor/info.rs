@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{LevelStats, Stats, ThrottleCause};
-use strandline_node::{NodeId, clock};
+use strandline_node::NodeId;
+use strandline_node::platform::{clock, disk};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::resp::{Args, Reply};
 use strandline_wal::Space;
@@ -271,7 +272,7 @@ fn stats(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fm
 fn cpu(_: &Monitor, _: Audience<'_>, out: &mut String) -> std::fmt::Result {
     /// The unit of CPU times in `/proc`.
     const TICKS_PER_SECOND: u32 = 100;
-    let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let text = disk::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = text.rsplit_once(") ").map_or("", |(_, rest)| rest);
     let seconds = |at: usize| {
         let ticks: u32 = fields.split(' ').nth(at).and_then(|text| text.parse().ok()).unwrap_or(0);

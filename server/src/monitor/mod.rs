@@ -22,12 +22,13 @@ pub mod state;
 pub mod status;
 mod watcher;
 
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
+use strandline_node::platform::net::Port;
+use strandline_node::platform::task::{self, Runtime};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
@@ -51,7 +52,7 @@ const CERTIFICATE_TICKS: u64 = 40;
 /// The resources of the monitor thread.
 #[derive(Debug)]
 pub struct Setup {
-    listener: Option<TcpListener>,
+    listener: Option<Port>,
     tls: Option<ClientTls>,
     channels: Vec<Channel>,
 }
@@ -86,30 +87,30 @@ impl Setup {
         let own_events = monitor.core.events.subscribe();
 
         move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let _entered = runtime.enter();
-            if let Some(listener) = self.listener {
-                runtime.spawn(http::serve(monitor.clone(), listener.try_into()?, self.tls));
-                runtime.spawn(readiness::probe_disk(monitor.clone()));
-            }
-            for (channel, queue) in channels {
-                let monitor = monitor.clone();
-                runtime.spawn(async move { channel.deliver(queue, &monitor.alerts).await });
-            }
-            runtime.spawn(ports::watch(monitor.clone()));
-            runtime.spawn(readiness::watch(monitor.clone()));
-            runtime.spawn(executors::watch(monitor.core.clone()));
-            runtime.spawn(announce(monitor.clone(), own_events));
+            let runtime = Runtime::new("monitor")?;
+            let ended = runtime.block_on(async {
+                if let Some(listener) = self.listener {
+                    task::spawn(http::serve(monitor.clone(), listener.attach()?, self.tls));
+                    task::spawn(readiness::probe_disk(monitor.clone()));
+                }
+                for (channel, queue) in channels {
+                    let monitor = monitor.clone();
+                    task::spawn(async move { channel.deliver(queue, &monitor.alerts).await });
+                }
+                task::spawn(ports::watch(monitor.clone()));
+                task::spawn(readiness::watch(monitor.clone()));
+                task::spawn(executors::watch(monitor.core.clone()));
+                task::spawn(announce(monitor.clone(), own_events));
 
-            runtime.block_on(async {
                 tokio::select! {
                     () = watch(&monitor) => {}
                     () = monitor.core.shutdown.asked() => {}
                 }
+                Ok(())
             });
             // A webhook's name lookup cannot be cancelled and must not delay the shutdown.
             runtime.shutdown_background();
-            Ok(())
+            ended
         }
     }
 }

@@ -10,8 +10,9 @@ use std::task::{Context, Poll, Waker};
 
 use serde::{Deserialize, Serialize};
 use strandline_client::Tls;
+use strandline_node::platform::net::{Detached, TcpStream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, Interest, ReadBuf, Ready};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 
 use super::tls::ClientTls;
 
@@ -72,7 +73,7 @@ impl Pipe {
 #[derive(Debug)]
 pub enum Accepted {
     /// A TCP connection, which still needs a handshake if it arrived on a port with TLS.
-    Tcp(std::net::TcpStream, Option<ClientTls>),
+    Tcp(Detached, Option<ClientTls>),
     /// A connection on the Unix socket.
     Unix(std::os::unix::net::UnixStream),
     /// A lane of the proxy.
@@ -83,8 +84,8 @@ impl Accepted {
     /// Registers the socket with the current runtime and performs the TLS handshake, if any.
     pub(crate) async fn establish(self) -> io::Result<Stream> {
         match self {
-            Self::Tcp(stream, None) => TcpStream::from_std(stream).map(Stream::Tcp),
-            Self::Tcp(stream, Some(tls)) => tls.accept(TcpStream::from_std(stream)?).await,
+            Self::Tcp(stream, None) => stream.attach().map(Stream::Tcp),
+            Self::Tcp(stream, Some(tls)) => tls.accept(stream.attach()?).await,
             Self::Unix(stream) => UnixStream::from_std(stream).map(Stream::Unix),
             Self::Pipe(pipe) => Ok(Stream::Pipe(pipe)),
         }
@@ -172,14 +173,13 @@ impl Stream {
 
     /// Returns the number of bytes that the kernel has received and that have not been read.
     pub(crate) fn unread_len(&self) -> u64 {
-        let unread = match self {
-            Stream::Tcp(stream) => rustix::io::ioctl_fionread(stream),
-            Stream::Unix(stream) => rustix::io::ioctl_fionread(stream),
-            Stream::Pipe(_) => Ok(0),
+        match self {
+            Stream::Tcp(stream) => stream.unread_len(),
+            Stream::Unix(stream) => rustix::io::ioctl_fionread(stream).unwrap_or(0),
+            Stream::Pipe(_) => 0,
             #[cfg(feature = "tls")]
-            Stream::Tls(stream) => rustix::io::ioctl_fionread(stream.get_ref().0),
-        };
-        unread.unwrap_or(0)
+            Stream::Tls(stream) => stream.get_ref().0.unread_len(),
+        }
     }
 
     /// Returns whether TLS holds written bytes that have not reached the socket.
@@ -194,14 +194,13 @@ impl Stream {
     /// Waits until the underlying socket is readable, which reveals whether the client has closed
     /// it. A pipe does not wait.
     pub(crate) async fn readable(&self) -> io::Result<Ready> {
-        let interest = Interest::READABLE;
         match self {
             Stream::Pipe(pipe) if Arc::strong_count(&pipe.ends) == 1 => Ok(Ready::READ_CLOSED),
             Stream::Pipe(_) => Ok(Ready::EMPTY),
-            Stream::Tcp(stream) => stream.ready(interest).await,
-            Stream::Unix(stream) => stream.ready(interest).await,
+            Stream::Tcp(stream) => stream.readable().await,
+            Stream::Unix(stream) => stream.ready(Interest::READABLE).await,
             #[cfg(feature = "tls")]
-            Stream::Tls(stream) => stream.get_ref().0.ready(interest).await,
+            Stream::Tls(stream) => stream.get_ref().0.readable().await,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use tokio::net::TcpStream;
+use strandline_node::platform::net::TcpStream;
 
 use crate::config::{AuthClients, Config};
 use crate::error::{Error, Result};

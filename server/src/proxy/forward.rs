@@ -21,13 +21,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_client::{Cause, Failure};
-use strandline_node::clock::{self, Randomness};
+use strandline_node::platform::clock::{self, Instant, Randomness};
 use strandline_node::{GroupId, NodeId};
 use strandline_redis::acl::User;
 use strandline_redis::commands::{BlockingRequest, Command};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::execution::Execution;
 use super::lane::{End, LEAVING, Lane, Opening, Stamp, WITHDRAWN};

@@ -5,10 +5,10 @@
 //! the group had. It continues until the reported slots cover the whole database.
 
 use std::borrow::Cow;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_client::split_array;
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_redis::commands::{Command, functions, table};
 use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
 use strandline_redis::resp::{Args, parse_integer};

@@ -17,12 +17,12 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_node::{Node, NodeId, service};
 use strandline_replication::cluster::Health;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tokio::time::{MissedTickBehavior, interval_at, sleep};
 
 use super::lane::{LEAVING, Opening, farewell};
 use crate::core::Core;

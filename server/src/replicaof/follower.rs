@@ -12,9 +12,11 @@
 
 use std::convert::Infallible;
 use std::sync::MutexGuard;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{Durability, Entry, EntryKind, Error, Index, group_dir};
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::thread;
 use strandline_replication::group::ROUND;
 
 use super::frame::{self, Frame};
@@ -372,7 +374,7 @@ impl Attempt<'_> {
                 upstream.acknowledge(self.sync()?)?;
                 *acknowledged = Instant::now();
             }
-            std::thread::sleep(sleep.saturating_sub(began.elapsed()));
+            thread::sleep(sleep.saturating_sub(began.elapsed()));
         }
         Ok(())
     }

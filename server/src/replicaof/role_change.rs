@@ -7,9 +7,11 @@
 use std::net::ToSocketAddrs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::Index;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::{task, thread};
 use tokio::sync::oneshot;
 
 use super::follower::{self, FollowError};
@@ -104,7 +106,7 @@ fn leave(config: Config, primary: Target, password: String, node: u128) {
             tracing::debug!(%error, "cannot tell the former primary that this node has left");
         }
     };
-    let _ = std::thread::Builder::new().name("leave".into()).spawn(tell);
+    let _ = thread::spawn("leave", tell);
 }
 
 async fn lead(core: &Core, store: &Arc<StandaloneStore>) -> Result<String, String> {
@@ -408,5 +410,5 @@ const FAILED: &str = "ERR the role change failed; see the server's log";
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| FAILED.to_owned())
+    task::spawn_blocking(work).await.map_err(|_| FAILED.to_owned())
 }

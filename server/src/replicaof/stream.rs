@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{Checkpoint, Db, Index};
-use strandline_node::clock;
+use strandline_node::platform::{clock, task};
 use strandline_redis::clients::ReplicaFeed;
 use strandline_wal::Lsn;
 use tokio::io::AsyncReadExt;
@@ -133,7 +133,7 @@ async fn stream_checkpoint(
     let db = store.db().clone();
     // Flush first, so that the checkpoint is recent and the replica has less log to fetch
     // afterwards. If the disk is full, the older checkpoint will do.
-    let mut flushing = tokio::task::spawn_blocking(move || db.flush());
+    let mut flushing = task::spawn_blocking(move || db.flush());
     while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
         let mut beat = Vec::new();
         Frame::Heartbeat { durable: store.db().durable() }.encode(&mut beat);

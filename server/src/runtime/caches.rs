@@ -4,8 +4,9 @@
 //! its leader, or while nobody deletes the keys that have expired.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_redis::executor::expiry::ActiveExpiry;
 
 use crate::core::{Core, Store};

@@ -1,9 +1,10 @@
 //! Chooses what the leader of a replicated group tells a write that a full disk has refused.
 
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_node::MemberRole;
+use strandline_node::platform::clock::Instant;
 use strandline_redis::error::DISK_FULL;
 use strandline_replication::{PeerStatus, Status};
 

@@ -2,9 +2,10 @@
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_node::GroupId;
+use strandline_node::platform::clock::Instant;
 use strandline_redis::acl::User;
 use strandline_redis::commands::Command;
 use strandline_redis::error::{CommandError, DISK_FULL, Result};

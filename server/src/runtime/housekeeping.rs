@@ -11,10 +11,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{Db, Index, Result};
-use strandline_node::clock;
+use strandline_node::platform::clock::{self, Instant};
+use strandline_node::platform::thread;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
 use strandline_replication::{MemberRole, PeerStatus};
 use strandline_wal::Space;
@@ -122,7 +123,7 @@ pub fn run(server: &Arc<Server>) {
     let mut all: Vec<Duties> = Vec::new();
     let mut rest = PERIOD;
     while !server.shutdown.is_asked() {
-        std::thread::sleep(rest);
+        thread::sleep(rest);
         server.replicaof.refresh_admission(&server.core);
         crate::backup::review(&server.backups);
         caches::limit_tables(server);

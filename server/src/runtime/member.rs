@@ -3,7 +3,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_disk::{Disk, RealDisk};
+use strandline_disk::Disk;
+use strandline_node::platform::disk;
 use strandline_node::{GroupHandle, GroupId, Hosted, Node};
 use strandline_redis::clients::Window;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
@@ -72,8 +73,8 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
         };
         return Err(config.invalid("cluster-enabled", reason).into());
     }
-    let disk = RealDisk::open(node.dir(), options.db.sync_method);
-    let disk: Arc<dyn Disk> = Arc::new(disk.map_err(strandline_engine::Error::from)?);
+    let disk = disk::open(node.dir(), options.db.sync_method);
+    let disk = disk.map_err(strandline_engine::Error::from)?;
     ownership::refuse_standalone_directory(&*disk, node.dir())
         .map_err(strandline_node::Error::from)?;
     let weak = Arc::downgrade(server);

@@ -6,11 +6,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_engine::{DbOptions, Index, MemoryBudget};
 use strandline_node::backup::Layout;
+use strandline_node::platform::task::Runtime;
+use strandline_node::platform::thread::{self, JoinHandle};
 use strandline_node::{GroupOptions, Joining, LocalData, NodeOptions, check_zone};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
@@ -217,7 +218,7 @@ fn serve(
     prepare: impl FnOnce(&Arc<Server>) -> Result<()>,
 ) -> Result<RunningServer> {
     let threads = match server.config().io_threads {
-        0 => (std::thread::available_parallelism().map_or(1, usize::from) / 2).max(1),
+        0 => (thread::cores() / 2).max(1),
         threads => threads,
     };
     let server = Arc::new(server);
@@ -248,7 +249,7 @@ impl RunningServer {
         work: impl FnOnce(Arc<Server>) -> Result<()> + Send + 'static,
     ) -> std::io::Result<()> {
         let server = self.server.clone();
-        let thread = std::thread::Builder::new().name(name.into()).spawn(move || work(server))?;
+        let thread = thread::spawn(name, move || work(server))?;
         self.threads.push(thread);
         Ok(())
     }
@@ -279,7 +280,7 @@ impl RunningServer {
             self.listeners.push(listener.try_clone()?);
             let inboxes = inboxes.clone();
             self.spawn("listener", move |server| {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                let runtime = Runtime::new("listener");
                 let accepting = listener::accept(&server, listener, inboxes);
                 runtime.and_then(|runtime| runtime.block_on(accepting)).map_err(Error::System)
             })?;
@@ -342,7 +343,7 @@ impl RunningServer {
 
         let mut joined = Ok(());
         for thread in self.threads {
-            let name = thread.thread().name().unwrap_or("?").to_owned();
+            let name = thread.name().to_owned();
             joined = joined.and(thread.join().unwrap_or(Err(Error::Panicked(name))));
         }
 

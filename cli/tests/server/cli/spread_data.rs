@@ -5,7 +5,7 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::Value;
 use strandline_backup::format_time;
-use strandline_node::clock;
+use strandline_node::platform::clock;
 
 use super::export::{Export, WITH_HANGUP};
 use crate::cluster::harness::{Cluster, node_list, refused_start};

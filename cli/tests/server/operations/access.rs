@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use rustix::process::Signal;
 use strandline_backup::format_time;
 use strandline_client::{Connection, NameCheck, Options, Tls, TlsFiles};
-use strandline_node::clock;
+use strandline_node::platform::clock;
 
 use super::monitoring::get;
 use crate::cluster::harness::{Cluster, node_list};

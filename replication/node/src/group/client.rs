@@ -5,10 +5,8 @@
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_timer::Delay;
-use pollster::block_on;
 use strandline_replication::cluster::{ChangeError, MapChange};
 use strandline_replication::group::{
     AdminCommand, Completion, CompletionSink, Failure, NodeId, Refusal, Tag, Waiter,
@@ -16,6 +14,8 @@ use strandline_replication::group::{
 use tokio::sync::oneshot;
 
 use super::not_in_cluster;
+use crate::platform::clock::{Delay, Instant};
+use crate::platform::thread::{self, block_on};
 use crate::sync::{lock, until};
 use crate::{ClusterStatus, Error, GroupHandle, Result};
 
@@ -180,7 +180,7 @@ impl GroupHandle {
             if began.elapsed() > self.inner.request_timeout {
                 return Err(ChangeError::Unknown.into());
             }
-            std::thread::sleep(REPEAT_INTERVAL);
+            thread::sleep(REPEAT_INTERVAL);
         }
         Ok(())
     }

@@ -16,9 +16,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crossbeam::channel::{Receiver, Sender};
 use strandline_replication::MemberRole;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
@@ -33,10 +32,12 @@ use super::health::Health;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
+use crate::platform::channel::{self, Receiver, Sender};
+use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
 use crate::transport::link::PIECE_LEN;
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
-use crate::{GroupOptions, StorageError, clock};
+use crate::{GroupOptions, StorageError};
 
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -130,7 +131,7 @@ impl Driver {
         }
 
         member.set_removal_grace_ticks(REMOVAL_GRACE_TICKS);
-        let (alive, ended) = crossbeam::channel::bounded(0);
+        let (alive, ended) = channel::bounded(1);
         let driver = Self {
             member,
             group: options.db.group,

@@ -5,11 +5,12 @@
 //! machine on which every disk stalls keeps its leader. The successor may be unhealthy too, so
 //! transfers are spaced out. A leader that cannot run at all is replaced by an ordinary election.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_replication::{Participation, Status};
 use strandline_wal::{Space, Stats};
 
+use crate::platform::clock::Instant;
 use crate::{GroupOptions, memory};
 
 /// The least time between two transfers.

@@ -13,15 +13,15 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::JoinHandle;
 
-use crossbeam::channel::{self, Receiver, Sender};
 use strandline_engine::{Db, Durability, Error, Index, KeyspaceId, Result};
 use strandline_replication::group::{
     Accepted, Execution, Failure, LogId, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
 };
 
 use super::worker::{ExecutorThread, run_round};
+use crate::platform::channel::{self, Receiver, Sender};
+use crate::platform::thread::{self, JoinHandle};
 use crate::sync::{join, lock};
 
 /// With this many entries in flight, waking the helper costs about a hundredth of applying them.
@@ -76,8 +76,7 @@ impl Local {
         let (wake, signals) = channel::bounded(1);
         let state = helper.clone();
         let store = db.clone();
-        let thread = std::thread::Builder::new().name("apply".into());
-        let thread = thread.spawn(move || state.run(&store, &signals));
+        let thread = thread::spawn("apply", move || state.run(&store, &signals));
 
         let local = Arc::new(Self {
             db: db.clone(),

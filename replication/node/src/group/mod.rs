@@ -34,8 +34,9 @@ use strandline_wal::Tail;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
+use crate::platform::clock;
 use crate::sync::lock;
-use crate::{GroupOptions, Result, clock};
+use crate::{GroupOptions, Result};
 use local::Local;
 use network::Network;
 use replicated::Replicated;

@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use crossbeam::channel::{self, Receiver};
 use crossbeam::utils::CachePadded;
-use futures_timer::Delay;
 use strandline_engine::Db;
 use strandline_replication::ApplyTask;
 use strandline_replication::group::{
@@ -27,9 +25,12 @@ use super::worker::{ExecutorThread, LINGER, Worker, run_round};
 use crate::group::network::Network;
 use crate::group::network::control::Control;
 use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
+use crate::platform::channel::{self, Receiver};
+use crate::platform::clock::{self, Delay};
+use crate::platform::disk;
 use crate::sync::{lock, until};
 use crate::transport::Peers;
-use crate::{Error, GroupOptions, Result, clock};
+use crate::{Error, GroupOptions, Result};
 
 /// Two threads write the log, so that one group of records fills while another is being synced.
 const COMMIT_THREADS: usize = 2;
@@ -131,6 +132,7 @@ impl Replicated {
             options,
         );
         mailbox.runner.start(driver);
+        disk::run_store(&db);
 
         Ok(Self {
             db,
@@ -302,7 +304,8 @@ fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) ->
             IS_COMMIT_THREAD.set(false);
         })
     };
-    let commit = (0..COMMIT_THREADS).map(|_| start_commit(db.clone())).collect::<Result<_>>()?;
+    let count = if disk::has_store_threads() { COMMIT_THREADS } else { 0 };
+    let commit = (0..count).map(|_| start_commit(db.clone())).collect::<Result<_>>()?;
 
     let mailbox = mailbox.clone();
     let apply = Worker::dedicated("apply", move || {

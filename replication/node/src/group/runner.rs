@@ -21,14 +21,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crossbeam::sync::{Parker, Unparker};
 use strandline_disk::pool::{Lane, Next};
 use strandline_replication::group::Input;
 
 use super::driver::Driver;
 use super::worker::Worker;
+use crate::platform::clock;
+use crate::platform::thread::{Parker, Unparker};
 use crate::sync::lock;
-use crate::{Error, Result, clock};
+use crate::{Error, Result};
 
 /// The interval between the passes of an idle driver. It exceeds the ticks of such a pass a little,
 /// so that all of them are due although the previous pass was late.
@@ -133,7 +134,7 @@ impl Runner {
         let shared = slot.clone();
         let successor = idle.clone();
         let parker = Parker::new();
-        let unparker = parker.unparker().clone();
+        let unparker = parker.unparker();
         let busy = Worker::dedicated("replica", move || {
             if shared.run_until_idle(&parker).is_some() {
                 successor.wake();

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crossbeam::channel::{self, Sender};
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Lane, Next};
 use strandline_engine::Db;
 use strandline_replication::group::{Execution, Load, Now, Refusal, Round};
 
-use crate::{Error, Result, StorageError, clock, disk_reads};
+use crate::platform::channel::{self, Sender};
+use crate::platform::job::Job;
+use crate::platform::{clock, disk};
+use crate::{Error, Result, StorageError};
 
 /// A worker keeps its thread for this long after its last work, so that a group in use does not go
 /// through the pool for every request.
@@ -127,7 +129,7 @@ pub(super) fn run_round(
 ) -> bool {
     let now = || Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
     execution.run(db, &now, is_brief, |round, loads: Vec<Load>| {
-        loads.into_iter().for_each(|load| disk_reads::spawn(|| load.run()));
+        loads.into_iter().for_each(|load| disk::spawn_read(|| load.run()));
         emit(round);
     })
 }

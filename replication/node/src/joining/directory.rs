@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
-use strandline_disk::{Disk, Lock, RealDisk, SyncMethod, replace_file};
+use strandline_disk::{Disk, Lock, replace_file};
 use strandline_engine::{Db, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
@@ -26,10 +26,11 @@ use strandline_replication::cluster::{
 use strandline_replication::{ReplicaId, found_group, restored_directory, stored_replica};
 
 use super::waiting::Outcome;
-use crate::clock::Randomness;
 use crate::group::network::control::{CONTROL_TICK, FENCED_FILE};
 use crate::node::layout::{Layout, Share};
 use crate::options::LocalData;
+use crate::platform::clock::Randomness;
+use crate::platform::disk;
 use crate::{ClusterId, Error, GroupId, NodeId, Result};
 
 /// Holds the id of a waiting node's directory. The first map names the founders by their ids, so a
@@ -59,13 +60,13 @@ impl Directory {
     pub(super) fn open(path: &Path) -> Result<Directory> {
         // Groups are opened later, when the working directory may be another.
         let path = std::path::absolute(path).map_err(Error::System)?;
-        let disk = RealDisk::open(&path, Some(SyncMethod::PortableFsync)).map_err(storage)?;
-        let disk = with_reserve(Arc::new(disk), &path);
+        let disk = disk::open_plain(&path).map_err(storage)?;
+        let disk = with_reserve(disk, &path);
         Db::refuse_incomplete_restore(&*disk, &path)?;
 
         let marker = path.join(FENCED_FILE);
         if disk.exists(&marker).map_err(storage)? {
-            let reason = std::fs::read_to_string(&marker).unwrap_or_default();
+            let reason = disk::read_to_string(&marker).unwrap_or_default();
             return Err(Error::Fenced(format!("{} (see {})", reason.trim(), marker.display())));
         }
         Ok(Directory { path, disk })
@@ -96,7 +97,7 @@ impl Directory {
         let former = if has_data { None } else { self.former_member()? };
 
         let path = self.path.join(ID_FILE);
-        let saved = std::fs::read_to_string(&path).ok();
+        let saved = disk::read_to_string(&path).ok();
         let saved = saved.and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
         let id = DirectoryId(saved.unwrap_or_else(|| Randomness::new().draw()));
         if saved.is_none() && may_be_founder && (!has_data || part.is_some()) {
@@ -108,7 +109,7 @@ impl Directory {
     fn former_member(&self) -> Result<Option<(ClusterId, NodeId)>> {
         // A node that has never had a replica lacks the directory of the groups.
         let mut first_error = None;
-        for group in GroupId::stored_in(&self.path).unwrap_or_default() {
+        for group in disk::stored_groups(&self.path) {
             match stored_replica(&*self.disk, &self.path, group) {
                 Ok(Some((cluster, id))) => {
                     return Ok(Some((ClusterId(cluster), NodeId::hosting(id))));

@@ -11,11 +11,10 @@ mod single_servers;
 mod waiting;
 
 use std::convert::Infallible;
-use std::net::{IpAddr, TcpListener};
+use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Answer, Applicant, Purpose, Standing, Verdict};
 use strandline_replication::cluster::{ClusterVersion, NodeEntry, SlotSet};
@@ -24,8 +23,12 @@ use tokio::sync::oneshot;
 use self::directory::Directory;
 use self::single_servers::SingleServers;
 use self::waiting::{Outcome, Request, Setback, Waiting};
-use crate::clock::Randomness;
 use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
+use crate::platform::channel::{self, Receiver};
+use crate::platform::clock::{Instant, Randomness};
+use crate::platform::net::Port;
+use crate::platform::task::Runtime;
+use crate::platform::thread::{self, JoinHandle};
 use crate::sync::{join, lock};
 use crate::transport::peers::answer_calls;
 use crate::{Error, Node, NodeOptions, Result};
@@ -57,10 +60,11 @@ pub struct Joining {
 }
 
 /// The node once it is open, or why it could not be opened.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Outlet {
     node: Mutex<Option<std::result::Result<Node, String>>>,
-    filled: Condvar,
+    /// Disconnects once `node` is set.
+    filled: Receiver<()>,
 }
 
 impl Joining {
@@ -75,11 +79,11 @@ impl Joining {
         options.validate()?;
         let caller = Arc::new(Caller::new(&options, options.load_security()?));
         let address = options.listen.clone().unwrap_or_else(|| options.entry.peer_address.clone());
-        let listener =
-            TcpListener::bind(&address).map_err(|source| Error::Listen { address, source })?;
+        let listener = Port::bind(&address).map_err(|source| Error::Listen { address, source })?;
 
         let directory = Directory::open(dir.as_ref())?;
-        let result = Arc::<Outlet>::default();
+        let (filling, filled) = channel::bounded(1);
+        let result = Arc::new(Outlet { node: Mutex::default(), filled });
         if let Some(controller) = directory.resume()? {
             let node =
                 Node::start(directory.path(), &options, caller.clone(), listener, controller)?;
@@ -118,10 +122,10 @@ impl Joining {
         };
 
         let outlet = result.clone();
-        let thread = std::thread::Builder::new().name("joining".into()).spawn(move || {
+        let thread = thread::spawn("joining", move || {
             let node = open();
             *lock(&outlet.node) = Some(node.map_err(|error| error.to_string()));
-            outlet.filled.notify_all();
+            drop(filling);
         });
         let thread = Mutex::new(Some((thread.map_err(Error::System)?, stop)));
         Ok(Joining { caller, result, waiting: Some(waiting), thread })
@@ -141,10 +145,11 @@ impl Joining {
     /// [`Error::NotJoined`], it never will belong to one.
     pub fn wait(&self, timeout: Duration) -> Result<Node> {
         let Outlet { node, filled } = &*self.result;
-        let waited = filled.wait_timeout_while(lock(node), timeout, |node| node.is_none());
-        let (node, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if !timeout.is_zero() {
+            let _ = filled.recv_timeout(timeout);
+        }
 
-        match (&*node, &self.waiting) {
+        match (&*lock(node), &self.waiting) {
             (Some(result), _) => result.clone().map_err(Error::NotJoined),
             (None, Some(waiting)) => Err(Error::Waiting(waiting.reason())),
             (None, None) => unreachable!("a node that does not wait is open"),
@@ -209,7 +214,7 @@ impl Joining {
             match setback {
                 // Two nodes that meet each other at the same time must not keep colliding.
                 Setback::Busy(_) if Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(10 + Randomness::new().draw() % 50));
+                    thread::sleep(Duration::from_millis(10 + Randomness::new().draw() % 50));
                 }
                 Setback::Busy(reason) | Setback::Refused(reason) => {
                     return Err(Error::InvalidInput(format!("cannot meet {address}: {reason}")));
@@ -224,7 +229,7 @@ impl Joining {
         if let Err(setback) = self.waiting.as_ref()?.submit(request(responder)) {
             return Some(setback);
         }
-        pollster::block_on(setback).ok()
+        thread::block_on(setback).ok()
     }
 
     /// Stops waiting, or [closes](Node::close) the node.
@@ -281,8 +286,7 @@ fn wait_for_outcome(
     answering: impl Future<Output = std::io::Result<Infallible>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<Outcome> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(Error::System)?;
+    let runtime = Runtime::new("joining").map_err(Error::System)?;
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = decided => Ok(outcome),

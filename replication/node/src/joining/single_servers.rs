@@ -8,10 +8,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Introduction, Replies, Trigger};
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::platform::net::TcpStream;
+use crate::platform::task::JoinSet;
 use crate::sync::lock;
 
 /// The timeout for connecting to a client port.
@@ -41,7 +41,7 @@ impl SingleServers {
         let mut probes = JoinSet::new();
         for (peer, address) in self.addresses.clone().into_iter().filter(|one| is_silent(&one.0)) {
             probes.spawn(async move {
-                let connected = timeout(CONNECT_MAX, TcpStream::connect(address)).await;
+                let connected = timeout(CONNECT_MAX, TcpStream::connect(&address)).await;
                 matches!(connected, Ok(Ok(_))).then_some(peer)
             });
         }

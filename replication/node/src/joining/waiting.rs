@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_replication::cluster::joining::{
     Answer, Applicant, Call, Decision, FOUNDING_DELAY_US, Introduction, NoReply, Purpose, Replies,
@@ -15,12 +15,12 @@ use strandline_replication::cluster::joining::{
 };
 use strandline_replication::cluster::{ClusterMap, NodeEntry, SlotSet};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::single_servers::SingleServers;
-use crate::clock::{self, Randomness};
 use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
+use crate::platform::clock::{self, Instant, Randomness};
+use crate::platform::task::JoinSet;
 use crate::sync::lock;
 use crate::transport::{Greeter, Greeting, link};
 use crate::{ClusterId, NodeId, NodeInfo};

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use futures_timer::Delay;
 use strandline_replication::cluster::planner::Step;
 use strandline_replication::cluster::{Health, MapChange};
 use strandline_replication::group::NodeId;
 
 use super::Node;
 use crate::group::network::services::service;
+use crate::platform::clock::Delay;
 use crate::sync::until;
 
 /// How long a removal waits for the node. One that hangs must still be removable.

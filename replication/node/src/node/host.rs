@@ -14,12 +14,10 @@
 //! the cluster keeps its files, which the operator discards with the node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
-use std::{fs, io};
+use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_engine::MemoryBudget;
@@ -28,6 +26,10 @@ use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{Participation, ReplicaId, set_aside, stored_replica};
 
 use super::{Inner, Node};
+use crate::platform::channel::{self, RecvTimeoutError};
+use crate::platform::clock::Instant;
+use crate::platform::disk;
+use crate::platform::thread::{self, JoinHandle};
 use crate::sync::{join, lock};
 use crate::{Error, GroupHandle, GroupOptions, Result};
 
@@ -58,7 +60,7 @@ pub(super) type Factory = Box<dyn Fn(GroupId, &ClusterMap) -> Hosted + Send>;
 
 /// The `host` thread, and a channel that stops it when dropped.
 #[derive(Debug)]
-pub(super) struct HostThread(JoinHandle<()>, mpsc::Sender<()>);
+pub(super) struct HostThread(JoinHandle<()>, channel::Sender<()>);
 
 impl HostThread {
     /// Opens the groups of the current map, and starts the thread that follows later maps.
@@ -74,10 +76,10 @@ impl HostThread {
             return Err(errors.swap_remove(0).1);
         }
         log_errors(errors);
-        let (stop, stopped) = mpsc::channel();
+        let (stop, stopped) = channel::bounded(1);
         let node = node.downgrade();
-        let thread = std::thread::Builder::new().name("host".into());
-        let thread = thread.spawn(move || host.run(&node, &stopped)).map_err(Error::System)?;
+        let thread =
+            thread::spawn("host", move || host.run(&node, &stopped)).map_err(Error::System)?;
         Ok(HostThread(thread, stop))
     }
 
@@ -130,7 +132,7 @@ impl HostedReplica {
 }
 
 impl Host {
-    fn run(mut self, node: &Weak<Inner>, stopped: &mpsc::Receiver<()>) {
+    fn run(mut self, node: &Weak<Inner>, stopped: &channel::Receiver<()>) {
         while stopped.recv_timeout(REVIEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let Some(node) = Node::upgrade(node) else { break };
             log_errors(self.review(&node));
@@ -202,7 +204,7 @@ impl Host {
     /// Closes and deletes the replicas that the map no longer lists.
     fn sweep(&mut self, node: &Node, map: &ClusterMap) {
         let mut stored: BTreeSet<GroupId> = self.replicas.keys().copied().collect();
-        stored.extend(GroupId::stored_in(node.dir()).unwrap_or_default());
+        stored.extend(disk::stored_groups(node.dir()));
         let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
         for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
             // A directory without a readable identity is left for the operator to examine.
@@ -242,10 +244,14 @@ fn disk(node: &Node) -> Result<Arc<dyn Disk>> {
 /// a replica behind.
 fn delete(dir: &Path, group: GroupId) {
     let path = group.dir(dir);
-    let groups = GroupId::parent_dir(dir);
+    let rename = || {
+        let disk = disk::open_plain(dir)?;
+        disk.rename(&path, &path.with_extension(DELETED))?;
+        disk.sync_dir(&GroupId::parent_dir(dir))
+    };
+
     let deleted = finish_deletions(dir)
-        .and_then(|()| fs::rename(&path, path.with_extension(DELETED)))
-        .and_then(|()| fs::File::open(groups)?.sync_all())
+        .and_then(|()| rename().map_err(disk::to_io))
         .and_then(|()| finish_deletions(dir));
     match deleted {
         Ok(()) => tracing::info!(group = group.0, "deleted a replica that has left its group"),
@@ -255,10 +261,11 @@ fn delete(dir: &Path, group: GroupId) {
 
 fn finish_deletions(dir: &Path) -> io::Result<()> {
     // A node that has never had a replica lacks the directory.
-    let entries = fs::read_dir(GroupId::parent_dir(dir)).into_iter().flatten().flatten();
-    let paths = entries.map(|entry| entry.path());
+    let groups = GroupId::parent_dir(dir);
+    let names = disk::open_plain(dir).and_then(|disk| disk.list(&groups)).unwrap_or_default();
+    let paths = names.iter().map(|name| groups.join(name));
     let mut deleted = paths.filter(|path| path.extension().is_some_and(|end| end == DELETED));
-    deleted.try_for_each(fs::remove_dir_all)
+    deleted.try_for_each(|path| disk::remove_dir_all(&path))
 }
 
 fn log_errors(errors: Vec<(GroupId, Error)>) {

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
-use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, DEFAULT_DATABASE, Rule, SlotSet, UnsupportedVersion,
 };
 
 use crate::GroupId;
+use crate::platform::disk;
 
 /// The version of the file in a restored directory. In an archive, the archive's version applies.
 const RESTORED_VERSION: u32 = 1;
@@ -156,7 +156,7 @@ impl Layout {
     /// If the file cannot be read or decoded.
     pub fn of_restored(dir: &Path) -> strandline_engine::Result<Option<Layout>> {
         let path = dir.join(RESTORED_FILE);
-        let read = match std::fs::read(&path) {
+        let read = match disk::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             read => read.and_then(|bytes| Layout::decode(&bytes)),
         };
@@ -173,7 +173,7 @@ impl Layout {
     ///
     /// If the disk fails.
     pub fn forget(self, dir: &Path) -> strandline_engine::Result<()> {
-        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+        let disk = disk::open_plain(dir)?;
         disk.remove(&dir.join(RESTORED_FILE))?;
         Ok(disk.sync_dir(dir)?)
     }

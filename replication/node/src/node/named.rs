@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_timer::Delay;
 use strandline_replication::cluster::{ChangeError, ClusterMap, DatabaseChange, MapChange};
 use strandline_replication::group::GroupId;
 
 use super::Node;
+use crate::platform::clock::Delay;
 use crate::sync::until;
 use crate::{Error, Result};
 

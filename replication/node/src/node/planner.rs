@@ -13,11 +13,12 @@ use strandline_replication::cluster::planner::{GroupReport, Observations, next_s
 use strandline_replication::cluster::{ClusterMap, Health, Liveness, MapChange};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{Role, Term};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::{Inner, Node};
 use crate::group::network::services::service;
+use crate::platform::clock::Instant;
+use crate::platform::task::JoinSet;
 use crate::{Error, GroupHandle, Result};
 
 /// The pause between rounds while the map is changing.

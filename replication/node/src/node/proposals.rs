@@ -8,13 +8,13 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use futures_timer::Delay;
 use strandline_engine::Pause;
 use strandline_replication::group::{Failure, GroupId, LogId, NodeId, PeerMessage, Refusal};
 
 use super::{Inner, Node};
 use crate::GroupHandle;
 use crate::group::network::services::{REQUEST_TIMEOUT, RequestError, service};
+use crate::platform::clock::Delay;
 use crate::sync::until;
 
 /// How long a replica waits for the outcome. It is short enough for a remote caller to get it.

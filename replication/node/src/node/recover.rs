@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_replication::cluster::{ClusterMap, NodeReport, RecoveryPlan, Survivor};
 use strandline_replication::group::{NodeId, Refusal};
 
 use super::{Inner, Node};
 use crate::group::network::services::service;
-use crate::{Error, GroupId, RequestError, Result, clock};
+use crate::platform::clock::{self, Instant};
+use crate::platform::disk;
+use crate::{Error, GroupId, RequestError, Result};
 
 /// How long a node that is starting delays its report until its replicas are open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 fn unopened_group(node: &Node) -> Option<GroupId> {
     let is_hosted = |id: GroupId| node.map().is_none_or(|map| map.hosts(id, node.id()));
     let status = |id: GroupId| node.hosted(id)?.status().cluster;
-    let mut stored = GroupId::stored_in(node.dir()).unwrap_or_default().into_iter();
+    let mut stored = disk::stored_groups(node.dir()).into_iter();
     stored.find(|id| is_hosted(*id) && status(*id).is_none_or(|status| status.has_stopped))
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Position, Purpose};
 use strandline_replication::cluster::{ClusterMap, ControlInput, MapChange};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::{Inner, Node};
@@ -16,6 +15,8 @@ use crate::NodeId;
 use crate::group::network::positions;
 use crate::group::network::services::service;
 use crate::introduction::LOOK_TIMEOUT;
+use crate::platform::task::{self, JoinSet};
+use crate::platform::thread;
 use crate::sync::lock;
 
 /// The interval at which positions are reported. A rollback over less time can go unnoticed.
@@ -126,7 +127,7 @@ fn positions(node: &Node, map: &ClusterMap) -> Vec<Position> {
 
 /// Closing blocks, and this thread must keep answering for the node's status.
 fn close_groups(node: Node) {
-    let closing = std::thread::Builder::new().name("fencing".into()).spawn(move || {
+    let closing = thread::spawn("fencing", move || {
         if let Err(error) = node.close_groups() {
             tracing::warn!(%error, "the groups of the fenced node were not closed cleanly");
         }
@@ -140,7 +141,7 @@ async fn save_positions(access: Access) {
     while let Some(calls) = access.with(|node| Some(node.inner.network.calls.clone())) {
         if calls.positions.is_unsaved() {
             // The disk may hang. The task cannot fail, except by being cancelled at shutdown.
-            let _ = tokio::task::spawn_blocking(move || calls.positions.save()).await;
+            let _ = task::spawn_blocking(move || calls.positions.save()).await;
         }
         sleep(REPORT_INTERVAL).await;
     }

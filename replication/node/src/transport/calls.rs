@@ -9,13 +9,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use socket2::SockRef;
 use strandline_replication::group::{NodeId, NodeInfo};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::link::{Error, Identity, Link, io_error};
 use super::{Security, Stripe};
+use crate::platform::net::TcpStream;
 
 /// The timeout for connecting. It allows for several lost packets.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
@@ -45,7 +44,7 @@ pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Er
     let stream = stream.map_err(|_| Error::Timeout { operation })?.map_err(io_error(operation))?;
 
     // Without this option, large values on slow links can still delay heartbeats.
-    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX);
+    let _ = stream.configure(|socket| socket.set_tcp_notsent_lowat(UNSENT_LEN_MAX));
     let resolved = stream.peer_addr().map_err(io_error(operation))?;
     Ok((stream, resolved))
 }

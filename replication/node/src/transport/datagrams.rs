@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Mutex;
 
 use hmac::{Hmac, Mac};
@@ -23,6 +23,7 @@ use strandline_replication::cluster::DATAGRAM_PAYLOAD_MAX;
 use strandline_replication::group::NodeId;
 
 use super::secret::{self, MAC_LEN};
+use crate::platform::net::UdpSocket;
 use crate::sync::lock;
 
 const MAGIC: [u8; 4] = *b"SLD1";
@@ -102,11 +103,9 @@ pub(super) struct Datagrams {
 impl Datagrams {
     /// Datagrams are only an optimization, so the node runs without them if the port is taken.
     pub(super) fn bind(own: NodeId, address: SocketAddr) -> Datagrams {
-        let socket = UdpSocket::bind(address)
-            .and_then(|socket| socket.set_nonblocking(true).map(|()| socket))
-            .inspect_err(|error| {
-                tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
-            });
+        let socket = UdpSocket::bind(address).inspect_err(|error| {
+            tracing::warn!(%error, "cannot bind the peer port for UDP; heartbeats will use TCP");
+        });
         let state = DatagramState { socket: socket.ok(), ..DatagramState::default() };
         Datagrams { own, state: Mutex::new(state) }
     }
@@ -152,15 +151,15 @@ impl Datagrams {
     /// Passes the sender and the payload of each valid datagram to `take`. Returns only if there is
     /// no socket, or it cannot be registered.
     pub(super) async fn receive_into(&self, take: impl Fn(NodeId, &[u8])) -> io::Result<()> {
-        let Some(socket) = lock(&self.state).socket.as_ref().map(UdpSocket::try_clone) else {
+        let Some(socket) = lock(&self.state).socket.as_ref().map(UdpSocket::receiver) else {
             return Ok(());
         };
-        let socket = tokio::net::UdpSocket::from_std(socket?)?;
+        let socket = socket?;
         // One more byte shows that a datagram was too long.
         let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
         loop {
             // An error reports the fate of a datagram that was sent, and does not concern this one.
-            let Ok((len, _)) = socket.recv_from(&mut buffer).await else { continue };
+            let Ok(len) = socket.recv(&mut buffer).await else { continue };
             if let Some((from, payload)) = self.open(&buffer[..len]) {
                 take(from, payload);
             }

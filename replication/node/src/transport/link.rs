@@ -25,12 +25,10 @@ mod writer;
 
 use std::convert::Infallible;
 use std::io;
-use std::os::fd::AsFd;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_replication::group::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 pub use error::{Error, Result};
@@ -47,6 +45,8 @@ pub(crate) use handshake::{Identity, VERSION};
 use stream::{Stream, TLS_HANDSHAKE};
 pub(crate) use writer::Writer;
 
+use crate::platform::clock::{self, Instant};
+use crate::platform::net::TcpStream;
 use crate::transport::Stripe;
 use crate::transport::peers::Outgoing;
 use crate::transport::secret::{MAC_LEN, Secret};
@@ -215,12 +215,10 @@ impl Link {
     /// Makes the calling thread's runtime wait for this connection, instead of the one that has
     /// performed the handshake.
     pub(crate) fn move_to_this_thread(&mut self) -> Result<()> {
-        // TLS does not give its socket back, so a duplicate takes the socket's place.
-        let socket = self.stream.tcp();
-        let moved =
-            socket.as_fd().try_clone_to_owned().and_then(|fd| TcpStream::from_std(fd.into()));
-        *socket = moved.map_err(io_error("move the connection to its thread"))?;
-        Ok(())
+        self.stream
+            .tcp()
+            .move_to_this_thread()
+            .map_err(io_error("move the connection to its thread"))
     }
 
     /// Sends the request or the response of a call.
@@ -391,11 +389,6 @@ pub(super) fn io_error(operation: &'static str) -> impl FnOnce(io::Error) -> Err
 /// Returns cryptographically random bytes.
 fn nonce() -> Result<[u8; NONCE_LEN]> {
     let mut nonce = [0; NONCE_LEN];
-    let error = match rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty()) {
-        // A request this small is never answered in part.
-        Ok(NONCE_LEN) => return Ok(nonce),
-        Ok(_) => io::ErrorKind::UnexpectedEof.into(),
-        Err(error) => error.into(),
-    };
-    Err(io_error("draw random bytes")(error))
+    clock::fill_randomly(&mut nonce).map_err(io_error("draw random bytes"))?;
+    Ok(nonce)
 }

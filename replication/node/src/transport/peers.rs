@@ -27,16 +27,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam::sync::ShardedLock;
 use strandline_replication::cluster::NodeEntry;
 use strandline_replication::group::{GroupId, NodeId, NodeInfo, NodeList};
-use tokio::net::TcpListener;
 use tokio::sync::Notify;
-use tokio::task::{AbortHandle, JoinError, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::task::{AbortHandle, JoinError};
+use tokio::time::sleep;
 
 use super::calls::{self, Greeter};
 use super::datagrams::{DatagramStats, Datagrams};
@@ -44,7 +42,10 @@ use super::link::{Error, Frame, Identity, Link};
 use super::secret::Secret;
 use super::stage::TlsStage;
 use super::stripe::{Stripe, StripeThreads};
-use crate::clock::Randomness;
+use crate::platform::clock::{Instant, Randomness};
+use crate::platform::net::Port;
+use crate::platform::task::{JoinSet, Runtime};
+use crate::platform::thread::{self, JoinHandle};
 use crate::sync::lock;
 use accept::Incoming;
 pub(crate) use accept::answer_calls;
@@ -185,7 +186,7 @@ impl Peers {
     /// a thread.
     pub fn start(
         nodes: NodeList,
-        listener: std::net::TcpListener,
+        listener: Port,
         security: Security,
         inbox: Inbox,
         greeter: Arc<dyn Greeter>,
@@ -199,7 +200,6 @@ impl Peers {
         }
 
         let identity = Identity::new(&nodes, security);
-        listener.set_nonblocking(true)?;
 
         let stripe = Stripe::of(GroupId::FIRST);
         let queues = nodes.others().map(|node| ((node.id, stripe), Arc::default()));
@@ -217,9 +217,9 @@ impl Peers {
             stopping: Notify::new(),
         });
 
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = Runtime::new("links")?;
         let peers = Peers { shared: shared.clone(), stripe };
-        let thread = std::thread::Builder::new().name("links".into()).spawn(move || {
+        let thread = thread::spawn("links", move || {
             // Close the queues however the thread ends, so that senders notice.
             let closing = Closing(shared.clone());
             let ended = runtime.block_on(run(&shared, listener));
@@ -284,10 +284,10 @@ impl Peers {
 
     /// Waits until all queued frames have been sent, or until `within` has passed.
     pub fn drain(&self, within: Duration) {
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         let is_empty = || self.shared.queues().values().all(|outgoing| outgoing.is_drained());
         while !is_empty() && began.elapsed() < within {
-            std::thread::sleep(DRAIN_POLL_INTERVAL);
+            thread::sleep(DRAIN_POLL_INTERVAL);
         }
     }
 
@@ -363,8 +363,8 @@ impl Drop for Closing {
 }
 
 /// Dials and accepts connections until the transport is stopped.
-async fn run(shared: &Arc<Transport>, listener: std::net::TcpListener) -> io::Result<()> {
-    let listener = TcpListener::from_std(listener)?;
+async fn run(shared: &Arc<Transport>, listener: Port) -> io::Result<()> {
+    let listener = listener.attach()?;
     let mut tasks = JoinSet::new();
     let mut calls = BTreeMap::new();
     let incoming = Arc::new(Incoming::default());

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
 
 use strandline_replication::group::GroupId;
-use tokio::runtime::Handle;
 
+use crate::platform::task::Handle;
+use crate::platform::thread;
 use crate::sync::{RuntimeThread, lock};
 
 /// A `links` thread has about a quarter of the work of a replicated write, so four of them keep up
@@ -18,7 +19,7 @@ const COUNT_MAX: u8 = 4;
 
 /// This node's number of stripes. More of them than cores would only make the batches smaller.
 static COUNT: LazyLock<u8> = LazyLock::new(|| {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = thread::cores();
     u8::try_from(cores).unwrap_or(u8::MAX).min(COUNT_MAX)
 });
 

@@ -22,10 +22,10 @@ use rustls::pki_types::ServerName;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::TlsStage;
+use crate::platform::net::TcpStream;
 pub use certificates::make as make_certificates;
 pub use expiry::expiry;
 use files::{Reloading, read_authorities, read_certificates, read_key};

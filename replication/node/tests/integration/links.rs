@@ -7,9 +7,9 @@ use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Barrier, Once};
-use std::thread::JoinHandle;
 
 use proxy::{Proxy, Tampering};
+use strandline_node::platform::thread::JoinHandle;
 use strandline_node::transport::peers::{PeerEvent, QUEUE_BYTES_MAX};
 use strandline_node::transport::{
     Frame, FrameKind, Greeter, Greeting, Inbox, Peers, Secret, Security, Stripe, link,
@@ -91,7 +91,8 @@ impl Place {
         });
 
         let id = self.0.own;
-        let (peers, thread) = Peers::start(self.0, self.1, security, inbox, Arc::new(Welcoming))?;
+        let (peers, thread) =
+            Peers::start(self.0, self.1.into(), security, inbox, Arc::new(Welcoming))?;
         Ok(Running { id, peers, thread, received })
     }
 }

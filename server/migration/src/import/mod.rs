@@ -45,7 +45,7 @@ use std::time::Duration;
 use clap::Args;
 use memmap2::Mmap;
 use serde::Serialize;
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use strandline_redis::commands::functions;
 use strandline_redis::rdb::{File, FileError, Record};
 use strandline_replication::cluster::SlotSet;

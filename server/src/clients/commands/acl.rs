@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_node::clock;
+use strandline_node::platform::clock::{self, Instant};
 use strandline_redis::acl::{self, DEFAULT_USER, Denied, User};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{CATEGORIES, categories, numbers, table};
@@ -192,8 +192,7 @@ fn generate_password(args: Args<'_>) -> Result<String> {
     let bits = usize::try_from(bits).ok().filter(|bits| (1..=4096).contains(bits));
     let bits = bits.ok_or_else(|| error("ACL GENPASS takes a number of bits from 1 to 4096"))?;
     let mut bytes = vec![0; bits.div_ceil(8)];
-    std::fs::File::open("/dev/urandom")
-        .and_then(|mut source| std::io::Read::read_exact(&mut source, &mut bytes))
+    clock::fill_randomly(&mut bytes)
         .map_err(|source| error(format!("cannot read random bytes: {source}")))?;
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(digits[..bits.div_ceil(4)].to_owned())

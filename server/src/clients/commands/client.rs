@@ -282,7 +282,7 @@ impl Filter {
             && same(&self.address, &client.address)
             && same(&self.local_address, &client.local_address)
             && self.user.as_ref().is_none_or(|user| user == client.identity().user_name())
-            && strandline_node::clock::now_ms().saturating_sub(client.connected_ms) / 1000
+            && strandline_node::platform::clock::now_ms().saturating_sub(client.connected_ms) / 1000
                 >= self.age_s
             && !(self.skips_me && client.id == own_id)
     }

@@ -9,10 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::{Instant, Randomness};
+use strandline_node::platform::task;
 use strandline_node::{GroupId, Node, NodeId, RequestError};
 use strandline_redis::clients::{Broker, Notice, NotifyFlags, Topic, may_get_events};
 use strandline_redis::encoding::slot::slot_of;
@@ -101,7 +102,7 @@ impl Followed {
         let broker = core.broker_of(database);
         let feeds = Arc::new(Feeds { database: database.into(), broker, open: Open::default() });
         all.insert(database.into(), Arc::downgrade(&feeds));
-        tokio::spawn(start(Arc::downgrade(core), Arc::downgrade(&feeds)));
+        task::spawn(start(Arc::downgrade(core), Arc::downgrade(&feeds)));
         feeds
     }
 
@@ -276,7 +277,7 @@ async fn follow_all(core: Weak<Core>, node: Node, owner: Weak<Feeds>) {
                     slots: SlotSet::default(),
                     has_lagged: false,
                 };
-                tokio::spawn(follower.run());
+                task::spawn(follower.run());
             }
         }
 

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout_at;
 
 /// No write waits while a subscription from its host is older than this. A group is then probably
 /// down, which must not stop the writes to the other groups.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
+use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_redis::clients::FeedQueue;
 use tokio::sync::Notify;

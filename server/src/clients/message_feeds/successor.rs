@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use strandline_engine::{EntryHeader, EntryKind};
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::Randomness;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_redis::executor::OPCODE_MARK;
 use strandline_redis::request::{self, Envelope};

@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use strandline_node::platform::task;
+
 use crate::core::stores::{Store, release_request};
 
 /// How often and at what interval the end of a claim is proposed while the group refuses it.
@@ -48,8 +50,7 @@ impl Drop for Claim {
             let store = store.upgrade().filter(|store| !store.group().is_closed())?;
             Some(store.group().propose(&request))
         };
-        let (Some(mut proposed), Ok(runtime)) = (propose(), tokio::runtime::Handle::try_current())
-        else {
+        let (Some(mut proposed), Some(runtime)) = (propose(), task::Handle::try_current()) else {
             return;
         };
 

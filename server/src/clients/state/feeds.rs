@@ -12,9 +12,10 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::{Instant, Randomness};
+use strandline_node::platform::task;
 use strandline_node::{GroupId, Node, service};
 use strandline_redis::clients::{Broker, Relay};
 use strandline_redis::executor::machine::Shared;
@@ -110,7 +111,7 @@ async fn supervise(weak: Weak<Core>, feeds: Weak<Feeds>) {
             followers.entry(id).or_insert_with(|| {
                 let broker = feeds.broker.clone();
                 let is_open = Arc::<AtomicBool>::default();
-                let task = tokio::spawn(follow(weak.clone(), id, broker, is_open.clone()));
+                let task = task::spawn(follow(weak.clone(), id, broker, is_open.clone()));
                 Follower { task, is_open }
             });
         }

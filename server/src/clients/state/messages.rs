@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use strandline_redis::clients::Topic;
 use strandline_redis::commands::{Command, Trait, table};
 use strandline_redis::error::CommandError;

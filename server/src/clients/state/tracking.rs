@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::Randomness;
 use strandline_redis::acl::User;
 use strandline_redis::clients::{Broker, Inbox, Invalidation};
 use strandline_redis::commands::numbers;

@@ -1,8 +1,10 @@
 //! The subcommands of `CLUSTER` that change the nodes, their roles or their slots.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::task;
 use strandline_node::{Joining, Node, NodeId};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, parse_integer};
@@ -124,7 +126,7 @@ async fn join_by<T: Send + 'static>(
     let forming = forming.ok_or_else(|| error("this node is standalone; start it with --join"))?;
     let joining = forming.joining.clone();
 
-    let done = tokio::task::spawn_blocking(move || work(&joining)).await.map_err(error)?;
+    let done = task::spawn_blocking(move || work(&joining)).await.map_err(error)?;
     let result = done.map_err(error)?;
 
     wait_until(&cluster.core, SETTLE_MAX, || cluster.core.node().is_some()).await;
@@ -223,7 +225,7 @@ async fn add_slots(cluster: &ClusterState, context: &Context<'_>, slots: SlotSet
         if founds_cluster {
             forming.joining.note_address(context.client.local_address.ip());
         }
-        let asked_ms = strandline_node::clock::now_ms();
+        let asked_ms = strandline_node::platform::clock::now_ms();
         claim(forming, saved, slots)?;
         drop(turn);
 

@@ -17,8 +17,8 @@ mod set_slot;
 mod transfer;
 
 use std::sync::Arc;
-use std::time::Instant;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{Node, NodeId};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::encoding::slot::slot_of;

@@ -7,8 +7,9 @@
 //! the slots that are promised while one move runs travel together in the next.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{Error, GroupId, Node, NodeId};
 use strandline_redis::resp::Args;
 use strandline_replication::cluster::{

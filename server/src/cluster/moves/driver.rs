@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_node::clock::Randomness;
+use strandline_node::platform::clock::Randomness;
+use strandline_node::platform::task::{self, spawn_blocking};
 use strandline_node::{GroupId, Node};
 use strandline_redis::moves::{Action, SlotManager};
 use strandline_replication::cluster::{ClusterMap, Liveness, MapChange, MoveIntent};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::pacing::{Pacer, Piece};
@@ -60,7 +61,7 @@ async fn supervise(weak: Weak<ClusterState>, mut leaders: watch::Receiver<Arc<Li
         tasks.retain(|_, task| !task.is_finished());
         stores.retain(|store| routing.map().is_some_and(|map| is_responsible(store, map)));
         for store in stores {
-            tasks.entry(store.id()).or_insert_with(|| tokio::spawn(manage(weak.clone(), store)));
+            tasks.entry(store.id()).or_insert_with(|| task::spawn(manage(weak.clone(), store)));
         }
         if let Ok(Err(_closed)) = timeout(IDLE_PERIOD, leaders.changed()).await {
             return;

@@ -5,8 +5,9 @@
 //! leader therefore asks the nodes of the target for their [room](Core::room_beyond), and writes
 //! only a part of the least answer before it asks again.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, NodeId};
 use strandline_replication::cluster::ClusterMap;
 

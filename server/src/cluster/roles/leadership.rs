@@ -1,7 +1,8 @@
 //! Transfers the leadership of a group, for `FAILOVER` and `REPLICAOF` on a cluster node.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{AdminCommand, GroupHandle, Refusal};
 use tokio::time::timeout;
 

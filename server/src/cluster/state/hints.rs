@@ -1,8 +1,8 @@
 //! The state of the `CLUSTER` command.
 
 use std::collections::VecDeque;
-use std::time::Instant;
 
+use strandline_node::platform::clock::Instant;
 use strandline_replication::cluster::{ClusterMap, SlotSet};
 
 /// The most names of removed nodes that are remembered.

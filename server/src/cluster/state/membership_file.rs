@@ -1,13 +1,15 @@
 //! The file in which a node without the setting `join` remembers its name, and what it was told before
 //! it had a cluster. See `docs/format/joining.md`.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_disk::{Disk, RealDisk, SyncMethod, replace_file};
+use strandline_disk::{Disk, replace_file};
 use strandline_node::GroupId;
+use strandline_node::platform::disk;
 use strandline_replication::cluster::{MAP_FILE, SlotSet};
 
 use crate::replicaof::store::state::random_id;
@@ -44,31 +46,30 @@ impl Membership {
 #[derive(Debug)]
 pub(crate) struct MembershipFile {
     dir: PathBuf,
-    disk: RealDisk,
-    lock: File,
+    disk: Arc<dyn Disk>,
+    lock: Option<File>,
 }
 
 impl MembershipFile {
     /// Reads the file in `dir`, or creates it. Finishes a `CLUSTER RESET`.
     pub(crate) fn open(dir: &Path) -> io::Result<(Self, Membership)> {
-        let disk =
-            RealDisk::open(dir, Some(SyncMethod::PortableFsync)).map_err(io::Error::other)?;
+        let disk = disk::open_plain(dir).map_err(io::Error::other)?;
         disk.create_dir_all(dir).map_err(io::Error::other)?;
         // Lock the directory itself. A lock file in it would block the opening of the cluster map,
         // which waits until no other file in its directory is locked.
-        let lock = File::open(dir)?;
-        lock.try_lock().map_err(|_| {
+        let lock = disk::open_directory(dir)?;
+        lock.as_ref().map_or(Ok(()), File::try_lock).map_err(|_| {
             io::Error::other("another process uses the directory; give each node its own --dir")
         })?;
         let file = Self { dir: dir.to_owned(), disk, lock };
-        let mut membership = match fs::read(dir.join(MEMBERSHIP_FILE)) {
+        let mut membership = match disk::read(dir.join(MEMBERSHIP_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Membership::new(),
             bytes => decode(&bytes?)?,
         };
         if std::mem::take(&mut membership.is_resetting) {
-            unless_missing(fs::remove_dir_all(GroupId::parent_dir(dir)))?;
-            unless_missing(fs::remove_file(dir.join(MAP_FILE)))?;
-            File::open(dir)?.sync_all()?;
+            unless_missing(disk::remove_dir_all(&GroupId::parent_dir(dir)))?;
+            unless_missing(file.disk.remove(&dir.join(MAP_FILE)).map_err(disk::to_io))?;
+            file.disk.sync_dir(dir).map_err(disk::to_io)?;
         }
         file.save(&membership)?;
         Ok((file, membership))
@@ -77,14 +78,14 @@ impl MembershipFile {
     /// Lets another server use the directory.
     pub(super) fn unlock(&self) {
         // Closing the file releases the lock too.
-        let _ = self.lock.unlock();
+        let _ = self.lock.as_ref().map(File::unlock);
     }
 
     /// Replaces the file durably.
     pub(super) fn save(&self, membership: &Membership) -> io::Result<()> {
         let path = self.dir.join(MEMBERSHIP_FILE);
         let bytes = serde_json::to_vec(membership)?;
-        replace_file(&self.disk, &path, &bytes).map_err(io::Error::other)
+        replace_file(&*self.disk, &path, &bytes).map_err(io::Error::other)
     }
 }
 

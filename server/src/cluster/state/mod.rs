@@ -7,8 +7,8 @@ pub(crate) mod membership_file;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, NodeId};
 use strandline_redis::moves::Progress;
 use tokio::sync::oneshot;

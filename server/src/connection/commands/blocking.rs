@@ -11,12 +11,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::task;
 use strandline_node::{Failure, GroupHandle, LogId};
 use strandline_redis::clients::{Delivery, Interrupt, OwnedArgs, Ticket};
 use strandline_redis::commands::{BlockingRequest, table};
 use strandline_redis::encoding::slot::slot_of;
 use tokio::io::AsyncReadExt;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::put_back::Abandoned;
 use super::{Reads, forwarding, lanes};
@@ -150,7 +152,7 @@ pub(in crate::connection) async fn await_delivery(
             lanes::break_if_stamped(connection).await;
 
             let group = connection.state.route.store().group().clone();
-            tokio::spawn(settle_later(group, wait, abandon(connection, command)));
+            task::spawn(settle_later(group, wait, abandon(connection, command)));
 
             // Workers reconnect after a closed connection, but fail a job after an error.
             if matches!(end, Some(End::Leave)) || cannot_serve(connection) {

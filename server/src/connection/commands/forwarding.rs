@@ -11,9 +11,11 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_client::{Cause, Failure, IMPORT_LIBRARY, split_array};
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::task;
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::resp::Args;
@@ -333,7 +335,7 @@ fn with_ready_replies(connection: &Connection, reply: &[u8], ready: &ReadyReplie
 pub(super) async fn forward_read(
     connection: &mut Connection,
     command: &OwnedArgs,
-    deadline: Option<tokio::time::Instant>,
+    deadline: Option<Instant>,
 ) -> Vec<u8> {
     let number = connection.state.database;
     Box::pin(forward_borrowed(connection, number, &[blocking::resume(command, deadline)])).await
@@ -536,7 +538,7 @@ async fn forward_blocking(
     drop(forwarding);
     connection.client.activity().waiter = None;
     if let Some((group, stamp)) = proxy.take_abandoned() {
-        tokio::spawn(blocking::abandon(connection, command.clone()).settle(group, stamp.receipt()));
+        task::spawn(blocking::abandon(connection, command.clone()).settle(group, stamp.receipt()));
     }
 
     // The lane can notice before this loop that the node is leaving, or has given its replica up.

@@ -8,9 +8,10 @@
 //!    not take them. If the store fails now, the connection is closed.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use strandline_engine::View;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::thread;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::Handler;
 use strandline_redis::encoding::databases::Database;
@@ -71,7 +72,7 @@ pub(in crate::connection) async fn begin(
     let watched = switch.clone();
     let (sender, receiver) = oneshot::channel();
     // If no thread can be started, the sender is dropped.
-    let _ = std::thread::Builder::new().name("long-read".into()).spawn(move || {
+    let _ = thread::spawn("long-read", move || {
         let _stream = stream;
         run(&job, &commands, &watched, turn, sender);
     });
@@ -101,10 +102,7 @@ fn run(
 
     // The first run can fill the whole block cache. The allocator reuses that memory only when its
     // thread allocates again or ends, and this one will mostly wait for the client.
-    let measurement = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("long-read".into());
-        thread.spawn_scoped(scope, measure).ok()?.join().ok()
-    });
+    let (measurement, ()) = thread::beside("long-read", measure, || ());
     let Some(Measurement { reads, errors, len, held_len }) = measurement else { return };
 
     let (sender, pieces) = mpsc::channel(1);
@@ -113,11 +111,13 @@ fn run(
     }
 
     let spilled = sender.clone();
-    let mut spill = Spill::to(move |piece| spilled.blocking_send(piece).is_ok());
+    let mut spill = Spill::to(move |piece| thread::block_on(spilled.send(piece)).is_ok());
     match state.write(&errors, &mut spill) {
         // The client may have left.
-        Ok(last) if last.is_empty() => drop(sender.blocking_send(last)),
-        Ok(last) => drop(sender.blocking_send(last).and(sender.blocking_send(Vec::new()))),
+        Ok(last) if last.is_empty() => drop(thread::block_on(sender.send(last))),
+        Ok(last) => {
+            drop(thread::block_on(sender.send(last)).and(thread::block_on(sender.send(Vec::new()))))
+        }
         Err(failure) => {
             let error = job.server.error_of(failure);
             tracing::debug!(client = job.client, %error, "a long reply has ended early");

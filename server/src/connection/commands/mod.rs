@@ -20,10 +20,10 @@ pub(super) mod transaction;
 pub(super) mod users;
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use strandline_engine::Error;
-use strandline_node::disk_reads;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::disk;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::Handler;
 use strandline_redis::error::{CommandError, Failure};
@@ -146,7 +146,7 @@ impl ReadJob {
         let owned = copy_commands(commands);
 
         let (sender, receiver) = oneshot::channel();
-        disk_reads::spawn(move || {
+        disk::spawn_read(move || {
             job.server.stats.cold_read_rounds.add(look_ahead.load());
             // The client may have left.
             let _ = sender.send(job.run_copied(&owned, &Budget::brief()));

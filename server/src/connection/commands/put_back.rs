@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use strandline_client::split_array;
 use strandline_engine::{EntryHeader, EntryKind};
-use strandline_node::clock::{self, Randomness};
+use strandline_node::platform::clock::{self, Randomness};
 use strandline_node::{Failure, GroupId};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, table};

@@ -5,9 +5,10 @@
 //! such as `INFO` touch no data, so they run afterwards, and their replies are merged in at the
 //! right positions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_client::split_array;
+use strandline_node::platform::clock::Instant;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BRIEF_ARGS_MAX, Command, Trait, numbers};
 use strandline_redis::encoding::slot::slot_of;

@@ -2,8 +2,9 @@
 //! the node may have missed such a change.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Args;
 

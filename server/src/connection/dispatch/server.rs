@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use strandline_node::clock;
+use strandline_node::platform::clock;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{functions, numbers};

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{Copies, GroupId, LogId};
 
 use crate::core::{Core, Store};

@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_node::{Completion, Failure, GroupHandle, LogId, Refusal, Tag, Waiter};
 use strandline_redis::executor::REPORTS_WRITTEN;
 use strandline_redis::resp::Protocol;
-use tokio::time::Instant;
 
 use crate::connection::batch::Batch;
 use crate::connection::event_loop::Slot;

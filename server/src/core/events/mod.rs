@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
-use strandline_node::clock::{self, Randomness};
+use strandline_node::platform::clock::{self, Randomness};
 use tokio::sync::broadcast;
 
 use crate::sync::lock;

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
-use strandline_node::{GroupId, NodeId, clock};
+use strandline_node::platform::clock::{self, Instant};
+use strandline_node::{GroupId, NodeId};
 use strandline_redis::clients::Broker;
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::encoding::slot::slot_of;

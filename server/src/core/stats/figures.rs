@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use strandline_node::platform::disk;
 use strandline_redis::clients::Topic;
 
 use super::CommandStats;
@@ -153,14 +154,14 @@ fn engine_bytes(core: &Core) -> Option<u64> {
 
 /// Returns the resident memory of the process, or 0 if the system does not report it.
 pub(crate) fn resident_bytes() -> u64 {
-    let Ok(text) = std::fs::read_to_string("/proc/self/statm") else { return 0 };
+    let Ok(text) = disk::read_to_string("/proc/self/statm") else { return 0 };
     let pages: u64 = text.split(' ').nth(1).and_then(|pages| pages.parse().ok()).unwrap_or(0);
     pages * u64::try_from(rustix::param::page_size()).unwrap_or(0)
 }
 
 /// Returns the highest resident memory so far, or 0 if the system does not report it.
 fn peak_resident_bytes() -> u64 {
-    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let text = disk::read_to_string("/proc/self/status").unwrap_or_default();
     let kib = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
     kib.and_then(|kib| kib.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
 }

@@ -7,8 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_redis::commands::categories::is_in_category;
 use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::executor::Executed;

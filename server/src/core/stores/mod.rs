@@ -7,12 +7,13 @@ mod store;
 mod watchdog;
 
 use std::collections::BTreeMap;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use strandline_engine::View;
 use strandline_node::GroupId;
+use strandline_node::platform::channel::{self, RecvTimeoutError};
+use strandline_node::platform::thread;
 use strandline_redis::state::kill_switch::Cause;
 
 use crate::sync::{read, write};
@@ -68,20 +69,21 @@ impl Stores {
     /// A leader executes the requests of other nodes' clients until it has handed over, so short
     /// ones still run. After one has had to be stopped, the others get no time.
     pub(crate) fn stop_slow_requests_during<T>(&self, close: impl FnOnce() -> T) -> T {
-        let (closing, closed) = mpsc::channel::<()>();
-        std::thread::scope(|scope| {
-            scope.spawn(move || {
-                let mut allowed = GRACE_TIME;
-                while closed.recv_timeout(SHUTDOWN_POLL) == Err(RecvTimeoutError::Timeout) {
-                    if self.stop_requests(Cause::Shutdown, |seen| seen.age >= allowed) {
-                        allowed = SHUTDOWN_POLL;
-                    }
+        let (closing, closed) = channel::bounded::<()>(1);
+        let watch = move || {
+            let mut allowed = GRACE_TIME;
+            while closed.recv_timeout(SHUTDOWN_POLL) == Err(RecvTimeoutError::Timeout) {
+                if self.stop_requests(Cause::Shutdown, |seen| seen.age >= allowed) {
+                    allowed = SHUTDOWN_POLL;
                 }
-            });
+            }
+        };
 
+        let close = || {
             let _closing = closing;
             close()
-        })
+        };
+        thread::beside("closing", watch, close).1
     }
 
     /// Stops the running requests for which `is_due` holds, and returns whether there were any.

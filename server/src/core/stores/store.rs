@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_disk::{Disk, SyncMethod};
 use strandline_engine::{Db, EntryHeader, EntryKind, View};
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::thread;
 use strandline_node::{GroupHandle, GroupId, MemberRole};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::executor::expiry::Backlog;
@@ -214,7 +216,7 @@ impl Store {
     /// their effect a moment earlier, which would expose half of a transaction.
     pub fn wait_for_moves(&self) {
         while self.redis.directory.is_ahead() && self.group.failure().is_none() {
-            std::thread::yield_now();
+            thread::yield_now();
         }
     }
 
@@ -223,7 +225,7 @@ impl Store {
     pub fn is_unmoved(&self, moves: u64) -> bool {
         let is_running = || self.group.failure().is_none() && !self.group.is_closed();
         while self.db().is_restoring() && is_running() {
-            std::thread::yield_now();
+            thread::yield_now();
         }
         self.redis.directory.moves() == moves
     }
@@ -304,7 +306,7 @@ impl Store {
         timeout: Duration,
         read: impl Future<Output = T>,
     ) -> Option<T> {
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         let mut read = std::pin::pin!(read);
         let mut left = timeout;
         loop {

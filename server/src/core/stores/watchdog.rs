@@ -5,8 +5,9 @@
 //! finding the same request.
 
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_node::platform::clock::Instant;
 use strandline_redis::state::kill_switch::{Cause, IDLE_TIME_MAX, Running, TIME_MAX};
 
 use crate::sync::lock;

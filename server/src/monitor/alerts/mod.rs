@@ -8,10 +8,10 @@ mod script;
 mod webhook;
 
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_node::breaker::CircuitBreaker;
-use strandline_node::clock;
+use strandline_node::platform::clock::{self, Instant};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 

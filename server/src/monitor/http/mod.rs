@@ -21,7 +21,8 @@ use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use tokio::net::TcpListener;
+use strandline_node::platform::net::{Port, TcpListener};
+use strandline_node::platform::task;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
@@ -84,10 +85,9 @@ pub(super) fn address(config: &Config) -> Result<Option<SocketAddr>> {
     Ok(Some(address))
 }
 
-pub(super) fn bind(config: &Config) -> Result<Option<std::net::TcpListener>> {
+pub(super) fn bind(config: &Config) -> Result<Option<Port>> {
     let Some(address) = address(config)? else { return Ok(None) };
-    let bound = std::net::TcpListener::bind(address)
-        .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+    let bound = Port::bind(&address.to_string());
     bound.map(Some).map_err(|source| Error::HttpListen { address, source })
 }
 
@@ -137,7 +137,7 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
             serving.await.ok()
         };
 
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             // A client that is slow or disconnects concerns nobody else.
             let _ = tokio::time::timeout(REQUEST_MAX, connection).await;
         });
@@ -198,7 +198,7 @@ async fn history(State(site): State<Arc<Site>>, uri: Uri) -> Response {
         return (StatusCode::BAD_REQUEST, "the only parameter is from=SECONDS\n").into_response();
     };
     let _permit = site.gathers.acquire().await;
-    let now_s = strandline_node::clock::now_ms() / 1000;
+    let now_s = strandline_node::platform::clock::now_ms() / 1000;
     let mut samples = Sample::combine(exchange::histories(&site.monitor, from_s).await);
     // Not every node has taken the sample of the current second yet.
     samples.retain(|sample| sample.time_s < now_s);

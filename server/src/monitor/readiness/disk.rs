@@ -3,12 +3,11 @@
 //! An empty write waits for a frozen file system, and the sync after it waits for the device. Both
 //! use a file without a name, so the directory does not change.
 
-use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags};
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::{disk, task};
 
 use crate::monitor::state::Monitor;
 
@@ -31,17 +30,7 @@ pub(in crate::monitor) async fn probe_disk(monitor: Arc<Monitor>) {
         let dir = monitor.core.config().dir.clone();
         monitor.observed().probing_since = Some(Instant::now());
         let opened = file.take();
-        file = tokio::task::spawn_blocking(move || probe(&dir, opened)).await.ok().flatten();
+        file = task::spawn_blocking(move || disk::probe(&dir, opened)).await.ok().flatten();
         monitor.observed().probing_since = None;
     }
-}
-
-/// Returns the file for the next probe. Only the time matters, because the log reports errors.
-fn probe(dir: &Path, file: Option<OwnedFd>) -> Option<OwnedFd> {
-    let flags = OFlags::WRONLY | OFlags::TMPFILE | OFlags::CLOEXEC;
-    let file = file.or_else(|| rustix::fs::open(dir, flags, Mode::WUSR).ok())?;
-
-    let _ = rustix::io::write(&file, &[]);
-    let _ = rustix::fs::fdatasync(&file);
-    Some(file)
 }

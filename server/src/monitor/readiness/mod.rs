@@ -26,9 +26,10 @@ mod replica;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_node::GroupId;
+use strandline_node::platform::clock::Instant;
 use strandline_replication::cluster::ClusterMap;
 
 use crate::core::Core;

@@ -22,7 +22,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_node::{GroupId, NodeId, clock};
+use strandline_node::platform::clock;
+use strandline_node::{GroupId, NodeId};
 use strandline_redis::acl::User;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use strandline_node::platform::clock::Instant;
 use strandline_replication::cluster::{ClusterMap, Database, Rule, RuleStage};
 
 use super::usage::{command_line, escaped};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_engine::Stats;
+use strandline_node::platform::{disk, thread};
 use strandline_node::{Node, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
@@ -24,8 +25,7 @@ use crate::monitor::state::{Backlog, Certificate, Monitor};
 use crate::replicaof::Link;
 
 /// Finding this reads several files.
-static CORES: LazyLock<usize> =
-    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+static CORES: LazyLock<usize> = LazyLock::new(thread::cores);
 
 /// A node's description of itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -272,9 +272,9 @@ impl NodeReport {
         report.memory_bytes = crate::core::stats::figures::resident_bytes();
         report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
         let dir = monitor.core.config().dir.clone();
-        if let Ok(disk) = rustix::fs::statvfs(dir) {
-            report.disk_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
-            report.disk_free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if let Some(volume) = disk::volume(&dir) {
+            report.disk_bytes = volume.total;
+            report.disk_free_bytes = volume.available;
         }
 
         report.cores = *CORES;

@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{Index, Read, Result};
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::task;
 use strandline_redis::encoding::head::{Head, Kind};
 use strandline_redis::encoding::{DATA, key};
 use strandline_redis::slots::Usage;
@@ -55,7 +57,7 @@ pub(in crate::monitor) fn start(monitor: &Arc<Monitor>) -> Option<tokio::task::J
     drop(observed);
 
     let monitor = monitor.clone();
-    Some(tokio::task::spawn_blocking(move || {
+    Some(task::spawn_blocking(move || {
         for store in stores {
             let sample = take(&store, keys_max);
             monitor.observed().samples.insert(store.id(), sample);

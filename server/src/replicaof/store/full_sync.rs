@@ -13,6 +13,7 @@ use strandline_disk::Disk;
 use strandline_engine::{
     Checkpoint, CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
 };
+use strandline_node::platform::thread;
 use strandline_replication::{FileOffer, Staging, Wrote};
 
 use super::state_file::{Content, StateFile};
@@ -116,7 +117,7 @@ impl Incoming {
             return Err(malformed("a part is out of order"));
         }
         if let Some(pause) = self.staging.pause() {
-            std::thread::sleep(pause);
+            thread::sleep(pause);
         }
         if self.staging.write(place, bytes)? == Wrote::Mismatch {
             return Err(malformed("a file has the wrong checksum"));

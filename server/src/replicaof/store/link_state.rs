@@ -1,8 +1,7 @@
 //! The state of a replica's connection to its primary, as `INFO` and `ROLE` show it.
 
-use std::time::Instant;
-
 use strandline_engine::Index;
+use strandline_node::platform::clock::Instant;
 
 /// The state of the connection to the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use strandline_disk::{Disk, RealDisk, SyncMethod};
+use strandline_disk::Disk;
 use strandline_engine::{Db, Error, Result, group_dir, log_dir};
 use strandline_node::backup::{DatabaseLayout, Layout, prepare_founder};
+use strandline_node::platform::disk;
 use strandline_replication::cluster::MAP_FILE;
 
 use crate::core::Store;
@@ -67,13 +68,14 @@ fn must_found_cluster(layout: &Layout) -> Error {
 ///
 /// If the directory cannot be read.
 pub fn is_standalone_with_data(dir: &Path) -> Result<bool> {
-    if !group_dir(dir).join(STATE_FILE).exists() {
+    let disk = disk::open_plain(dir)?;
+    if !disk.exists(&group_dir(dir).join(STATE_FILE)).unwrap_or(false) {
         return Ok(false);
     }
 
-    let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
-    let is_empty = || strandline_wal::verify(&disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0);
-    Ok(matches!(strandline_replication::identity(&disk, dir), Ok(None)) && !is_empty())
+    let is_empty =
+        || strandline_wal::verify(&*disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0);
+    Ok(matches!(strandline_replication::identity(&*disk, dir), Ok(None)) && !is_empty())
 }
 
 /// Closes a standalone store, and leaves its directory as a restore would, ready to found a cluster.
@@ -83,7 +85,7 @@ pub(crate) fn convert_to_founder(store: &Store, dir: &Path) -> strandline_node::
     store.close()?;
 
     let unmark = || -> Result<()> {
-        let disk = RealDisk::open(dir, Some(SyncMethod::PortableFsync))?;
+        let disk = disk::open_plain(dir)?;
         disk.remove(&group_dir(dir).join(STATE_FILE))?;
         Ok(disk.sync_dir(&group_dir(dir))?)
     };

@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{Db, Index};
+use strandline_node::platform::clock::Instant;
 
 use crate::config::Target;
 use crate::sync::lock;

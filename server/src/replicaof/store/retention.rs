@@ -10,9 +10,10 @@
 //! stalled, which loses its log at twice the allowance.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::Index;
+use strandline_node::platform::clock::Instant;
 use strandline_replication::group::LagControl;
 use strandline_wal::Space;
 

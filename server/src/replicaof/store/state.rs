@@ -10,9 +10,10 @@
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{Error, Index, Result};
+use strandline_node::platform::clock::{self, Instant};
 
 use super::link_state::LinkState;
 use super::state_file::{Content, StateFile};
@@ -80,11 +81,7 @@ pub struct ReplicationState {
 /// Returns a random, nonzero id for a node or a timeline.
 pub fn random_id() -> u128 {
     let mut bytes = [0; 16];
-    let mut filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    while filled != Ok(bytes.len()) {
-        // A signal interrupted the call.
-        filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    }
+    clock::fill_randomly(&mut bytes).expect("the system has randomness");
     u128::from_le_bytes(bytes).max(1)
 }
 

@@ -19,8 +19,8 @@ use tokio::time::timeout;
 
 use super::control::{Control, REJOIN};
 use super::positions::Positions;
-use crate::clock::steady_us;
 use crate::introduction::{Caller, LOOK_TIMEOUT};
+use crate::platform::clock::steady_us;
 use crate::sync::lock;
 use crate::transport::link::Error;
 use crate::transport::{Greeter, Greeting};
@@ -513,7 +513,7 @@ mod tests {
     async fn a_rival_counts_only_if_it_answers_at_its_address() {
         let dir = tempfile::tempdir().unwrap();
         for (cluster_there, is_fenced) in [(1, true), (2, false)] {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let listener = crate::platform::net::Port::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let [rival, neighbour] =
                 [1, 2].map(|cluster| Arc::new(member(dir.path(), map(cluster), &address, "a:1")));

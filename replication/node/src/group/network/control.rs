@@ -11,11 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crossbeam::channel::{self, Receiver, Sender};
-use strandline_disk::{RealDisk, SyncMethod, replace_file};
+use strandline_disk::replace_file;
 use strandline_replication::cluster::joining::{Locations, Sighting};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
@@ -26,7 +24,10 @@ use tokio::sync::{oneshot, watch};
 
 use super::{Network, Routes};
 use crate::Result;
-use crate::clock::steady_us;
+use crate::platform::channel::{self, Receiver, Sender};
+use crate::platform::clock::{Instant, steady_us};
+use crate::platform::disk;
+use crate::platform::thread::{self, JoinHandle};
 use crate::sync::{join, lock};
 use crate::transport::{Frame, FrameKind, Peers};
 
@@ -150,8 +151,7 @@ impl Control {
         };
         // The first step publishes the liveness, which the node must have once it is open.
         driver.step(ControlInput::Tick);
-        let thread = std::thread::Builder::new().name("control".into());
-        *lock(&control.thread) = Some(thread.spawn(move || driver.run(&requests))?);
+        *lock(&control.thread) = Some(thread::spawn("control", move || driver.run(&requests))?);
         Ok(())
     }
 
@@ -367,9 +367,9 @@ impl Driver {
         }
 
         let cause = format!("{}\n", self.control.fenced().unwrap_or_default());
-        let disk = RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync));
+        let disk = disk::open_plain(&self.dir);
         let saved = disk
-            .and_then(|disk| replace_file(&disk, &self.dir.join(FENCED_FILE), cause.as_bytes()));
+            .and_then(|disk| replace_file(&*disk, &self.dir.join(FENCED_FILE), cause.as_bytes()));
         if let Err(error) = saved {
             tracing::error!(%error, "cannot mark the directory as fenced; do not use it again");
         }
@@ -443,7 +443,7 @@ impl Driver {
         for removed in self.nodes.others().filter(|node| !map.nodes.contains_key(&node.id)) {
             let end = self.peers.queue_end(removed.id);
             while self.peers.is_sending(removed.id, end) && Instant::now() < deadline {
-                std::thread::sleep(Duration::from_millis(1));
+                thread::sleep(Duration::from_millis(1));
             }
         }
     }

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use crossbeam::channel::{SendError, Sender};
 use strandline_replication::Status;
 use strandline_replication::group::{
     AdminCommand, Copies, Input, LogId, ModeStatus, NodeId, NodeList, PeerMessage, Refusal,
@@ -12,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::group::driver::BRIEF_LEN_MAX;
 use crate::group::runner::{Runner, Turn};
+use crate::platform::channel::{SendError, Sender};
 use crate::transport::Frame;
 
 /// The most bytes of received frames that wait for the replica. Further frames are dropped, and

@@ -22,14 +22,12 @@ pub(crate) mod services;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crossbeam::sync::ShardedLock;
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Lane, Next};
 use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
@@ -40,6 +38,10 @@ use crate::group::network::mailbox::Mailbox;
 use crate::group::network::positions::Positions;
 use crate::group::network::services::{Exchange, Services};
 use crate::introduction::Caller;
+use crate::platform::clock::Instant;
+use crate::platform::job::Job;
+use crate::platform::net::Port;
+use crate::platform::thread::JoinHandle;
 use crate::sync::{join, lock};
 use crate::transport::peers::{Direction, PeerEvent};
 use crate::transport::{Frame, FrameKind, Inbox, Peers, Stripe};
@@ -74,7 +76,7 @@ impl Network {
     pub(crate) fn start(
         dir: &Path,
         nodes: NodeList,
-        listener: TcpListener,
+        listener: Port,
         caller: Arc<Caller>,
         controller: Controller,
     ) -> io::Result<Arc<Network>> {

@@ -5,19 +5,17 @@
 //! is what this node compares such evidence with. It is synced before the node reports a position.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
-use strandline_disk::{RealDisk, SyncMethod, replace_file};
+use strandline_disk::{Error, File, OpenMode, replace_file};
 use strandline_replication::cluster::joining::{PeerPositions, Position, Starts};
 use strandline_replication::cluster::{ClusterMap, DirectoryId};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{RecoveryStatus, Status};
 
+use crate::platform::disk;
 use crate::sync::lock;
 
 const POSITIONS_FILE: &str = "peer-positions";
@@ -30,7 +28,7 @@ const FILE_LEN_MAX: u64 = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Positions {
     /// `None` if the file cannot be created, for example on a full disk.
-    file: Option<File>,
+    file: Option<Arc<dyn File>>,
     peers: Mutex<PeerPositions>,
     is_unsaved: AtomicBool,
     dir: PathBuf,
@@ -46,13 +44,14 @@ pub(crate) struct Positions {
 impl Positions {
     /// Reads the peers' positions from `dir`, and records that `run` has started with the map at `map`.
     pub(crate) fn open(dir: &Path, run: u64, map: Position) -> Positions {
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(dir.join(POSITIONS_FILE)).inspect_err(log_failure).ok();
-        let peers = file.as_ref().and_then(|file| PeerPositions::decode(&read(file)));
+        let open = |name, mode| disk::open_plain(dir)?.open(&dir.join(name), mode);
+        let file = open(POSITIONS_FILE, OpenMode::Write)
+            .or_else(|_| open(POSITIONS_FILE, OpenMode::Create));
+        let file = file.inspect_err(log_failure).ok();
+        let peers = file.as_deref().and_then(|file| PeerPositions::decode(&read(file)));
 
-        let earlier = File::open(dir.join(STARTS_FILE)).ok();
-        let starts = earlier.and_then(|file| Starts::decode(&read(&file)));
+        let earlier = open(STARTS_FILE, OpenMode::Read).ok();
+        let starts = earlier.and_then(|file| Starts::decode(&read(&*file)));
 
         let positions = Positions {
             file,
@@ -86,8 +85,8 @@ impl Positions {
             starts.encode()
         };
 
-        let disk = RealDisk::open(&self.dir, Some(SyncMethod::PortableFsync));
-        match disk.and_then(|disk| replace_file(&disk, &self.dir.join(STARTS_FILE), &bytes)) {
+        let disk = disk::open_plain(&self.dir);
+        match disk.and_then(|disk| replace_file(&*disk, &self.dir.join(STARTS_FILE), &bytes)) {
             Ok(()) => self.may_report.store(true, Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "a rollback of this directory may go unnoticed"),
         }
@@ -134,7 +133,7 @@ impl Positions {
         self.is_unsaved.store(false, Ordering::Relaxed);
         let bytes = lock(&self.peers).encode();
         if let Some(file) = &self.file
-            && let Err(error) = file.write_all_at(&bytes, 0)
+            && let Err(error) = file.write_at(&bytes, 0)
         {
             log_failure(&error);
         }
@@ -152,14 +151,13 @@ fn is_intact(status: &Status) -> bool {
 }
 
 /// Returns the bytes that can be read. A record that is cut short fails its checksum.
-fn read(file: &File) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    if let Err(error) = file.take(FILE_LEN_MAX).read_to_end(&mut bytes) {
-        log_failure(&error);
-    }
+fn read(file: &dyn File) -> Vec<u8> {
+    let mut bytes = vec![0; file.len().unwrap_or(0).min(FILE_LEN_MAX) as usize];
+    let len = file.read_at(&mut bytes, 0).inspect_err(log_failure).unwrap_or(0);
+    bytes.truncate(len);
     bytes
 }
 
-fn log_failure(error: &io::Error) {
+fn log_failure(error: &Error) {
     tracing::debug!(%error, "cannot use a file with positions");
 }

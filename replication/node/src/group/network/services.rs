@@ -12,11 +12,11 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_timer::Delay;
 use strandline_replication::group::{GroupId, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-use crate::clock::Randomness;
+use crate::platform::clock::{Delay, Randomness};
+use crate::platform::task;
 use crate::sync::{RuntimeThread, lock, until};
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
 
@@ -248,7 +248,7 @@ impl Endpoint {
         let Some(handler) = handler else { return respond(Vec::new(), NO_SERVICE) };
 
         let handling = handler(from, body);
-        tokio::spawn(async move {
+        task::spawn(async move {
             match tokio::time::timeout(REQUEST_TIMEOUT, handling).await {
                 Ok(Ok(body)) if body.len() <= REQUEST_LEN_MAX => respond(body, DONE),
                 Ok(Err(reason)) => respond(reason.into_bytes(), FAILED),
@@ -262,7 +262,7 @@ impl Endpoint {
 /// The handlers of a node and the thread on which they run.
 pub(crate) struct Services {
     endpoint: Arc<Endpoint>,
-    runtime: tokio::runtime::Handle,
+    runtime: task::Handle,
     /// `None` once it has been stopped.
     thread: Mutex<Option<RuntimeThread>>,
 }

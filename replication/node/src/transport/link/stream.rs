@@ -3,9 +3,9 @@
 use std::io;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 
 use super::handshake::Role;
+use crate::platform::net::TcpStream;
 use crate::transport::Security;
 
 /// The first byte that a dialer with TLS sends.

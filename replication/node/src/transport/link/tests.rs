@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use strandline_replication::group::NodeList;
-use tokio::net::TcpListener;
 
 use super::*;
+use crate::platform::net::Port;
 use crate::transport::Security;
 
 const SECRET: &[u8] = b"a secret of the golden file";
@@ -26,9 +26,9 @@ fn hello(from: u64, role: Role, nonce: [u8; NONCE_LEN]) -> Hello {
 
 /// Returns both ends of a TCP connection.
 async fn pair() -> (TcpStream, TcpStream) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let (dialled, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
+    let listener = Port::bind("127.0.0.1:0").unwrap().attach().unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (dialled, accepted) = tokio::join!(TcpStream::connect(&address), listener.accept());
     (dialled.unwrap(), accepted.unwrap().0)
 }
 

@@ -8,12 +8,13 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use strandline_replication::group::NodeId;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinHandle};
 
 use super::delivery::Delivery;
 use super::failures::{FailureLog, Subject};
 use super::{Direction, EXHAUSTED_PAUSE, PeerEvent, Route, Security, Transport, pass_on_panic};
+use crate::platform::net::{Port, TcpStream};
+use crate::platform::task;
 use crate::sync::lock;
 use crate::transport::Frame;
 use crate::transport::calls::{self, Greeter};
@@ -195,12 +196,11 @@ async fn accept_link(
 
 /// Answers calls for a node that has no cluster, and so no links. It ends only with an error.
 pub(crate) async fn answer_calls(
-    listener: std::net::TcpListener,
+    listener: Port,
     security: Security,
     greeter: Arc<dyn Greeter>,
 ) -> std::io::Result<Infallible> {
-    listener.set_nonblocking(true)?;
-    let listener = TcpListener::from_std(listener)?;
+    let listener = listener.attach()?;
 
     let identity = Identity::without_cluster(NodeId(0), security);
     let state = Arc::new((identity, Incoming::default(), FailureLog::default()));
@@ -219,7 +219,7 @@ pub(crate) async fn answer_calls(
             }
             incoming.forget(number);
         };
-        state.1.admit(remote.ip(), |number| tokio::spawn(answer(number)).abort_handle());
+        state.1.admit(remote.ip(), |number| task::spawn(answer(number)).abort_handle());
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use crate::platform::task;
 use crate::sync::lock;
 use crate::transport::Frame;
 
@@ -53,7 +54,7 @@ impl Delivery {
         waiting.frames.push_back(frame);
         if !std::mem::replace(&mut waiting.is_draining, true) {
             let shared = self.0.clone();
-            tokio::task::spawn_blocking(move || shared.drain());
+            task::spawn_blocking(move || shared.drain());
         }
     }
 }

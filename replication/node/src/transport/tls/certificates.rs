@@ -182,7 +182,7 @@ mod tests {
     fn certificates_match_their_keys_and_the_authority_is_reused() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let now_s = crate::clock::now_ms() / 1000;
+        let now_s = crate::platform::clock::now_ms() / 1000;
         assert_eq!(make(dir, "node-1", &[], now_s).unwrap().len(), 4);
         let authority = fs::read(dir.join("authority.pem")).unwrap();
         assert_eq!(make(dir, "node-2", &["*.db", "::1"], now_s).unwrap().len(), 2);

@@ -3,9 +3,10 @@
 //! A primary must record its new timeline before it appends. If the disk is full, it serves reads
 //! and refuses writes until the timeline can be saved.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_engine::{Index, Result};
+use strandline_node::platform::clock::Instant;
 
 use super::{Content, ReplicationState, Target, admission_flags, random_id};
 use crate::sync::lock;

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam::channel::{self, Receiver, Sender};
 
+use crate::platform::simulation::installed;
+
 /// The most threads. A job for a single key has one read in flight, and an NVMe disk needs about
 /// this many to be busy. A job for several keys has more.
 const THREADS_MAX: usize = 64;
@@ -20,7 +22,12 @@ static UNFINISHED: AtomicUsize = AtomicUsize::new(0);
 
 /// Runs `job` on another thread, or on this one if the system cannot start any. The queue has no
 /// limit of its own, so each client may have only one job in it.
-pub fn spawn(job: impl FnOnce() + Send + 'static) {
+pub fn spawn_read(job: impl FnOnce() + Send + 'static) {
+    if let Some(simulation) = installed() {
+        simulation.spawn("disk-read", Box::new(job));
+        return;
+    }
+
     let wanted = (UNFINISHED.fetch_add(1, Ordering::Relaxed) + 1).min(THREADS_MAX);
     QUEUE.0.send(Box::new(job)).expect("the receiver is static");
 

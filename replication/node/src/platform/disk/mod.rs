@@ -1,0 +1,116 @@
+//! The disk, and the threads that work on it.
+
+mod reads;
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+pub use reads::spawn_read;
+use strandline_disk::{Disk, OpenMode, RealDisk, Result, SyncMethod, Volume};
+use strandline_engine::Db;
+use strandline_replication::group::GroupId;
+
+use super::simulation::installed;
+
+/// Opens the disk that holds `dir`. See [`RealDisk::open`].
+pub fn open(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Arc<dyn Disk>> {
+    match installed() {
+        None => Ok(Arc::new(RealDisk::open(dir, sync_method)?)),
+        Some(simulation) => Ok(simulation.disk()),
+    }
+}
+
+/// Opens the disk for small files. Unlike the choice of a log's sync method, this writes nothing.
+pub fn open_plain(dir: &Path) -> Result<Arc<dyn Disk>> {
+    open(dir, Some(SyncMethod::PortableFsync))
+}
+
+/// Returns the contents of a small file. A simulated machine has no `/proc` and no `/sys`.
+pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let Some(simulation) = installed() else { return std::fs::read(path) };
+
+    let file = simulation.disk().open(path.as_ref(), OpenMode::Read).map_err(to_io)?;
+    let len = usize::try_from(file.len().map_err(to_io)?).map_err(io::Error::other)?;
+    let mut bytes = vec![0; len];
+    file.read_at(&mut bytes, 0).map_err(to_io)?;
+    Ok(bytes)
+}
+
+/// Like [`read`], for text.
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    String::from_utf8(read(path)?).map_err(io::Error::other)
+}
+
+/// Deletes a directory with its contents.
+pub fn remove_dir_all(dir: &Path) -> io::Result<()> {
+    match installed() {
+        None => std::fs::remove_dir_all(dir),
+        Some(simulation) => simulation.remove_dir_all(dir).map_err(to_io),
+    }
+}
+
+/// Opens a directory so that it can be locked. A simulated machine runs one process, and has no
+/// such locks.
+pub fn open_directory(dir: &Path) -> io::Result<Option<File>> {
+    installed().is_none().then(|| File::open(dir)).transpose()
+}
+
+/// Waits for the file system and the device, with an empty write to a file without a name and a
+/// sync. Returns that file, for the next call.
+#[cfg(target_os = "linux")]
+pub fn probe(dir: &Path, file: Option<std::os::fd::OwnedFd>) -> Option<std::os::fd::OwnedFd> {
+    use rustix::fs::{Mode, OFlags};
+
+    if installed().is_some() {
+        return None;
+    }
+    let flags = OFlags::WRONLY | OFlags::TMPFILE | OFlags::CLOEXEC;
+    let file = file.or_else(|| rustix::fs::open(dir, flags, Mode::WUSR).ok())?;
+
+    // Only the time matters, because the log reports errors.
+    let _ = rustix::io::write(&file, &[]);
+    let _ = rustix::fs::fdatasync(&file);
+    Some(file)
+}
+
+/// Returns the size of the file system that holds `dir`, if it is known.
+pub fn volume(dir: &Path) -> Option<Volume> {
+    if let Some(simulation) = installed() {
+        return simulation.disk().volume(dir);
+    }
+
+    let size = rustix::fs::statvfs(dir).ok()?;
+    Some(Volume {
+        total: size.f_blocks.saturating_mul(size.f_frsize),
+        available: size.f_bavail.saturating_mul(size.f_frsize),
+    })
+}
+
+/// Returns the groups that have a directory in `dir`. A node that has never had one lacks their
+/// parent, so an error counts as none.
+pub(crate) fn stored_groups(dir: &Path) -> Vec<GroupId> {
+    let Some(simulation) = installed() else { return GroupId::stored_in(dir).unwrap_or_default() };
+
+    let names = simulation.disk().list(&GroupId::parent_dir(dir)).unwrap_or_default();
+    names.iter().filter_map(|name| name.parse().ok().map(GroupId)).collect()
+}
+
+/// Whether the log and the engine may start threads and block them.
+pub(crate) fn has_store_threads() -> bool {
+    installed().is_none()
+}
+
+/// Arranges for the background work of a store, if it [has no threads](has_store_threads).
+pub(crate) fn run_store(db: &Db) {
+    if let Some(simulation) = installed() {
+        simulation.run_store(db.clone());
+    }
+}
+
+/// Converts an error of the disk, and keeps a missing file recognizable.
+pub fn to_io(error: strandline_disk::Error) -> io::Error {
+    let kind = if error.is_not_found() { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+    io::Error::new(kind, error)
+}

@@ -1,0 +1,364 @@
+//! TCP and UDP sockets. Their methods fail as the system's calls do.
+//!
+//! A real socket belongs to the runtime that waits for it. [`Port`], [`Detached`] and [`UdpSocket`]
+//! belong to none, so they can move between threads.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind, IoSlice, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
+
+use super::simulation::{Datagrams, Listener, Stream, installed};
+
+#[derive(Debug)]
+enum Kind<R, S> {
+    Real(R),
+    Simulated(S),
+}
+
+use Kind::{Real, Simulated};
+
+/// Returns whether this machine has the address `ip`.
+pub fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0).into()).is_ok()
+}
+
+/// A simulation has no names for its machines.
+fn parse(address: &str) -> io::Result<SocketAddr> {
+    address.parse().map_err(io::Error::other)
+}
+
+/// A bound TCP port, at which connections queue up.
+#[derive(Debug)]
+pub struct Port(Kind<std::net::TcpListener, Arc<dyn Listener>>);
+
+impl Port {
+    /// Binds `HOST:PORT`.
+    pub fn bind(address: &str) -> io::Result<Port> {
+        Ok(Port(match installed() {
+            None => Real(std::net::TcpListener::bind(address)?),
+            Some(simulation) => Simulated(simulation.listen(parse(address)?)?),
+        }))
+    }
+
+    /// Binds `address` only in its own family, with room for `backlog` connections.
+    pub fn bind_exactly(address: SocketAddr, backlog: i32) -> io::Result<Port> {
+        if let Some(simulation) = installed() {
+            return Ok(Port(Simulated(simulation.listen(address)?)));
+        }
+
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        if address.is_ipv6() {
+            // Otherwise `::` also claims the IPv4 port and conflicts with `0.0.0.0`.
+            socket.set_only_v6(address.ip().to_canonical().is_ipv6())?;
+        }
+        socket.bind(&address.into())?;
+        socket.listen(backlog)?;
+        Ok(Port(Real(socket.into())))
+    }
+
+    /// The bound address.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match &self.0 {
+            Real(listener) => listener.local_addr(),
+            Simulated(listener) => Ok(listener.address()),
+        }
+    }
+
+    /// Returns another handle, which keeps the port bound.
+    pub fn try_clone(&self) -> io::Result<Port> {
+        Ok(Port(match &self.0 {
+            Real(listener) => Real(listener.try_clone()?),
+            Simulated(listener) => Simulated(listener.clone()),
+        }))
+    }
+
+    /// Registers the port with the caller's runtime.
+    pub fn attach(self) -> io::Result<TcpListener> {
+        Ok(TcpListener(match self.0 {
+            Real(listener) => {
+                listener.set_nonblocking(true)?;
+                Real(tokio::net::TcpListener::from_std(listener)?)
+            }
+            Simulated(listener) => Simulated(listener),
+        }))
+    }
+}
+
+impl From<std::net::TcpListener> for Port {
+    fn from(listener: std::net::TcpListener) -> Port {
+        Port(Real(listener))
+    }
+}
+
+/// A [`Port`] on a runtime.
+#[derive(Debug)]
+pub struct TcpListener(Kind<tokio::net::TcpListener, Arc<dyn Listener>>);
+
+impl TcpListener {
+    /// The bound address.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match &self.0 {
+            Real(listener) => listener.local_addr(),
+            Simulated(listener) => Ok(listener.address()),
+        }
+    }
+
+    /// Returns the next connection and its remote address.
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match &self.0 {
+            Real(listener) => {
+                let (stream, remote) = listener.accept().await?;
+                Ok((TcpStream(Real(stream)), remote))
+            }
+            Simulated(listener) => {
+                let stream = poll_fn(|context| listener.poll_accept(context)).await;
+                let (_, remote) = stream.addresses();
+                Ok((TcpStream(Simulated(stream)), remote))
+            }
+        }
+    }
+}
+
+/// A connection on its way to another runtime.
+#[derive(Debug)]
+pub struct Detached(Kind<std::net::TcpStream, Box<dyn Stream>>);
+
+impl Detached {
+    /// Registers the connection with the caller's runtime.
+    pub fn attach(self) -> io::Result<TcpStream> {
+        Ok(TcpStream(match self.0 {
+            Real(stream) => Real(tokio::net::TcpStream::from_std(stream)?),
+            Simulated(stream) => Simulated(stream),
+        }))
+    }
+
+    /// Writes as much as possible without waiting.
+    pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &mut self.0 {
+            Real(stream) => stream.write(bytes),
+            Simulated(stream) => try_write(&**stream, bytes),
+        }
+    }
+}
+
+fn try_write(stream: &dyn Stream, bytes: &[u8]) -> io::Result<usize> {
+    match stream.poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
+        Poll::Ready(written) => written,
+        Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+    }
+}
+
+/// A TCP connection on a runtime.
+#[derive(Debug)]
+pub struct TcpStream(Kind<tokio::net::TcpStream, Box<dyn Stream>>);
+
+impl TcpStream {
+    /// Connects to `HOST:PORT`.
+    pub async fn connect(address: &str) -> io::Result<TcpStream> {
+        Ok(TcpStream(match installed() {
+            None => Real(tokio::net::TcpStream::connect(address).await?),
+            Some(simulation) => Simulated(simulation.connect(parse(address)?).await?),
+        }))
+    }
+
+    /// The address of this end.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match &self.0 {
+            Real(stream) => stream.local_addr(),
+            Simulated(stream) => Ok(stream.addresses().0),
+        }
+    }
+
+    /// The address of the other end.
+    pub fn peer_addr(&self) -> io::Result<SocketAddr> {
+        match &self.0 {
+            Real(stream) => stream.peer_addr(),
+            Simulated(stream) => Ok(stream.addresses().1),
+        }
+    }
+
+    /// Sets options of the socket. A simulated one has none.
+    pub fn configure(&self, set: impl FnOnce(SockRef<'_>) -> io::Result<()>) -> io::Result<()> {
+        match &self.0 {
+            Real(stream) => set(SockRef::from(stream)),
+            Simulated(_) => Ok(()),
+        }
+    }
+
+    /// Sets whether short writes are sent at once.
+    pub fn set_nodelay(&self, is_on: bool) -> io::Result<()> {
+        self.configure(|socket| socket.set_tcp_nodelay(is_on))
+    }
+
+    /// Removes the connection from its runtime.
+    pub fn detach(self) -> io::Result<Detached> {
+        Ok(Detached(match self.0 {
+            Real(stream) => Real(stream.into_std()?),
+            Simulated(stream) => Simulated(stream),
+        }))
+    }
+
+    /// Moves the connection to the caller's runtime, for an owner that cannot give it up.
+    pub fn move_to_this_thread(&mut self) -> io::Result<()> {
+        if let Real(stream) = &mut self.0 {
+            let duplicate = stream.as_fd().try_clone_to_owned()?;
+            *stream = tokio::net::TcpStream::from_std(duplicate.into())?;
+        }
+        Ok(())
+    }
+
+    /// Waits for bytes, or until the other end has closed.
+    pub async fn readable(&self) -> io::Result<Ready> {
+        match &self.0 {
+            Real(stream) => stream.ready(Interest::READABLE).await,
+            Simulated(stream) => Ok(poll_fn(|context| stream.poll_readable(context)).await),
+        }
+    }
+
+    /// Reads without consuming.
+    pub async fn peek(&self, into: &mut [u8]) -> io::Result<usize> {
+        match &self.0 {
+            Real(stream) => stream.peek(into).await,
+            Simulated(stream) => {
+                self.readable().await?;
+                let mut into = ReadBuf::new(into);
+                stream.read(&mut into, true);
+                Ok(into.filled().len())
+            }
+        }
+    }
+
+    /// Returns the number of bytes that have arrived and have not been read.
+    pub fn unread_len(&self) -> u64 {
+        match &self.0 {
+            Real(stream) => rustix::io::ioctl_fionread(stream).unwrap_or(0),
+            Simulated(stream) => stream.unread_len() as u64,
+        }
+    }
+
+    /// Writes as much as possible without waiting, or fails with [`ErrorKind::WouldBlock`].
+    #[inline]
+    pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
+        match &self.0 {
+            Real(stream) => stream.try_write(bytes),
+            Simulated(stream) => try_write(&**stream, bytes),
+        }
+    }
+}
+
+impl AsyncRead for TcpStream {
+    #[inline]
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match &mut self.0 {
+            Real(stream) => Pin::new(stream).poll_read(context, into),
+            Simulated(stream) => {
+                ready!(stream.poll_readable(context));
+                stream.read(into, false);
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+}
+
+impl AsyncWrite for TcpStream {
+    #[inline]
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.0 {
+            Real(stream) => Pin::new(stream).poll_write(context, bytes),
+            Simulated(stream) => stream.poll_write(context, bytes),
+        }
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match &mut self.0 {
+            Real(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Simulated(stream) => {
+                let first = slices.iter().find(|slice| !slice.is_empty());
+                stream.poll_write(context, first.map_or(&[], |slice| slice))
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.0 {
+            Real(stream) => Pin::new(stream).poll_shutdown(context),
+            Simulated(stream) => {
+                stream.shut_down();
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+}
+
+/// A UDP socket, on which any thread sends without blocking.
+#[derive(Debug)]
+pub(crate) struct UdpSocket(Kind<std::net::UdpSocket, Arc<dyn Datagrams>>);
+
+impl UdpSocket {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+        if let Some(simulation) = installed() {
+            return Ok(UdpSocket(Simulated(simulation.bind(address)?)));
+        }
+
+        let socket = std::net::UdpSocket::bind(address)?;
+        socket.set_nonblocking(true)?;
+        Ok(UdpSocket(Real(socket)))
+    }
+
+    pub(crate) fn send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
+        match &self.0 {
+            Real(socket) => _ = socket.send_to(bytes, to)?,
+            Simulated(socket) => socket.send(bytes, to),
+        }
+        Ok(())
+    }
+
+    /// Returns a handle that receives on the caller's runtime.
+    pub(crate) fn receiver(&self) -> io::Result<UdpReceiver> {
+        Ok(UdpReceiver(match &self.0 {
+            Real(socket) => Real(tokio::net::UdpSocket::from_std(socket.try_clone()?)?),
+            Simulated(socket) => Simulated(socket.clone()),
+        }))
+    }
+}
+
+/// A [`UdpSocket`] on a runtime.
+pub(crate) struct UdpReceiver(Kind<tokio::net::UdpSocket, Arc<dyn Datagrams>>);
+
+impl UdpReceiver {
+    /// Receives one datagram, of which it discards what does not fit.
+    pub(crate) async fn recv(&self, mut into: &mut [u8]) -> io::Result<usize> {
+        match &self.0 {
+            Real(socket) => socket.recv(into).await,
+            Simulated(socket) => into.write(&poll_fn(|context| socket.poll_receive(context)).await),
+        }
+    }
+}
