@@ -74,6 +74,8 @@ pub const RANGE_TOMBSTONE_FORGOTTEN_EARLY: u8 = 105;
 pub const POSITION_NOT_COVERED: u8 = 31;
 /// Part of a batch becomes visible when the disk is full.
 pub const HALF_BATCH_VISIBLE: u8 = 32;
+/// The records of an atomic batch are spread over several groups.
+pub const BATCH_SPANS_GROUPS: u8 = 136;
 /// A durable entry is applied while its writer is still preparing it.
 pub const APPLIED_WHILE_PREPARED: u8 = 190;
 /// An entry at level `Memory` is applied while its writer is still preparing it.

@@ -132,14 +132,17 @@ pub enum Error {
         /// The message of the original error.
         reason: String,
     },
-    /// A record is too large.
-    #[error("a record of {size} bytes is over the limit of {size_max} bytes")]
+    /// A record or an atomic batch is too large.
+    #[error("a record or batch of {size} bytes is over the limit of {size_max} bytes")]
     TooLarge {
         /// The size of the payload, in bytes.
         size: usize,
         /// The largest allowed size, in bytes.
         size_max: usize,
     },
+    /// The log was truncated or reset during an iteration.
+    #[error("the log was truncated or reset while it was being read; start a new iterator")]
+    Truncated,
     /// An LSN has been trimmed or has not been written yet.
     #[error("position {lsn} is not in the log, which holds {first} to {last}")]
     OutOfRange {
@@ -214,6 +217,7 @@ impl Error {
             Error::TooLarge { size, size_max } => {
                 Error::TooLarge { size: *size, size_max: *size_max }
             }
+            Error::Truncated => Error::Truncated,
             Error::OutOfRange { lsn, first, last } => {
                 Error::OutOfRange { lsn: *lsn, first: *first, last: *last }
             }

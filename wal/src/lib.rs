@@ -1,33 +1,4 @@
-//! A write-ahead log: an ordered, durable, checksummed sequence of records on one disk.
-//!
-//! [`Wal::append`] assigns a record its log sequence number ([`Lsn`]), and [`Wal::wait`] returns
-//! once the record will survive a crash or a power cut. Concurrent writers share fsyncs (group
-//! commit).
-//!
-//! ```
-//! use strandline_disk::RealDisk;
-//! use strandline_wal::{Options, Wal};
-//! # let dir = std::env::temp_dir().join(format!("strandline-first-{}", std::process::id()));
-//! # let disk = std::sync::Arc::new(RealDisk::open(&dir, None)?);
-//! let (wal, _) = Wal::open(disk, &dir, Options::default())?;
-//! let last = wal.append(b"a record")?;
-//! wal.wait(last)?; // this record and all earlier ones are durable
-//!
-//! let mut reader = wal.reader(wal.first());
-//! while let Some(records) = reader.next_records()? {
-//!     for record in records.iter() {
-//!         let (position, record) = record.map_err(|error| error.to_string())?;
-//!         assert_eq!((position, record.payload), (last, &b"a record"[..]));
-//!     }
-//! }
-//! wal.trim(last); // allows whole segments up to here to be recycled
-//! wal.close()?; // dropping the last handle also closes, but ignores errors
-//! # std::fs::remove_dir_all(&dir)?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
-//! On a full disk, `append` fails before anything has changed, and succeeds again once there is
-//! space.
+#![doc = include_str!("../README.md")]
 //!
 //! An event loop opens the log with [`Options::events`] and calls [`Wal::pump`] whenever
 //! [`Wal::completion_fd`] is readable.
@@ -43,7 +14,7 @@
 //! |---|---|
 //! | `wal` | the public API |
 //! | `repair` | scrubbing, repair from another copy, offline check and salvage |
-//! | `read` | readers |
+//! | `read` | readers and iterators |
 //! | `driver` | the threads that commit, and the background worker |
 //! | `write` | the state machine of the write path, without I/O |
 //! | `recovery` | opening a log after a crash |
@@ -69,6 +40,7 @@ pub use format::watermark::WATERMARK_FILE;
 pub use format::{frame, parts, record};
 pub use options::Options;
 pub use read::follower::Follower;
+pub use read::iter::{Iter, TailIter};
 pub use read::reader::{Reader, Records};
 pub use recovery::{Recovery, Tail};
 pub use repair::dump::inspect_segment;

@@ -35,7 +35,7 @@ fn flipped_bit(seed: u64, family: Family) {
 
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(u8, u64, Checker, &str); 11] = [
+const CANARIES: [(u8, u64, Checker, &str); 12] = [
     (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, simulation, ""),
     (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 200, flipped_bit, "no error was reported"),
     (canary::SYNC_ERROR_IGNORED, 50, simulation, ""),
@@ -47,6 +47,7 @@ const CANARIES: [(u8, u64, Checker, &str); 11] = [
     (canary::HALF_BATCH_VISIBLE, 200, simulation, "leaves nothing behind"),
     (canary::WATERMARK_STANDS_STILL, 50, simulation, "hangs"),
     (canary::LATE_WRITES_NOT_AWAITED, 200, orphaned_writes, ""),
+    (canary::BATCH_SPANS_GROUPS, 200, simulation, "a batch is torn"),
 ];
 
 /// Runs a checker on its own thread, so that a hang can be detected.

@@ -408,7 +408,7 @@ impl Db {
         let Inner { wal, engine, .. } = &*self.inner;
         let mut then = Some(then);
         let mut append = || {
-            wal.append_then(payloads, |lsn| then.take().expect("it is accepted once")(Index(lsn.0)))
+            wal.append_each(payloads, |lsn| then.take().expect("it is accepted once")(Index(lsn.0)))
         };
 
         let mut appended = append();

@@ -5,7 +5,7 @@
 //! replaced atomically.
 //!
 //! ```text
-//! append(entries, flushed) -> Wal::append_then -> readable from memory at once
+//! append(entries, flushed) -> Wal::append_each -> readable from memory at once
 //!                                   |
 //!                             durable (a group, one sync for many callers)
 //!                                   +-> hook -> flushed.log_io_completed(Ok)

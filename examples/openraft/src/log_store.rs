@@ -185,7 +185,7 @@ where
         assert_eq!(position(first), wal.last().next(), "openraft leaves no hole in its log");
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &**payload).collect();
         let mut flushed = Some(flushed);
-        let lsn = wal.append_then(&slices, |lsn| {
+        let lsn = wal.append_each(&slices, |lsn| {
             let mut inner = self.shared.lock();
             let lsns = (position(first).0..=lsn.0).map(Lsn);
             inner.pending.extend(lsns.zip(payloads.iter().cloned()));

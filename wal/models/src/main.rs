@@ -13,6 +13,7 @@
 //! | reaping | Queued writes complete in any order, and leadership passes between threads. | 35, 36 |
 //! | prefix | Writes complete newest first, and some fail. | 39, 19 |
 //! | closing | One thread closes the log while another commits. | |
+//! | following | One thread follows the tail while another commits a batch and closes. | |
 
 mod disk;
 
@@ -134,7 +135,24 @@ const MODELS: &[Model] = &[
         work: close_or_commit,
         ..USUAL
     },
+    Model { name: "following: a batch", threads: 2, work: follow_or_commit, ..USUAL },
 ];
+
+/// The thread that follows the tail must get the whole batch, and then the end of the log.
+fn follow_or_commit(wal: &Wal, disk: &ModelDisk, thread: u8) {
+    if thread == 0 {
+        wal.append_all(&[&[1; GROUP], &[2; GROUP]]).expect("nothing fails");
+        return wal.close().expect("nothing fails");
+    }
+
+    let mut tail = wal.tail(Lsn(1));
+    for _ in 0..2 {
+        let (lsn, payload) = tail.next().expect("a record follows").expect("nothing fails");
+        assert_eq!(wal.durable(), Lsn(2), "a batch is durable as a whole");
+        disk.acknowledged(lsn, &payload);
+    }
+    assert!(tail.next().is_none(), "the log is closed");
+}
 
 /// One thread requests durability without waiting, which makes another thread the leader.
 fn commit_or_ask(wal: &Wal, disk: &ModelDisk, thread: u8) {
@@ -170,7 +188,7 @@ fn commit_large(wal: &Wal, disk: &ModelDisk, thread: u8) {
 fn reserve(wal: &Wal, disk: &ModelDisk, thread: u8) {
     let payloads: Vec<_> = (0..3).map(|number| vec![16 * thread + number; 2000]).collect();
     let batch: Vec<_> = payloads.iter().map(Vec::as_slice).collect();
-    let last = wal.append_all(&batch).expect("nothing fails");
+    let last = wal.append_each(&batch, |_| ()).expect("nothing fails");
     wal.wait(last).expect("nothing fails");
     for (payload, lsn) in payloads.iter().rev().zip((1..=last.0).rev()) {
         disk.acknowledged(Lsn(lsn), payload);

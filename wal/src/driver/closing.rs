@@ -200,6 +200,7 @@ impl Shared {
         state.core.close();
         state.worker.detach();
         state.watermark.detach();
+        state.committer = None;
         let waiters = state.waiters.take_all();
         drop(state);
         waiters.wake(WakeReason::Retry);

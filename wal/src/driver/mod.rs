@@ -11,17 +11,20 @@ pub(crate) mod scrub_state;
 mod throttle;
 mod truncation;
 mod waiters;
+mod watch;
 mod watermark;
 mod worker;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use strandline_disk::pool::Job;
 use strandline_disk::{Disk, Lock, WriteQueue};
 
 use self::preallocation::Preallocator;
 use self::scrub_state::{ScrubCursor, ScrubState};
 use self::waiters::Waiters;
+pub(crate) use self::watch::Watch;
 use self::watermark::WatermarkSaver;
 use self::worker::WorkerLink;
 use crate::recovery::{self, Recovery};
@@ -60,6 +63,8 @@ pub(crate) struct State {
     pub waiters: Waiters,
     worker: WorkerLink,
     watermark: WatermarkSaver,
+    /// The job that commits for async tasks, once one has waited.
+    committer: Option<Job>,
     /// The bytes of records that the disk's I/O budget has been told about.
     reported_bytes: u64,
     /// Whether a non-blocking caller must be woken when a segment becomes available.
@@ -92,6 +97,7 @@ impl Shared {
             core: Core::new(options, depth_max, recovered, disk.now()),
             waiters: Waiters::new(recovery.last),
             worker: WorkerLink::default(),
+            committer: None,
             reported_bytes: 0,
             loop_awaits_segment: false,
         };

@@ -2,6 +2,7 @@
 
 use super::Shared;
 use super::closing::HEADER_ATTEMPTS;
+use super::waiters::WakeReason;
 use crate::{Error, Lsn, Result};
 
 impl Shared {
@@ -11,8 +12,9 @@ impl Shared {
         let _layout = self.lock_layout();
         let mut state = self.lock_quiescent()?;
         state.core.truncate(last)?;
-        state.waiters.rewind_to_at_most(last);
+        let tasks = state.waiters.rewind_to_at_most(last);
         drop(state);
+        tasks.wake(WakeReason::Retry);
         self.forget_findings_after(last);
         Ok(())
     }
@@ -55,8 +57,9 @@ impl Shared {
                 continue;
             };
 
-            state.waiters.rewind_to(last);
+            let tasks = state.waiters.rewind_to(last);
             drop(state);
+            tasks.wake(WakeReason::Retry);
             old.extend(sealed);
             self.forget_findings_after(last);
 

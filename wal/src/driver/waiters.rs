@@ -1,4 +1,4 @@
-//! The threads that wait for records to become durable.
+//! The threads and tasks that wait for records to become durable.
 //!
 //! A thread is woken either because its record is acknowledged, in which case it returns without
 //! taking the lock, or because it must check the state again. The second happens when the log has
@@ -20,8 +20,9 @@
 //! The thread that removes an entry from a list wakes it exactly once, after releasing the lock.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::task::Waker;
 
 use strandline_disk::canary;
 
@@ -143,11 +144,15 @@ struct GroupWaiters {
     waiter: Option<Arc<SharedWaiter>>,
 }
 
+/// The LSN that a task waits for, and a number that tells it from other such tasks.
+pub(crate) type TaskKey = (Lsn, u64);
+
 /// Waiters that have been removed from their lists and must be woken.
 #[derive(Default)]
 pub(crate) struct WakeList {
     waiters: Vec<Arc<Waiter>>,
     shared: Vec<Arc<SharedWaiter>>,
+    tasks: Vec<Waker>,
 }
 
 impl WakeList {
@@ -155,6 +160,9 @@ impl WakeList {
     pub(crate) fn wake(self, reason: WakeReason) {
         self.waiters.iter().for_each(|waiter| waiter.wake(reason));
         self.shared.iter().for_each(|waiter| waiter.wake(reason));
+        for task in self.tasks {
+            task.wake();
+        }
     }
 }
 
@@ -165,6 +173,9 @@ pub(crate) struct Waiters {
     positions: VecDeque<(Lsn, Arc<Waiter>)>,
     /// The remaining threads of each group, in LSN order.
     shared: VecDeque<GroupWaiters>,
+    /// The tasks that [watch](super::watch) an LSN. They never lead.
+    tasks: BTreeMap<TaskKey, Waker>,
+    tasks_added: u64,
     /// Threads parked in [`Wal::lead`](crate::Wal::lead).
     leaders: Vec<Arc<Waiter>>,
     /// How often the threads in [`Wal::lead`](crate::Wal::lead) have been asked to return.
@@ -191,15 +202,38 @@ impl Waiters {
         Self { acknowledged, ..Self::default() }
     }
 
-    /// Follows a truncation.
-    pub(crate) fn rewind_to_at_most(&mut self, last: Lsn) {
-        self.rewind_to(self.acknowledged.min(last));
+    /// Follows a truncation, and removes all tasks.
+    pub(crate) fn rewind_to_at_most(&mut self, last: Lsn) -> WakeList {
+        self.rewind_to(self.acknowledged.min(last))
     }
 
-    /// Follows a reset.
-    pub(crate) fn rewind_to(&mut self, last: Lsn) {
+    /// Follows a reset, and removes all tasks.
+    pub(crate) fn rewind_to(&mut self, last: Lsn) -> WakeList {
         self.acknowledged = last;
         self.rewinds += 1;
+        WakeList { tasks: self.take_tasks(Lsn(u64::MAX)), ..WakeList::default() }
+    }
+
+    /// Registers a task as waiting for `lsn`.
+    pub(crate) fn add_task(&mut self, lsn: Lsn, waker: Waker) -> TaskKey {
+        self.tasks_added += 1;
+        let key = (lsn, self.tasks_added);
+        self.tasks.insert(key, waker);
+        key
+    }
+
+    /// Removes a task, unless it has been woken.
+    pub(crate) fn remove_task(&mut self, key: TaskKey) -> Option<Waker> {
+        self.tasks.remove(&key)
+    }
+
+    /// Removes the tasks that wait for `lsn` or less.
+    fn take_tasks(&mut self, lsn: Lsn) -> Vec<Waker> {
+        let mut tasks = Vec::new();
+        while let Some(task) = self.tasks.first_entry().filter(|task| task.key().0 <= lsn) {
+            tasks.push(task.remove());
+        }
+        tasks
     }
 
     /// Registers the calling thread as available to lead.
@@ -249,13 +283,14 @@ impl Waiters {
         WakeList {
             waiters: waiting.chain(self.leaders.drain(..)).collect(),
             shared: self.shared.drain(..).filter_map(|entry| entry.waiter).collect(),
+            tasks: self.take_tasks(Lsn(u64::MAX)),
         }
     }
 
     /// Removes the waiters whose records are acknowledged.
     pub(crate) fn take_acknowledged(&mut self) -> WakeList {
         // A fast path for event loops, which come here on every iteration and have no waiters.
-        if self.positions.is_empty() && self.shared.is_empty() {
+        if self.positions.is_empty() && self.shared.is_empty() && self.tasks.is_empty() {
             return WakeList::default();
         }
         let acknowledged = self.acknowledged;
@@ -264,6 +299,7 @@ impl Waiters {
         WakeList {
             waiters: self.positions.drain(..count).map(|(_, waiter)| waiter).collect(),
             shared: self.shared.drain(..shared).filter_map(|entry| entry.waiter).collect(),
+            tasks: self.take_tasks(acknowledged),
         }
     }
 

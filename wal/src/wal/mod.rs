@@ -4,39 +4,21 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk};
+use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk, RealDisk, canary};
 
 use crate::driver::Shared;
 use crate::format::frame::GROUP_HEADER_LEN;
 use crate::format::group::{FramedRecord, PendingGroup};
 use crate::format::record::{self, Kind, Record};
-use crate::write::Append;
+use crate::write::{Append, Atomicity};
 use crate::{
-    Corruption, DurableHook, Error, Lsn, Options, Reader, Recovery, Repaired, Result, Scrub, Stats,
-    repair,
+    Corruption, DurableHook, Error, Iter, Lsn, Options, Reader, Recovery, Repaired, Result, Scrub,
+    Stats, TailIter, repair,
 };
 
 /// A write-ahead log in one directory. Cloning the handle is cheap, and clones share the log.
 ///
-/// ```
-/// use strandline_disk::RealDisk;
-/// use strandline_wal::{Options, Wal};
-/// use std::sync::Arc;
-///
-/// let dir = std::env::temp_dir().join(format!("strandline-doc-{}", std::process::id()));
-/// std::fs::create_dir_all(&dir)?;
-/// let disk = Arc::new(RealDisk::open(&dir, None)?);
-/// let (wal, _recovery) = Wal::open(disk, &dir, Options::default())?;
-/// let lsn = wal.append(b"never lost")?;
-/// wal.wait(lsn)?; // the record is durable now
-/// let records = wal.reader(lsn).next_records()?.expect("it is durable");
-/// for record in records.iter() {
-///     assert_eq!(record.expect("checked when read").1.payload, b"never lost");
-/// }
-/// wal.close()?;
-/// # std::fs::remove_dir_all(&dir)?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// The [crate documentation](crate) has an example.
 #[derive(Clone)]
 pub struct Wal {
     pub(crate) shared: Arc<Shared>,
@@ -56,7 +38,17 @@ impl Drop for CloseOnDrop {
 /// Opening, appending and reading.
 impl Wal {
     /// Opens the log in `dir` and recovers it after a crash. Creates the directory and an empty log
-    /// if they do not exist.
+    /// if they do not exist. A few trial writes choose the sync method.
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Wal::open).
+    pub fn open_dir(dir: impl AsRef<Path>, options: Options) -> Result<(Wal, Recovery)> {
+        let dir = dir.as_ref();
+        Wal::open(Arc::new(RealDisk::open(dir, None)?), dir, options)
+    }
+
+    /// Like [`open_dir`](Wal::open_dir), on a given disk, such as a simulated one.
     ///
     /// # Errors
     ///
@@ -97,22 +89,29 @@ impl Wal {
         self.append_all(&[payload])
     }
 
-    /// Appends all of the records at consecutive LSNs, or none of them. Returns the last LSN.
+    /// Appends an atomic batch of records at consecutive LSNs, and returns the last LSN.
+    ///
+    /// The records become durable and readable together, and a crash leaves all of them or none.
+    /// The log does not store where a batch ends, so [`truncate`](Wal::truncate) cuts one if it is
+    /// given an LSN inside it.
     ///
     /// # Errors
     ///
-    /// As for [`append`](Wal::append).
+    /// As for [`append`](Wal::append). The batch may take as much space as the [largest
+    /// record](Options::payload_len_max). Each record adds a header of 12 bytes.
     ///
     /// # Panics
     ///
     /// If `payloads` is empty.
     pub fn append_all(&self, payloads: &[&[u8]]) -> Result<Lsn> {
-        self.append_then(payloads, |_| ())
+        self.shared.append(self.frame(payloads, Atomicity::Batch)?, |_| ())
     }
 
-    /// Like [`append_all`](Wal::append_all), and calls `then` with the last LSN before any other
-    /// thread can append or see the records become durable. `then` runs under the log's lock and
-    /// must not call the log.
+    /// Appends independent records at consecutive LSNs, and returns the last LSN. Their total size
+    /// has no limit, but a crash may leave only the first few of them.
+    ///
+    /// Calls `then` with the last LSN before any other thread can append or see the records become
+    /// durable. `then` runs under the log's lock and must not call the log.
     ///
     /// # Errors
     ///
@@ -121,23 +120,32 @@ impl Wal {
     /// # Panics
     ///
     /// If `payloads` is empty.
-    pub fn append_then(&self, payloads: &[&[u8]], then: impl FnOnce(Lsn)) -> Result<Lsn> {
-        self.shared.append(self.frame(payloads)?, then)
+    pub fn append_each(&self, payloads: &[&[u8]], then: impl FnOnce(Lsn)) -> Result<Lsn> {
+        self.shared.append(self.frame(payloads, Atomicity::Record)?, then)
     }
 
     /// Does the part of an append that needs no lock: checks the sizes and computes the checksums.
-    fn frame<'a>(&self, payloads: &[&'a [u8]]) -> Result<Append<'a>> {
+    fn frame<'a>(&self, payloads: &[&'a [u8]], atomicity: Atomicity) -> Result<Append<'a>> {
         assert!(!payloads.is_empty(), "an append has at least one record");
         let limits = self.shared.limits;
         let size_max = limits.payload_len_max;
         if let Some(payload) = payloads.iter().find(|payload| payload.len() > size_max) {
             return Err(Error::TooLarge { size: payload.len(), size_max });
         }
+
         let len = payloads.iter().map(|payload| record::len(payload.len())).sum();
-        if !limits.is_whole(payloads.len(), len) {
-            let framed = payloads.iter().map(|payload| FramedRecord::new(Kind::ENTRY, payload));
-            return Ok(Append::Shared(framed.collect()));
+        let is_batch = atomicity == Atomicity::Batch;
+        if is_batch && len > record::len(size_max) {
+            return Err(Error::TooLarge { size: len, size_max: record::len(size_max) });
         }
+
+        let is_kept_together = is_batch && !canary::is_on(canary::BATCH_SPANS_GROUPS);
+        let together = if is_kept_together { payloads.len() } else { 1 };
+        if !limits.is_whole(len, together < payloads.len()) {
+            let framed = payloads.iter().map(|payload| FramedRecord::new(Kind::ENTRY, payload));
+            return Ok(Append::Shared { records: framed.collect(), together });
+        }
+
         let len = (GROUP_HEADER_LEN + len).next_multiple_of(ALIGNMENT_MAX);
         let buffer = self.shared.lock().core.pooled_buffer(len);
         let buffer = buffer.unwrap_or_else(|| Buffer::with_capacity(len));
@@ -155,6 +163,17 @@ impl Wal {
     /// if `lsn` has not been appended.
     pub fn wait(&self, lsn: Lsn) -> Result<()> {
         self.shared.wait(lsn)
+    }
+
+    /// Like [`wait`](Wal::wait), as a future for any executor. A thread of the
+    /// [pool](strandline_disk::pool) performs the write, even if the future is dropped.
+    ///
+    /// # Errors
+    ///
+    /// As for [`wait`](Wal::wait), and [`Error::Io`] if no thread can be started.
+    pub fn wait_async(&self, lsn: Lsn) -> impl Future<Output = Result<()>> + use<> {
+        let watch = self.shared.commit_in_background(lsn);
+        async { watch?.await }
     }
 
     /// Waits until all records appended so far are durable.
@@ -187,7 +206,23 @@ impl Wal {
         self.shared.lock().core.first()
     }
 
-    /// Returns a reader that starts at `from`.
+    /// Iterates over the durable records from `from` on, with their LSNs.
+    ///
+    /// An error ends the iteration. It is [`Error::Truncated`] after any call of
+    /// [`truncate`](Wal::truncate) or [`reset`](Wal::reset), or one of [`Reader::next_records`].
+    pub fn iter(&self, from: Lsn) -> Iter {
+        Iter::new(self.shared.clone(), from)
+    }
+
+    /// Like [`iter`](Wal::iter), but waits at the end for more records to become durable.
+    ///
+    /// The iterator does not keep the log open. It ends once the log is closed, with
+    /// [`Error::Closed`] if that leaves records unread. A failed log yields [`Error::Poisoned`].
+    pub fn tail(&self, from: Lsn) -> TailIter {
+        TailIter(self.iter(from))
+    }
+
+    /// Returns a reader that starts at `from`. Unlike [`iter`](Wal::iter), it copies no payload.
     pub fn reader(&self, from: Lsn) -> Reader {
         Reader::new(self.shared.clone(), from)
     }
@@ -253,7 +288,21 @@ impl Wal {
     ///
     /// If `payloads` is empty.
     pub fn try_append_all(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
-        self.shared.try_append(self.frame(payloads)?)
+        self.shared.try_append(self.frame(payloads, Atomicity::Batch)?)
+    }
+
+    /// Like [`try_append_all`](Wal::try_append_all), for independent records as in
+    /// [`append_each`](Wal::append_each).
+    ///
+    /// # Errors
+    ///
+    /// As for [`append`](Wal::append).
+    ///
+    /// # Panics
+    ///
+    /// If `payloads` is empty.
+    pub fn try_append_each(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
+        self.shared.try_append(self.frame(payloads, Atomicity::Record)?)
     }
 
     /// Whether [`try_append_all`](Wal::try_append_all) would find segments for `count` records of

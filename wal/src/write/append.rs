@@ -1,4 +1,7 @@
 //! Records on their way into the log. An append is accepted completely or not at all.
+//!
+//! A group has one checksum, and is written, rewritten and recovered as a whole. A batch is
+//! therefore made atomic by keeping it in one group, which needs no mark on the disk.
 
 use crate::format::frame::GROUP_HEADER_LEN;
 use crate::format::group::{FramedRecord, PendingGroup};
@@ -15,10 +18,23 @@ pub(crate) enum Refused {
     Error(Error),
 }
 
+/// What a crash leaves either complete or not at all.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Atomicity {
+    /// Each record. The append may span groups and segments.
+    Record,
+    /// The whole append.
+    Batch,
+}
+
 /// The records of one append, with their checksums already computed.
 pub(crate) enum Append<'a> {
     /// Small records that share a group with other appends. They are copied under the log's lock.
-    Shared(Vec<FramedRecord<'a>>),
+    Shared {
+        records: Vec<FramedRecord<'a>>,
+        /// How many consecutive records must stay in one group.
+        together: usize,
+    },
     /// Records large enough for a group of their own, which is built before the lock is taken. It
     /// is `None` once the log has accepted the group.
     Whole(Option<PendingGroup>),
@@ -28,10 +44,15 @@ impl Append<'_> {
     /// The total size of the records, in bytes.
     pub(super) fn len(&self) -> usize {
         match self {
-            Append::Shared(records) => records.iter().map(FramedRecord::len).sum(),
+            Append::Shared { records, .. } => total_len(records),
             Append::Whole(group) => group.as_ref().map_or(0, PendingGroup::records_len),
         }
     }
+}
+
+/// The size of these records in a group, in bytes.
+pub(super) fn total_len(records: &[FramedRecord<'_>]) -> usize {
+    records.iter().map(FramedRecord::len).sum()
 }
 
 /// The size limits of an append, which can be checked without the log's lock.
@@ -55,10 +76,10 @@ impl AppendLimits {
         }
     }
 
-    /// Whether `count` records of `len` bytes in total get a group of their own, because two such
-    /// appends could not share one.
-    pub(crate) fn is_whole(&self, count: usize, len: usize) -> bool {
+    /// Whether records of `len` bytes in total get a group of their own, because two such appends
+    /// could not share one.
+    pub(crate) fn is_whole(&self, len: usize, may_split: bool) -> bool {
         len > self.group_size_max / 2
-            && (count == 1 || GROUP_HEADER_LEN + len <= self.group_len_max)
+            && (!may_split || GROUP_HEADER_LEN + len <= self.group_len_max)
     }
 }

@@ -286,23 +286,23 @@ impl Core {
 
         self.try_finish_resize();
         let is_unchecked =
-            canary::is_on(canary::HALF_BATCH_VISIBLE) && matches!(append, Append::Shared(_));
+            canary::is_on(canary::HALF_BATCH_VISIBLE) && matches!(append, Append::Shared { .. });
         match self.pending.segments_needed(append) {
             Some(count) if count == 0 || count <= self.segments_available() || is_unchecked => {}
             needed => return Err(self.refuse(append.len(), needed)),
         }
 
         match append {
-            Append::Shared(records) => {
-                for record in records {
+            Append::Shared { records, together } => {
+                for run in records.chunks(*together) {
                     if is_unchecked
                         && self.segments_available() == 0
-                        && self.pending.needs_segment_for(record)
+                        && self.pending.needs_segment_for(run)
                     {
                         return Err(self.refuse(0, Some(1)));
                     }
-                    self.lsns.last = self.lsns.last.next();
-                    self.pending.push(record, self.lsns.last, &mut self.buffers);
+                    self.pending.push(run, self.lsns.last.next(), &mut self.buffers);
+                    self.lsns.last.0 += run.len() as u64;
                 }
             }
             Append::Whole(group) => {

@@ -13,4 +13,4 @@ mod plan;
 mod retry;
 
 pub(crate) use self::core::Core;
-pub(crate) use append::{Append, AppendLimits, Refused};
+pub(crate) use append::{Append, AppendLimits, Atomicity, Refused};

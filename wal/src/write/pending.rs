@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::append::Append;
+use super::append::{Append, total_len};
 use super::cache::BufferPool;
 use super::plan::{Placement, Plan};
 use crate::Lsn;
@@ -65,13 +65,14 @@ impl PendingGroups {
         self.iter().filter(|group| group.new_segment).count()
     }
 
-    /// How many further segments `append` needs. `None` if a segment is too small for one of its
-    /// records.
+    /// How many further segments `append` needs. `None` if a segment is too small for records
+    /// that must stay together.
     pub(super) fn segments_needed(&self, append: &Append<'_>) -> Option<usize> {
         match append {
-            Append::Shared(records) => {
+            Append::Shared { records, together } => {
                 let mut trial = self.plan.clone();
-                records.iter().map(|record| segments_to_place(&mut trial, record.len())).sum()
+                let runs = records.chunks(*together);
+                runs.map(|run| segments_to_place(&mut trial, total_len(run))).sum()
             }
             Append::Whole(_) => self.segments_for_group(append.len()),
         }
@@ -84,14 +85,20 @@ impl PendingGroups {
         segments_to_place(&mut trial, len)
     }
 
-    /// Whether `record` would start a new segment.
-    pub(super) fn needs_segment_for(&self, record: &FramedRecord<'_>) -> bool {
-        self.plan.clone().place(record.len()) == Placement::NewSegment
+    /// Whether `records` would start a new segment.
+    pub(super) fn needs_segment_for(&self, records: &[FramedRecord<'_>]) -> bool {
+        self.plan.clone().place(total_len(records)) == Placement::NewSegment
     }
 
-    /// Adds a record with the LSN `lsn`.
-    pub(super) fn push(&mut self, record: &FramedRecord<'_>, lsn: Lsn, buffers: &mut BufferPool) {
-        let placement = self.plan.place(record.len());
+    /// Adds records to one group. The first has the LSN `lsn`.
+    pub(super) fn push(
+        &mut self,
+        records: &[FramedRecord<'_>],
+        lsn: Lsn,
+        buffers: &mut BufferPool,
+    ) {
+        let len = total_len(records);
+        let placement = self.plan.place(len);
         if placement != Placement::Extend {
             self.full.extend(self.filling.take());
         }
@@ -99,8 +106,10 @@ impl PendingGroups {
             let new_segment = placement == Placement::NewSegment;
             PendingGroup::new(buffers.take(BUFFER_CAPACITY), lsn, new_segment)
         });
-        filling.push(record);
-        self.size += record.len();
+        for record in records {
+            filling.push(record);
+        }
+        self.size += len;
     }
 
     /// Adds a group that was built outside the lock. It becomes the group being filled.

@@ -183,7 +183,7 @@ impl Log {
     /// Appends all of the entries or none.
     pub(crate) fn append(&mut self, payloads: &[Bytes]) -> Result<Appended> {
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
-        match self.db.log().try_append_all(&slices) {
+        match self.db.log().try_append_each(&slices) {
             Ok(Some(_)) => {}
             Ok(None) => return Ok(Appended::Wait),
             Err(error) if error.is_full() => {

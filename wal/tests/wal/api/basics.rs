@@ -15,7 +15,7 @@ fn options() -> Options {
 }
 
 fn reopen(dir: &TempDir) -> Wal {
-    open_real(dir.path(), options()).unwrap().0
+    Wal::open_dir(dir.path(), options()).unwrap().0
 }
 
 fn create_real() -> (TempDir, Wal) {
@@ -61,7 +61,7 @@ fn a_log_that_was_not_closed_is_recovered_completely() {
     let parent = tempfile::tempdir().unwrap();
     let [dir, gone] = ["log", "gone"].map(|name| parent.path().join(name));
     for round in 0..5 {
-        let (wal, recovery) = open_real(&dir, options()).unwrap();
+        let (wal, recovery) = Wal::open_dir(&dir, options()).unwrap();
         assert_eq!((recovery.tail, DATA.read(&wal, 1).unwrap()), (Tail::Clean, 200 * round));
         for _ in 0..200 {
             DATA.append(&wal, 1).unwrap();
@@ -121,7 +121,7 @@ fn a_lagging_reader_sees_every_record_intact() {
     let dir = tempfile::tempdir().unwrap();
     let options =
         Options { segment_size: 32 << 20, preallocated_segments: 1, ..Options::default() };
-    let (wal, _) = open_real(dir.path(), options).unwrap();
+    let (wal, _) = Wal::open_dir(dir.path(), options).unwrap();
 
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -149,7 +149,7 @@ fn records_outlive_their_reader_their_segment_and_their_log() {
     for change in ["trim", "truncate", "reset", "close", "trim and close"] {
         let _case = Case(change.into());
         let dir = tempfile::tempdir().unwrap();
-        let open = || open_real(dir.path(), fixed_size(64 << 10)).unwrap().0;
+        let open = || Wal::open_dir(dir.path(), fixed_size(64 << 10)).unwrap().0;
         // Reopening makes the reader use the file instead of the recent groups in memory.
         DATA.write(&open(), 32);
         let mut wal = open();
@@ -201,7 +201,7 @@ fn truncation_is_permanent() {
 #[test]
 fn a_directory_cannot_be_opened_twice() {
     let (dir, wal) = create_real();
-    assert!(matches!(open_real(dir.path(), options()), Err(Error::Locked { .. })));
+    assert!(matches!(Wal::open_dir(dir.path(), options()), Err(Error::Locked { .. })));
     drop(wal);
     reopen(&dir);
 }
@@ -213,7 +213,8 @@ fn invalid_requests_change_nothing() {
     assert!(matches!(wal.wait(Lsn(1)), Err(Error::OutOfRange { .. })));
     assert_eq!(wal.last(), Lsn(0));
 
-    let refused = open_real(&dir.path().join("other"), Options { segment_size: 5000, ..options() });
+    let refused =
+        Wal::open_dir(&dir.path().join("other"), Options { segment_size: 5000, ..options() });
     assert!(matches!(refused, Err(Error::InvalidOption { .. })));
 }
 

@@ -37,7 +37,7 @@ fn large_and_small_appends_keep_their_order() {
     for lens in batches.iter().cycle().take(40) {
         let first = expected.len();
         expected.extend(lens.iter().zip(first..).map(|(len, number)| payload(number, *len)));
-        let last = append_all(&wal, &expected[first..]).unwrap();
+        let last = append_each(&wal, &expected[first..]).unwrap();
         assert_eq!(last, Lsn(u64::try_from(expected.len()).unwrap()));
         if expected.len() % 3 == 0 {
             wal.wait(last).unwrap();

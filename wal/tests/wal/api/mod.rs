@@ -3,6 +3,7 @@
 mod basics;
 mod closing;
 mod early_completion;
+mod following;
 mod full_disk;
 mod large_appends;
 mod many_logs;

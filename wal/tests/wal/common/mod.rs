@@ -66,11 +66,6 @@ pub(crate) fn create(seed: u64, options: Options) -> (Arc<SimulatedDisk>, Wal) {
     (disk, wal)
 }
 
-/// Opens the log in the directory `dir` of the real disk.
-pub(crate) fn open_real(dir: &Path, options: Options) -> Result<(Wal, Recovery)> {
-    Wal::open(Arc::new(RealDisk::open(dir, None)?), dir, options)
-}
-
 /// Asserts that the log does not open because it is corrupt, and returns the file and the offset.
 #[track_caller]
 pub(crate) fn assert_corrupt(disk: &SimulatedDisk, options: Options) -> (PathBuf, u64) {

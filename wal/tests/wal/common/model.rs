@@ -4,6 +4,7 @@
 //! that includes every acknowledged one. If a truncation was not durable yet, it may hold a prefix
 //! of the log before the truncation instead, but never a mixture of the two. Everything that a
 //! recovery returned must survive the next power cut, even if nothing was written in between.
+//! Neither a recovery nor a reader may stop inside an atomic batch.
 //!
 //! The seeded workload in `workload.rs` and the fuzz target `log_model` choose the operations and
 //! inject the faults. The fuzz crate compiles this file too, so it uses no other test helper.
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
+use strandline_wal::record::RECORD_HEADER_LEN;
 use strandline_wal::{Error, Lsn, Options, Reader, Result, Wal};
 
 const DIR: &str = "/log";
@@ -76,11 +78,20 @@ struct Expected {
     fork: usize,
     /// The position up to which records may have been trimmed.
     trimmed: usize,
+    /// The records that are followed by another one of the same atomic batch.
+    continued: Vec<Payload>,
 }
 
 impl Expected {
     fn current(&self) -> &[Payload] {
         self.branches.last().expect("there is a current branch")
+    }
+
+    fn assert_batch_ends_at(&self, position: usize) {
+        if let Some(last) = self.current()[..position].last() {
+            let is_torn = self.continued.iter().any(|record| Rc::ptr_eq(record, last));
+            assert!(!is_torn, "a batch is torn after LSN {position}");
+        }
     }
 
     /// Marks records as durable. A truncation before them can no longer be undone by a crash.
@@ -94,6 +105,9 @@ impl Expected {
     fn truncate(&mut self, position: usize) {
         if position < self.current().len() {
             let kept = self.current()[..position].to_vec();
+            if let Some(last) = kept.last() {
+                self.continued.retain(|record| !Rc::ptr_eq(record, last));
+            }
             self.branches.push(kept);
             self.fork = if self.branches.len() > 2 { self.fork.min(position) } else { position };
             self.acknowledged = self.acknowledged.min(position);
@@ -121,6 +135,7 @@ impl Expected {
             self.fork = 0;
         }
         self.branches.push(branch);
+        self.assert_batch_ends_at(last);
         // Every record that recovery returned must survive the next power cut.
         self.acknowledged = last;
     }
@@ -158,10 +173,20 @@ impl Model {
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
         let is_too_large = lens.iter().any(|len| *len > self.options.payload_len_max());
 
-        let error = match self.wal().append_all(&slices) {
+        // About half of the batches that are certain to fit are atomic.
+        let len: usize = lens.iter().map(|len| RECORD_HEADER_LEN + len).sum();
+        let is_atomic = len.is_multiple_of(2) && len <= self.options.payload_len_max();
+        let wal = self.wal();
+        let appended =
+            if is_atomic { wal.append_all(&slices) } else { wal.append_each(&slices, |_| ()) };
+
+        let error = match appended {
             Ok(last) => {
                 assert!(!is_too_large, "an oversized record was accepted");
                 assert_eq!(position(last), self.last() + lens.len(), "positions are dense");
+                if is_atomic {
+                    self.expected.continued.extend_from_slice(&payloads[..lens.len() - 1]);
+                }
                 let current = self.expected.branches.last_mut();
                 current.expect("there is a current branch").extend(payloads);
                 return Ok(());
@@ -259,6 +284,7 @@ impl Model {
             next += 1;
         }
         assert_eq!(position(reader.next_lsn()), next, "the reader's position is wrong");
+        self.expected.assert_batch_ends_at(next - 1);
         Ok(())
     }
 
@@ -282,8 +308,13 @@ impl Model {
 impl Model {
     /// Starts with an empty disk, on which the log has not been opened yet.
     pub(crate) fn new(disk: Arc<SimulatedDisk>, options: Options) -> Model {
-        let expected =
-            Expected { branches: vec![Vec::new()], acknowledged: 0, fork: 0, trimmed: 0 };
+        let expected = Expected {
+            branches: vec![Vec::new()],
+            acknowledged: 0,
+            fork: 0,
+            trimmed: 0,
+            continued: Vec::new(),
+        };
         let payloads = Random::new(0);
         Model { disk, options, wal: None, reader: None, expected, payloads, settled_faults: 0 }
     }

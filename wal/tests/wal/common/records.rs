@@ -21,19 +21,19 @@ pub(crate) fn write(wal: &Wal, payload: &[u8]) -> Lsn {
     commit(wal, payload).unwrap()
 }
 
-/// Appends `payloads` as one batch, without waiting.
-pub(crate) fn append_all(wal: &Wal, payloads: &[Vec<u8>]) -> Result<Lsn> {
-    wal.append_all(&payloads.iter().map(Vec::as_slice).collect::<Vec<_>>())
+/// Appends `payloads` in one call, without waiting.
+pub(crate) fn append_each(wal: &Wal, payloads: &[Vec<u8>]) -> Result<Lsn> {
+    wal.append_each(&payloads.iter().map(Vec::as_slice).collect::<Vec<_>>(), |_| ())
 }
 
 /// Appends a batch with the blocking call, or else by pumping the log until the other one succeeds.
 pub(crate) fn append_by(wal: &Wal, payloads: &[&[u8]], is_blocking: bool) -> Lsn {
     if is_blocking {
-        return wal.append_all(payloads).unwrap();
+        return wal.append_each(payloads, |_| ()).unwrap();
     }
 
     super::wait_until("the append is accepted", || {
-        let is_accepted = wal.try_append_all(payloads).unwrap().is_some();
+        let is_accepted = wal.try_append_each(payloads).unwrap().is_some();
         wal.pump().unwrap();
         is_accepted
     });
@@ -122,7 +122,7 @@ impl Series {
 
     /// Appends the next `count` records as one batch, without waiting.
     pub(crate) fn append(self, wal: &Wal, count: usize) -> Result<Lsn> {
-        append_all(wal, &(wal.last().0 + 1..).take(count).map(self.0).collect::<Vec<_>>())
+        append_each(wal, &(wal.last().0 + 1..).take(count).map(self.0).collect::<Vec<_>>())
     }
 
     /// Appends the next record unless that would block.

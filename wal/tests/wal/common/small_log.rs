@@ -43,7 +43,7 @@ pub(crate) fn written(end: End) -> Log {
     let (disk, wal) = create(1, small());
     let append = |count: usize, turn: u8| {
         let payloads = (wal.last().0 + 1..).take(count).map(|lsn| payload(lsn, turn));
-        wal.wait(append_all(&wal, &payloads.collect::<Vec<_>>()).unwrap()).unwrap();
+        wal.wait(append_each(&wal, &payloads.collect::<Vec<_>>()).unwrap()).unwrap();
     };
 
     // Fill the first segment. It is later trimmed and recycled as the last one.

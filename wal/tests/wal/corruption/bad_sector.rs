@@ -104,7 +104,7 @@ fn a_transient_read_error_is_retried() {
 #[test]
 fn a_segment_that_is_truncated_under_its_reader_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let wal = written(|| open_real(dir.path(), options()).unwrap().0);
+    let wal = written(|| Wal::open_dir(dir.path(), options()).unwrap().0);
     let segment = second_segment(&wal);
     let mut paths = (1..).map(|id| dir.path().join(segment_path(id).file_name().unwrap()));
     let path = paths.find(|path| sequence_of(&std::fs::read(path).unwrap()) == 2).unwrap();

@@ -49,7 +49,7 @@ fn tolerate<T>(result: Result<T>) -> Option<T> {
 
 impl Caller {
     fn append(&self, payloads: Vec<Vec<u8>>) -> Option<Lsn> {
-        let last = tolerate(append_all(&self.wal, &payloads))?;
+        let last = tolerate(append_each(&self.wal, &payloads))?;
         self.appended.lock().unwrap().extend((0..=last.0).rev().zip(payloads.into_iter().rev()));
         Some(last)
     }

@@ -1,5 +1,6 @@
 //! Crashes and failed writes on the simulated disk.
 
+mod batches;
 mod every_operation;
 mod failed_write_persisted;
 mod failing_sync;

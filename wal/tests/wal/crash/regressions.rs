@@ -110,7 +110,7 @@ fn a_failed_write_is_rewritten_after_the_segment_size_shrank() {
     wal.close().unwrap();
 
     let wal = open(&disk, Options { preallocated_segments: 2, ..fixed_size(64 << 10) });
-    let last = wal.append_all(&[&[7; 8000][..]; 20]).unwrap();
+    let last = wal.append_each(&[&[7; 8000][..]; 20], |_| ()).unwrap();
     disk.fail_writes_from(0, 1);
     wal.wait(last).unwrap();
     assert_eq!(wal.stats().rewrites, 1);

@@ -41,7 +41,7 @@ fn payload(lsn: u64, turn: u64) -> Vec<u8> {
 fn append(wal: &Wal, count: u64, turn: u64) {
     let next = wal.last().0 + 1;
     let payloads: Vec<_> = (next..next + count).map(|lsn| payload(lsn, turn)).collect();
-    wal.wait(append_all(wal, &payloads).unwrap()).unwrap();
+    wal.wait(append_each(wal, &payloads).unwrap()).unwrap();
 }
 
 /// The last LSN of the first segment, which is trimmed.

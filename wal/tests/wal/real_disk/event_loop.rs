@@ -125,7 +125,7 @@ fn an_event_loop_and_waiting_threads_share_a_log() {
         });
 
         wal.close().unwrap();
-        let (reopened, _) = open_real(dir, Options::default()).unwrap();
+        let (reopened, _) = Wal::open_dir(dir, Options::default()).unwrap();
         assert_eq!((reopened.first(), reopened.last()), (Lsn(1), wal.last()));
     });
 }
@@ -165,7 +165,8 @@ fn the_event_loop_is_woken_when_a_segment_is_ready() {
 #[test]
 fn the_event_loop_is_woken_when_larger_segments_are_ready() {
     let dir = tempfile::tempdir().unwrap();
-    let (wal, _) = open_real(dir.path(), Options { events: true, ..Options::default() }).unwrap();
+    let (wal, _) =
+        Wal::open_dir(dir.path(), Options { events: true, ..Options::default() }).unwrap();
     run_loop_until(&wal, || wal.try_append_all(&[&vec![7; 500 << 10]]).unwrap().is_some());
     wal.close().unwrap();
 }

@@ -23,7 +23,7 @@ fn a_log_opens_on_a_full_disk() {
 }
 
 fn fill_and_open(root: &Path) {
-    let open = |dir: &Path| open_real(dir, fixed_size(64 << 10)).unwrap().0;
+    let open = |dir: &Path| Wal::open_dir(dir, fixed_size(64 << 10)).unwrap().0;
     let [first, second] = ["first", "second"].map(|name| root.join(name));
     for dir in [&first, &second] {
         let wal = open(dir);
