@@ -2,7 +2,7 @@
 //!
 //! Large buffers use huge pages where available. The kernel describes each physically contiguous
 //! range to the device separately, so writing 1 MiB from 256 scattered pages takes 50% longer than
-//! writing it from one huge page (see `docs/internals/wal-tuning.md`).
+//! writing it from one huge page.
 
 use std::ops::{Deref, DerefMut};
 
