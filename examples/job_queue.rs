@@ -63,7 +63,11 @@ impl Queue {
 
     fn finish(&self, tx: &mut Transaction, worker: u32, id: u64) -> Result<()> {
         let is_held = tx.get(&self.leases, id)? == Some(worker);
-        let Some(job) = tx.get(&self.jobs, id)?.filter(|_| is_held) else { return Ok(()) };
+        let Some(job) = tx.get(&self.jobs, id)? else { return Ok(()) };
+        if !is_held {
+            return Ok(());
+        }
+
         tx.delete(&self.leases, id)?;
         tx.delete(&self.waiting, (job.priority, id))?;
         tx.put(&self.jobs, id, Job { results: job.results + 1, ..job })
@@ -73,13 +77,22 @@ impl Queue {
 /// Works until no job is waiting, and returns how many were finished exactly once.
 fn work(db: &Db) -> Result<u64> {
     let (queue, worker) = (Queue::open(db)?, std::process::id());
-    db.transact(|tx| (0..JOBS).try_for_each(|id| queue.submit(tx, id, (id % 3) as u8)))?;
+    db.transact(|tx| {
+        for id in 0..JOBS {
+            queue.submit(tx, id, (id % 3) as u8)?;
+        }
+        Ok::<_, strandline::Error>(())
+    })?;
 
     while queue.waiting.first()?.is_some() {
         let leased = db.transact(|tx| queue.lease(tx, worker))?;
-        leased.inspect(|id| println!("working on job {id}"));
+        if let Some(id) = leased {
+            println!("working on job {id}");
+        }
         std::thread::sleep(Duration::from_millis(20));
-        leased.map_or(Ok(()), |id| db.transact(|tx| queue.finish(tx, worker, id)))?;
+        if let Some(id) = leased {
+            db.transact(|tx| queue.finish(tx, worker, id))?;
+        }
     }
     queue.jobs.iter().map(|job| Ok(u64::from(job?.1.results == 1))).sum()
 }
@@ -95,7 +108,7 @@ fn run_node(address: &str, peers: &str, dir: &str) -> Result<()> {
         }
     };
     println!("done: {finished}");
-    std::io::stdin().lines().for_each(drop);
+    for _line in std::io::stdin().lines() {}
     db.close()
 }
 
@@ -130,5 +143,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         assert_eq!(done, Some(format!("done: {JOBS}")), "a job was lost or repeated");
     }
     println!("all {JOBS} jobs were finished exactly once");
-    Ok(nodes.into_iter().try_for_each(|(mut child, _)| child.wait().map(drop))?)
+    for (mut child, _) in nodes {
+        child.wait()?;
+    }
+    Ok(())
 }

@@ -31,7 +31,9 @@ impl Columns {
     }
 
     fn count(&self, add: impl Fn(&mut IoStats)) {
-        self.counts.lock().expect("counting does not panic").iter_mut().for_each(add);
+        for counts in self.counts.lock().expect("counting does not panic").iter_mut() {
+            add(counts);
+        }
     }
 }
 

@@ -47,7 +47,12 @@ fn run_node(address: &str, peers: &str, dir: &str) -> Result<()> {
         match line?.as_str() {
             "deposit" => db.put("account 0", TOTAL.to_le_bytes()).map(|()| println!("ok"))?,
             "transfer" => {
-                let run = || (0..TRANSFERS).try_for_each(|_| transfer(&db));
+                let run = || -> strandline::Result<()> {
+                    for _ in 0..TRANSFERS {
+                        transfer(&db)?;
+                    }
+                    Ok(())
+                };
                 std::thread::scope(|scope| {
                     let threads = [(); 4].map(|()| scope.spawn(run));
                     threads.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
@@ -140,11 +145,15 @@ fn main() -> Result<()> {
         // Both followers transfer at once. The leader dies as soon as it has seen them start.
         let mut old_leader =
             nodes.remove(nodes.iter().position(|node| node.id == leader).ok_or("lost")?);
-        nodes.iter_mut().try_for_each(|node| node.send("transfer"))?;
+        for node in &mut nodes {
+            node.send("transfer")?;
+        }
         while old_leader.ask("audit")? == expected_audit(round) {}
         println!("killing the leader, node {leader}");
         drop(old_leader);
-        nodes.iter_mut().try_for_each(|node| node.reply().map(drop))?;
+        for node in &mut nodes {
+            node.reply()?;
+        }
 
         nodes.push(Process::start(leader, &peers, dir.path())?);
         for node in &mut nodes {

@@ -35,8 +35,11 @@ fn main() -> Result<(), Error> {
 
     let threads = [0, 1, 2].map(|from| {
         let (db, from, to) = (db.clone(), ACCOUNTS[from], ACCOUNTS[(from + 1) % 3]);
-        std::thread::spawn(move || {
-            (1..30).try_for_each(|sum| transfer(&db, from, to, sum).map(drop))
+        std::thread::spawn(move || -> Result<(), Error> {
+            for sum in 1..30 {
+                transfer(&db, from, to, sum)?;
+            }
+            Ok(())
         })
     });
     for thread in threads {

@@ -37,7 +37,9 @@ pub fn write_all(
     mut writes: Vec<DurableWrite>,
     depth: usize,
 ) -> Result<()> {
-    (0..).zip(&mut writes).for_each(|(id, write)| write.id = id);
+    for (id, write) in (0..).zip(&mut writes) {
+        write.id = id;
+    }
     let count = writes.len();
     let submitted = match queue.concurrency() {
         None => parallel_map(&writes, depth, |write| queue.submit(write.clone())),
@@ -55,7 +57,10 @@ pub fn write_all(
     }
 
     ended.sort_unstable_by_key(|completion| completion.id);
-    ended.into_iter().try_for_each(|completion| completion.result)
+    for completion in ended {
+        completion.result?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

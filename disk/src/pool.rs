@@ -468,7 +468,9 @@ mod tests {
             let _ = ran.send(());
             Next::After(Duration::from_millis(1))
         }));
-        (0..3).for_each(|_| runs.recv_timeout(TIMEOUT).unwrap());
+        for _ in 0..3 {
+            runs.recv_timeout(TIMEOUT).unwrap();
+        }
     }
 
     #[test]

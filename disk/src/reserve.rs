@@ -365,10 +365,11 @@ impl Reserve {
         // Without `fallocate` the new part is a hole, which reserves nothing until it is written.
         // Appending keeps the length true if the disk fills up meanwhile.
         file.allocate(held)?;
-        (held..len).step_by(ZEROS.len()).try_for_each(|offset| {
+        for offset in (held..len).step_by(ZEROS.len()) {
             let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
-            file.write_at(&ZEROS[..rest.min(ZEROS.len())], offset)
-        })
+            file.write_at(&ZEROS[..rest.min(ZEROS.len())], offset)?;
+        }
+        Ok(())
     }
 
     fn open_ballast(&self) -> Result<Arc<dyn File>> {

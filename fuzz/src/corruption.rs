@@ -59,15 +59,21 @@ pub(crate) fn edit(
         1 => {
             let at = pick_offset(choices, file.len(), unit);
             let bit: u8 = 1 << choices.below(8);
-            file.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= bit);
+            for byte in file.iter_mut().skip(at).take(1) {
+                *byte ^= bit;
+            }
             Corruption::Bit
         }
         2 => {
-            (0..1 + choices.below(EDITS_MAX)).for_each(|_| lose_sectors(choices, file, unit));
+            for _ in 0..1 + choices.below(EDITS_MAX) {
+                lose_sectors(choices, file, unit);
+            }
             Corruption::Disk
         }
         _ => {
-            (0..1 + choices.below(EDITS_MAX)).for_each(|_| forge(choices, file, unit));
+            for _ in 0..1 + choices.below(EDITS_MAX) {
+                forge(choices, file, unit);
+            }
             seal(file);
             Corruption::Forged
         }
@@ -136,6 +142,10 @@ fn forge(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
                 *field = u64::from_le_bytes(*field).wrapping_add(step).to_le_bytes();
             }
         }
-        _ => file.iter_mut().skip(at).zip(bytes).for_each(|(old, new)| *old = *new),
+        _ => {
+            for (old, new) in file.iter_mut().skip(at).zip(bytes) {
+                *old = *new;
+            }
+        }
     }
 }

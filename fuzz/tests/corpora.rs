@@ -42,11 +42,19 @@ fn random_input(seed: u64, corpus: &[(PathBuf, Vec<u8>)]) -> Vec<u8> {
         let noise = random.next_u64().to_le_bytes();
         match random.below(6) {
             0 => input.truncate(at),
-            1 => input.splice(at..at, noise[..random.index(8)].iter().copied()).for_each(drop),
-            2 => input.splice(at.., other[at.min(other.len())..].iter().copied()).for_each(drop),
+            1 => drop(input.splice(at..at, noise[..random.index(8)].iter().copied())),
+            2 => drop(input.splice(at.., other[at.min(other.len())..].iter().copied())),
             3 => drop(input.drain(at..at + random.index(input.len() - at + 1).min(16))),
-            4 => input.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << (noise[0] % 8)),
-            _ => input.iter_mut().skip(at).take(1).for_each(|byte| *byte = noise[0]),
+            4 => {
+                for byte in input.iter_mut().skip(at).take(1) {
+                    *byte ^= 1 << (noise[0] % 8);
+                }
+            }
+            _ => {
+                for byte in input.iter_mut().skip(at).take(1) {
+                    *byte = noise[0];
+                }
+            }
         }
     }
     input
@@ -99,7 +107,7 @@ macro_rules! tests {
             for dir in ["fuzz_targets", "corpus"] {
                 let entries = std::fs::read_dir(root.join(dir)).unwrap();
                 let mut found: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
-                found.iter_mut().for_each(|path| *path = path.with_extension(""));
+                for path in &mut found { path.set_extension(""); }
                 let mut expected: Vec<_> = tests.map(|name| root.join(dir).join(name)).to_vec();
                 (found.sort(), expected.sort());
                 assert_eq!(found, expected);

@@ -472,7 +472,9 @@ fn every_canary_is_caught_within_its_budget() {
         joining::a_clone_waits_for_a_stalled_process,
     ];
     for checker in checkers {
-        (1..=5).for_each(checker);
+        for seed in 1..=5 {
+            checker(seed);
+        }
     }
     assert!(missed.is_empty(), "missed, with their budgets: {missed:?}");
 }

@@ -30,7 +30,9 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
     let write = |round: u64| {
         let mut batch = db.batch();
         let value = round.to_le_bytes().repeat(200);
-        (0..KEYS).for_each(|key| batch.put(&db, [key], &value).unwrap());
+        for key in 0..KEYS {
+            batch.put(&db, [key], &value).unwrap();
+        }
         batch.set_durability(if round % 50 < 25 { Durability::Disk } else { Durability::Memory });
         assert_eq!(batch.commit().unwrap(), Position(round));
     };
@@ -141,7 +143,9 @@ fn stores_share_a_memory_budget() {
     let (dir, budget) = (tempfile::tempdir().unwrap(), MemoryBudget::new(32 << 20));
     let options = Db::options().memory_budget(budget.clone());
     let stores = ["a", "b"].map(|name| options.open(dir.path().join(name)).unwrap());
-    stores.iter().for_each(|db| db.put("key", [0; 100_000]).unwrap());
+    for db in &stores {
+        db.put("key", [0; 100_000]).unwrap();
+    }
     assert!(budget.usage().memtables >= 200_000);
 }
 
@@ -213,7 +217,9 @@ fn a_temporary_store_can_be_compacted_and_copied_to_a_real_disk() {
 fn keys_and_sizes_are_listed_without_reading_large_values() {
     let (dir, db) = open();
     let value: Vec<u8> = (0..50_000_u32).flat_map(u32::to_le_bytes).collect();
-    ["a", "b", "c"].iter().for_each(|key| db.put(key, &value).unwrap());
+    for key in &["a", "b", "c"] {
+        db.put(key, &value).unwrap();
+    }
     db.compact_range(..).unwrap();
     db.delete_range("b".."c").unwrap();
     db.close().unwrap();

@@ -40,7 +40,9 @@ impl Cluster {
             let nodes: Vec<_> = (1..=size).map(|id| cluster.node(id)).collect();
             let is_member = |id| cluster.dir(id).join("cluster-map").exists();
             wait_for(|| (1..=size).all(is_member).then_some(()));
-            nodes.into_iter().for_each(|node| node.close().unwrap());
+            for node in nodes {
+                node.close().unwrap();
+            }
         }
         cluster
     }

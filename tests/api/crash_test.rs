@@ -43,7 +43,9 @@ fn a_missing_sync_is_found_wherever_it_is() {
     for earlier in 0..20_u8 {
         let workload = move |disk: &TestDisk, is_saved: &mut bool| {
             let db = open_unsynced(disk, "/store")?;
-            (0..earlier).try_for_each(|key| db.put([key], "x").and_then(|()| db.sync()))?;
+            for key in 0..earlier {
+                db.put([key], "x").and_then(|()| db.sync())?;
+            }
             db.put("last", "x").map(|()| *is_saved = true)
         };
         let check = |disk: &TestDisk, is_saved: &bool| {
@@ -123,7 +125,9 @@ fn an_older_thread_keeps_the_real_disk_and_the_test_says_so() {
     let path = dir.path().to_owned();
     let (requests, inbox) = mpsc::channel::<mpsc::Sender<Result<()>>>();
     std::thread::spawn(move || {
-        inbox.iter().for_each(|reply| reply.send(put_twice(Db::open(&path))).unwrap());
+        for reply in &inbox {
+            reply.send(put_twice(Db::open(&path))).unwrap();
+        }
     });
 
     for has_other_store in [false, true] {
@@ -183,7 +187,10 @@ fn a_correct_program_survives_every_fault() {
     crash_test_with(Fault::ALL, workload, |disk, saved| {
         seen.extend(disk.fault());
         let db = disk.open("/store")?;
-        saved.iter().try_for_each(|key| db.get([*key]).map(|value| assert_eq!(value.unwrap(), "x")))
+        for key in saved {
+            assert_eq!(db.get([*key])?.unwrap(), "x");
+        }
+        Ok(())
     });
     assert!(Fault::ALL.iter().all(|fault| seen.contains(fault)));
 }

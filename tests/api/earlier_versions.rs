@@ -41,7 +41,9 @@ fn write(db: &Db, place: &str) {
     db.put(place, "value").unwrap();
 
     let plain = db.keyspace("unnamed").unwrap();
-    ["a", "b", "c", "d"].iter().for_each(|key| plain.put(key, LARGE).unwrap());
+    for key in &["a", "b", "c", "d"] {
+        plain.put(key, LARGE).unwrap();
+    }
     plain.delete("a").unwrap();
     plain.delete_range("c".."d").unwrap();
     db.rename_keyspace("unnamed", place).unwrap();
@@ -157,7 +159,9 @@ fn portable() -> Options {
 fn fill(db: &Db, target: &Target) {
     let ingested = db.keyspace("ingested").unwrap();
     let mut ingestion = db.ingest();
-    (0..INGESTED).for_each(|key| ingestion.put(&ingested, key.to_string(), LARGE).unwrap());
+    for key in 0..INGESTED {
+        ingestion.put(&ingested, key.to_string(), LARGE).unwrap();
+    }
     ingestion.commit().unwrap();
 
     write(db, "table");

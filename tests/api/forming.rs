@@ -62,7 +62,9 @@ fn two_local_stores_found_no_cluster_and_stay_local() {
             other => panic!("{other:?}"),
         });
     }
-    nodes.into_iter().for_each(|node| node.close().unwrap());
+    for node in nodes {
+        node.close().unwrap();
+    }
 
     for id in [1, 2] {
         assert_eq!(keys(Db::open(cluster.dir(id)).unwrap().iter()), id.to_string());
@@ -123,7 +125,9 @@ fn a_directory_that_was_rolled_back_is_fenced() {
     copy_dir(&cluster.dir(3), &cluster.dir(0));
 
     let third = open(3).unwrap();
-    (0..20).for_each(|_| third.put("late", "").unwrap());
+    for _ in 0..20 {
+        third.put("late", "").unwrap();
+    }
     let reached = third.position().0;
     wait_for(|| [1, 2].iter().all(|id| has_seen(&cluster.dir(*id), 3, reached)).then_some(()));
     third.close().unwrap();

@@ -99,7 +99,9 @@ fn check(keyspace: &Keyspace, keys: impl Iterator<Item = u64>) {
 fn delete(db: &Db, keyspace: &Keyspace, keys: impl Iterator<Item = u64>) {
     for numbers in keys.collect::<Vec<_>>().chunks(100) {
         let mut batch = db.batch();
-        numbers.iter().for_each(|number| batch.delete(keyspace, key(*number)).unwrap());
+        for number in numbers {
+            batch.delete(keyspace, key(*number)).unwrap();
+        }
         batch.commit().unwrap();
     }
 }
@@ -227,7 +229,9 @@ fn an_ingestion_is_refused_if_another_replica_has_no_room_for_it() {
 
     // The replica can stage 10 MiB, but cannot sort them.
     let mut ingestion = db.ingest();
-    (0..6500).for_each(|n| ingestion.put(&db, key(n * 997 % 6500), value(n)).unwrap());
+    for n in 0..6500 {
+        ingestion.put(&db, key(n * 997 % 6500), value(n)).unwrap();
+    }
     let error = ingestion.commit().unwrap_err();
     assert!(matches!(error, Error::DiskFull(_)), "{error}");
     assert!(error.to_string().contains("node 2 lacks"), "{error}");

@@ -104,7 +104,9 @@ fn an_ingestion_is_atomic_and_durable_with_any_fault_at_any_operation() {
     let ingest = |db: &Db| {
         let mut ingestion = db.ingest();
         ingestion.delete_range(db, ..)?;
-        ["b", "a", "b"].iter().try_for_each(|key| ingestion.put(db, key, [7; 2100]))?;
+        for key in &["b", "a", "b"] {
+            ingestion.put(db, key, [7; 2100])?;
+        }
         ingestion.commit()
     };
     let prepared = SimulatedDisk::new(1);

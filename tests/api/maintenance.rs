@@ -35,7 +35,9 @@ fn a_batch_of_120_megabytes_is_one_commit() {
     let (dir, db) = open();
     let mut batch = db.batch();
     let value = vec![7; 30_000_000];
-    ["a", "b", "c", "d"].iter().for_each(|key| batch.put(&db, key, &value).unwrap());
+    for key in &["a", "b", "c", "d"] {
+        batch.put(&db, key, &value).unwrap();
+    }
     assert!(matches!(batch.put(&db, "e", &value), Err(Error::InvalidArgument(_))));
     assert_eq!(batch.commit().unwrap().0, 1);
 
@@ -47,7 +49,9 @@ fn a_batch_of_120_megabytes_is_one_commit() {
 fn size_estimates_follow_the_data_in_memory_and_in_tables() {
     let (_dir, db) = open();
     let mut batch = db.batch();
-    (0..4000).for_each(|key| batch.put(&db, format!("{key:04}"), [0; 2000]).unwrap());
+    for key in 0..4000 {
+        batch.put(&db, format!("{key:04}"), [0; 2000]).unwrap();
+    }
     batch.commit().unwrap();
     for _ in 0..2 {
         let megabytes = [db.estimate_size(..), db.estimate_size("2000"..), db.estimate_size("x"..)]
@@ -70,7 +74,11 @@ fn a_checkpoint_taken_during_writes_is_an_independent_store() {
     let db = Db::options().memtable_size(8 << 10).open(&dir).unwrap();
     db.put("first", [1; 5000]).unwrap();
     std::thread::scope(|scope| {
-        scope.spawn(|| (0..200).for_each(|key| db.put(key.to_string(), "").unwrap()));
+        scope.spawn(|| {
+            for key in 0..200 {
+                db.put(key.to_string(), "").unwrap();
+            }
+        });
         for backup in backups.iter().flatten() {
             let position = db.checkpoint(backup).unwrap();
             db.compact_range(..).unwrap();
@@ -120,7 +128,9 @@ fn a_small_memory_budget_limits_the_keys_of_a_table() {
     let db = disk.open_with("/db", &options).unwrap();
     for part in 0..7_u32 {
         let mut batch = db.batch();
-        (0..10_000).for_each(|key| batch.put(&db, (key * 7 + part).to_le_bytes(), "").unwrap());
+        for key in 0..10_000 {
+            batch.put(&db, (key * 7 + part).to_le_bytes(), "").unwrap();
+        }
         batch.commit().unwrap();
     }
 

@@ -34,7 +34,9 @@ fn with_a_filter_a_scan_of_a_prefix_reads_one_block_instead_of_one_in_each_run()
         for (keyspace, high) in
             keyspaces.iter().flat_map(|one| (0..PREFIXES).map(move |n| (one, n)))
         {
-            (0..3).for_each(|last| batch.put(keyspace, [high, 0xff - low, last], "").unwrap());
+            for last in 0..3 {
+                batch.put(keyspace, [high, 0xff - low, last], "").unwrap();
+            }
         }
         batch.commit().unwrap();
         db.checkpoint(format!("/flushed-{low}")).unwrap();

@@ -232,7 +232,9 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
 
     relay.set_cut(true);
     wait_for(|| {
-        (0..10).for_each(|_| nodes[0].put("key", [1; 100_000]).unwrap());
+        for _ in 0..10 {
+            nodes[0].put("key", [1; 100_000]).unwrap();
+        }
         let is_trimmed = |db: &Db| {
             db.compact_range(..).unwrap();
             let feed = db.changes(Position(third.position().0 + 10));

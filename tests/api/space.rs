@@ -28,7 +28,9 @@ fn a_closed_store_takes_little_more_space_than_its_data() {
     for (batches, batch_len, size_max) in [(1, 1, 240 << 10), (25, 400, 8 << 20)] {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(&dir).unwrap();
-        (0..batches).for_each(|at| put_all(&db, at * batch_len..(at + 1) * batch_len));
+        for at in 0..batches {
+            put_all(&db, at * batch_len..(at + 1) * batch_len);
+        }
         drop(db);
         assert!(size_of(dir.path()) < size_max, "{} bytes", size_of(dir.path()));
 
@@ -59,7 +61,9 @@ fn a_hundred_small_stores_fit_in_1024_descriptors() {
     let open = |number: u32| {
         let db = Db::open(dir.path().join(number.to_string())).unwrap();
         // This fills several segments of the WAL.
-        (0..20).for_each(|at| put_all(&db, at * 100..(at + 1) * 100));
+        for at in 0..20 {
+            put_all(&db, at * 100..(at + 1) * 100);
+        }
         db
     };
     let stores: Vec<Db> = (0..25).map(open).collect();

@@ -38,7 +38,9 @@ fn keys_with_sequences_are_read_back_in_their_order() {
         let db = Db::temporary().unwrap();
         let keyspace = db.typed_keyspace::<K, u8>("keys").unwrap();
         let mut batch = db.batch();
-        keys.iter().for_each(|key| batch.put(&keyspace, key.clone(), 0).unwrap());
+        for key in &keys {
+            batch.put(&keyspace, key.clone(), 0).unwrap();
+        }
         batch.commit().unwrap();
 
         keys.sort();
@@ -177,13 +179,17 @@ fn a_put_serialises_a_familiar_value_once() {
     let orders = Db::temporary().unwrap().typed_keyspace::<u64, Order>("orders").unwrap();
     orders.put(1, order(1)).unwrap();
     CALLS.store(0, Ordering::Relaxed);
-    (0..10).for_each(|id| orders.put(id, order(id)).unwrap());
+    for id in 0..10 {
+        orders.put(id, order(id)).unwrap();
+    }
     assert_eq!(CALLS.load(Ordering::Relaxed), 10);
 }
 
 /// Encodes a value often enough for each of its parts to have had its trial.
 fn make_familiar<V: AsValue<V>>(value: &V) {
-    (0..32).for_each(|_| drop(value.to_value().unwrap()));
+    for _ in 0..32 {
+        value.to_value().unwrap();
+    }
 }
 
 /// Regression: each one was read back, which took ten times as long as serialising it.
@@ -219,7 +225,9 @@ fn a_familiar_tagged_enum_is_not_read_back() {
     };
     make_familiar(&message(0));
     READS.store(0, Ordering::Relaxed);
-    (1..10).for_each(|id| make_familiar(&message(id)));
+    for id in 1..10 {
+        make_familiar(&message(id));
+    }
     assert_eq!(READS.load(Ordering::Relaxed), 0);
 }
 
@@ -284,7 +292,9 @@ fn a_familiar_tagged_enum_does_not_vouch_for_one_that_would_be_misread() {
 #[test]
 fn a_value_is_hashed_and_ordered_like_its_bytes() {
     let db = Db::temporary().unwrap();
-    [("1", "b"), ("2", "ab"), ("3", "b")].iter().for_each(|(k, v)| db.put(k, v).unwrap());
+    for (k, v) in &[("1", "b"), ("2", "ab"), ("3", "b")] {
+        db.put(k, v).unwrap();
+    }
     let values = || db.iter().map(|pair| pair.unwrap().1);
 
     assert!(values().collect::<HashSet<_>>().contains(&b"ab"[..]));

@@ -154,7 +154,9 @@ fn collect(path: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
     }
 
     if path.is_dir() {
-        path.read_dir()?.try_for_each(|entry| collect(&entry?.path(), files))?;
+        for entry in path.read_dir()? {
+            collect(&entry?.path(), files)?;
+        }
     } else if path.extension().is_some_and(|extension| extension == "rs") {
         files.push(path.to_owned());
     }
@@ -164,7 +166,9 @@ fn collect(path: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
 /// Checks the files and folders that the arguments name.
 fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let mut files = Vec::new();
-    std::env::args().skip(1).try_for_each(|path| collect(path.as_ref(), &mut files))?;
+    for path in std::env::args().skip(1) {
+        collect(path.as_ref(), &mut files)?;
+    }
     files.sort();
 
     let mut code = ExitCode::SUCCESS;

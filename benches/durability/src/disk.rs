@@ -71,7 +71,9 @@ pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
     // The first write to a block also allocates it, which the WAL never has to wait for.
     file.allocate(FILE_LEN)?;
     let group = buffer(GROUP_LEN);
-    (0..FILE_LEN / GROUP_LEN).try_for_each(|number| file.write_at(&group, number * GROUP_LEN))?;
+    for number in 0..FILE_LEN / GROUP_LEN {
+        file.write_at(&group, number * GROUP_LEN)?;
+    }
     file.sync()?;
 
     let speed = |threads: usize, len: u64| -> Result<Speed> {
@@ -87,7 +89,10 @@ pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
                 Ok(match queue.submit(write) {
                     Submitted::Done(result) => result,
                     Submitted::Queued => {
-                        queue.complete().into_iter().try_for_each(|done| done.result)
+                        for done in queue.complete() {
+                            done.result?;
+                        }
+                        Ok(())
                     }
                 }?)
             })

@@ -72,7 +72,9 @@ fn select_stores(plan: &Plan, subjects: &[Subject], output: Output<'_>) -> Optio
         match peer.opener {
             Ok(opener) => openers.extend(selected.next().map(|_| opener)),
             Err(reason) => {
-                selected.for_each(|subject| output(Row::skipped(*subject, peer.name, reason)))
+                for subject in selected {
+                    output(Row::skipped(*subject, peer.name, reason));
+                }
             }
         }
     }

@@ -224,7 +224,9 @@ fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>>
     let mut values = Load::new(1, VALUE_LEN);
     let mut append =
         |number| map.write(&[(&ordered_key(number), Some(values.next_pair().1))], false);
-    (0..QUEUE_LEN).try_for_each(&mut append)?;
+    for number in 0..QUEUE_LEN {
+        append(number)?;
+    }
     let rounds = measure(QUEUE_ROUNDS, settings.duration * QUEUE_TIME_FACTOR, |number| {
         append(QUEUE_LEN + number)?;
         let head = ordered_key(number);
@@ -394,7 +396,9 @@ mod tests {
 
         fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
             let pairs = self.pairs.lock().unwrap();
-            pairs.range(from.to_vec()..).take(limit).for_each(|(key, value)| visit(key, value));
+            for (key, value) in pairs.range(from.to_vec()..).take(limit) {
+                visit(key, value);
+            }
             Ok(())
         }
     }

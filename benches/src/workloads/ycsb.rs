@@ -153,7 +153,9 @@ pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
         let rows = if turns.is_empty() { 2 } else { 1 };
         for row in 0..rows {
             let mut total = Tally { elapsed, ..Tally::default() };
-            tallies.iter().for_each(|tally| total.add(&tally[row]));
+            for tally in &tallies {
+                total.add(&tally[row]);
+            }
             turns.push(total.turn(RECORD_LEN, String::new()));
         }
     }

@@ -43,7 +43,9 @@ pub(super) fn list(args: &TargetArgs) -> Result<bool> {
         let archives: Vec<_> = catalogs.iter().map(|(a, catalog)| describe(a, catalog)).collect();
         outln!("{}", json!({ "archives": archives }));
     } else {
-        catalogs.iter().for_each(|(archive, catalog)| print(archive, catalog))
+        for (archive, catalog) in &catalogs {
+            print(archive, catalog);
+        }
     }
     let has_backup = catalogs.iter().any(|(_, catalog)| !catalog.backups.is_empty());
     Ok(has_backup && catalogs.iter().all(|(_, catalog)| catalog.damaged.is_empty()))
@@ -79,7 +81,9 @@ fn print(archive: &Archive, catalog: &Catalog) {
         let size = HumanBytes(backup.table_bytes()).to_string();
         outln!("  {name:<26} {time:<24} {:>12} {size:>12}", backup.index().0);
     }
-    catalog.damaged.iter().for_each(|(_, error)| outln!("  {error}"));
+    for (_, error) in &catalog.damaged {
+        outln!("  {error}");
+    }
     if let Some((index, time_ms)) = catalog.latest().map(|backup| catalog.archived_until(backup)) {
         outln!("  the log is archived until {}, index {index}", format_time(time_ms));
     } else {
@@ -98,7 +102,9 @@ pub(super) fn verify(args: &TargetArgs) -> Result<bool> {
     if args.json {
         outln!("{}", json!({ "backups": backups, "objects": objects, "problems": problems }));
     } else {
-        problems.iter().for_each(|problem| outln!("{problem}"));
+        for problem in &problems {
+            outln!("{problem}");
+        }
         let verdict = match problems.len() {
             0 => "all are intact".into(),
             1 => "1 is damaged or missing".into(),
@@ -161,7 +167,9 @@ pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
             let backups = counted(expired.len(), "backup");
             let remain = if kept == 1 { "remains" } else { "remain" };
             outln!("{url}: {verb} {backups} and {}, {kept} {remain}", counted(objects, "object"));
-            expired.iter().for_each(|name| outln!("  {name}"));
+            for name in &expired {
+                outln!("  {name}");
+            }
         }
         archives.push(json!({ "url": url, "expired": expired, "kept": kept, "objects": objects }));
     }

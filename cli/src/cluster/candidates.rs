@@ -47,14 +47,18 @@ pub(super) fn list(target: &Target, database: &str) -> Result<bool> {
         outln!("there are no keys in database 0");
         return Ok(true);
     }
-    table(&prefixes).iter().for_each(|line| outln!("{line}"));
+    for line in &table(&prefixes) {
+        outln!("{line}");
+    }
 
     if !groups.any(|group| group.is_home) {
         outln!("\nthe database is sharded, so all its keys are spread already");
     } else if !commands.is_empty() {
         let first = if is_standalone { "restart this server with --join, and then " } else { "" };
         outln!("\nto spread a prefix, {first}run:");
-        commands.iter().for_each(|command| outln!("  {command}{}", target.flags()));
+        for command in &commands {
+            outln!("  {command}{}", target.flags());
+        }
     }
     Ok(true)
 }

@@ -44,7 +44,9 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
         return Ok(true);
     }
 
-    names.iter().for_each(|name| outln!("{name}"));
+    for name in &names {
+        outln!("{name}");
+    }
     let dir = args.dir.display();
     let name = &args.name;
     outln!(

@@ -83,8 +83,10 @@ pub(super) fn set(args: &SetArgs) -> Result<bool> {
     if !shared.is_empty() {
         outln!("{}", describe_settings(&snapshot));
     }
-    for group in snapshot.groups.iter().filter(|_| !mode.is_empty()) {
-        outln!("group {}: {}", group.id, describe_mode(group));
+    if !mode.is_empty() {
+        for group in &snapshot.groups {
+            outln!("group {}: {}", group.id, describe_mode(group));
+        }
     }
     if is_pending {
         outln!(

@@ -247,7 +247,9 @@ impl Spreading<'_> {
         let status = self.prefix.status(snapshot).filter(is_wanted);
         let status = status.ok_or_else(|| self.prefix.overruled("gathered"))?;
 
-        if let Some(example) = status.example.clone().filter(|_| status.stage.is_on_trial()) {
+        if let Some(example) = status.example.clone()
+            && status.stage.is_on_trial()
+        {
             return Ok(Progress::Ended(Err(Objection::Conflicts(status.conflicts, example))));
         }
         let Some(home) = status.home.as_ref().filter(|_| status.is_known_everywhere) else {

@@ -136,7 +136,9 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
         }
         // In a star, the hops would repeat the lines of the members.
         if group.route == "chain" {
-            hop_lines(group).iter().for_each(|line| add("  hop", line));
+            for line in &hop_lines(group) {
+                add("  hop", line);
+            }
         }
     }
 
@@ -146,7 +148,9 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
         };
         let load = snapshot.largest_prefixes.iter().find(is_same).map(describe_prefix_load);
         add("prefix", &(describe_prefix(prefix) + &load.unwrap_or_default()));
-        prefix.advice.iter().for_each(|advice| add("  advice", advice));
+        if let Some(advice) = &prefix.advice {
+            add("  advice", advice);
+        }
     }
 
     let is_plain = |usage: &&PrefixUsage| usage.stage.is_none() && !usage.prefix.is_empty();

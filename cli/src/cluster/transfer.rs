@@ -105,7 +105,9 @@ fn transfer_groups(args: &TransferArgs) -> Result<bool> {
     } else if groups.is_empty() {
         outln!("{} leads no group", args.target.node);
     } else {
-        leaders.for_each(|(group, node)| outln!("node {node} leads group {group}"));
+        for (group, node) in leaders {
+            outln!("node {node} leads group {group}");
+        }
     }
     Ok(true)
 }

@@ -362,8 +362,8 @@ impl Report {
                  which is not checked here; start the store to resume it\n"
             );
         }
-        if let Some(path) =
-            self.missing_state_file.as_ref().filter(|_| self.other_corruptions.is_empty())
+        if let Some(path) = &self.missing_state_file
+            && self.other_corruptions.is_empty()
         {
             text += &format!(
                 "neither {} nor {HARD_STATE_FILE} exists: an embedded store needs neither, but a \

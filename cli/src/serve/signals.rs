@@ -90,7 +90,11 @@ impl SignalHandler {
                 logging::flush();
                 std::process::exit(0)
             }
-            Some(server) => server.upgrade().iter().for_each(|server| server.stop()),
+            Some(server) => {
+                if let Some(server) = server.upgrade() {
+                    server.stop();
+                }
+            }
         }
     }
 

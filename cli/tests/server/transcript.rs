@@ -203,10 +203,26 @@ impl Scenario {
                 cluster.nodes.rotate_left(first);
                 self.add_nodes(names, cluster.nodes);
             }
-            "kill" => names.for_each(|name| self.node(name).kill()),
-            "terminate" => names.for_each(|name| self.node(name).terminate()),
-            "restart" => names.for_each(|name| self.node(name).restart()),
-            "wipe" => names.for_each(|name| self.node(name).wipe()),
+            "kill" => {
+                for name in names {
+                    self.node(name).kill();
+                }
+            }
+            "terminate" => {
+                for name in names {
+                    self.node(name).terminate();
+                }
+            }
+            "restart" => {
+                for name in names {
+                    self.node(name).restart();
+                }
+            }
+            "wipe" => {
+                for name in names {
+                    self.node(name).wipe();
+                }
+            }
             "exited" => assert!(self.node(name).await_exit()),
             _ => panic!("unknown keyword {keyword}"),
         }

@@ -60,7 +60,9 @@ pub(crate) fn release(lock: &Path) {
     let dir = dir_of(lock);
     marked().retain(|(marked, file)| {
         let is_there = marked == dir;
-        if let Some(file) = file.upgrade().filter(|_| is_there) {
+        if let Some(file) = file.upgrade()
+            && is_there
+        {
             unmark(&file);
         }
         !is_there

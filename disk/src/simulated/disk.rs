@@ -116,7 +116,9 @@ impl Disk for SimulatedDisk {
             state.record_event(&to.to_string_lossy(), 0);
             let replaced = state.names.file(to).ok();
             state.names.rename(from, to)?;
-            replaced.into_iter().for_each(|file| state.collect(file));
+            if let Some(file) = replaced {
+                state.collect(file);
+            }
             Ok(())
         })
     }

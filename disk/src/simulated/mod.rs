@@ -180,7 +180,9 @@ impl SimulatedDisk {
     pub fn power_cut_losing(&self, operations: Range<u64>) {
         let mut state = lock_state(&self.state);
         state.names.discard_unsynced(&operations);
-        state.files.values_mut().for_each(|content| content.discard_unsynced(&operations));
+        for content in state.files.values_mut() {
+            content.discard_unsynced(&operations);
+        }
 
         let survival = std::mem::replace(&mut state.survival, Survival::EVERYTHING);
         state.crash(Fault::PowerCut);
@@ -404,7 +406,9 @@ impl SimulatedDisk {
         state.record_event(event, at);
         let file = visible_file(&state, path);
         let at = usize::try_from(at).expect("a position in a simulated file");
-        state.content(file).images_mut().into_iter().for_each(|image| act(image, at));
+        for image in state.content(file).images_mut() {
+            act(image, at);
+        }
     }
 
     /// Removes a file durably, as file system corruption or an operator's mistake would.

@@ -99,7 +99,9 @@ impl Pages {
     /// Returns a copy of `range`, which must be within the current length.
     pub(super) fn copy(&self, range: Range<usize>) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(range.len());
-        self.pieces(range).for_each(|piece| bytes.extend_from_slice(piece));
+        for piece in self.pieces(range) {
+            bytes.extend_from_slice(piece);
+        }
         bytes
     }
 

@@ -264,7 +264,10 @@ impl Archive {
     /// for all groups, and a node that lacks the key must not go on writing plain objects.
     pub(crate) fn check_key_of_other_groups(&self) -> Result<()> {
         let archives = self.store.groups_among(&self.store.list("")?);
-        archives.iter().filter(|other| other.group != self.group).try_for_each(Archive::check_key)
+        for other in archives.iter().filter(|other| other.group != self.group) {
+            other.check_key()?;
+        }
+        Ok(())
     }
 
     pub(crate) fn no_backup(&self) -> Error {

@@ -375,7 +375,9 @@ impl Archiver {
         }
 
         self.observe(&mut head, time_ms);
-        self.timeline.iter_mut().for_each(|timeline| timeline.head = head);
+        if let Some(timeline) = &mut self.timeline {
+            timeline.head = head;
+        }
         head.era
     }
 
@@ -429,7 +431,9 @@ impl Archiver {
         if self.times_ms().is_none() {
             self.archive.check_key_of_other_groups()?;
         }
-        self.timeline.iter_mut().for_each(|timeline| timeline.backup_time_ms = Some(time_ms));
+        if let Some(timeline) = &mut self.timeline {
+            timeline.backup_time_ms = Some(time_ms);
+        }
         self.note_restorable();
         let uploaded_bytes = self.uploaded_bytes - uploaded_before;
         Ok(Created { backup: Backup(manifest), uploaded_bytes })
@@ -546,7 +550,10 @@ impl Archiver {
     /// Checks that every object of a backup exists and is durable.
     fn check_complete(&self, manifest: &Manifest) -> Result<()> {
         self.check_listed(manifest, manifest.index)?;
-        [CHUNKS, LOG].into_iter().try_for_each(|dir| self.archive.target.sync(dir))
+        for dir in [CHUNKS, LOG] {
+            self.archive.target.sync(dir)?;
+        }
+        Ok(())
     }
 
     /// Checks that the tables of the newest backup and the log after it are still in the target.
@@ -715,11 +722,15 @@ impl Archiver {
     }
 
     fn set_written(&mut self, written: Option<Head>) {
-        self.timeline.iter_mut().for_each(|timeline| timeline.written = written);
+        if let Some(timeline) = &mut self.timeline {
+            timeline.written = written;
+        }
     }
 
     fn set_head(&mut self, head: Head) {
-        self.timeline.iter_mut().for_each(|timeline| timeline.head = head);
+        if let Some(timeline) = &mut self.timeline {
+            timeline.head = head;
+        }
         self.note_restorable();
         // The last archived entry is kept too, because it proves that the log continues the
         // archive.

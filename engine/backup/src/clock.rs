@@ -132,7 +132,9 @@ impl Archive {
             }
 
             let head = catalog.heads.get(&first.timeline).filter(|head| head.index <= reached);
-            head.iter().for_each(|head| search.visit(reached, head.time_ms + 1));
+            if let Some(head) = &head {
+                search.visit(reached, head.time_ms + 1);
+            }
             era = head.map_or(first.era, |head| head.era);
         }
 
@@ -184,7 +186,9 @@ mod tests {
         ] {
             let mut search =
                 Search { time_ms: time_s * 1000, clock_ms: times[0] * 1000, ..Search::default() };
-            (0..).zip(times).for_each(|(index, time_s)| search.visit(index, time_s * 1000));
+            for (index, time_s) in (0..).zip(times) {
+                search.visit(index, time_s * 1000);
+            }
             assert_eq!(search.result().map(|found| found.index), expected, "{time_s} in {times:?}");
         }
     }

@@ -160,7 +160,11 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         // For other processes, a lease that cannot be deleted expires.
-        let _ = self.keys.iter().rev().try_for_each(|key| self.archive.target.delete(key));
+        for key in self.keys.iter().rev() {
+            if self.archive.target.delete(key).is_err() {
+                break;
+            }
+        }
 
         // Even a deletion that succeeds proves nothing: the target may be unmounted.
         let mut ids = released();

@@ -272,7 +272,9 @@ fn remove_files(disk: &dyn Disk, path: &Path) -> Result<()> {
         return Ok(());
     }
     let Ok(names) = disk.list(path) else { return Ok(disk.remove(path)?) };
-    names.iter().try_for_each(|name| remove_files(disk, &path.join(name)))?;
+    for name in &names {
+        remove_files(disk, &path.join(name))?;
+    }
     Ok(disk.sync_dir(path)?)
 }
 
@@ -419,7 +421,9 @@ impl Replay<'_> {
         self.apply(&run, last, until_ms)?;
 
         let applied = self.db.applied().0;
-        if let Some(head) = head.filter(|_| applied == reached) {
+        if let Some(head) = head
+            && applied == reached
+        {
             if reached < head.index {
                 return Err(self.archive.missing_log(reached));
             }

@@ -257,7 +257,9 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
         is_cut_off.store(true, Ordering::Relaxed);
         let mut second = archiver(&lost, &target);
         second.resume().unwrap();
-        (0..2).for_each(|key| _ = write(&lost, key..key + 1));
+        for key in 0..2 {
+            write(&lost, key..key + 1);
+        }
         second.archive_log().unwrap();
         first.archive_log().unwrap();
         assert_eq!(archive.catalog().unwrap().archived_until(&backup).0, lost.applied());
@@ -266,7 +268,9 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
         }
 
         is_cut_off.store(false, Ordering::Relaxed);
-        (0..new_entries).for_each(|key| _ = write(&survivor, key + 10..key + 11));
+        for key in 0..new_entries {
+            write(&survivor, key + 10..key + 11);
+        }
         assert!(!first.has_rival());
         assert!(matches!(first.archive_log(), Err(Error::Gap(_))));
         assert!(first.has_rival());
@@ -292,7 +296,9 @@ fn a_survivor_starts_a_new_timeline_if_the_entries_that_it_lacks_have_been_prune
     archive.prune(1, false, &progress).unwrap();
     assert!(target.list(Path::new("/backups/store-1/group-1/log")).unwrap().is_empty());
 
-    (50..52).for_each(|key| _ = write(&survivor, key..key + 1));
+    for key in 50..52 {
+        write(&survivor, key..key + 1);
+    }
     assert!(matches!(first.archive_log(), Err(Error::Gap(_))));
     let name = first.backup(&progress).unwrap().backup.name();
     assert_eq!(restore(&archive, &Point::Backup(name)).unwrap(), survivor.digest().unwrap());
@@ -304,7 +310,9 @@ fn two_replicas_share_a_timeline() {
     let target = SimulatedDisk::new(3);
     let mut archivers = replicas.each_ref().map(|db| archiver(db, &target));
     for round in 0..6 {
-        replicas.iter().for_each(|db| _ = write(db, round..round + 2));
+        for db in &replicas {
+            write(db, round..round + 2);
+        }
         match &mut archivers[round as usize % 2] {
             archiver if round < 2 => drop(archiver.backup(&Progress::default()).unwrap()),
             archiver => archiver.archive_log().unwrap(),
@@ -328,7 +336,9 @@ fn segments_of_two_histories_are_reported() {
     for (db, target, keys) in [(&one, &target, 1..2), (&other, &copy, 2..4)] {
         let mut archiver = archiver(db, target);
         archiver.resume().unwrap();
-        keys.for_each(|key| _ = write(db, key..key + 1));
+        for key in keys {
+            write(db, key..key + 1);
+        }
         archiver.archive_log().unwrap();
     }
     let log = Path::new("/backups/store-1/group-1/log");
@@ -367,7 +377,9 @@ fn every_archived_index_is_restored_exactly() {
 #[test]
 fn a_small_change_uploads_little_even_after_every_table_was_rewritten() {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
-    (0..20).for_each(|round| _ = write(&db, round * 100..round * 100 + 100));
+    for round in 0..20 {
+        write(&db, round * 100..round * 100 + 100);
+    }
     let mut archiver = archiver(&db, &target);
     let full = archiver.backup(&Progress::default()).unwrap().uploaded_bytes;
     write(&db, (0..2000).step_by(100));
@@ -383,7 +395,12 @@ fn the_log_is_kept_until_it_is_archived() {
     let mut archiver = archiver(&db, &target);
     write(&db, 0..1);
     archiver.backup(&Progress::default()).unwrap();
-    let churn = || (0..30).for_each(|_| db.flush().map(|()| _ = write(&db, 0..100)).unwrap());
+    let churn = || {
+        for _ in 0..30 {
+            db.flush().unwrap();
+            write(&db, 0..100);
+        }
+    };
     churn();
     archiver.archive_log().unwrap();
     assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
@@ -405,7 +422,9 @@ fn only_the_same_history_continues_a_timeline() {
     assert!(same.times_ms().is_some());
 
     let other = open(&SimulatedDisk::new(3));
-    (0..9).for_each(|key| _ = write(&other, key..key + 1));
+    for key in 0..9 {
+        write(&other, key..key + 1);
+    }
     let mut other = archiver(&other, &target);
     other.resume().unwrap();
     assert!(other.times_ms().is_none());

@@ -72,11 +72,14 @@ fn estimate(version: &Version, level: usize, table: &Arc<Table>) -> Result<u64> 
     let mut cursor = table.cursor(ReadMode::Uncached);
     let mut dead = 0;
     let mut sampled = 0;
+
     for block in (0..blocks).step_by(stride) {
         let mut tombstones = Vec::new();
         let mut others = Vec::new();
         cursor.enter_first_of(block)?;
-        while let Some(cell) = cursor.cell().filter(|_| cursor.block() == Some(block)) {
+        while let Some(cell) = cursor.cell()
+            && cursor.block() == Some(block)
+        {
             let keys = if cell.kind == CellKind::Delete { &mut tombstones } else { &mut others };
             keys.push(cell.key.to_vec());
             cursor.next()?;

@@ -197,7 +197,9 @@ impl OutputWriter {
     /// Removes the output. Files that cannot be removed now are removed at the next opening.
     pub(crate) fn abandon(self) {
         drop(self.writer);
-        self.finished.iter().for_each(|table| _ = self.storage.remove(table.id));
+        for table in &self.finished {
+            let _ = self.storage.remove(table.id);
+        }
     }
 }
 

@@ -160,7 +160,9 @@ impl Sorter {
         self.runs += 1;
         self.write(Index(self.runs), |output| {
             for part in divide(&items, &buffer) {
-                part.iter().try_for_each(|item| output.add(item.cell(&buffer)))?;
+                for item in part {
+                    output.add(item.cell(&buffer))?;
+                }
                 output.finish_table()?;
             }
             Ok(())
@@ -251,7 +253,9 @@ impl Drop for Sorter {
     fn drop(&mut self) {
         // If the store is closed or removal fails, the next opening removes the files.
         let Ok(_guard) = self.storage.lock_for_changes() else { return };
-        self.tables.keys().for_each(|id| _ = self.storage.remove(*id));
+        for id in self.tables.keys() {
+            let _ = self.storage.remove(*id);
+        }
     }
 }
 

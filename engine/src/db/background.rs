@@ -220,7 +220,9 @@ impl Background {
         let scrub = scrub.transpose()?;
 
         let jobs = self.jobs.get_or_init(|| Jobs { flushes, compactions, scrub });
-        jobs.scrub.iter().for_each(Job::wake);
+        if let Some(job) = &jobs.scrub {
+            job.wake();
+        }
         self.wake();
         Ok(())
     }
@@ -240,7 +242,9 @@ impl Background {
     /// Cancels the jobs and waits for the slices that are running.
     pub(crate) fn stop(&self) {
         if let Some(Jobs { flushes, compactions, scrub }) = self.jobs.get() {
-            compactions.iter().chain(flushes).chain(scrub).for_each(Job::stop);
+            for job in compactions.iter().chain(flushes).chain(scrub) {
+                job.stop();
+            }
         }
     }
 
@@ -358,7 +362,9 @@ impl Background {
         }
 
         // If this slot finds work, it wakes the others.
-        self.jobs.get().iter().for_each(|jobs| jobs.compactions[0].wake());
+        if let Some(jobs) = self.jobs.get() {
+            jobs.compactions[0].wake();
+        }
     }
 
     /// Seals the active memtable if it is worth flushing early, or is over a budget that has
@@ -456,7 +462,10 @@ impl Background {
     }
 
     fn wake_compactions(&self) {
-        self.jobs.get().iter().flat_map(|jobs| &jobs.compactions).for_each(Job::wake);
+        let Some(jobs) = self.jobs.get() else { return };
+        for job in &jobs.compactions {
+            job.wake();
+        }
     }
 
     /// Reports a lasting failure to write tables. A full disk is not reported because space may be

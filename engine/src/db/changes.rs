@@ -104,8 +104,11 @@ impl<'a> Changes<'a> {
     pub fn put_batch(&mut self, encoded: &[u8]) -> Result<()> {
         let count = self.batch.len();
         let len = self.batch.encoded().len();
-        let added = Batch::decode(encoded).try_for_each(|op| self.batch.push(op?));
-        added.inspect_err(|_| self.batch.truncate(count, len))
+        for op in Batch::decode(encoded) {
+            let added = op.and_then(|op| self.batch.push(op));
+            added.inspect_err(|_| self.batch.truncate(count, len))?;
+        }
+        Ok(())
     }
 
     /// Changes keyspaces, given the command of a `KEYSPACE` entry. This is only for

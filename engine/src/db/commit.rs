@@ -533,7 +533,8 @@ impl Applier {
                 let mut changes = Changes::new(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(entry, &mut changes))??;
 
-                if let Some(command) = changes.into_keyspace_command().filter(|_| self.keeps_state)
+                if let Some(command) = changes.into_keyspace_command()
+                    && self.keeps_state
                 {
                     self.change_keyspaces(engine, index, &command, deletions.take())?;
                 }

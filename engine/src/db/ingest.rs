@@ -43,7 +43,10 @@ impl TableIngestion {
     /// If the disk is full or fails, or the store is closed.
     pub fn add(&mut self, batch: &Batch) -> Result<()> {
         self.db.check_room_for_tables(batch.encoded().len() as u64)?;
-        batch.ops().try_for_each(|op| self.sorter.add(op))
+        for op in batch.ops() {
+            self.sorter.add(op)?;
+        }
+        Ok(())
     }
 
     /// Makes the tables durable, and returns the entry that ingests them. It must be appended at

@@ -239,9 +239,16 @@ impl Db {
 /// Called by the WAL when more entries are durable. Applies them and starts any flush that is due.
 fn on_durable(committer: &Weak<Committer>, background: &Weak<Background>, durable: Index) {
     let Some(committer) = committer.upgrade() else { return };
-    let mut relieve = || background.upgrade().iter().for_each(|background| background.relieve());
-    let request_sync =
-        || background.upgrade().iter().for_each(|background| background.request_sync());
+    let mut relieve = || {
+        if let Some(background) = background.upgrade() {
+            background.relieve();
+        }
+    };
+    let request_sync = || {
+        if let Some(background) = background.upgrade() {
+            background.request_sync();
+        }
+    };
     let apply = AssertUnwindSafe(|| committer.apply_durable(&mut relieve, &request_sync));
     // The hook runs inside the WAL's group commit. A panic must not unwind into it, or the waiting
     // writers would never be woken.

@@ -113,8 +113,12 @@ fn put_count(bytes: &mut Vec<u8>, count: usize) {
 
 /// Writes the lengths of two keys, and then the keys.
 fn put_bounds(bytes: &mut Vec<u8>, keys: [&[u8]; 2]) {
-    keys.iter().for_each(|key| put_count(bytes, key.len()));
-    keys.iter().for_each(|key| bytes.extend_from_slice(key));
+    for key in &keys {
+        put_count(bytes, key.len());
+    }
+    for key in &keys {
+        bytes.extend_from_slice(key);
+    }
 }
 
 impl Edit {

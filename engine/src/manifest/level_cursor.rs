@@ -51,7 +51,9 @@ impl LevelCursor {
         let table = &self.tables[position];
         let mut cursor = table.cursor(self.mode);
         // A compaction must see every pointer, to count its value as garbage.
-        if let Some(tombstones) = self.purged.as_ref().filter(|_| table.meta().pointed == 0) {
+        if let Some(tombstones) = &self.purged
+            && table.meta().pointed == 0
+        {
             cursor.pass_over(table.hidden_blocks(tombstones)?);
         }
 

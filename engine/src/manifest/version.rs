@@ -151,7 +151,9 @@ impl Version {
 
         edit.range_tombstones.retain(|tombstone| tombstone.is_none() || is_needed(tombstone));
         let mut after = self.range_tombstones.clone();
-        edit.range_tombstones.iter().for_each(|tombstone| after.set(tombstone.clone()));
+        for tombstone in &edit.range_tombstones {
+            after.set(tombstone.clone());
+        }
 
         // One range clears a whole run of tombstones.
         let after: Vec<_> = after.iter().collect();

@@ -51,7 +51,9 @@ impl Drop for CheckpointInstall {
         }
         // If the store is closed or removal fails, the next opening removes the files.
         let Ok(_guard) = self.storage.lock_for_changes() else { return };
-        self.linked.iter().for_each(|(_, table)| _ = self.storage.remove(table.id));
+        for (_, table) in &self.linked {
+            let _ = self.storage.remove(table.id);
+        }
     }
 }
 

@@ -348,7 +348,9 @@ struct KeyHasher(u64);
 
 impl Hasher for KeyHasher {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|&byte| self.write_u64(u64::from(byte)));
+        for &byte in bytes {
+            self.write_u64(u64::from(byte));
+        }
     }
 
     fn write_u64(&mut self, number: u64) {
@@ -408,8 +410,9 @@ mod tests {
 
         let cache = SharedBlocks::new(100 * (1_000 + ENTRY_OVERHEAD));
         for (owner, priority) in (0..).zip([High, Normal, Low]) {
-            (0..500)
-                .for_each(|n| cache.insert((owner, n), &block(1_000), Usage::Unmarked, priority));
+            for n in 0..500 {
+                cache.insert((owner, n), &block(1_000), Usage::Unmarked, priority);
+            }
         }
         let kept = |owner| (0..500).filter(|n| cache.get((owner, *n)).is_some()).count();
         assert_eq!([0, 1, 2].map(kept), [75, 12, 13]);

@@ -219,7 +219,9 @@ impl Engine {
             Arc::clone(cache.tuning.get_or_init(|| Tuning::new(rules, &state.keyspaces)))
         });
         // A cache that was taken over from another engine still has the catalogue of that one.
-        tuning.iter().for_each(|tuning| tuning.set_catalogue(&state.keyspaces));
+        if let Some(tuning) = &tuning {
+            tuning.set_catalogue(&state.keyspaces);
+        }
 
         Engine {
             storage: Storage {
@@ -411,9 +413,9 @@ impl Engine {
         self.state().active.insert(index, kept.map(|(_, op)| op));
 
         self.replace_state(|state| {
-            by_position
-                .iter()
-                .for_each(|deletion| state.delete_range(deletion.range.clone(), index));
+            for deletion in by_position.iter() {
+                state.delete_range(deletion.range.clone(), index);
+            }
             state.applied_min = index;
         });
     }

@@ -122,7 +122,9 @@ impl Engine {
 
         // In the memtable, these writes would give its table the same index as the ingested ones,
         // and the order of level 0 would be undefined.
-        writes.ops().try_for_each(|op| sorter.add(op))?;
+        for op in writes.ops() {
+            sorter.add(op)?;
+        }
         let sorted = sorter.finish()?;
 
         let tables = edit.added.iter().chain(&sorted.added);

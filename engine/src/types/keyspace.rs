@@ -279,7 +279,9 @@ impl Keyspaces {
     ///
     /// A description of the inconsistency, for a corruption report.
     pub(crate) fn put_all(&mut self, keyspaces: &[Keyspace]) -> std::result::Result<(), String> {
-        keyspaces.iter().try_for_each(|keyspace| self.put(keyspace.clone()))?;
+        for keyspace in keyspaces {
+            self.put(keyspace.clone())?;
+        }
 
         // A keyspace may take the name of one that comes later in the same edit.
         let is_duplicate = |keyspace: &&Keyspace| self.named(&keyspace.name).count() > 1;
@@ -376,7 +378,9 @@ mod tests {
         copy.put_all(&keyspaces.changed_since(&copy)).unwrap();
         assert_eq!(copy, keyspaces);
 
-        (3..=FORMER_NAMES_MAX as u64 + 2).for_each(|index| swap(&mut keyspaces, index));
+        for index in 3..=FORMER_NAMES_MAX as u64 + 2 {
+            swap(&mut keyspaces, index);
+        }
         let names = [2, 3].map(|index| keyspaces.get(a).unwrap().name_at(Index(index)));
         assert_eq!(names, [None, Some("a")]);
     }

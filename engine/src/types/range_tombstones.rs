@@ -227,6 +227,8 @@ mod tests {
         }
 
         assert!(copies.iter().any(|(set, _)| set.chunks.len() > 3));
-        copies.iter().for_each(|(set, model)| check(set, model));
+        for (set, model) in &copies {
+            check(set, model);
+        }
     }
 }

@@ -61,9 +61,13 @@ impl Run {
         let chosen = self.pairs.keys().filter(|_| self.random.below(100) < percent);
         for keys in chosen.cloned().collect::<Vec<_>>().chunks(200) {
             let mut batch = Batch::new();
-            keys.iter().try_for_each(|key| batch.delete(KEYSPACE, key))?;
+            for key in keys {
+                batch.delete(KEYSPACE, key)?;
+            }
             self.db.write(&batch, Durability::Disk)?;
-            keys.iter().for_each(|key| drop(self.pairs.remove(key)));
+            for key in keys {
+                self.pairs.remove(key);
+            }
         }
         Ok(())
     }

@@ -28,7 +28,9 @@ impl Store {
         let db = Db::open_on_disk(with_reserve(disk.mount(), dir), dir, defaults()).unwrap();
 
         let store = Self { disk, db };
-        (0..KEYS).for_each(|key| store.put(key).unwrap());
+        for key in 0..KEYS {
+            store.put(key).unwrap();
+        }
         store.db.flush().unwrap();
         work(&store.db).unwrap();
         store
@@ -105,9 +107,9 @@ fn new_data_cannot_take_the_reserve_while_a_move_waits() {
 fn a_few_percent_of_garbage_in_every_value_file_can_be_freed() {
     let store = Store::filled();
     let mut batch = Batch::new();
-    (0..KEYS)
-        .step_by(25)
-        .for_each(|key| batch.delete(KEYSPACE, format!("{key:08}").as_bytes()).unwrap());
+    for key in (0..KEYS).step_by(25) {
+        batch.delete(KEYSPACE, format!("{key:08}").as_bytes()).unwrap();
+    }
     store.db.write(&batch, Durability::Disk).unwrap();
 
     while store.db.free_garbage(&[KEYSPACE]).unwrap() {}

@@ -68,7 +68,9 @@ fn a_deletion_takes_the_space_of_a_running_compaction() {
         lowest = lowest.min(disk.used());
     }
     disk.set_capacity(Some(disk.used()));
-    (0..200_u8).for_each(|key| assert!(db.delete(KEYSPACE, &[key]).is_ok(), "{key}"));
+    for key in 0..200_u8 {
+        assert!(db.delete(KEYSPACE, &[key]).is_ok(), "{key}");
+    }
 }
 
 /// Deleted data was never reclaimed, because its tombstones were too small to trigger a compaction.

@@ -171,7 +171,9 @@ fn many_stores_stay_within_one_budget() {
     let stores = [(); 20].map(|()| within(&budget, defaults()));
 
     for db in &stores {
-        (0..4).for_each(|group| write(db, group * 50..(group + 1) * 50, Some(&[7; 500])));
+        for group in 0..4 {
+            write(db, group * 50..(group + 1) * 50, Some(&[7; 500]));
+        }
         assert!(db.stats().1.pending_bytes <= budget.limit() / 16 / stores.len());
     }
     assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
@@ -193,7 +195,9 @@ fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
         let open = || open(&disk, &DbOptions { shrink_on_close: true, ..defaults() }).unwrap();
         let db = open();
         let hold = is_held.then(|| db.hold_log(Index(1)));
-        (0..40).for_each(|key| write(&db, [key], Some(&[7; 64 << 10])));
+        for key in 0..40 {
+            write(&db, [key], Some(&[7; 64 << 10]));
+        }
         drop(hold);
         db.close().unwrap();
         disk.power_cut();

@@ -106,7 +106,9 @@ fn writes_in_a_corrupt_or_missing_segment_are_saved_from_memory() {
         let put = |db: &Db, key| db.put(KEYSPACE, &[key], &[key; 8000]).unwrap();
 
         let db = open();
-        (0..count).for_each(|key| _ = put(&db, key));
+        for key in 0..count {
+            put(&db, key);
+        }
         let path = &files(&disk, ".segment")[0];
         damage(&disk, path, 9000, is_removed);
 
@@ -116,7 +118,9 @@ fn writes_in_a_corrupt_or_missing_segment_are_saved_from_memory() {
         assert!(db.findings().is_empty());
 
         // These would go to the damaged file if it were recycled.
-        (count..60).for_each(|key| _ = put(&db, key));
+        for key in count..60 {
+            put(&db, key);
+        }
         disk.power_cut();
         drop(db);
 

@@ -175,13 +175,19 @@ impl StoreMut for Storage {
     fn insert_data(&mut self, table: &str, rows: Vec<(Key, Vec<Value>)>) -> Result<()> {
         let schema = self.existing_schema(table)?;
         self.write(|writes| {
-            rows.into_iter().try_for_each(|(key, values)| writes.put_row(&schema, key, values))
+            for (key, values) in rows {
+                writes.put_row(&schema, key, values)?;
+            }
+            Ok(())
         })
     }
 
     fn delete_data(&mut self, table: &str, keys: Vec<Key>) -> Result<()> {
         self.write(|writes| {
-            keys.iter().try_for_each(|key| writes.delete_row(&row_key(table, key)?))
+            for key in &keys {
+                writes.delete_row(&row_key(table, key)?)?;
+            }
+            Ok(())
         })
     }
 }

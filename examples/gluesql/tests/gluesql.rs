@@ -149,10 +149,14 @@ fn transactions_and_indexes_survive_the_death_of_the_leader() {
 
         // The leader dies while a follower is working through the transfers.
         let old_leader = shells.remove(leader - 1);
-        (0..TRANSFERS).for_each(|_| shells[0].send(TRANSFER));
+        for _ in 0..TRANSFERS {
+            shells[0].send(TRANSFER);
+        }
         assert_eq!(shells[0].reply(), "Commit");
         drop(old_leader);
-        (1..TRANSFERS).for_each(|_| assert_eq!(shells[0].reply(), "Commit"));
+        for _ in 1..TRANSFERS {
+            assert_eq!(shells[0].reply(), "Commit");
+        }
         shells.insert(leader - 1, Shell::start(dir.path(), leader, &peers));
     }
 

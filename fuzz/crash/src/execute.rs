@@ -120,7 +120,10 @@ impl Runner<'_> {
             let outcome = self.write_marker(&db);
             self.tolerate(outcome)?;
         }
-        (0..self.checkpoints.len()).try_for_each(|number| self.check_checkpoint(number))
+        for number in 0..self.checkpoints.len() {
+            self.check_checkpoint(number)?;
+        }
+        Ok(())
     }
 
     fn step(&mut self, db: Db, step: &Step) -> Result {
@@ -200,7 +203,9 @@ impl Runner<'_> {
         let mut faults = faults.iter();
         loop {
             self.had_power_cut |= self.machine.restart(self.tally);
-            faults.next().into_iter().for_each(|planned| self.machine.plan(*planned));
+            if let Some(planned) = faults.next() {
+                self.machine.plan(*planned);
+            }
 
             let outcome = self.open_and_compare();
             let has_failed = outcome.is_err();
@@ -629,7 +634,9 @@ impl Runner<'_> {
     ) -> Result {
         let source = self.keyspace(db, read.keyspace)?;
         let targets = self.keyspaces(db, writes)?;
-        rival.map(|rival| self.keyspace(db, rival.keyspace)).transpose()?;
+        if let Some(rival) = rival {
+            self.keyspace(db, rival.keyspace)?;
+        }
         let (writes, undone) = writes.split_at(savepoint.unwrap_or(writes.len()));
 
         // The version that the last attempt has read, if it got as far as its commit.
@@ -639,7 +646,9 @@ impl Runner<'_> {
             seen = None;
             let version = Rc::clone(self.model.current());
             with!(source, |source| check_value(&version.state, read, tx.get(source, &read.key)?))?;
-            rival.take().map_or(Ok(()), |rival| self.write(db, rival, false))?;
+            if let Some(rival) = rival.take() {
+                self.write(db, rival, false)?;
+            }
 
             for (keyspace, write) in targets.iter().zip(writes) {
                 add_to_transaction(tx, keyspace, &write.edit)?;

@@ -245,7 +245,10 @@ impl Program {
 
 impl Display for Program {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        (1..).zip(self.lines()).try_for_each(|(number, line)| writeln!(out, "{number:>4}. {line}"))
+        for (number, line) in (1..).zip(self.lines()) {
+            writeln!(out, "{number:>4}. {line}")?;
+        }
+        Ok(())
     }
 }
 
@@ -267,7 +270,10 @@ impl Display for Setup {
             (self.reorders, "reordered writes"),
             (self.ignores_fsync, "on a disk that ignores fsync"),
         ];
-        traits.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, text)| write!(out, ", {text}"))
+        for (_, text) in traits.iter().filter(|(is_on, _)| *is_on) {
+            write!(out, ", {text}")?;
+        }
+        Ok(())
     }
 }
 
@@ -285,7 +291,10 @@ impl Display for Step {
                 if let Some(kept) = savepoint {
                     write!(out, "; roll back to a savepoint after {kept} writes")?;
                 }
-                rival.iter().try_for_each(|rival| write!(out, " (meanwhile, {rival})"))
+                if let Some(rival) = &rival {
+                    write!(out, " (meanwhile, {rival})")?;
+                }
+                Ok(())
             }
             Step::CompareAndSwap { place, is_match, new } => {
                 let expected = if *is_match { "its" } else { "another" };
@@ -320,7 +329,10 @@ impl Display for Step {
                     }
                     _ => write!(out, "kill the process")?,
                 }
-                in_recovery.iter().try_for_each(|planned| write!(out, "; in recovery, {planned}"))
+                for planned in in_recovery {
+                    write!(out, "; in recovery, {planned}")?;
+                }
+                Ok(())
             }
             Step::Plan(planned) => write!(out, "{planned}"),
             Step::FailSyncs { after, count } => {

@@ -146,7 +146,9 @@ fn the_canary_of_old_transactions_is_caught() {
 
         let mut batch = db.batch();
         batch.put(&db, "read", "")?;
-        (0..=128).try_for_each(|_| batch.delete(&db, vec![0; KEY_LEN_MAX]))?;
+        for _ in 0..=128 {
+            batch.delete(&db, vec![0; KEY_LEN_MAX])?;
+        }
         batch.commit().and_then(|_| tx.commit())
     };
 

@@ -316,7 +316,9 @@ const ONE_FAULT: Election = Election { term_max: 3, faults_max: 1, bug: None };
 
 #[test]
 fn a_leader_has_every_committed_entry_that_survives() {
-    [ONE_FAULT, Election { term_max: 2, faults_max: 3, bug: None }].into_iter().for_each(check);
+    for model in [ONE_FAULT, Election { term_max: 2, faults_max: 3, bug: None }] {
+        check(model);
+    }
 }
 
 #[test]

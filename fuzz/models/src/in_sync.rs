@@ -356,12 +356,16 @@ const CHANGED_RULE: InSync =
 
 #[test]
 fn every_member_of_the_set_holds_every_committed_entry() {
-    [PRIMARY_AND_BACKUP, CHANGED_RULE].into_iter().for_each(check);
+    for model in [PRIMARY_AND_BACKUP, CHANGED_RULE] {
+        check(model);
+    }
 }
 
 #[test]
 fn the_invariant_holds_with_more_copies_and_more_changes() {
-    [THREE_COPIES, CHANGED_RULE].into_iter().for_each(|it| check(InSync { epoch_max: 3, ..it }));
+    for model in [THREE_COPIES, CHANGED_RULE] {
+        check(InSync { epoch_max: 3, ..model });
+    }
 }
 
 #[test]

@@ -337,7 +337,9 @@ const REPLACE: Reconfiguration =
 
 #[test]
 fn a_leader_has_every_committed_entry_that_survives_a_change_of_voters() {
-    [GROW, SHRINK_AND_GROW, REPLACE].into_iter().for_each(check);
+    for model in [GROW, SHRINK_AND_GROW, REPLACE] {
+        check(model);
+    }
 }
 
 #[test]

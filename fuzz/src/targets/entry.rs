@@ -59,7 +59,7 @@ fn batch(bytes: &[u8]) {
 fn decode_command(bytes: &[u8]) {
     let mut spans = Vec::new();
     if let Ok((_, changes)) = round::decode(bytes) {
-        changes.for_each(drop);
+        for _change in changes {}
     }
     let Ok(envelope) = command::decode(bytes, &mut spans) else { return };
     let args = Args::new(bytes, &spans);

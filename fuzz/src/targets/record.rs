@@ -88,7 +88,9 @@ fn segment_header(bytes: &[u8]) {
     expected.extend(1_u16.to_le_bytes());
     expected.extend(state.to_le_bytes());
     let words = [header.log_id, header.sequence, header.first.0, header.chain];
-    words.iter().for_each(|word| expected.extend(word.to_le_bytes()));
+    for word in &words {
+        expected.extend(word.to_le_bytes());
+    }
     expected.extend(header.len.to_le_bytes());
     expected.extend(header.trimmed.0.to_le_bytes());
     let back = if header.previous == 0 { 0 } else { header.sequence - header.previous };

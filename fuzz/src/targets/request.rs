@@ -48,14 +48,18 @@ pub(crate) fn run(input: &[u8]) {
     let whole = parse(&stream, &[], &limits);
     // Split near both ends of the stream, where lengths and line endings are.
     let end = stream.len();
-    cuts[2..].iter_mut().for_each(|cut| *cut = end.saturating_sub(*cut));
+    for cut in &mut cuts[2..] {
+        *cut = end.saturating_sub(*cut);
+    }
     cuts.sort_unstable();
     let every: Vec<_> = (0..end).step_by(1 + end / 256).collect();
     for cuts in [&cuts[..], &every] {
         let pieces = parse(&stream, cuts, &limits);
         assert!(pieces == whole, "got {} instead of {} when split at {cuts:?}", pieces, whole);
     }
-    whole.requests.iter().for_each(|request| check_with_peer(request, &limits));
+    for request in &whole.requests {
+        check_with_peer(request, &limits);
+    }
 }
 
 fn parse(bytes: &[u8], cuts: &[usize], limits: &Limits) -> Found {

@@ -141,7 +141,9 @@ fn walk(table: &Table, start: Move<'_>, step: Move<'_>) -> Result<Vec<Cell>> {
     let mut at = table.cursor();
     let mut cells = Vec::new();
     let mut next = at.go(start)?;
-    while let Some(cell) = next.filter(|_| cells.len() < STEPS_MAX) {
+    while let Some(cell) = next
+        && cells.len() < STEPS_MAX
+    {
         cells.push(cell);
         next = at.go(step)?;
     }

@@ -219,7 +219,9 @@ impl Consensus {
             let (granted, _, _) = raft.prs().tally_votes();
             let voters: Vec<u64> = raft.prs().conf().voters().ids().iter().collect();
             if 2 * granted + 1 >= voters.len() {
-                voters.into_iter().for_each(|id| raft.mut_prs().record_vote(id, true));
+                for id in voters {
+                    raft.mut_prs().record_vote(id, true);
+                }
                 let is_pre = raft.state == StateRole::PreCandidate;
                 let term = raft.term + u64::from(is_pre);
                 let mut raw = Raw { from: self.id, to: self.id, term, ..Raw::default() };

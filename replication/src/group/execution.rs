@@ -564,7 +564,9 @@ impl Execution {
 
     /// Calls the waker if [`run`](Self::run) has something to do.
     pub fn wake(&self) {
-        if let Some(wake) = self.wake.get().filter(|_| self.is_runnable()) {
+        if let Some(wake) = self.wake.get()
+            && self.is_runnable()
+        {
             wake();
         }
     }
@@ -880,7 +882,9 @@ impl Execution {
         if before != Some((term, generation)) {
             executor.restart(first_dropped.filter(|_| before.is_some_and(|old| old.0 == term)));
         }
-        lost_nodes.into_iter().for_each(|node| executor.forget(node));
+        for node in lost_nodes {
+            executor.forget(node);
+        }
         executor.set_progress(term, installed);
 
         let round = Round {
@@ -958,9 +962,13 @@ impl Execution {
         }
         match result {
             // The confirmation holds for the earlier rounds too.
-            Ok(()) => (pipeline.held.iter_mut())
-                .filter(|held| held.serial <= serial && held.is_unconfirmed())
-                .for_each(|held| held.outcome = Some(Ok(last))),
+            Ok(()) => {
+                for held in &mut pipeline.held {
+                    if held.serial <= serial && held.is_unconfirmed() {
+                        held.outcome = Some(Ok(last));
+                    }
+                }
+            }
             Err(refusal) => pipeline.drop_from(serial, &refusal),
         }
 
@@ -1121,7 +1129,9 @@ impl Running<'_> {
                 Err(error) => {
                     // Only this proposal gets the error. The others of the round are proposed
                     // again.
-                    self.round.answers.iter_mut().for_each(|answer| answer.has_written = false);
+                    for answer in &mut self.round.answers {
+                        answer.has_written = false;
+                    }
                     self.round.answers.push(Answered::failed(queued.proposal.waiter));
                     return Err(error);
                 }
@@ -1188,7 +1198,9 @@ fn refuse(queue: impl IntoIterator<Item = Queued>, reason: &Refusal) {
 
 fn complete(released: Released) {
     for (answers, outcome) in released {
-        answers.into_iter().for_each(|answer| answer.complete(&outcome));
+        for answer in answers {
+            answer.complete(&outcome);
+        }
     }
 }
 
@@ -1212,7 +1224,9 @@ mod tests {
 
         let parked: Vec<_> = lock(&execution.pipeline).queue.drain(..2).collect();
         execution.forget(NodeId(2));
-        parked.into_iter().for_each(|queued| execution.enqueue(queued, 1));
+        for queued in parked {
+            execution.enqueue(queued, 1);
+        }
 
         let done: Vec<_> = lock(&sink).drain(..).map(|it| (it.tag.client, it.failure)).collect();
         assert_eq!(done, [4, 2].map(|client| (client, Some(Failure::Refused(Refusal::NoLeader)))));

@@ -216,9 +216,9 @@ impl StateMachine for GroupMachine {
         let mut entry = *entry;
         let mut forwarded = Vec::new();
         if entry.header.kind == ROUND {
-            self.shared
-                .execution()
-                .inspect(|execution| execution.begin_install(entry.command.len()));
+            if let Some(execution) = self.shared.execution() {
+                execution.begin_install(entry.command.len());
+            }
             entry.command = round::split(entry.command, |reply| forwarded.push(reply))?;
         }
 
@@ -238,7 +238,9 @@ impl StateMachine for GroupMachine {
         self.inner.published(index);
         self.shared.published.fetch_max(self.last_entry.min(index).0, Ordering::Release);
         self.matcher.deliver();
-        self.shared.execution().inspect(|execution| execution.end_install());
+        if let Some(execution) = self.shared.execution() {
+            execution.end_install();
+        }
         if let Some((execution, term)) = self.shared.execution().zip(self.new_term.take()) {
             execution.installed(term);
         }
@@ -248,10 +250,14 @@ impl StateMachine for GroupMachine {
     }
 
     fn failed(&mut self, error: &Error) {
-        self.shared.execution().inspect(|execution| execution.end_install());
+        if let Some(execution) = self.shared.execution() {
+            execution.end_install();
+        }
         let is_failure = !matches!(error, Error::Closed);
         let is_first = is_failure && self.shared.failure.set(error.to_string()).is_ok();
-        if let Some(hook) = self.shared.hook.get().filter(|_| is_first) {
+        if let Some(hook) = self.shared.hook.get()
+            && is_first
+        {
             hook(Some(error));
         }
         self.matcher.abandon();

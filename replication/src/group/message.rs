@@ -208,7 +208,9 @@ impl PeerMessage {
                 begin(FORWARD, &[*id, number.run, number.sequence, *term, entries.len() as u64]);
                 out.reserve(1 + entries.iter().map(|entry| 4 + entry.len()).sum::<usize>());
                 out.push(*format);
-                entries.iter().for_each(|entry| put_slice(&mut out, entry));
+                for entry in entries {
+                    put_slice(&mut out, entry);
+                }
             }
             Self::ForwardReply { id, executed, last, failure, replies } => {
                 begin(FORWARD_REPLY, &[*id, *executed, last.index.0, last.term]);

@@ -260,7 +260,9 @@ impl Matcher {
             self.match_forwarded(LogId { index, term }, header.seed, is_new_term);
         }
         self.is_matched = self.pending.front().is_some_and(|front| front.first.index <= index);
-        if let Some(front) = self.pending.front().filter(|_| self.is_matched) {
+        if let Some(front) = self.pending.front()
+            && self.is_matched
+        {
             debug_assert_eq!(front.first.index.0 + front.executed, index.0, "no entry is skipped");
         }
     }
@@ -360,6 +362,7 @@ impl Matcher {
             };
             (waiter, executed, last, failure)
         });
+
         for (mut waiter, mut executed, mut last, mut failure) in
             finished.chain(self.decided.drain(..))
         {
@@ -374,7 +377,9 @@ impl Matcher {
                 sleeping.push(sink);
             }
         }
-        sleeping.iter().for_each(|sink| sink.wake());
+        for sink in &sleeping {
+            sink.wake();
+        }
     }
 
     /// Reports every outstanding entry as unknown, because it will not be applied here: the store
@@ -382,7 +387,9 @@ impl Matcher {
     /// proposals.
     pub(super) fn abandon(&mut self) {
         self.registry.with_forwarded(|all| {
-            all.values_mut().for_each(|sent| sent.is_traceable = false);
+            for sent in all.values_mut() {
+                sent.is_traceable = false;
+            }
         });
         self.take_registered();
         self.is_matched = false;
@@ -455,7 +462,9 @@ mod tests {
         let mut fixture = Fixture::default();
         fixture.propose(0, 5, 2);
         fixture.propose(0, 8, 1);
-        (4..=8).for_each(|index| fixture.apply(0, index, 0));
+        for index in 4..=8 {
+            fixture.apply(0, index, 0);
+        }
         assert!(lock(&fixture.sink).is_empty() && fixture.matcher.registry.has_unfinished());
         assert_eq!(fixture.completed(), [(5, vec![5, 6], None), (8, vec![8], None)]);
         assert!(!fixture.matcher.registry.has_unfinished());

@@ -327,7 +327,9 @@ impl GroupMember {
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
                 self.follower.note_suspected(&nodes);
-                nodes.difference(&self.suspected).for_each(|node| self.forget_clients(*node));
+                for node in nodes.difference(&self.suspected) {
+                    self.forget_clients(*node);
+                }
                 self.suspected = nodes;
             }
             Input::Map(map) => {
@@ -506,7 +508,9 @@ impl GroupMember {
         self.refuse_fragmented(None, &Refusal::Closed);
         if let Some(execution) = self.shared.execution() {
             execution.lead(None, &Refusal::Closed);
-            self.rounds.drain(..).for_each(|round| drop(execution.accept(round)));
+            for round in self.rounds.drain(..) {
+                execution.accept(round);
+            }
         }
         for Queued { proposal, .. } in self.held.drain(..) {
             proposal.waiter.fail(Failure::Refused(Refusal::Closed));
@@ -561,7 +565,9 @@ impl GroupMember {
     }
 
     fn forget_clients(&self, node: NodeId) {
-        self.execution().inspect(|execution| execution.forget(node));
+        if let Some(execution) = self.execution() {
+            execution.forget(node);
+        }
     }
 
     /// Appends the rounds of the executor, or starts to confirm those that have no entry.
@@ -734,7 +740,9 @@ impl GroupMember {
         if PlanFollower::owns(token) {
             self.follower.finish(token, result.is_ok());
         } else if token & ROUND_TOKEN != 0 {
-            self.execution().inspect(|execution| execution.confirm(token & !ROUND_TOKEN, result));
+            if let Some(execution) = self.execution() {
+                execution.confirm(token & !ROUND_TOKEN, result);
+            }
         } else if Handover::owns(token) {
             self.handover.finish_probe(token, &result);
         } else {
@@ -881,7 +889,11 @@ impl GroupMember {
 
     /// Moves this replica's identity, and on the leader the membership, toward the map.
     fn follow_map(&mut self, effects: &mut Effects) {
-        let Some(map) = self.map.as_ref().filter(|_| !self.replica.has_stopped()) else { return };
+        let Some(map) = &self.map else { return };
+        if self.replica.has_stopped() {
+            return;
+        }
+
         let changes = &mut effects.map_changes;
         let events = match self.follower.review(&mut self.replica, map, &self.suspected, changes) {
             Ok(events) => events,

@@ -205,7 +205,10 @@ impl ReplyCache {
         let pairs = changes.range(self.keyspace, range);
         let keys: Vec<Vec<u8>> =
             pairs.map(|pair| pair.map(|(key, _)| key)).collect::<Result<_>>()?;
-        keys.iter().try_for_each(|key| changes.delete(self.keyspace, key))
+        for key in &keys {
+            changes.delete(self.keyspace, key)?;
+        }
+        Ok(())
     }
 }
 

@@ -197,7 +197,9 @@ impl Field for VoteKind {
 impl Field for Vec<Bytes> {
     fn put(&self, out: &mut Vec<u8>) {
         put_len(out, self.len());
-        self.iter().for_each(|entry| entry.put(out));
+        for entry in self {
+            entry.put(out);
+        }
     }
 
     fn take(input: &mut Reader<'_>) -> Result<Self> {

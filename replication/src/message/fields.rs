@@ -69,7 +69,9 @@ impl<'a> Reader<'a> {
 }
 
 pub(crate) fn put_words(out: &mut Vec<u8>, words: impl IntoIterator<Item = u64>) {
-    words.into_iter().for_each(|word| word.put(out));
+    for word in words {
+        word.put(out);
+    }
 }
 
 /// Appends a length or a count (4).

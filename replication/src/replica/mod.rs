@@ -557,7 +557,9 @@ impl RaftReplica {
         let may_campaign =
             is_leader || election::may_campaign_on_timeout(core, lease, &self.state_repair);
         core.consensus.tick(may_campaign);
-        if let Some(context) = read_retry.filter(|_| core.consensus.leader().is_some()) {
+        if let Some(context) = read_retry
+            && core.consensus.leader().is_some()
+        {
             core.consensus.request_read_index(context);
         }
     }

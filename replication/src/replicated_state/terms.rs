@@ -105,7 +105,9 @@ mod tests {
     fn only_the_encoded_runs_are_bounded() {
         let count = 3 * 1024;
         let mut terms = Terms::default();
-        (1..=count).for_each(|index| terms.push(index, index));
+        for index in 1..=count {
+            terms.push(index, index);
+        }
         assert_eq!(terms.first(), Some(1));
         let mut bytes = Vec::new();
         terms.encode(&mut bytes);

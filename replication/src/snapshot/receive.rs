@@ -202,7 +202,9 @@ impl Incoming {
         let interval = interval.min(core.election_timeouts(STALL_TIMEOUTS) / 4);
         let ticks = self.idle_ticks;
         let is_due = ticks.is_multiple_of(interval) && (ticks / interval).is_power_of_two();
-        if let Some(first) = self.outstanding.first().filter(|_| is_due) {
+        if let Some(first) = self.outstanding.first()
+            && is_due
+        {
             self.request(core, *first, output);
         }
     }

@@ -184,7 +184,9 @@ impl Sender {
     /// finish.
     pub(super) fn unpin_log(&mut self) {
         self.catching_up.clear();
-        self.transfers.values_mut().for_each(|transfer| transfer.pins_log = false);
+        for transfer in self.transfers.values_mut() {
+            transfer.pins_log = false;
+        }
     }
 
     /// Abandons all transfers.
@@ -313,7 +315,9 @@ impl Sender {
         let Some(transfer) = self.transfers.get(&peer).filter(|transfer| transfer.id == id) else {
             return false;
         };
-        if let Some(pin) = transfer.pin(peer).filter(|_| installed) {
+        if let Some(pin) = transfer.pin(peer)
+            && installed
+        {
             self.catching_up.insert(peer, Pin { idle_ticks: 0, ..pin });
         }
         // A peer that is still corrupt will ask again.

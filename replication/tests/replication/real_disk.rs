@@ -193,7 +193,9 @@ fn three_replicas_on_threads_converge() {
     };
     // The indexes can also be equal briefly while entries are still being committed.
     while !stays_equal() {}
-    nodes.iter().for_each(|node| node.inbox.send(Input::Stop).unwrap());
+    for node in &nodes {
+        node.inbox.send(Input::Stop).unwrap();
+    }
     let ends: Vec<_> = nodes.into_iter().map(|node| node.thread.join().unwrap()).collect();
     println!("{accepted} accepted, {ends:?}");
     assert!(ends.iter().all(|end| *end == ends[0]), "{ends:?}");

@@ -160,7 +160,9 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump
             keys += 1;
             writer.key(record.database, &record.key, record.expire_ms, record.value).map_err(failed)
         })?;
-        read.libraries().iter().try_for_each(|code| writer.library(code)).map_err(failed)?;
+        for code in read.libraries() {
+            writer.library(code).map_err(failed)?;
+        }
     }
     writer.finish().and_then(|()| out.flush()).map_err(failed)?;
     drop(out);

@@ -202,7 +202,9 @@ impl Feed {
         let mut writer = Writer::new(out, rdb::Format::Redis7)?;
         for Feed { sent, slots, .. } in feeds {
             if slots.contains(LIBRARIES_SLOT) {
-                sent.libraries()?.iter().try_for_each(|code| writer.library(code))?;
+                for code in &sent.libraries()? {
+                    writer.library(code)?;
+                }
             }
             for database in 0..DATABASE_COUNT {
                 sent.scan(database, slots, |name, head| {
@@ -386,7 +388,9 @@ impl Feed {
         let mut start = Vec::new();
         let mut command = Reply::new(&mut start, Protocol::Resp2);
         command.array(6);
-        [&b"RESTORE"[..], name, time].into_iter().for_each(|word| command.bulk(word));
+        for word in [&b"RESTORE"[..], name, time] {
+            command.bulk(word);
+        }
         command.begin_bulk(measured_len + last.len());
         out.out.write_all(&start)?;
 

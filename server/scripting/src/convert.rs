@@ -124,9 +124,9 @@ impl Converter {
         } else {
             // An array ends at its first nil.
             reply.array(self.count(table.sequence_values::<Value>())?);
-            table
-                .sequence_values()
-                .try_for_each(|value| self.write_value(&value?, host, reply, depth))?;
+            for value in table.sequence_values() {
+                self.write_value(&value?, host, reply, depth)?;
+            }
         }
         Ok(())
     }

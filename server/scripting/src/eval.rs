@@ -193,7 +193,9 @@ impl Scripts {
     }
 
     fn report(&self, change: CacheChange<'_>) {
-        self.observer.get().inspect(|observer| (observer.0)(change));
+        if let Some(observer) = self.observer.get() {
+            (observer.0)(change);
+        }
     }
 
     /// Like [`source`](Self::source), for a script that a leader lacks. It is reported as added, so
@@ -325,7 +327,9 @@ impl Scripts {
             // The node of the client has added it. Doing that here could undo a later flush.
             compile(args.at(1))?
         };
-        if let Some(text) = calls.write_refusal().filter(|_| script.declares_writes()) {
+        if let Some(text) = calls.write_refusal()
+            && script.declares_writes()
+        {
             return refuse(text);
         }
         calls.is_read_only = !command.may_write() || script.is_read_only();
@@ -354,7 +358,9 @@ impl Scripts {
 
         calls.is_read_only = function.flags.iter().any(|flag| flag == "no-writes");
         let refusal = if command.may_write() { calls.write_refusal() } else { Some(WRITE_FLAG) };
-        if let Some(text) = refusal.filter(|_| !calls.is_read_only) {
+        if let Some(text) = refusal
+            && !calls.is_read_only
+        {
             return refuse(text);
         }
 
@@ -434,7 +440,9 @@ impl Scripts {
                 reply.map(3);
                 reply.field("name").bulk(call.at(1));
                 reply.field("command").array(call.len());
-                call.from(0).for_each(|word| reply.bulk(word));
+                for word in call.from(0) {
+                    reply.bulk(word);
+                }
                 reply.field("duration_ms").unsigned(began.elapsed().as_millis() as u64);
             }
             None => reply.null(),
@@ -454,7 +462,9 @@ impl Scripts {
     /// If there are none.
     pub fn kill(&self) -> Result {
         let running = lock(&self.running);
-        running.values().for_each(|progress| progress.switch.stop_current(Cause::Killed));
+        for progress in running.values() {
+            progress.switch.stop_current(Cause::Killed);
+        }
         Ok(refuse_if(running.is_empty(), "NOTBUSY No scripts in execution right now.")?)
     }
 
@@ -466,13 +476,16 @@ impl Scripts {
     pub fn manage(&self, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
         let name = args.at(1);
         let name = String::from_utf8_lossy(&name[..name.len().min(128)]).to_lowercase();
+
         match (name.as_str(), args.len()) {
             ("load", 3) => {
                 reply.bulk(self.load(args.at(2), &KillSwitch::default(), None)?.as_bytes())
             }
             ("exists", 3..) => {
                 reply.array(args.len() - 2);
-                args.from(2).for_each(|sha| reply.integer(self.contains(sha).into()));
+                for sha in args.from(2) {
+                    reply.integer(self.contains(sha).into());
+                }
             }
             ("flush", len) => {
                 if len > 3 || len == 3 && !args.is(2, "sync") && !args.is(2, "async") {

@@ -18,7 +18,9 @@ impl Host for TestHost {
             b"RAW" => reply.replay(&command[1]),
             b"ECHO" => {
                 reply.array(command.len() - 1);
-                command[1..].iter().for_each(|argument| reply.bulk(argument));
+                for argument in &command[1..] {
+                    reply.bulk(argument);
+                }
             }
             b"KILL" => {
                 self.0.stop_current(Cause::Killed);
@@ -147,10 +149,9 @@ fn string_patterns_behave_as_in_lua() {
     let found: Vec<_> = found.split_once(' ').unwrap().1.lines().collect();
     let expected: Vec<_> = expected.lines().collect();
     assert_eq!(found.len(), expected.len());
-    found
-        .chunks(7)
-        .zip(expected.chunks(7))
-        .for_each(|(found, expected)| assert_eq!(found, expected));
+    for (found, expected) in found.chunks(7).zip(expected.chunks(7)) {
+        assert_eq!(found, expected);
+    }
 }
 
 #[test]

@@ -33,7 +33,9 @@ fn a_cursor_seeks_and_turns_within_its_range_and_its_moment() {
     db.put("d", "").unwrap();
 
     for keyspace in [&*db, &sessions] {
-        ["b", "f", "h"].iter().for_each(|key| keyspace.put(key, "").unwrap());
+        for key in &["b", "f", "h"] {
+            keyspace.put(key, "").unwrap();
+        }
         let snapshot = db.snapshot();
         let mut tx = db.transaction();
         let cursors = [keyspace.cursor(..), snapshot.view(keyspace).cursor(..)];
@@ -60,7 +62,9 @@ fn a_cursor_seeks_and_turns_within_its_range_and_its_moment() {
 #[test]
 fn a_transaction_reads_what_its_cursor_passes_but_not_what_it_jumps_over() {
     let (_place, db) = open();
-    ["b", "d", "m", "x"].iter().for_each(|key| db.put(key, "").unwrap());
+    for key in &["b", "d", "m", "x"] {
+        db.put(key, "").unwrap();
+    }
 
     for (rival, conflicts) in [("c", true), ("p", true), ("g", false), ("y", false)] {
         let mut tx = db.transaction();

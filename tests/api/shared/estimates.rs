@@ -21,9 +21,15 @@ fn estimates_tell_keyspaces_apart_and_count_only_live_keys() {
     // Each round overwrites all keys, which are in memory at first and then in a shared table.
     for _ in 0..2 {
         let mut batch = db.batch();
-        (0..6000).for_each(|key| batch.put(&tiny, key, ()).unwrap());
-        (0..50).for_each(|key| batch.put(&large, [key], [key; 4000]).unwrap());
-        (0..7).for_each(|key| batch.put_with_ttl(&sessions, [key], "", 10 * PATIENCE).unwrap());
+        for key in 0..6000 {
+            batch.put(&tiny, key, ()).unwrap();
+        }
+        for key in 0..50 {
+            batch.put(&large, [key], [key; 4000]).unwrap();
+        }
+        for key in 0..7 {
+            batch.put_with_ttl(&sessions, [key], "", 10 * PATIENCE).unwrap();
+        }
         batch.commit().unwrap();
 
         assert_about(tiny.estimate_count(..), 6000);
@@ -38,7 +44,9 @@ fn estimates_tell_keyspaces_apart_and_count_only_live_keys() {
     assert_eq!([db.estimate_size(..).unwrap(), db.estimate_count(..).unwrap()], [0, 0]);
 
     let mut batch = db.batch();
-    (0..3000).for_each(|key| batch.delete(&tiny, 2 * key).unwrap());
+    for key in 0..3000 {
+        batch.delete(&tiny, 2 * key).unwrap();
+    }
     batch.delete_range(&large, [10]..).unwrap();
     batch.commit().unwrap();
     assert_about(tiny.estimate_count(..), 3000);

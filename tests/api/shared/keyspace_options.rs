@@ -26,7 +26,9 @@ fn keyspaces_in_one_table_have_their_own_compression_and_cache_priority() {
         ["small/raw", "small/packed", "bulk", "archive"].map(|name| db.keyspace(name).unwrap());
     let mut batch = db.batch();
     for (keyspace, count) in [(&hot, 60_u16), (&warm, 60), (&bulk, 600), (&archive, 600)] {
-        (0..count).for_each(|key| batch.put(keyspace, key.to_le_bytes(), [7; 500]).unwrap());
+        for key in 0..count {
+            batch.put(keyspace, key.to_le_bytes(), [7; 500]).unwrap();
+        }
     }
     batch.commit().unwrap();
     hot.compact_range(..).unwrap();
@@ -48,7 +50,9 @@ fn ingested_copied_and_renamed_keyspaces_have_the_options_of_their_names() {
     let db = place.open(&Db::options().compression("raw.*", Compression::None));
     let fill = |keyspace: &Keyspace| {
         let mut ingestion = db.ingest();
-        (0..1500_u16).for_each(|key| ingestion.put(keyspace, key.to_le_bytes(), [7; 900]).unwrap());
+        for key in 0..1500_u16 {
+            ingestion.put(keyspace, key.to_le_bytes(), [7; 900]).unwrap();
+        }
         ingestion.commit().unwrap();
     };
     let is_raw = |keyspace: &Keyspace| keyspace.estimate_size(..).unwrap() > 1_000_000;

@@ -17,7 +17,9 @@ fn key(number: u32) -> String {
 fn renew(db: &Db, sessions: &Keyspace, count: u64) {
     let mut batch = db.batch();
     for ttl in (0..count).map(|later| MONTH + Duration::from_secs(later)) {
-        (0..100).for_each(|number| batch.put_with_ttl(sessions, key(number), "", ttl).unwrap());
+        for number in 0..100 {
+            batch.put_with_ttl(sessions, key(number), "", ttl).unwrap();
+        }
     }
     batch.commit().unwrap();
 }
@@ -38,7 +40,9 @@ fn space_follows_the_live_keys() {
     assert!(compacted_size(&sessions) < 2 * size);
 
     let mut batch = db.batch();
-    (0..100).for_each(|number| batch.delete(&sessions, key(number)).unwrap());
+    for number in 0..100 {
+        batch.delete(&sessions, key(number)).unwrap();
+    }
     let deleted = batch.commit().unwrap();
     let mut left = compacted_size(&sessions);
     // The background job can delete the same rows, and its tombstones can miss the compaction.

@@ -11,7 +11,9 @@ use crate::keys;
 fn a_rollback_undoes_the_writes_since_the_latest_savepoint_but_not_the_reads() {
     let (_place, db) = open();
     let leases: Keyspace = db.expiring_keyspace("leases").unwrap();
-    ["a", "b", "c"].iter().for_each(|key| db.put(key, "old").unwrap());
+    for key in &["a", "b", "c"] {
+        db.put(key, "old").unwrap();
+    }
 
     let mut tx = db.transaction();
     tx.put(&db, "a", "kept").unwrap();

@@ -73,7 +73,9 @@ fn a_transaction_conflicts_when_its_history_is_forgotten() {
     tx.put(&db, "key", "stale").unwrap();
     db.put("key", "newer").unwrap();
     let (mut batch, long_key) = (db.batch(), vec![0; KEY_LEN_MAX]);
-    (0..130).for_each(|_| batch.delete(&db, &long_key).unwrap());
+    for _ in 0..130 {
+        batch.delete(&db, &long_key).unwrap();
+    }
     batch.commit().unwrap();
     assert!(matches!(tx.commit(), Err(Error::Conflict)));
     assert!(db.compare_and_swap("key", Some(b"newer"), None).unwrap());
@@ -85,7 +87,9 @@ fn only_writes_to_its_reads_disturb_a_transaction_that_is_older_than_the_history
     let (place, db) = open();
     let dropped = db.keyspace("dropped").unwrap();
     dropped.put("key", "old").unwrap();
-    ["a/1", "b/1", "c/1", "d/1", "e/1"].iter().for_each(|key| db.put(key, "old").unwrap());
+    for key in &["a/1", "b/1", "c/1", "d/1", "e/1"] {
+        db.put(key, "old").unwrap();
+    }
     let begin = |keyspace: &Keyspace, prefix: &str| {
         let mut tx = db.transaction();
         tx.get(&db, "absent").unwrap();
@@ -103,7 +107,9 @@ fn only_writes_to_its_reads_disturb_a_transaction_that_is_older_than_the_history
     db.put("e/1", "new").unwrap();
     db.drop_keyspace(&dropped).unwrap();
     let mut batch = db.batch();
-    (0..130).for_each(|_| batch.delete(&db, vec![0; KEY_LEN_MAX]).unwrap());
+    for _ in 0..130 {
+        batch.delete(&db, vec![0; KEY_LEN_MAX]).unwrap();
+    }
     batch.commit().unwrap();
 
     assert_eq!(late.get(&db, "e/1").unwrap().unwrap(), "old");
@@ -126,7 +132,9 @@ fn concurrent_transfers_keep_their_total() {
         accounts.map(|pair| number(&pair.unwrap().1)).sum::<u64>()
     };
     for bank in banks(&db) {
-        (0..3).for_each(|account| bank.put([account], 100_u64.to_le_bytes()).unwrap());
+        for account in 0..3 {
+            bank.put([account], 100_u64.to_le_bytes()).unwrap();
+        }
     }
     let transfer = |tx: &mut Transaction, turn: u8| {
         let (banks, side) = (banks(&db), usize::from(turn % 2));
@@ -148,7 +156,9 @@ fn concurrent_transfers_keep_their_total() {
             }
         });
         let run = |first: u8| {
-            (first..first + 100).for_each(|turn| db.transact(|tx| transfer(tx, turn)).unwrap());
+            for turn in first..first + 100 {
+                db.transact(|tx| transfer(tx, turn)).unwrap();
+            }
         };
         let writers = [0, 1, 2, 3, 4, 5].map(|first| scope.spawn(move || run(first)));
         let results = writers.map(|writer| writer.join());
@@ -169,7 +179,11 @@ fn compare_and_swap_loses_no_increment() {
     };
     std::thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| (0..50).for_each(|_| while !increment() {}));
+            scope.spawn(|| {
+                for _ in 0..50 {
+                    while !increment() {}
+                }
+            });
         }
     });
     assert_eq!(number(&db.get("counter").unwrap().unwrap()), 200);
@@ -182,7 +196,9 @@ fn a_scan_conflicts_only_on_the_part_that_it_has_passed() {
     let cases = [("a", true), ("b", true), ("c", false), ("x", false), ("y", true), ("z", true)];
     for (key, conflicts) in cases {
         db.transact(|tx| tx.delete_range(&db, ..)).unwrap();
-        ["b", "m", "y"].iter().for_each(|key| db.put(key, "").unwrap());
+        for key in &["b", "m", "y"] {
+            db.put(key, "").unwrap();
+        }
 
         let mut tx = db.transaction();
         let mut pairs = tx.iter(&db);
@@ -196,7 +212,9 @@ fn a_scan_conflicts_only_on_the_part_that_it_has_passed() {
 #[test]
 fn a_transaction_sees_its_own_range_deletions() {
     let (_place, db) = open();
-    ["a", "b", "c", "d", "e"].iter().for_each(|key| db.put(key, "").unwrap());
+    for key in &["a", "b", "c", "d", "e"] {
+        db.put(key, "").unwrap();
+    }
     let mut tx = db.transaction();
     tx.put(&db, "bb", "").unwrap();
     let before = tx.iter(&db);

@@ -284,7 +284,9 @@ impl Model {
                     .collect();
                 // The main thread does no work itself, because loom would mistake a harmless late
                 // wakeup for the end of a join.
-                others.into_iter().for_each(|other| other.join().expect("no thread panics"));
+                for other in others {
+                    other.join().expect("no thread panics");
+                }
                 // An earlier failure may also make closing fail.
                 let _ = wal.close().map_err(refused);
             });
@@ -327,6 +329,8 @@ fn main() {
     }
     for (at, model) in MODELS.iter().enumerate() {
         model.run();
-        model.canaries.iter().for_each(|canary| check_canary(at, model, *canary));
+        for canary in model.canaries {
+            check_canary(at, model, *canary);
+        }
     }
 }

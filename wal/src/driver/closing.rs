@@ -239,7 +239,9 @@ mod tests {
             let closing = scope.spawn(|| shared.write_closing_marker());
             // Give the other thread time to run into the marker in flight.
             std::thread::sleep(std::time::Duration::from_millis(20));
-            begun.into_iter().for_each(|(write, _)| shared.perform(write).unwrap());
+            if let Some((write, _)) = begun {
+                shared.perform(write).unwrap();
+            }
             closing.join().unwrap().unwrap();
         });
         disk.kill();

@@ -112,7 +112,9 @@ impl Shared {
             }
 
             let delay = lsn.and_then(|_| state.core.delay_until());
-            if let Some(until) = delay.filter(|_| !state.waiters.is_delaying) {
+            if let Some(until) = delay
+                && !state.waiters.is_delaying
+            {
                 state = self.delay_commit(state, until);
                 continue;
             }

@@ -282,7 +282,9 @@ impl Shared {
         let id = SegmentId(files.next_id);
         files.next_id += 1;
         let created = create_segment(&*self.disk, &self.dir, id, len, log_id, pace);
-        self.disk.reserve().inspect(|reserve| reserve.measure());
+        if let Some(reserve) = self.disk.reserve() {
+            reserve.measure();
+        }
 
         let now = self.disk.now();
         let mut state = self.lock();

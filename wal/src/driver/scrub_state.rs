@@ -68,7 +68,9 @@ impl ScrubState {
     /// Drops the findings after `last`, where the log now ends.
     pub(super) fn forget_after(&mut self, last: Lsn) {
         self.corruptions.retain(|found| found.first <= last);
-        self.corruptions.iter_mut().for_each(|found| found.end = found.end.min(last.next()));
+        for found in &mut self.corruptions {
+            found.end = found.end.min(last.next());
+        }
     }
 
     /// Drops the findings within the repaired range `first..end`.

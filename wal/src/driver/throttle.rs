@@ -178,7 +178,9 @@ mod tests {
     fn segments_are_ready_before_they_are_needed() {
         for group in [4 << 10, 64 << 10, 1 << 20] {
             let mut model = Model::new(LEN);
-            (0..20 * LEN / group).for_each(|_| _ = model.commit(group));
+            for _ in 0..20 * LEN / group {
+                model.commit(group);
+            }
         }
     }
 
@@ -199,7 +201,9 @@ mod tests {
         assert!(zeros.iter().all(|zeros| *zeros <= SLICE_LEN as u64), "one slice at a time");
         assert!(zeros.iter().filter(|zeros| **zeros > 0).count() <= 1000 / 32 + 1);
         // Preallocation still catches up in time.
-        (0..LEN / 4096).for_each(|_| _ = model.commit(4096));
+        for _ in 0..LEN / 4096 {
+            model.commit(4096);
+        }
     }
 
     #[test]

@@ -98,7 +98,9 @@ mod tests {
         let open = || Wal::open(disk.mount(), "/log".as_ref(), options.clone()).unwrap().0;
 
         let wal = open();
-        (0..10).for_each(|byte| wal.wait(wal.append(&[byte; 40_000]).unwrap()).unwrap());
+        for byte in 0..10 {
+            wal.wait(wal.append(&[byte; 40_000]).unwrap()).unwrap();
+        }
         wal.trim(wal.durable());
         wal.prepare(false).unwrap();
         assert!(wal.stats().segments_held > 0, "more segments than the pool accepts");

@@ -158,8 +158,12 @@ pub(crate) struct WakeList {
 impl WakeList {
     /// Wakes them all, starting with the individual threads, which may have to lead.
     pub(crate) fn wake(self, reason: WakeReason) {
-        self.waiters.iter().for_each(|waiter| waiter.wake(reason));
-        self.shared.iter().for_each(|waiter| waiter.wake(reason));
+        for waiter in &self.waiters {
+            waiter.wake(reason);
+        }
+        for waiter in &self.shared {
+            waiter.wake(reason);
+        }
         for task in self.tasks {
             task.wake();
         }

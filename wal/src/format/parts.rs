@@ -55,7 +55,9 @@ pub(crate) fn checksum(payload: &[u8]) -> (crc32fast::Hasher, Vec<u8>) {
         return (whole, Vec::new());
     }
     let mut checksums = Checksums::default();
-    payload.chunks(PART_LEN).for_each(|part| checksums.add(part));
+    for part in payload.chunks(PART_LEN) {
+        checksums.add(part);
+    }
     (checksums.whole, checksums.table)
 }
 

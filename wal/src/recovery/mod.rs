@@ -182,7 +182,9 @@ pub(crate) fn recover(
     let free = keep_free(disk, dir, free, segment_size, options.preallocated_segments + 1)?;
     let footers = missing_footers(&found, &sealed, &free);
     let mut active = LiveSegment::new(active, header, Vec::new(), None);
-    scan.offsets.iter().for_each(|(first, offset)| active.index_group(*first, *offset));
+    for (first, offset) in &scan.offsets {
+        active.index_group(*first, *offset);
+    }
     let recovered = Recovered {
         segments: SegmentSet::new(sealed, active, footers),
         free,
@@ -258,8 +260,11 @@ fn missing_footers(
 /// Removes the `selected` temporary files that a killed process left behind.
 fn remove_temporary_files(disk: &dyn Disk, dir: &Path, selected: fn(&str) -> bool) -> Result<()> {
     let names = disk.list(dir)?;
-    let mut temporary = names.iter().filter(|name| is_temporary(name) && selected(name));
-    temporary.try_for_each(|name| disk.remove(&dir.join(name)))
+    let temporary = names.iter().filter(|name| is_temporary(name) && selected(name));
+    for name in temporary {
+        disk.remove(&dir.join(name))?;
+    }
+    Ok(())
 }
 
 /// Keeps up to `count` free segments of `size` bytes and removes the others.
@@ -273,7 +278,9 @@ fn keep_free(
     let (mut kept, mut others): (Vec<_>, Vec<_>) =
         free.into_iter().partition(|segment| segment.len == size);
     others.extend(kept.drain(count.min(kept.len())..));
-    others.iter().try_for_each(|segment| disk.remove(&segment.path))?;
+    for segment in &others {
+        disk.remove(&segment.path)?;
+    }
     if !others.is_empty() {
         disk.sync_dir(dir)?;
     }
@@ -297,7 +304,9 @@ fn create(
 
     // The first segment may need the name of an unfinished one.
     remove_temporary_files(disk, dir, |_| true)?;
-    free.iter().try_for_each(|segment| disk.remove(&segment.path))?;
+    for segment in free {
+        disk.remove(&segment.path)?;
+    }
 
     // The disk may be full later. This also replaces the watermark of an earlier log with this id.
     let log_id = options.new_log_id;

@@ -36,7 +36,9 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
         }
         Err(error) => {
             line(format!("0: {error}"));
-            headless_groups(&segment).into_iter().for_each(line);
+            for text in headless_groups(&segment) {
+                line(text);
+            }
             return Ok(text);
         }
     };

@@ -13,7 +13,9 @@ const BUCKETS: usize = POWERS * PARTS;
 ///
 /// ```
 /// let mut histogram = strandline_wal::Histogram::default();
-/// (1..=1000).for_each(|value| histogram.record(value));
+/// for value in 1..=1000 {
+///     histogram.record(value);
+/// }
 /// assert_eq!((histogram.count(), histogram.max()), (1000, 1000));
 /// assert!((448..=576).contains(&histogram.percentile(50.0)));
 /// ```

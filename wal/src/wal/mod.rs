@@ -150,7 +150,9 @@ impl Wal {
         let buffer = self.shared.lock().core.pooled_buffer(len);
         let buffer = buffer.unwrap_or_else(|| Buffer::with_capacity(len));
         let mut group = PendingGroup::new(buffer, Lsn(0), false);
-        payloads.iter().for_each(|payload| group.push_payload(Kind::ENTRY, payload));
+        for payload in payloads {
+            group.push_payload(Kind::ENTRY, payload);
+        }
         Ok(Append::Whole(Some(group)))
     }
 

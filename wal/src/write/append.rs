@@ -18,7 +18,7 @@ pub(crate) enum Refused {
     Error(Error),
 }
 
-/// What a crash leaves either complete or not at all.
+/// The unit that survives a crash completely or not at all.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Atomicity {
     /// Each record. The append may span groups and segments.

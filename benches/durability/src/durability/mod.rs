@@ -77,7 +77,9 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
 
     // A tmpfs is often too small as well, and more room would not make its results useful.
     let mut results = measure(args).inspect_err(|_| args.common.warn_if_in_memory())?;
-    baseline.iter().for_each(|baseline| results.compare_with(baseline));
+    if let Some(baseline) = &baseline {
+        results.compare_with(baseline);
+    }
     results.advise();
     results.warnings.extend(busy);
 
@@ -206,7 +208,9 @@ fn measure_row(
     let times = kv::put(&replicas[0], plan, &noise(value_bytes))?;
     let after = counters()?;
     let [own_syncs, syncs, bytes] = [0, 1, 2].map(|at| after[at].saturating_sub(before[at]) as f64);
-    replicas.into_iter().try_for_each(Db::close)?;
+    for replica in replicas {
+        replica.close()?;
+    }
 
     // The replicas share this disk, so all their logs count towards its limit.
     let seconds = times.took.as_secs_f64();

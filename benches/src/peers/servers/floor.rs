@@ -91,7 +91,9 @@ fn lead(
     let watch =
         |fd: BorrowedFd<'_>| epoll::add(&poller, fd, EventData::new_u64(id(fd)), EventFlags::IN);
     let others = [listener.as_fd(), stopped.as_fd()];
-    followers.iter().map(AsFd::as_fd).chain(others).try_for_each(watch)?;
+    for descriptor in followers.iter().map(AsFd::as_fd).chain(others) {
+        watch(descriptor)?;
+    }
 
     let mut clients: HashMap<u64, TcpStream> = HashMap::new();
     // Each unanswered client, with the length of the log after its request.
@@ -137,7 +139,9 @@ fn lead(
         }
 
         if len > 0 {
-            followers.iter().try_for_each(|mut follower| follower.write_all(&buffer[..len]))?;
+            for mut follower in followers {
+                follower.write_all(&buffer[..len])?;
+            }
             log.write(&buffer[..len])?;
             logged += len;
         }

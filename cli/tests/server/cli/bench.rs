@@ -86,7 +86,9 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
 #[test]
 #[ignore = "slow"]
 fn an_interrupted_run_leaves_no_file() {
-    [Signal::INT, Signal::HUP].into_iter().for_each(interrupt_a_run);
+    for signal in [Signal::INT, Signal::HUP] {
+        interrupt_a_run(signal);
+    }
 }
 
 fn interrupt_a_run(signal: Signal) {

@@ -144,7 +144,9 @@ fn an_export_leaves_its_copy_alone_if_the_source_has_lost_writes() {
         if is_cluster && !is_rolled_back {
             source.run("cluster addslotsrange 0 16383");
         }
-        (0..20).for_each(|_| source.client().await_answer("set other 1", "OK"));
+        for _ in 0..20 {
+            source.client().await_answer("set other 1", "OK");
+        }
         let connections_before = source.client().info("total_connections_received");
         export.signal(Signal::CONT);
 

@@ -193,7 +193,9 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
 
     cluster.client(0).run(&["set s:later 1"]);
     assert_exit(cluster.nodes[0].admin(&format!("backup create --to {url}")), 0, "");
-    (0..3).for_each(|index| cluster.kill(index));
+    for index in 0..3 {
+        cluster.kill(index);
+    }
     restore(&url, &restored.data(1), "--part 3/3");
     restore(&url, &restored.data(2), "--part 1/3");
     assert_has(succeed(&format!("backup drill {url}")), "the drill passed");
@@ -205,7 +207,9 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     }
 
     // The part that was restored first has an earlier state.
-    (0..3).for_each(|index| restored.restart(index));
+    for index in 0..3 {
+        restored.restart(index);
+    }
     restored.await_summary(2, "do not have parts of the same restore");
     assert_exit(restored.admin(2, "init"), 2, "has data");
 
@@ -219,5 +223,7 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     restore(&url, &restored.data(0), "--part 2/3");
     assert_eq!(std::fs::read_dir(restored.data(0).join("groups")).unwrap().count(), 1);
     restored.restart(0);
-    (0..3).for_each(|index| assert_filled(&mut restored.client(index), 2));
+    for index in 0..3 {
+        assert_filled(&mut restored.client(index), 2);
+    }
 }

@@ -44,12 +44,18 @@ fn clients_are_listed_and_killed(balancer: &Balancer) {
         (&format!("client kill {address}"), "OK"),
     ]);
     clients[1].check(&[(&format!("client kill id {} skipme no", ids[1]), "1")]);
-    clients.iter_mut().for_each(|client| assert_eq!(client.rest(), ""));
+    for client in &mut clients {
+        assert_eq!(client.rest(), "");
+    }
 
     let mut subscribers = [(); 3].map(|()| balancer.client());
-    subscribers.iter_mut().for_each(|client| client.run(&["subscribe news"]));
+    for client in &mut subscribers {
+        client.run(&["subscribe news"]);
+    }
     balancer.check(&[("client kill type pubsub", "3")]);
-    subscribers.iter_mut().for_each(|client| assert_eq!(client.rest(), ""));
+    for client in &mut subscribers {
+        assert_eq!(client.rest(), "");
+    }
 }
 
 fn a_client_of_another_node_is_unblocked(mut waiter: Client, mut admin: Client) {
@@ -99,7 +105,9 @@ fn a_monitor_sees_each_command_once(balancer: &Balancer) {
     for key in ["a", "b", "c"] {
         balancer.check(&[(&format!("set {key} monitored"), "OK")]);
     }
-    (0..3).for_each(|_| balancer.check(&[("echo end", "end")]));
+    for _ in 0..3 {
+        balancer.check(&[("echo end", "end")]);
+    }
 
     // The lines of each node are in order, so nothing follows its `end`.
     let mut lines = Vec::new();
@@ -112,7 +120,9 @@ fn a_monitor_sees_each_command_once(balancer: &Balancer) {
 fn slow_commands_are_merged(balancer: &Balancer) {
     let set_threshold = |micros| {
         let line = format!("config set slowlog-log-slower-than {micros}");
-        (0..3).for_each(|_| balancer.check(&[(&line, "OK")]));
+        for _ in 0..3 {
+            balancer.check(&[(&line, "OK")]);
+        }
     };
     set_threshold(0);
     for word in ["first", "second", "third"] {
@@ -143,7 +153,9 @@ fn a_slow_write_names_its_client(balancer: &Balancer) {
 }
 
 fn denials_are_merged(balancer: &Balancer) {
-    (0..3).for_each(|_| balancer.check(&[("auth nobody wrong", "-WRONGPASS")]));
+    for _ in 0..3 {
+        balancer.check(&[("auth nobody wrong", "-WRONGPASS")]);
+    }
     let log = balancer.ask("acl log");
     assert!(log.starts_with("count 3 reason auth") && log.matches("reason").count() == 1, "{log}");
     balancer.check(&[("acl log reset", "OK"), ("acl log", "")]);
@@ -189,9 +201,13 @@ fn behaves_like_redis(balancer: &Balancer, is_sharded: bool) {
 
     if let Some((_redis, port)) = start_redis() {
         compare_through(balancer, port, is_sharded);
-        SCENARIOS.iter().for_each(|scenario| scenario(&Balancer::new(&[port])));
+        for scenario in SCENARIOS {
+            scenario(&Balancer::new(&[port]));
+        }
     }
-    SCENARIOS.iter().for_each(|scenario| scenario(balancer));
+    for scenario in SCENARIOS {
+        scenario(balancer);
+    }
 
     balancer.check(&[("save", "OK"), ("backup status 1", "-ERR")]);
     for line in [
@@ -212,7 +228,9 @@ fn a_function_is_seen_and_killed_from_any_node(balancer: &Balancer) {
 
     let mut caller = balancer.client();
     caller.send("fcall spin 1 a");
-    (0..3).for_each(|_| balancer.client().await_word("function stats", "name spin"));
+    for _ in 0..3 {
+        balancer.client().await_word("function stats", "name spin");
+    }
     balancer.check(&[("function kill", "OK")]);
     assert!(caller.reply().starts_with('-'));
 }
@@ -220,7 +238,9 @@ fn a_function_is_seen_and_killed_from_any_node(balancer: &Balancer) {
 fn a_script_outlives_every_node(balancer: &Balancer, nodes: &mut [Node]) {
     balancer.check(&[("script flush", "OK"), (&format!("eval {INCREMENT} 1 runs"), "1")]);
     let await_copy = |node: &Node| node.await_word("info memory", "number_of_cached_scripts:1\r");
-    nodes.iter().for_each(|node| drop(await_copy(node)));
+    for node in nodes.iter() {
+        await_copy(node);
+    }
 
     for node in nodes {
         node.restart();

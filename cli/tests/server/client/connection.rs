@@ -109,7 +109,9 @@ fn an_unauthenticated_client_can_only_authenticate() {
 fn a_client_over_maxclients_gets_an_error() {
     with_server(&[("maxclients", "2")], |node| {
         let mut clients = [connect(node), connect(node)];
-        clients.iter_mut().for_each(|client| client.exchange("ping", "+PONG\r\n"));
+        for client in &mut clients {
+            client.exchange("ping", "+PONG\r\n");
+        }
         assert_eq!(connect(node).rest(), "-ERR max number of clients reached\r\n");
         let [mut first, second] = clients;
         drop(second);

@@ -287,7 +287,9 @@ fn the_replies_stay_the_same_while_a_prefix_is_spread() {
         compare_pipelines(ports, 10, |words| words != [&b"SELECT"[..], b"x"]);
     }
 
-    ports.map(Client::connect).iter_mut().flatten().for_each(|client| client.run(&["flushall"]));
+    for client in ports.map(Client::connect).iter_mut().flatten() {
+        client.run(&["flushall"]);
+    }
     cluster.run(0, "gather c");
     cluster.run(0, "spread c --trial 0");
     let unit = |key: &[u8]| if key.starts_with(b"c") { slot_of(key) } else { 0 };

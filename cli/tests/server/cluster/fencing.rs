@@ -93,13 +93,17 @@ fn a_clone_of_a_running_node_is_fenced() {
 fn a_clone_finds_its_original_without_the_help_of_a_peer() {
     let mut cluster = start();
     let clone = cluster.prepare_another();
-    (0..3).for_each(|index| cluster.kill(index));
+    for index in 0..3 {
+        cluster.kill(index);
+    }
     copy_directory(&cluster.data(2), &cluster.data(clone));
     cluster.restart(2);
 
     cluster.restart(clone);
     assert_fenced(&mut cluster, clone);
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     assert_undisturbed(&cluster);
 }
 
@@ -123,11 +127,15 @@ fn a_directory_that_has_been_replaced_is_fenced_when_it_returns() {
 #[ignore = "slow"]
 fn a_second_cluster_is_fenced_when_the_first_returns() {
     let mut cluster = start();
-    (1..3).for_each(|index| cluster.kill(index));
+    for index in 1..3 {
+        cluster.kill(index);
+    }
     cluster.wipe(0);
     cluster.run(0, "init");
 
-    (1..3).for_each(|index| cluster.restart(index));
+    for index in 1..3 {
+        cluster.restart(index);
+    }
     assert_fenced(&mut cluster, 0);
     cluster.await_answer(1, "get a", "1");
 
@@ -211,7 +219,9 @@ fn a_cluster_with_a_copy_of_the_list_fences_nobody() {
 #[ignore = "slow"]
 fn a_cluster_with_another_name_neither_fences_nor_admits_a_node() {
     let cluster = Cluster::prepare(node_list(3));
-    (0..3).for_each(|index| cluster.configure(index, "cluster-name = 'staging'"));
+    for index in 0..3 {
+        cluster.configure(index, "cluster-name = 'staging'");
+    }
     let relay = CountingRelay::in_front_of(&cluster, 0);
     let mut cluster = cluster.found();
     cluster.await_well(0);
@@ -221,10 +231,14 @@ fn a_cluster_with_another_name_neither_fences_nor_admits_a_node() {
     assert!(cluster.await_summary(0, "different cluster-name")["cluster_id"].is_null());
 
     // With equal names, this would be a second cluster.
-    (1..3).for_each(|index| cluster.kill(index));
+    for index in 1..3 {
+        cluster.kill(index);
+    }
     cluster.run(0, "init");
     cluster.await_answer(0, "set a 1", "OK");
-    (1..3).for_each(|index| cluster.restart(index));
+    for index in 1..3 {
+        cluster.restart(index);
+    }
     cluster.await_answer(1, "set a 2", "OK");
 
     relay.assert_harmless(&cluster);

@@ -86,9 +86,13 @@ fn nodes_announce_their_new_addresses_also_if_all_have_moved() {
     cluster.client(0).await_word("sentinel sentinels mymaster", &cluster.ports[2].to_string());
     cluster.client(2).await_answer("get a", "1");
 
-    (0..3).for_each(|index| cluster.kill(index));
+    for index in 0..3 {
+        cluster.kill(index);
+    }
     cluster.renumber(&[0, 1, 2]);
-    (0..3).for_each(|index| cluster.restart(index));
+    for index in 0..3 {
+        cluster.restart(index);
+    }
     let leader = cluster.leader();
     assert_eq!(cluster.client(leader).ask("get a"), "1");
     cluster.client(leader).await_answer("set a 2", "OK");

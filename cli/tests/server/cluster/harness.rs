@@ -80,7 +80,9 @@ impl Cluster {
     /// Like `start_with`, without waiting for a leader.
     pub(crate) fn launch<S: AsRef<str>>(count: usize, settings: impl Fn(usize) -> S) -> Self {
         let cluster = Self::prepare(node_list(count));
-        (0..count).for_each(|index| cluster.configure(index, settings(index).as_ref()));
+        for index in 0..count {
+            cluster.configure(index, settings(index).as_ref());
+        }
         cluster.found()
     }
 
@@ -105,18 +107,24 @@ impl Cluster {
 
         let files = [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")];
         let lines = files.map(|(name, file)| format!("cluster-tls-{name} = \"{tls}/{file}\"\n"));
-        (0..self.nodes.len()).for_each(|index| self.configure(index, &lines.concat()));
+        for index in 0..self.nodes.len() {
+            self.configure(index, &lines.concat());
+        }
         self.common += &lines.concat();
         self
     }
 
     /// Starts the prepared nodes, and waits until all of them are members.
     pub(crate) fn found(mut self) -> Self {
-        self.nodes.iter_mut().for_each(Node::restart);
+        for node in &mut self.nodes {
+            node.restart();
+        }
         if let [only] = &self.nodes[..] {
             only.init();
         }
-        self.ports.iter().copied().for_each(await_member);
+        for port in self.ports.iter().copied() {
+            await_member(port);
+        }
         self
     }
 

@@ -26,7 +26,9 @@ pub(super) fn give_data(cluster: &Cluster, index: usize, key: &str) {
 #[ignore = "slow"]
 fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
     let mut cluster = prepare(3);
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     let missing = cluster.peer_address(2);
 
     let status = cluster.await_summary(0, &missing);
@@ -92,11 +94,15 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
     cluster.await_answer(2, "auth app word", "OK");
 
     // While the others are silent, the node cannot know that it is not the first.
-    (1..3).for_each(|index| cluster.signal(index, Signal::STOP));
+    for index in 1..3 {
+        cluster.signal(index, Signal::STOP);
+    }
     cluster.wipe(0);
     cluster.await_summary(0, &cluster.peer_address(1));
     assert_has(cluster.client(0).ask("set lock second nx"), "-CLUSTERDOWN");
-    (1..3).for_each(|index| cluster.signal(index, Signal::CONT));
+    for index in 1..3 {
+        cluster.signal(index, Signal::CONT);
+    }
 
     let lock = || {
         let mut client = Client::connect(cluster.ports[0])?;
@@ -152,7 +158,9 @@ fn new_nodes_do_not_join_a_cluster_that_still_expects_a_member_at_one_of_their_a
 fn a_node_with_other_settings_is_told_which_and_changes_nothing() {
     let mut cluster = prepare(2);
     cluster.configure(1, "cluster-enabled = true");
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     for index in 0..2 {
         assert!(cluster.await_summary(index, "cluster-enabled")["cluster_id"].is_null());
     }
@@ -181,7 +189,9 @@ fn only_one_founder_may_have_data() {
     let mut cluster = prepare(3);
     give_data(&cluster, 1, "kept");
     give_data(&cluster, 2, "other");
-    (0..3).for_each(|index| cluster.restart(index));
+    for index in 0..3 {
+        cluster.restart(index);
+    }
     cluster.await_summary(0, "data");
     for index in 0..2 {
         let (code, text) = cluster.admin(index, "init");
@@ -192,7 +202,9 @@ fn only_one_founder_may_have_data() {
     let aside = cluster.dir.0.join("aside");
     fs::rename(cluster.data(2), &aside).unwrap();
     cluster.restart(2);
-    (0..3).for_each(|index| cluster.await_answer(index, "get kept", "value"));
+    for index in 0..3 {
+        cluster.await_answer(index, "get kept", "value");
+    }
 
     // A node with data neither joins the cluster nor founds another beside it.
     let new = cluster.prepare_another();
@@ -219,7 +231,9 @@ fn a_restored_directory_founds_a_new_cluster() {
     }
     assert_exit(run_line(&format!("restore {backups} {}", cluster.data(1).display())), 0, "--join");
 
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     cluster.await_answer(0, "get a", "1");
     assert_ne!(cluster.status(0)["cluster_id"], old_id);
 }

@@ -37,7 +37,9 @@ impl Network {
         let (sender, earlier) = self.connections[number];
         if fault == Some(Fault::Silence) {
             let silenced = self.connections.iter_mut().filter(|(from, _)| *from == sender);
-            silenced.for_each(|connection| connection.1 = fault);
+            for connection in silenced {
+                connection.1 = fault;
+            }
         }
         fault.or(earlier)
     }
@@ -58,7 +60,9 @@ impl Network {
     /// Closes the silenced connections.
     fn heal(&mut self) {
         let faults = self.connections.iter_mut().filter_map(|(_, fault)| fault.as_mut());
-        faults.for_each(|fault| *fault = Fault::Reset);
+        for fault in faults {
+            *fault = Fault::Reset;
+        }
     }
 }
 
@@ -144,10 +148,12 @@ fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
 
         arm("lost-message", Fault::Reset);
         let is_published = publisher.ask("publish news lost-message").parse::<u64>().is_ok();
-        for mut subscriber in subscribers.into_iter().filter(|_| is_published) {
-            match subscriber.take() {
-                Ok(message) => assert_eq!(message, "message news lost-message"),
-                Err(error) => assert_eq!(error.kind(), ErrorKind::UnexpectedEof, "{database}"),
+        if is_published {
+            for mut subscriber in subscribers {
+                match subscriber.take() {
+                    Ok(message) => assert_eq!(message, "message news lost-message"),
+                    Err(error) => assert_eq!(error.kind(), ErrorKind::UnexpectedEof, "{database}"),
+                }
             }
         }
     }

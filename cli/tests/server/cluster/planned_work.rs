@@ -141,12 +141,20 @@ fn a_restarted_node_is_not_ready_until_it_has_caught_up() {
     let mut cluster = Cluster::launch(3, |index| {
         format!("http = '127.0.0.1:{}'\nwitness = {}", https[index], index == 2)
     });
-    https.into_iter().for_each(|port| await_readiness(port, "200 OK"));
+    for port in https {
+        await_readiness(port, "200 OK");
+    }
 
-    (0..3).for_each(|index| cluster.kill(index));
+    for index in 0..3 {
+        cluster.kill(index);
+    }
     cluster.restart(0);
     await_readiness(https[0], "start: this node has not caught up");
 
-    (1..3).for_each(|index| cluster.restart(index));
-    https.into_iter().for_each(|port| await_readiness(port, "200 OK"));
+    for index in 1..3 {
+        cluster.restart(index);
+    }
+    for port in https {
+        await_readiness(port, "200 OK");
+    }
 }

@@ -65,7 +65,9 @@ fn a_node_that_is_cut_off_lets_its_waiting_clients_go_and_loses_no_job() {
     is_cut.store(true, Ordering::SeqCst);
     assert_eq!(cluster.client(1).ask("rpush jobs one"), "1");
     await_readiness(http, "leader: this node knows no leader");
-    clients.iter_mut().for_each(|client| drop(client.rest()));
+    for client in &mut clients {
+        client.rest();
+    }
 
     let mut late = cluster.client(0);
     late.send("blpop jobs 0");
@@ -98,7 +100,9 @@ fn init_is_neither_advised_nor_allowed_beside_a_running_server() {
 fn init_is_not_advised_while_a_waiting_node_has_data() {
     let mut cluster = Cluster::prepare(node_list(3));
     give_data(&cluster, 1, "tide");
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
 
     let status = cluster.await_summary(0, "has data, and founds the cluster");
     assert!(!status.to_string().contains("cluster init"), "{status}");

@@ -57,7 +57,9 @@ fn a_request_to_a_paused_leader_and_its_retry_count_once() {
             })
             .collect();
         let mut client = cluster.client(leader);
-        lines.iter().for_each(|line| client.send(line));
+        for line in &lines {
+            client.send(line);
+        }
         cluster.signal(leader, Signal::STOP);
         cluster.leader_among(&others);
         let first: Vec<String> = lines.iter().map(|line| retry(&cluster, &others, line)).collect();

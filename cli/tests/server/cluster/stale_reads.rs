@@ -59,7 +59,9 @@ fn a_follower_serves_stale_reads_only_within_the_bound() {
     assert!(strict.info("staleness_ms") < 600_000);
 
     // Without a majority, linearizable reads fail but stale reads still work.
-    (0..3).filter(|index| *index != at).for_each(|index| cluster.kill(index));
+    for index in (0..3).filter(|index| *index != at) {
+        cluster.kill(index);
+    }
     // Each failing read first waits this long for an election.
     assert_eq!(strict.ask("config set write-timeout-ms 100"), "OK");
     strict.await_word("get colour", "CLUSTERDOWN");

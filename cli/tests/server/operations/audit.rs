@@ -45,7 +45,9 @@ fn the_leader_names_the_user_of_a_forwarded_script() {
 #[test]
 fn a_client_without_a_password_cannot_flood_the_log() {
     let server = Node::standalone("--logfile log --requirepass tide");
-    (0..50).for_each(|_| assert!(server.client().ask("POST / HTTP/1.1").contains("no answer")));
+    for _ in 0..50 {
+        assert!(server.client().ask("POST / HTTP/1.1").contains("no answer"));
+    }
     let log = await_file(&server.dir.sibling("log"), "sent HTTP");
     assert!(log.matches("sent HTTP").count() < 50, "{log}");
 }

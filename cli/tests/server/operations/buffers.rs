@@ -38,7 +38,9 @@ fn each_class_of_client_has_its_output_limit() {
         let (mut subscriber, mut publisher) = (server.client(), server.client());
         subscriber.ask("subscribe c");
         // That is more than the sockets hold, and less than the default limit.
-        (0..24).for_each(|_| drop(publisher.ask(&publish)));
+        for _ in 0..24 {
+            publisher.ask(&publish);
+        }
         publisher.await_answer("pubsub numsub c", "c 0");
     }
     assert!(admin.ask("info stats").contains("evicted_clients:3\r"));
@@ -143,6 +145,8 @@ fn the_budget_of_a_leader_covers_the_blocked_clients_of_other_nodes() {
 fn client_tracking_invalidates_keys_to_stay_within_the_budget() {
     let server = Node::standalone("--maxmemory-clients 200kb");
     let (mut client, long) = (server.client().tracking(""), "x".repeat(10_000));
-    (0..30).for_each(|number| client.read_tracked(&format!("{number}{long}")));
+    for number in 0..30 {
+        client.read_tracked(&format!("{number}{long}"));
+    }
     server.client().await_word("info stats", "tracking_total_keys:10\r");
 }

@@ -21,7 +21,9 @@ impl Fronted {
     fn start(common: &'static str, own: &[&str]) -> Self {
         let cluster = Cluster::prepare(node_list(own.len()));
         let mut this = Self { cluster, forwards: Vec::new(), common };
-        own.iter().for_each(|lines| this.configure_next(lines));
+        for lines in own {
+            this.configure_next(lines);
+        }
 
         let this = Self { cluster: this.cluster.found(), ..this };
         this.client(0).await_answer("set key value", "OK");
@@ -49,13 +51,17 @@ impl Fronted {
 
     /// Waits until every node is known to be running, and is therefore waited for.
     fn await_well(&self) {
-        (0..self.forwards.len()).for_each(|index| self.cluster.await_well(index));
+        for index in 0..self.forwards.len() {
+            self.cluster.await_well(index);
+        }
     }
 
     /// Sends the commands to each node, on a new connection.
     #[track_caller]
     fn check_all(&self, cases: &[(&str, &str)]) {
-        (0..self.forwards.len()).for_each(|index| self.client(index).check(cases));
+        for index in 0..self.forwards.len() {
+            self.client(index).check(cases);
+        }
     }
 }
 
@@ -129,7 +135,9 @@ fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted)
     front.cluster.kill(1);
     let mut admin = front.client(0);
     admin.await_answer("config set requirepass tide hz 40", "OK");
-    (0..4).for_each(|index| front.cluster.kill(index));
+    for index in 0..4 {
+        front.cluster.kill(index);
+    }
 
     front.cluster.nodes[1].use_default_write_timeout();
     front.cluster.restart(1);
@@ -156,17 +164,19 @@ fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted)
     let mut thief = front.client(1);
     thief.send("config set requirepass mine");
 
-    [0, 2, 3].into_iter().for_each(|index| front.cluster.restart(index));
+    for index in [0, 2, 3] {
+        front.cluster.restart(index);
+    }
     for client in waiting.iter_mut().chain([&mut thief]) {
         assert_ne!(client.take().ok().as_deref(), Some("OK"));
     }
     front.client(1).await_word("ping", "NOAUTH");
     front.check_all(&[("ping", "-NOAUTH"), ("auth tide", "OK")]);
-    (0..4).for_each(|index| {
+    for index in 0..4 {
         let mut client = front.client(index);
         client.check(&[("auth tide", "OK")]);
         client.await_answer("config get hz", "hz 40");
-    });
+    }
 }
 
 fn exercise(mut front: Fronted) {

@@ -11,8 +11,12 @@ use crate::common::process::{assert_exit, assert_has, await_answer, await_true, 
 /// Writes `count` keys that start with `prefix`.
 fn fill(client: &mut Client, prefix: &str, count: usize, value_len: usize) {
     let value = "v".repeat(value_len);
-    (0..count).for_each(|number| client.send(&format!("set {prefix}{number} {value}")));
-    (0..count).for_each(|_| assert_eq!(client.reply(), "OK"));
+    for number in 0..count {
+        client.send(&format!("set {prefix}{number} {value}"));
+    }
+    for _ in 0..count {
+        assert_eq!(client.reply(), "OK");
+    }
 }
 
 fn usage_of<'a>(usages: &'a Value, prefix: &str) -> &'a Value {
@@ -32,8 +36,12 @@ fn a_standalone_server_lists_its_prefixes_for_those_who_may_list_its_keys() {
     let list = || assert_exit(server.admin("cluster spread --json"), 0, "");
     let mut listed = Value::Null;
     await_true("the queue has most of the load", || {
-        (0..2000).for_each(|_| client.send("rpush bull:mail:wait 1"));
-        (0..2000).for_each(|_| drop(client.reply()));
+        for _ in 0..2000 {
+            client.send("rpush bull:mail:wait 1");
+        }
+        for _ in 0..2000 {
+            client.reply();
+        }
         listed = serde_json::from_str(&list()).unwrap();
         let queue = usage_of(&listed["prefixes"], "bull:");
         queue["load_percent"].as_u64() > Some(60) && queue["is_like_queues"] == true

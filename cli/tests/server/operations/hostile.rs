@@ -48,7 +48,9 @@ fn every_server_command_answers_or_refuses_the_most_arguments() {
 
         ask(&[name, "0"]);
         if command.arity == -2 || name == "command" {
-            subcommands(&server, name).iter().for_each(|subcommand| _ = ask(&[name, subcommand]));
+            for subcommand in &subcommands(&server, name) {
+                ask(&[name, subcommand]);
+            }
         }
     }
     assert_eq!(server.ask("ping"), "PONG");
@@ -73,7 +75,9 @@ fn a_script_that_is_being_compiled_delays_no_read_and_can_be_killed() {
         server.await_word("script kill", "OK");
         assert_eq!(server.ask("get key"), "1");
 
-        (0..replies_before).for_each(|_| _ = sender.reply());
+        for _ in 0..replies_before {
+            sender.reply();
+        }
         assert!(sender.reply().contains("SCRIPT KILL"), "{request:.40}");
     }
 }

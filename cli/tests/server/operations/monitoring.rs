@@ -160,7 +160,9 @@ fn a_dead_leader_is_reported_once_and_a_hanging_script_stalls_no_write() {
     await_page(https[leader], "/status.json", "node-down");
     assert_has(cluster.admin(other, "status --json").1, "\"summary\"");
 
-    (0..3).filter(|index| *index != other).for_each(|index| cluster.kill(index));
+    for index in (0..3).filter(|index| *index != other) {
+        cluster.kill(index);
+    }
     await_page(https[other], "/readyz", "leader: this node knows no leader");
     assert_eq!(get(https[other], "/livez", "").0, 200);
 }

@@ -51,6 +51,8 @@ fn a_pipeline_within_reach_of_its_limit_is_delayed_and_not_rejected() {
     let server = Node::standalone("--user-rate-limits default=500");
     let mut client = server.client();
     client.send(&["incr counter"; 200].join("\r\n"));
-    (1..=200).for_each(|count| assert_eq!(client.take().unwrap(), count.to_string()));
+    for count in 1..=200 {
+        assert_eq!(client.take().unwrap(), count.to_string());
+    }
     assert!(!client.ask("info strandline").contains("delayed_commands:0\r"));
 }

@@ -130,7 +130,9 @@ impl User {
     fn create(server: &Node, proxy_port: u16, name: &str, rules: &str) -> Self {
         server.run(&format!("acl setuser {name} on nopass {rules}"));
         let mut clients = [server.client(), Client::connect(proxy_port).unwrap()];
-        clients.iter_mut().for_each(|client| client.run(&[&format!("auth {name} any")]));
+        for client in &mut clients {
+            client.run(&[&format!("auth {name} any")]);
+        }
         Self { name: name.to_owned(), clients, failures: Vec::new() }
     }
 

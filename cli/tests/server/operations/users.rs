@@ -28,9 +28,15 @@ fn a_user_is_restricted_on_every_node_and_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let follower = (cluster.leader() + 1) % 3;
     cluster.client(follower).await_answer(CREATE_ALICE, "OK");
-    (0..3).for_each(|index| assert_restricted(&mut cluster.client(index)));
-    (0..3).for_each(|index| cluster.kill(index));
-    (0..3).for_each(|index| cluster.restart(index));
+    for index in 0..3 {
+        assert_restricted(&mut cluster.client(index));
+    }
+    for index in 0..3 {
+        cluster.kill(index);
+    }
+    for index in 0..3 {
+        cluster.restart(index);
+    }
     cluster.leader();
     let mut clients = [0, 1, 2].map(|index| cluster.client(index));
     for client in &mut clients {
@@ -95,7 +101,9 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
     let mut cluster = Cluster::start(3);
     cluster.client(2).await_answer("acl setuser default >secret", "OK");
 
-    (0..3).for_each(|index| cluster.kill(index));
+    for index in 0..3 {
+        cluster.kill(index);
+    }
     cluster.restart(2);
     assert!(cluster.client(2).ask("ping").starts_with("-NOAUTH"));
 
@@ -106,7 +114,9 @@ fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
         client.send(line);
         client
     });
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     for client in &mut early {
         assert_ne!(client.take().ok().as_deref(), Some("OK"));
         client.await_word("ping", "NOAUTH");
@@ -121,7 +131,9 @@ fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
     cluster.kill(2);
     cluster.leader();
     cluster.client(0).await_answer("acl setuser default off", "OK");
-    (0..2).for_each(|index| cluster.kill(index));
+    for index in 0..2 {
+        cluster.kill(index);
+    }
 
     cluster.nodes[2].use_default_write_timeout();
     cluster.restart(2);
@@ -129,7 +141,9 @@ fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
     assert_eq!(idle.ask("ping"), "PONG");
     assert!(changer.ask("acl setuser eve").starts_with('-'));
 
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
     idle.await_word("ping", "NOAUTH");
     changer.await_word("ping", "NOAUTH");
 }

@@ -45,7 +45,9 @@ fn data_survives_restarts_in_every_order() {
     for (round, order) in
         [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]].iter().enumerate()
     {
-        nodes.iter_mut().for_each(Node::kill);
+        for node in &mut nodes {
+            node.kill();
+        }
         for index in order {
             nodes[*index].restart();
             both_keys(&nodes[*index]);

@@ -57,7 +57,9 @@ fn every_element_is_popped_once(ports: Ports) {
     ];
     let mut producer = ports.far();
     let mut expected: Vec<_> = (0..200).map(|number| format!("q {number}")).collect();
-    expected.iter().for_each(|element| drop(producer.ask(&format!("rpush {element}"))));
+    for element in &expected {
+        producer.ask(&format!("rpush {element}"));
+    }
     producer.ask("rpush stop now now now now");
     let mut popped: Vec<_> = consumers.into_iter().flat_map(|one| one.join().unwrap()).collect();
     popped.sort();

@@ -24,7 +24,9 @@ fn a_subscriber_that_does_not_read_is_disconnected() {
     slow.check(&[("subscribe c", "subscribe c 1")]);
     let payload = "x".repeat(1 << 20);
     let request = format!("*3\r\n$7\r\npublish\r\n$1\r\nc\r\n${}\r\n{payload}", payload.len());
-    (0..80).for_each(|_| drop(publisher.ask(&request)));
+    for _ in 0..80 {
+        publisher.ask(&request);
+    }
     publisher.await_answer("pubsub numsub c", "c 0");
     assert!(publisher.ask("info stats").contains("evicted_clients:1\r"));
 }

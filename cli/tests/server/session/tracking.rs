@@ -70,6 +70,8 @@ fn a_node_that_is_cut_off_from_its_cluster_invalidates_everything() {
     let mut cluster = Cluster::start(3);
     let near = (cluster.leader() + 1) % 3;
     let mut client = cluster.client(near).tracking("");
-    (0..3).filter(|node| *node != near).for_each(|node| cluster.kill(node));
+    for node in (0..3).filter(|node| *node != near) {
+        cluster.kill(node);
+    }
     client.await_invalidation("_");
 }

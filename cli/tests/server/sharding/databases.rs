@@ -34,7 +34,9 @@ fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
     };
 
     subscriber.send(&subscribe(0..2300));
-    (0..2300).for_each(|_| assert_has(subscriber.take().unwrap(), "subscribe"));
+    for _ in 0..2300 {
+        assert_has(subscriber.take().unwrap(), "subscribe");
+    }
     publisher.await_answer(&format!("publish {} hello", name(7)), "1");
     assert_has(nodes[0].ask(&subscribe(2300..16_500)), "too many different channels");
 }

@@ -72,9 +72,13 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
 fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
     let mut cluster = Cluster::launch(2, |_| "cluster-enabled = true");
     cluster.client(0).await_answer("set b 1", "OK");
-    (0..2).for_each(|index| cluster.kill(index));
+    for index in 0..2 {
+        cluster.kill(index);
+    }
     cluster.renumber(&[0, 1]);
-    (0..2).for_each(|index| cluster.restart(index));
+    for index in 0..2 {
+        cluster.restart(index);
+    }
 
     let mut client = cluster.client(0);
     client.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{}", cluster.ports[1]));

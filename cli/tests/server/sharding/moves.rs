@@ -32,7 +32,9 @@ fn command(template: &str, tag: &str, number: usize) -> redis::Cmd {
     let line =
         template.replace('@', &format!("{tag}{number}")).replace('#', &format!("<{number}>"));
     let mut command = redis::Cmd::new();
-    line.split(' ').for_each(|word| _ = command.arg(word));
+    for word in line.split(' ') {
+        command.arg(word);
+    }
     command
 }
 
@@ -124,7 +126,9 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
     assert_eq!(nodes[0].ask(&format!("hset b {}", fields.join(" "))), FIELDS.to_string());
     // At this rate, a move stays after its first piece.
     let start = |nodes: &[Node]| {
-        nodes.iter().for_each(|node| node.run("config set slot-move-rate 1"));
+        for node in nodes {
+            node.run("config set slot-move-rate 1");
+        }
         loop {
             nodes[2].run(&format!("member move {slot} {from} {to}"));
             let has_begun = |it: &Value| it["moves"][0]["progress"]["bytes"].as_u64() > Some(0);
@@ -154,7 +158,9 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
 
         start(&nodes);
         nodes[1].kill();
-        [0, 2].into_iter().for_each(|at| nodes[at].run("config set slot-move-rate 0"));
+        for at in [0, 2] {
+            nodes[at].run("config set slot-move-rate 0");
+        }
         println!("after the kill of the target's leader, group {} has the slot", owner(&nodes));
         nodes[1].restart();
         nodes[1].run("config set slot-move-rate 0");
@@ -209,7 +215,9 @@ fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
     nodes[0].client().await_answer(&format!("hset b {}", fields.join(" ")), &FIELDS.to_string());
 
     // At this rate the first move does not end, so every reply below is a promise.
-    nodes.iter().for_each(|node| node.run("config set slot-move-rate 1"));
+    for node in &nodes {
+        node.run("config set slot-move-rate 1");
+    }
     for slot in first..first + 20 {
         nodes[1].run(&format!("cluster setslot {slot} importing {source}"));
         nodes[0].run(&format!("cluster setslot {slot} migrating {target}"));
@@ -221,7 +229,9 @@ fn promised_slots_move_although_the_leader_of_their_source_is_killed() {
     assert!(await_status(&nodes[2], has_begun)["moves"].as_array().unwrap().len() <= 2);
 
     nodes[0].kill();
-    nodes[1..].iter().for_each(|node| node.run("config set slot-move-rate 0"));
+    for node in &nodes[1..] {
+        node.run("config set slot-move-rate 0");
+    }
     let status = await_status(&nodes[2], is_at_rest);
     assert!((first..first + 20).all(|slot| group_with(&status, slot) == to), "{status}");
     nodes[1].client().await_answer("hlen b", &FIELDS.to_string());
@@ -244,8 +254,12 @@ fn a_cluster_grows_and_shrinks_under_load() {
         node
     };
     let nodes: Vec<Node> = ports.iter().map(|port| start(*port, "")).collect();
-    ports.iter().copied().for_each(await_member);
-    nodes[..3].iter().for_each(|node| node.client().await_word("cluster info", "cluster_state:ok"));
+    for port in ports.iter().copied() {
+        await_member(port);
+    }
+    for node in &nodes[..3] {
+        node.client().await_word("cluster info", "cluster_state:ok");
+    }
     let before = await_status(&nodes[0], is_at_rest);
     ask_owners(&nodes[..3], KEYS, |number| format!("set old{number} {number}"));
 

@@ -213,14 +213,18 @@ fn connections_outlast_a_spread_and_a_gather() {
         let writing = scope.spawn(|| keep_writing(&ports, &must_stop));
 
         let away = site.spread("s:");
-        until_spread.into_iter().for_each(|pending| pending.finish(&mut writer));
+        for pending in until_spread {
+            pending.finish(&mut writer);
+        }
         a_monitor_sees_the_clients_of_its_node(cluster.ports[away]);
         until_gathered.extend(begin("apart"));
 
         connect(site.sentinel_ports[away], &[]).await_answer("sentinel failover mymaster", "OK");
         cluster.run(away, "gather s:");
         assert_eq!(site.away_from_home(), [0; 0]);
-        until_gathered.into_iter().for_each(|pending| pending.finish(&mut writer));
+        for pending in until_gathered {
+            pending.finish(&mut writer);
+        }
 
         // The replica that has returned must be able to leave again.
         site.spread("s:");
@@ -231,7 +235,9 @@ fn connections_outlast_a_spread_and_a_gather() {
     for (subscriber, port) in &mut subscribers {
         receives_all(subscriber, count, *port);
     }
-    sentinels.iter_mut().for_each(|sentinel| sentinel.check(&[("ping", "pong ")]));
+    for sentinel in &mut sentinels {
+        sentinel.check(&[("ping", "pong ")]);
+    }
 }
 
 #[test]

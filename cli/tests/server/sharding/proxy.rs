@@ -125,8 +125,11 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
 
     // The proxy takes over the writes that are waiting when their slot leaves.
     std::thread::scope(|scope| {
-        let moves = scope
-            .spawn(|| [&cluster.nodes[0], &cluster.proxy].repeat(2).into_iter().for_each(move_to));
+        let moves = scope.spawn(|| {
+            for node in [&cluster.nodes[0], &cluster.proxy].repeat(2) {
+                move_to(node);
+            }
+        });
         let mut count = 0;
         while !moves.is_finished() {
             other.send(&["incr own\r\nget own"; 8].join("\r\n"));

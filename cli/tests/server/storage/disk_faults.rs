@@ -361,7 +361,9 @@ fn slow_reads_do_not_time_out_writes() {
     for (busy, other) in [(0, 1), (1, 0)] {
         clients[busy].send_raw("keys none*\r\n".repeat(count));
         assert_eq!(clients[other].ask("set a 1"), "OK");
-        (0..count).for_each(|_| assert_eq!(clients[busy].take().unwrap(), ""));
+        for _ in 0..count {
+            assert_eq!(clients[busy].take().unwrap(), "");
+        }
     }
     node.finish().unwrap();
 }

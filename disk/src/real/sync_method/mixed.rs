@@ -111,7 +111,9 @@ impl MixedQueue {
             self.in_flight.fetch_sub(ended.len(), Ordering::AcqRel);
             let now = Instant::now();
             let mut router = self.router();
-            ended.iter().for_each(|one| router.end(one.id, now));
+            for completion in &ended {
+                router.end(completion.id, now);
+            }
         }
         ended
     }

@@ -64,7 +64,9 @@ impl Bucket {
 impl Drop for Bucket {
     fn drop(&mut self) {
         // A plain drop would panic inside another runtime.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

@@ -175,7 +175,9 @@ fn a_log_that_was_full_accepts_writes_after_a_restart() {
 fn a_replay_holds_no_segment() {
     let setup = small_segments();
     let db = setup.open();
-    (0..40).for_each(|_| _ = write(&db, b"a", Disk).unwrap());
+    for _ in 0..40 {
+        write(&db, b"a", Disk).unwrap();
+    }
     drop(db);
 
     let db = setup.open();

@@ -101,7 +101,9 @@ fn store_opens_when_compaction_finds_corruption_during_replay() {
     db.put(KEYSPACE, b"key", b"last").unwrap();
     drop(db);
 
-    tables(&setup.disk).iter().for_each(|path| setup.disk.corrupt(path, 40, &[0xa5; 8]));
+    for path in &tables(&setup.disk) {
+        setup.disk.corrupt(path, 40, &[0xa5; 8]);
+    }
     setup.options.engine.level_0_trigger = 1;
     setup.options.engine.level_0_max = 3;
     let db = setup.open();

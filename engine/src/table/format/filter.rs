@@ -252,7 +252,9 @@ mod tests {
     fn no_false_negatives_and_few_false_positives() {
         for (count, offset) in [(1_u32, 0_u64), (100, 1), (20_000, 63)] {
             let mut builder = FilterBuilder::default();
-            (0..count).for_each(|key| builder.add(hash(format!("key{key:08}").as_bytes())));
+            for key in 0..count {
+                builder.add(hash(format!("key{key:08}").as_bytes()));
+            }
             let section = builder.encode(offset);
             let extent = Extent { offset, len: u64::try_from(section.len()).unwrap() };
             let mut file = vec![0; usize::try_from(offset).unwrap()];

@@ -113,7 +113,9 @@ fn create(disk: &SimulatedDisk, id: TableId, options: &TableOptions) -> Result<T
 
 /// Adds the cells of `model` and finishes the table.
 fn write(mut writer: TableWriter, model: &Model) -> Result<TableMeta> {
-    cells(model).try_for_each(|cell| writer.add(cell))?;
+    for cell in cells(model) {
+        writer.add(cell)?;
+    }
     let estimate = writer.size_estimate();
     let meta = writer.finish()?;
     assert!(estimate.abs_diff(meta.size) < 8_000 + meta.size / 4, "{estimate} for {}", meta.size);

@@ -180,7 +180,9 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
         work_despite_corruption(&store.engine)
     };
     let write = |store: &mut Store, numbers: std::ops::Range<u64>| {
-        numbers.for_each(|number| store.put(0, number, 1));
+        for number in numbers {
+            store.put(0, number, 1);
+        }
         flush(store)
     };
 

@@ -24,7 +24,9 @@ fn source() -> Store {
 /// Returns a store with a state of its own, which is flushed up to index 5.
 fn receiver(disk: &Arc<SimulatedDisk>) -> Result<Store> {
     let mut store = Store::open(disk, Options::default(), &[])?;
-    (0..5).for_each(|_| store.write(batch(b"old", b"flushed")));
+    for _ in 0..5 {
+        store.write(batch(b"old", b"flushed"));
+    }
     seal(&store.engine);
     work_all(&store.engine)?;
     store.write(batch(b"old", b"in memory"));

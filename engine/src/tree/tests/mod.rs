@@ -124,12 +124,16 @@ impl Store {
 
         let (in_tables, rest) = log.split_at(flushed.0 as usize);
         let mut model = Model(vec![("default".into(), Some(Pairs::new()))]);
-        in_tables.iter().for_each(|entry| model.apply(entry));
+        for entry in in_tables {
+            model.apply(entry);
+        }
         model.check(&engine.view());
 
         let log = in_tables.to_vec();
         let mut store = Store { disk: disk.clone(), engine, model, log, random: Random::new(1) };
-        rest.iter().for_each(|entry| store.append(entry.clone()));
+        for entry in rest {
+            store.append(entry.clone());
+        }
         Ok(store)
     }
 

@@ -26,7 +26,9 @@ fn check_checkpoint(source: &Store, lag: usize) {
 
     replica.install_checkpoint(&checkpoint).unwrap();
     replica.log.extend_from_slice(missed);
-    rest.iter().for_each(|entry| replica.append(entry.clone()));
+    for entry in rest {
+        replica.append(entry.clone());
+    }
     source.model.check(&replica.engine.view());
 }
 
@@ -89,7 +91,9 @@ fn the_engine_reads_like_a_sorted_map() {
         let mut store = Store::new(seed);
         let mut random = Random::new(seed);
         let mut views = Vec::new();
-        (0..STEPS).for_each(|_| step(&mut store, &mut views, &mut random));
+        for _ in 0..STEPS {
+            step(&mut store, &mut views, &mut random);
+        }
         store.check();
 
         let digest = store.digest();
@@ -160,7 +164,9 @@ fn obsolete_tables_are_removed_between_compactions() {
     // Each flush writes one table.
     store.engine.slots = 1;
     for _ in 0..150 {
-        (0..10).for_each(|_| store.write(random_batch(&mut random, 1, 4)));
+        for _ in 0..10 {
+            store.write(random_batch(&mut random, 1, 4));
+        }
         store.flush();
     }
 
@@ -180,7 +186,9 @@ fn an_open_view_costs_only_the_versions_that_it_sees() {
     let view = store.engine.view();
     let model = store.model.clone();
     for _ in 0..20 {
-        (0..10).for_each(|_| store.put(0, 0, 8));
+        for _ in 0..10 {
+            store.put(0, 0, 8);
+        }
         store.settle();
     }
 

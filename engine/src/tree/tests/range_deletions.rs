@@ -82,7 +82,9 @@ fn the_space_of_partly_hidden_tables_returns() {
         let before = store.engine.stats().stored_bytes();
 
         // Each table keeps some keys.
-        (0..KEYS).step_by(10).for_each(|first| delete(&mut store, first + 1..first + 10));
+        for first in (0..KEYS).step_by(10) {
+            delete(&mut store, first + 1..first + 10);
+        }
         store.settle();
 
         let after = store.engine.stats();
@@ -96,7 +98,9 @@ fn a_few_small_deletions_cause_no_flush_and_no_compaction() {
     let mut store = filled(100);
     let before = store.engine.stats();
 
-    (0..KEYS).step_by(200).for_each(|first| delete(&mut store, first..first + 2));
+    for first in (0..KEYS).step_by(200) {
+        delete(&mut store, first..first + 2);
+    }
     assert!(!store.engine.wants_seal() && !store.engine.is_flush_worthwhile());
     store.settle();
 
@@ -126,7 +130,9 @@ fn the_number_of_tombstones_is_bounded() {
 fn a_tombstone_outlives_a_compaction_that_started_before_it() {
     let mut store = filled(100);
     for _ in 0..2 {
-        (0..KEYS).step_by(7).for_each(|number| store.put(0, number, 100));
+        for number in (0..KEYS).step_by(7) {
+            store.put(0, number, 100);
+        }
         store.flush();
     }
     let compactions = store.engine.stats().compactions;
@@ -147,8 +153,12 @@ fn dropped_keyspaces_give_back_the_space_of_shared_tables() {
     for name in ["dropped", "behind it"] {
         store.append(Logged::Create(name.into()));
     }
-    [0, 2].into_iter().for_each(|keyspace| store.put(keyspace, 0, 10));
-    (0..KEYS).for_each(|number| store.put(1, number, 100));
+    for keyspace in [0, 2] {
+        store.put(keyspace, 0, 10);
+    }
+    for number in 0..KEYS {
+        store.put(1, number, 100);
+    }
     store.settle();
 
     store.append(Logged::Drop(KeyspaceId(1)));

@@ -124,7 +124,9 @@ fn the_cost_of_a_queue_does_not_grow() {
                 write(&mut store, [key(round + 100)], Some(0));
                 let view = store.engine.view();
                 // Other writers may be ahead of the reader.
-                (0..lag).for_each(|_| write(&mut store, [key(1 << 20)], Some(0)));
+                for _ in 0..lag {
+                    write(&mut store, [key(1 << 20)], Some(0));
+                }
                 let (first, moves) = scan(&view, direction, 1);
                 assert_eq!(first, [(key(round), 0)]);
                 assert!(moves <= 100, "{moves} moves {direction:?} in round {round}");
@@ -223,7 +225,11 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
                 10..13 => write(&mut store, run, Some(step)),
                 13..35 => write(&mut store, [start], Some(step)),
                 35 => store.flush(),
-                36 => (0..random.below(10)).for_each(|_| _ = store.engine.compact_work().unwrap()),
+                36 => {
+                    for _ in 0..random.below(10) {
+                        store.engine.compact_work().unwrap();
+                    }
+                }
                 37..60 => {
                     if views.len() == 4 {
                         views.remove(random.index(4));

@@ -37,7 +37,9 @@ fn filled(keys: impl IntoIterator<Item = u64>) -> Store {
 fn with_garbage() -> Store {
     let mut store = filled(0..100);
     for _ in 0..2 {
-        (0..100).filter(|key| key % 4 != 0).for_each(|key| store.put(0, key, 10));
+        for key in (0..100).filter(|key| key % 4 != 0) {
+            store.put(0, key, 10);
+        }
         store.flush();
     }
     while store.engine.stats().values.garbage_bytes < 70_000 {
@@ -92,7 +94,9 @@ fn overwritten_values_take_no_more_space_than_is_allowed() {
 fn deleted_values_leave_no_file() {
     let mut store = filled(scattered());
     let mut batch = Batch::new();
-    (0..1000).for_each(|number| batch.delete(KEYSPACE, &key(number)).unwrap());
+    for number in 0..1000 {
+        batch.delete(KEYSPACE, &key(number)).unwrap();
+    }
     store.write(batch);
     store.settle();
     store.check();
@@ -172,7 +176,9 @@ fn rewrites_are_not_starved_by_table_compactions() {
     let mut store = with_garbage();
     for _ in 0..20 {
         for _ in 0..2 {
-            (0..40).for_each(|key| store.put(0, 100 + key, 10));
+            for key in 0..40 {
+                store.put(0, 100 + key, 10);
+            }
             store.flush();
         }
         for _ in 0..2 {
@@ -231,7 +237,9 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
     let mut store = Store::with(options());
     fill(&mut store, 0, (0..200).map(|key| 10 * key));
     for part in 0..10 {
-        (0..200).for_each(|key| store.put(0, 10 * key + part.max(1), 120));
+        for key in 0..200 {
+            store.put(0, 10 * key + part.max(1), 120);
+        }
         store.settle();
     }
     for _ in 0..5 {

@@ -137,7 +137,9 @@ impl Engine {
             tables.iter().map(|table| self.open_table(table)).collect();
         let mut opened = opened.inspect_err(|_| {
             // No manifest names these tables yet.
-            tables.iter().for_each(|table| _ = self.storage.remove(table.id));
+            for table in tables {
+                let _ = self.storage.remove(table.id);
+            }
         })?;
         opened.extend_from_slice(ingested);
 

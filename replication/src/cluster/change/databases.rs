@@ -88,7 +88,9 @@ fn set_nodes(map: &mut ClusterMap, name: &str, nodes: &BTreeSet<NodeId>) -> Resu
     if name == DEFAULT_DATABASE {
         return invalid("the default database is on all nodes; add or remove nodes instead");
     }
-    nodes.iter().try_for_each(|id| map.node_mut(*id).map(drop))?;
+    for id in nodes {
+        map.node_mut(*id)?;
+    }
     database_mut(map, name)?.nodes.clone_from(nodes);
 
     let database = &map.databases[name];
@@ -164,7 +166,9 @@ fn create(
     if map.databases.len() >= DATABASES_MAX {
         return invalid(format!("a cluster is limited to {DATABASES_MAX} databases"));
     }
-    database.nodes.iter().try_for_each(|id| map.node_mut(*id).map(drop))?;
+    for id in &database.nodes {
+        map.node_mut(*id)?;
+    }
 
     let available: Vec<NodeId> =
         map.nodes_for(&database).filter(|id| !avoid.contains(id)).collect();
@@ -268,7 +272,9 @@ impl ClusterMap {
         let leaders: Vec<NodeId> =
             nodes.all().filter(|node| !node.is_witness).map(|node| node.id).collect();
         spread(&mut map, DEFAULT_DATABASE, &leaders, &BTreeSet::new());
-        map.databases.values_mut().for_each(|database| database.is_balanced = true);
+        for database in map.databases.values_mut() {
+            database.is_balanced = true;
+        }
         map
     }
 

@@ -132,8 +132,12 @@ pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError>
             roles::edit(map, &RoleChange::Failover { node: *node, primary: *primary })?;
         }
         Step::ChangeReplicas { group, add, remove } => {
-            add.map_or(Ok(()), |node| replicas::add(map, *group, node))?;
-            remove.map_or(Ok(()), |node| replicas::remove(map, *group, node))?;
+            if let Some(node) = add {
+                replicas::add(map, *group, *node)?;
+            }
+            if let Some(node) = remove {
+                replicas::remove(map, *group, *node)?;
+            }
         }
         Step::MoveSlots { slots, from, to } => {
             slots::start(map, slots, *from, *to, MoveIntent::Once)?;

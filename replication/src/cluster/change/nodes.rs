@@ -172,7 +172,10 @@ pub(super) fn check_spare(
 
     // A node that is down contributes nothing that the group could lose.
     let leaving = plan.placement_on(id).filter(|_| !suspected.contains(&id));
-    let Some(leaving) = leaving.filter(|_| successor.is_none()) else { return Ok(()) };
+    let Some(leaving) = leaving else { return Ok(()) };
+    if successor.is_some() {
+        return Ok(());
+    }
 
     let staying = || plan.replicas.iter().filter(|placement| placement.node() != id);
     let running = || staying().filter(|placement| !suspected.contains(&placement.node()));

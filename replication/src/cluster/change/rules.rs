@@ -175,8 +175,10 @@ pub(super) fn follow_home(map: &mut ClusterMap, name: &str, held: &Rules) -> Res
     map.groups.retain(|id, plan| plan.database != name || Some(*id) == home);
 
     let holders: Vec<NodeId> = map.nodes_for(&map.databases[name]).collect();
-    for node in holders.into_iter().filter(|_| name == DEFAULT_DATABASE) {
-        nodes::keep_member(map, node)?;
+    if name == DEFAULT_DATABASE {
+        for node in holders {
+            nodes::keep_member(map, node)?;
+        }
     }
     Ok(())
 }

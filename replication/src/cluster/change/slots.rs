@@ -96,7 +96,9 @@ fn is_needed(database: &Database, order: &SlotMove) -> Result<bool, MapError> {
 
 pub(super) fn cancel(map: &mut ClusterMap, id: u64) {
     let moves = map.databases.values_mut().flat_map(|database| &mut database.moves);
-    moves.filter(|one| one.id == id).for_each(|one| one.intent = MoveIntent::Cancelled);
+    for slot_move in moves.filter(|slot_move| slot_move.id == id) {
+        slot_move.intent = MoveIntent::Cancelled;
+    }
 }
 
 pub(super) fn end(map: &mut ClusterMap, id: u64, has_moved: bool) {

@@ -60,7 +60,9 @@ impl Cluster {
 
     fn founded(founders: u64) -> Cluster {
         let mut cluster = Cluster::stopped(founders);
-        (1..=founders).for_each(|id| cluster.create(id, DirectoryId(id), cluster.first.clone()));
+        for id in 1..=founders {
+            cluster.create(id, DirectoryId(id), cluster.first.clone());
+        }
         cluster.run(500);
         cluster
     }
@@ -239,9 +241,13 @@ fn an_accepted_value_survives_its_proposer_and_a_power_cut() {
         Box::new(|_, _, it| matches!(it, Message::Reply { reply: Reply::Accepted { .. }, .. }));
     let token = cluster.submit(1, MapChange::add_node(&info(4)));
     assert!(!cluster.results.contains_key(&token));
-    (1..=3).for_each(|id| cluster.crash(id));
+    for id in 1..=3 {
+        cluster.crash(id);
+    }
     cluster.drops = Box::new(|_, _, _| false);
-    (2..=3).for_each(|id| cluster.start(id));
+    for id in 2..=3 {
+        cluster.start(id);
+    }
     cluster.run(5000);
     assert!(cluster.map(2).nodes.contains_key(&NodeId(4)));
 }
@@ -297,7 +303,9 @@ fn an_acceptor_whose_syncs_fail_does_not_answer() {
 #[test]
 fn a_change_that_fits_the_file_needs_no_free_space() {
     let mut cluster = Cluster::founded(3);
-    cluster.disks.values().for_each(|disk| disk.set_full(true));
+    for disk in cluster.disks.values() {
+        disk.set_full(true);
+    }
     cluster.add(1, 4).unwrap();
 }
 
@@ -338,14 +346,18 @@ fn fifty_nodes_that_propose_at_once_all_succeed() {
     cluster.drops = Box::new(|_, _, it| matches!(it, Message::Request { .. }));
     let tokens: Vec<u64> = (2..=50).map(|id| cluster.submit(id, remove(id))).collect();
     cluster.drops = Box::new(|_, _, _| false);
-    tokens.into_iter().for_each(|token| drop(cluster.outcome(token).unwrap()));
+    for token in tokens {
+        cluster.outcome(token).unwrap();
+    }
     assert_eq!(cluster.map(1).groups[&GroupId::FIRST].replicas.len(), 1);
 }
 
 #[test]
 fn a_forced_map_replaces_a_lost_majority() {
     let mut cluster = Cluster::founded(5);
-    [3, 4, 5].into_iter().for_each(|id| cluster.crash(id));
+    for id in [3, 4, 5] {
+        cluster.crash(id);
+    }
     cluster.step(1, ControlInput::Force { token: 0, map: Box::new((*cluster.map(1)).clone()) });
     assert_eq!(cluster.outcome(0).unwrap().version, 1_000_000);
     assert!(cluster.add(2, 6).unwrap().version > 1_000_000);
@@ -584,7 +596,9 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
             bytes += payload.len();
             cluster.step(to.0, ControlInput::Datagram(NodeId(50), payload));
         }
-        (1..50).for_each(|id| cluster.step(id, ControlInput::Tick));
+        for id in 1..50 {
+            cluster.step(id, ControlInput::Tick);
+        }
     }
     println!("{count} datagrams with {bytes} bytes of payload per second");
     assert!(count == 490 && bytes < 64 * count);

@@ -110,7 +110,9 @@ impl SlotSet {
 impl From<Vec<(u16, u16)>> for SlotSet {
     /// Takes the first and last slot of each range.
     fn from(mut ranges: Vec<(u16, u16)>) -> SlotSet {
-        ranges.iter_mut().for_each(|(_, last)| *last = (*last).min(SLOT_COUNT - 1));
+        for (_, last) in &mut ranges {
+            *last = (*last).min(SLOT_COUNT - 1);
+        }
         ranges.retain(|(first, last)| first <= last);
         ranges.sort_unstable();
         ranges.dedup_by(|next, kept| {

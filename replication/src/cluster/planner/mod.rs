@@ -289,8 +289,13 @@ impl fmt::Display for Step {
                     (None, _) => "remove",
                 };
                 write!(out, "{verb} a replica of group {group}")?;
-                remove.iter().try_for_each(|node| write!(out, " from node {node}"))?;
-                add.iter().try_for_each(|node| write!(out, " to node {node}"))
+                if let Some(node) = &remove {
+                    write!(out, " from node {node}")?;
+                }
+                if let Some(node) = &add {
+                    write!(out, " to node {node}")?;
+                }
+                Ok(())
             }
             Step::MoveSlots { slots, from, to } => {
                 write!(out, "move {} slots from group {from} to group {to}", slots.len())

@@ -131,7 +131,11 @@ impl ModeLayer {
         is_tick: bool,
         effects: &mut Effects,
     ) {
-        let Some(leader) = self.leader.as_mut().filter(|_| !replica.has_stopped()) else { return };
+        let Some(leader) = &mut self.leader else { return };
+        if replica.has_stopped() {
+            return;
+        }
+
         let status = replica.status();
         if is_tick {
             leader.tick(&status);

@@ -34,7 +34,9 @@ impl Relay {
             self.upstream = Some((from, append.message.term));
         }
         if canary::is_on(canary::RELAY_ACKNOWLEDGES_FOR_DOWNSTREAM) {
-            rest.iter().for_each(|id| self.acknowledge_for(*id, append));
+            for id in rest {
+                self.acknowledge_for(*id, append);
+            }
         }
         ModeMessage::relay(append.clone(), rest)
     }

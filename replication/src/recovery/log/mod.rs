@@ -299,7 +299,9 @@ impl LogRepair {
         let Some(fetch) = &self.current else { return Ok(Next::Continue) };
         let Fetch { first, end, corrupt_end, leader, has_timed_out, .. } = *fetch;
         self.backoff += u32::from(has_timed_out);
-        if let Some((leader, term)) = leader.filter(|_| self.is_log_corrupt) {
+        if let Some((leader, term)) = leader
+            && self.is_log_corrupt
+        {
             return self.discard_log(core, leader, term);
         }
 

@@ -478,7 +478,9 @@ mod tests {
             for batch in vec![payload(len); count].chunks(64) {
                 assert_eq!(log.append(batch).unwrap(), Appended::Done);
                 log.db().log().sync().unwrap();
-                batch.iter().for_each(|_| ends.push(ends[ends.len() - 1] + len as u64));
+                for _ in batch {
+                    ends.push(ends[ends.len() - 1] + len as u64);
+                }
             }
         }
         assert!(log.first_in_memory() > 64, "the large entries are not cached");

@@ -26,7 +26,9 @@ fn acknowledged_entries_survive_a_power_cut_on_all_replicas() {
         }
         let acknowledged = cluster.acknowledged.len();
         cluster.cut_power(1..=3);
-        (1..=3).for_each(|id| cluster.open(id).unwrap());
+        for id in 1..=3 {
+            cluster.open(id).unwrap();
+        }
         cluster.settle();
         assert!(acknowledged > 10, "seed {seed}: {acknowledged}");
     }
@@ -94,13 +96,19 @@ fn replicas_restart_after_more_than_a_thousand_terms() {
             cluster.transfer(leader, next);
             leader = next;
             if is_trimmed && count == 40 {
-                (1..=3).for_each(|id| cluster.replica(id).db().request_flush());
+                for id in 1..=3 {
+                    cluster.replica(id).db().request_flush();
+                }
             }
         }
         let first = cluster.replica(leader).db().log().first().0;
         assert_eq!(first > 1, is_trimmed, "{first}");
-        (1..=3).for_each(|id| cluster.crash(id, true));
-        (1..=3).for_each(|id| cluster.open(id).unwrap());
+        for id in 1..=3 {
+            cluster.crash(id, true);
+        }
+        for id in 1..=3 {
+            cluster.open(id).unwrap();
+        }
         cluster.settle();
     }
 }
@@ -119,7 +127,9 @@ fn a_leader_is_elected_although_votes_are_slow() {
             cluster.elect();
             return cluster.converge();
         }
-        (1..=3).filter(|id| *id != leader).for_each(|id| cluster.step(id, Event::Tick));
+        for id in (1..=3).filter(|id| *id != leader) {
+            cluster.step(id, Event::Tick);
+        }
         for _ in 0..5 {
             let is_vote = |envelope: &Envelope| {
                 matches!(envelope.message.body, Body::VoteAnswer { kind: VoteKind::Real, .. })

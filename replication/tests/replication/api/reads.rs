@@ -100,7 +100,9 @@ fn read_contexts_are_not_reused_after_a_restart() {
     cluster.read(reader);
     let is_answer = |e: &Envelope| matches!(e.message.body, Body::ReadAnswer { .. });
     for _ in 0..10 {
-        (1..=3).for_each(|id| cluster.step(id, Event::LogMoved));
+        for id in 1..=3 {
+            cluster.step(id, Event::LogMoved);
+        }
         if cluster.queue.iter().any(is_answer) {
             break;
         }

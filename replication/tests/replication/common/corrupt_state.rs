@@ -19,7 +19,9 @@ pub fn cluster_of(ids: &[u64], seed: u64) -> Cluster {
         options.db.engine.table_size = 16 << 10;
         options.retention_bytes_max = 64 << 10;
     });
-    cluster.nodes.values_mut().for_each(|node| node.may_be_corrupt = true);
+    for node in cluster.nodes.values_mut() {
+        node.may_be_corrupt = true;
+    }
     cluster
 }
 

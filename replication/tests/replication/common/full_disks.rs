@@ -41,7 +41,9 @@ fn round(cluster: &mut Cluster) {
 
 fn idle(cluster: &mut Cluster) {
     for _ in 0..10 {
-        (0..30).for_each(|_| round(cluster));
+        for _ in 0..30 {
+            round(cluster);
+        }
         for node in cluster.nodes.values() {
             node.replica.as_ref().unwrap().db().reclaim_space().unwrap();
         }

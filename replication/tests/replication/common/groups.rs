@@ -103,7 +103,9 @@ impl Groups {
             opened: 0,
         };
 
-        (1..=count).for_each(|id| groups.open(id));
+        for id in 1..=count {
+            groups.open(id);
+        }
         groups.settle();
         groups
     }
@@ -148,7 +150,9 @@ impl Groups {
     }
 
     pub fn change(&mut self, change: &MapChange) {
-        if let Some(map) = self.map.apply(change).unwrap().filter(|_| self.is_map_available) {
+        if let Some(map) = self.map.apply(change).unwrap()
+            && self.is_map_available
+        {
             self.map = Arc::new(map);
         }
     }
@@ -254,7 +258,9 @@ impl Groups {
             self.queue.push_back((id, to.0, PeerMessage::decode(bytes).unwrap().1));
         }
         if !self.apart.contains(&id) {
-            effects.map_changes.iter().for_each(|change| self.change(change));
+            for change in &effects.map_changes {
+                self.change(change);
+            }
         }
     }
 

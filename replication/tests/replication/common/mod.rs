@@ -54,7 +54,9 @@ pub fn remove_files(disk: &SimulatedDisk, part: &str) {
     let mut files = disk.files();
     files.retain(|file| file.path.to_string_lossy().contains(part));
     assert!(!files.is_empty());
-    files.iter().for_each(|file| disk.remove(&file.path).unwrap());
+    for file in &files {
+        disk.remove(&file.path).unwrap();
+    }
 }
 
 /// One replica with its disk and its recorded outputs.

@@ -52,7 +52,9 @@ impl Cluster {
     /// Delivers one message and completes writes. The nodes tick only if no message is queued.
     pub fn advance(&mut self) {
         if self.queue.is_empty() {
-            self.others(self.paused).into_iter().for_each(|id| self.step(id, Event::Tick));
+            for id in self.others(self.paused) {
+                self.step(id, Event::Tick);
+            }
         }
         self.deliver_oldest();
         self.turn_disks();
@@ -158,7 +160,9 @@ impl Cluster {
 
     /// Cuts the power of these nodes.
     pub fn cut_power(&mut self, ids: impl IntoIterator<Item = u64>) {
-        ids.into_iter().for_each(|id| self.crash(id, true));
+        for id in ids {
+            self.crash(id, true);
+        }
     }
 
     /// Waits for a leader, and then until all running replicas have the same state.

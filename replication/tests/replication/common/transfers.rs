@@ -79,7 +79,9 @@ pub fn offers_until(
 ) -> usize {
     let mut offers = BTreeSet::new();
     for _ in 0..600 {
-        (0..4).for_each(|_| write(cluster, leader));
+        for _ in 0..4 {
+            write(cluster, leader);
+        }
         watched_round(cluster, |cluster| {
             offers.extend(cluster.queue.iter().filter_map(
                 |envelope| match envelope.message.body {

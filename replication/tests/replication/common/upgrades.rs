@@ -114,7 +114,9 @@ impl Site {
             while let Some((id, input)) = self.in_flight.pop_front() {
                 self.step(id, input);
             }
-            (1..=3).for_each(|id| self.step(id, ControlInput::Tick));
+            for id in 1..=3 {
+                self.step(id, ControlInput::Tick);
+            }
         }
     }
 

@@ -11,7 +11,9 @@ use crate::common::{Applied, Cluster, DIR, Recorder};
 fn cluster(seed: u64, scrub_len: u64) -> Cluster {
     let mut cluster =
         Cluster::of(&[1, 2, 3], seed, |options| options.db.engine.memtable_size = 8 << 20);
-    cluster.nodes.values_mut().for_each(|node| node.scrub_len = scrub_len);
+    for node in cluster.nodes.values_mut() {
+        node.scrub_len = scrub_len;
+    }
     cluster
 }
 

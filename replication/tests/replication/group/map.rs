@@ -14,7 +14,9 @@ fn an_unusable_directory_is_set_aside_and_replaced() {
     assert!(groups.write(1, b"kept"));
     groups.stop(2);
     let path = common::group_file("hard-state");
-    [33, 4096 + 33].into_iter().for_each(|at| groups.disks[&2].flip_bit(&path, 8 * at));
+    for at in [33, 4096 + 33] {
+        groups.disks[&2].flip_bit(&path, 8 * at);
+    }
     groups.open(2);
     let aside = groups.running[&2].replica().set_aside().unwrap().path.clone();
     assert!(groups.disks[&2].exists(&aside.join("hard-state")).unwrap());
@@ -29,7 +31,9 @@ fn a_cluster_that_is_founded_again_exchanges_no_messages_with_the_first() {
     let mut groups = Groups::start(1, &[]);
     let mut second =
         ClusterMap { cluster: ClusterId(7), version: 100, ..ClusterMap::clone(&groups.map) };
-    [2, 3].into_iter().for_each(|id| groups.add(id));
+    for id in [2, 3] {
+        groups.add(id);
+    }
     groups.settle();
     groups.transfer(2);
     groups.stop(1);

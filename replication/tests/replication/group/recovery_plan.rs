@@ -30,7 +30,9 @@ fn plan(groups: &mut Groups, acceptors: &[u64]) -> (ClusterMap, RecoveryPlan) {
 #[test]
 fn a_group_with_a_majority_is_left_alone_when_the_acceptors_are_lost() {
     let mut groups = Groups::start(5, &[]);
-    [4, 5].into_iter().for_each(|id| groups.stop(id));
+    for id in [4, 5] {
+        groups.stop(id);
+    }
     assert!(plan(&mut groups, &[1, 2, 5]).1.is_empty());
     let (map, plan) = plan(&mut groups, &[3, 4, 5]);
     assert!(plan.forces_map && plan.groups.is_empty());
@@ -43,14 +45,18 @@ fn a_group_continues_from_its_most_up_to_date_survivor() {
     groups.transfer(3);
     groups.apart.insert(1);
     assert!(groups.write(3, b"late"));
-    (3..=5).for_each(|id| groups.stop(id));
+    for id in 3..=5 {
+        groups.stop(id);
+    }
     groups.queue.clear();
     groups.apart.clear();
     let (_, plan) = plan(&mut groups, &[1, 2, 3]);
     assert!(!plan.forces_map);
     assert_eq!(plan.groups[0].seed.node(), NodeId(2));
     // A change of the map can be applied twice.
-    plan.changes().chain(plan.changes()).for_each(|change| groups.change(&change));
+    for change in plan.changes().chain(plan.changes()) {
+        groups.change(&change);
+    }
     groups.settle();
     assert!(groups.has(1, b"late"));
 }
@@ -59,14 +65,18 @@ fn a_group_continues_from_its_most_up_to_date_survivor() {
 fn a_leader_that_has_just_lost_its_followers_is_recovered() {
     let mut groups = Groups::start(3, &[]);
     groups.transfer(1);
-    [2, 3].into_iter().for_each(|id| groups.stop(id));
+    for id in [2, 3] {
+        groups.stop(id);
+    }
     assert_eq!(plan(&mut groups, &[1, 2, 3]).1.groups.len(), 1);
 }
 
 #[test]
 fn a_replica_that_has_received_nothing_is_not_a_copy() {
     let mut groups = Groups::start(3, &[]);
-    (1..=3).for_each(|id| groups.stop(id));
+    for id in 1..=3 {
+        groups.stop(id);
+    }
     groups.add(4);
     let (_, plan) = plan(&mut groups, &[4]);
     assert!(plan.groups.is_empty() && plan.without_copy == [GROUP], "{plan:?}");

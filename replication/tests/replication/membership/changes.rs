@@ -28,7 +28,9 @@ fn a_committed_change_is_saved_before_it_is_applied() {
 /// Runs `count` rounds in which only these replicas tick.
 fn only(cluster: &mut Cluster, ids: &[u64], count: usize) {
     for _ in 0..count {
-        ids.iter().for_each(|id| cluster.step(*id, Event::Tick));
+        for id in ids {
+            cluster.step(*id, Event::Tick);
+        }
         cluster.exchange();
     }
 }
@@ -53,12 +55,16 @@ fn removed_and_elected(seed: u64) -> (Cluster, [u64; 3]) {
     }
     cluster.isolate(leader);
     cluster.paused = leader;
-    others.iter().for_each(|id| cluster.step(*id, Event::Lost(ReplicaId(leader))));
+    for id in &others {
+        cluster.step(*id, Event::Lost(ReplicaId(leader)));
+    }
     while cluster.status(removed).role != Role::Leader {
         only(&mut cluster, &others, 1);
     }
     cluster.queue.clear();
-    late.into_iter().for_each(|answer| cluster.step(leader, Event::Received(answer)));
+    for answer in late {
+        cluster.step(leader, Event::Received(answer));
+    }
     let counts_it = |id| cluster.status(id).membership.voters().contains(&ReplicaId(removed));
     assert!(counts_it(removed) && !counts_it(leader));
     cluster.queue.clear();

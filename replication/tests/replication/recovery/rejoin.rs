@@ -106,12 +106,18 @@ fn corruption_found_after_fetching_the_tail_is_repaired() {
     // Only the witness, replica 3, keeps the end of the log.
     let mut cluster = Cluster::with_a_witness(0, 1 << 30);
     let leader = cluster.elect();
-    (0..5).for_each(|at| cluster.commit(leader, &[&[at; 100]]));
+    for at in 0..5 {
+        cluster.commit(leader, &[&[at; 100]]);
+    }
     cluster.until("all have it", is_settled);
     cluster.cut_power(1..=3);
-    [1, 2].into_iter().for_each(|id| corrupt_log::tail(&cluster, id, 1));
+    for id in [1, 2] {
+        corrupt_log::tail(&cluster, id, 1);
+    }
 
-    [1, 3].into_iter().for_each(|id| cluster.open(id).unwrap());
+    for id in [1, 3] {
+        cluster.open(id).unwrap();
+    }
     let path = corrupt_log::groups(&cluster, 1).pop().unwrap().path;
     // Corrupt an entry after those that are applied on open.
     cluster.disk(1).corrupt(&path, 5 * 4096 + 100, &[0xff; 100]);
@@ -164,7 +170,9 @@ fn no_replica_leads_a_term_twice() {
         let mut cluster = Cluster::new(3, seed);
         while cluster.leader().is_none() {
             if cluster.queue.is_empty() {
-                (1..=3).for_each(|id| cluster.step(id, Event::Tick));
+                for id in 1..=3 {
+                    cluster.step(id, Event::Tick);
+                }
             }
             cluster.deliver_one();
             cluster.turn_disks();

@@ -109,9 +109,13 @@ fn a_slow_flush_for_a_new_member_does_not_stall_writes() {
 
     for _ in 0..100 {
         cluster.propose(leader, &[b"small"]);
-        (1..=4).for_each(|id| cluster.step(id, Event::Tick));
+        for id in 1..=4 {
+            cluster.step(id, Event::Tick);
+        }
         cluster.exchange();
-        (1..=4).for_each(|id| cluster.turn_applier(id));
+        for id in 1..=4 {
+            cluster.turn_applier(id);
+        }
         assert!(!cluster.replica(leader).db().stalled());
     }
     cluster.converge();
@@ -122,7 +126,9 @@ fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
     let (mut cluster, leader, away) = left_behind(1, 5);
     let mut fetched = BTreeSet::new();
     for _ in 0..400 {
-        (1..=3).for_each(|id| cluster.step(id, Event::Tick));
+        for id in 1..=3 {
+            cluster.step(id, Event::Tick);
+        }
         cluster.replica(leader).db().work().unwrap();
         for envelope in &mut cluster.queue {
             if let Body::Snapshot(SnapshotBody::Chunk { file: 0, offset: 0, bytes, id }) =
@@ -190,7 +196,9 @@ fn a_full_disk_reclaims_the_log_retained_for_peers() {
     for round in 0..3 {
         let acknowledged = write_to_any_leader(&mut cluster, 1000, &[5; 1000]);
         assert!(acknowledged > 300, "{round}: {acknowledged}");
-        (1..=3).for_each(|id| cluster.reopen(id, true));
+        for id in 1..=3 {
+            cluster.reopen(id, true);
+        }
         cluster.elect();
     }
 }

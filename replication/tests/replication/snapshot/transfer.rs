@@ -37,7 +37,9 @@ fn count_chunk_bytes(
         if is_over(cluster) {
             return sent;
         }
-        (1..=3).for_each(|id| cluster.step(id, Event::Tick));
+        for id in 1..=3 {
+            cluster.step(id, Event::Tick);
+        }
         for _ in 0..3 {
             sent += queued_chunk_bytes(cluster, to);
             cluster.exchange();
@@ -271,7 +273,9 @@ fn slow_chunks_are_not_sent_repeatedly() {
             late.push_back((round + 30, parts));
             while late.front().is_some_and(|(due, _)| *due <= round) {
                 let (_, parts): (_, VecDeque<Envelope>) = late.pop_front().unwrap();
-                parts.into_iter().for_each(|part| cluster.step(away, Event::Received(part)));
+                for part in parts {
+                    cluster.step(away, Event::Received(part));
+                }
             }
         });
         let status = cluster.status(away);

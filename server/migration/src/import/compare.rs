@@ -48,7 +48,9 @@ impl fmt::Display for Comparison {
             0 => write!(out, "compared {compared} keys with the source: all are equal")?,
             _ => write!(out, "compared {compared} keys with the source: {different} differ")?,
         }
-        examples.iter().try_for_each(|example| write!(out, "\n  {example}"))?;
+        for example in examples {
+            write!(out, "\n  {example}")?;
+        }
         if *different > 0 {
             write!(out, "\ndid a client write to either server? If so, stop it and import again")?;
         }
@@ -310,9 +312,9 @@ pub(super) fn with_snapshot(
         Ok(())
     };
 
-    snapshots
-        .iter()
-        .try_for_each(|snapshot| snapshot.read("comparing", args, &mut compare).map(drop))?;
+    for snapshot in snapshots {
+        snapshot.read("comparing", args, &mut compare)?;
+    }
     comparison.add(check(args, &mut batch, destination)?);
     Ok(comparison)
 }
@@ -401,7 +403,9 @@ fn digest(value: Value<'_>) -> Result<Digest> {
         match element {
             Element::String(bytes) if !bytes.is_empty() => {
                 let pieces = bytes.chunks(pieces::PIECE_LEN);
-                pieces.for_each(|piece| digest.add(Element::String(piece)));
+                for piece in pieces {
+                    digest.add(Element::String(piece));
+                }
             }
             element => digest.add(element),
         }

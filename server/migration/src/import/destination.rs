@@ -280,7 +280,9 @@ impl Destination {
             {
                 let slots = (*first..=*last).map_while(|slot| u16::try_from(slot).ok());
                 let address = format!("{}:{port}", text_of(host));
-                slots.for_each(|slot| self.router.set_route(slot, address.clone()));
+                for slot in slots {
+                    self.router.set_route(slot, address.clone());
+                }
             }
         }
         Ok(self.router.routes().values().cloned().collect())
@@ -477,7 +479,10 @@ impl Destination {
         if self.wave_len + commands.iter().map(len_of).sum::<usize>() > WAVE_LEN {
             self.flush()?;
         }
-        commands.into_iter().try_for_each(|command| self.write(command, 0))
+        for command in commands {
+            self.write(command, 0)?;
+        }
+        Ok(())
     }
 
     /// Runs a command without keys, such as `FLUSHALL`, on every node, after all queued writes.

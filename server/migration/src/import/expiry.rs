@@ -66,7 +66,9 @@ fn too_distant(key: &[u8], problem: &str) -> Error {
 
 /// Checks that all times of a key in a snapshot can be postponed.
 pub(super) fn check_record(record: &Record<'_>) -> Result<()> {
-    record.expire_ms.map(|expire_ms| postpone(&record.key, expire_ms)).transpose()?;
+    if let Some(expire_ms) = record.expire_ms {
+        postpone(&record.key, expire_ms)?;
+    }
     postpone_fields(record).map(drop)
 }
 

@@ -62,7 +62,9 @@ pub(super) fn import(
         }
 
         // Times are postponed only if commands follow.
-        too_distant.map_or(Ok(()), Err)?;
+        if let Some(error) = too_distant {
+            return Err(error);
+        }
     }
     let log = Log { files: &files, start };
     check(args, &log, &mut unsupported, destination)?;
@@ -163,7 +165,11 @@ impl Log<'_> {
             loop {
                 interrupt::check()?;
                 match commands.next_group() {
-                    Ok(Some(group)) => group.iter().try_for_each(&mut visit)?,
+                    Ok(Some(group)) => {
+                        for command in &group {
+                            visit(command)?;
+                        }
+                    }
                     Ok(None) => break,
                     Err(AofError::Truncated(offset)) if at + 1 == self.files.len() => {
                         return Ok(file.bytes.len() - offset);

@@ -137,8 +137,12 @@ struct Switch<'a> {
 
 impl Switch<'_> {
     fn note(&mut self, change: &Change, report: &mut Report) {
-        self.times.iter_mut().for_each(|times| times.note(change, report));
-        self.verifier.iter_mut().for_each(|verifier| verifier.note(change));
+        if let Some(times) = &mut self.times {
+            times.note(change, report);
+        }
+        if let Some(verifier) = &mut self.verifier {
+            verifier.note(change);
+        }
     }
 
     fn is_prepared(&self) -> bool {
@@ -156,12 +160,16 @@ impl Switch<'_> {
         let started = Instant::now();
         let has_caught_up = lag <= PREPARING_LAG_MAX;
         // With more lag, a key that seems quiet has probably changed again.
-        if let Some(verifier) = self.verifier.as_mut().filter(|_| lag <= WAVE_LEN as u64) {
+        if let Some(verifier) = &mut self.verifier
+            && lag <= WAVE_LEN as u64
+        {
             verifier.collect_quiet();
         }
 
         loop {
-            if let Some(verifier) = self.verifier.as_mut().filter(|_| has_caught_up) {
+            if let Some(verifier) = &mut self.verifier
+                && has_caught_up
+            {
                 verifier.step(nodes, destination);
             }
             if let Some(times) = &mut self.times {
@@ -199,7 +207,9 @@ pub(super) fn run(
     destination.remove_receipts()?;
 
     if let Some(mut verifier) = switch.verifier {
-        streams.iter_mut().for_each(|stream| stream.note_late(&mut verifier));
+        for stream in &mut streams {
+            stream.note_late(&mut verifier);
+        }
         drop(streams);
         let bar = progress_bar(args.json).with_message("comparing");
         bar.tick();
@@ -244,7 +254,9 @@ fn apply_all(
             if args.postpones {
                 last_offset = replication_offset(&source)?;
             } else {
-                streams.iter().for_each(|stream| stream.spool.request_mark());
+                for stream in streams.iter() {
+                    stream.spool.request_mark();
+                }
             }
         }
         if streams.iter().all(|stream| stream.is_marked || stream.spool.applied() >= last_offset) {

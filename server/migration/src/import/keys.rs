@@ -257,8 +257,11 @@ impl Writer<'_> {
     fn end_slice(&mut self) -> Result<()> {
         self.slice_len = 0;
         let slice = Some(std::mem::take(&mut self.slice)).filter(|slice| !slice.is_empty());
-        let mut commands = slice.into_iter().chain(self.field_times.drain(..));
-        commands.try_for_each(|command| self.destination.write(command, 0))
+        let commands = slice.into_iter().chain(self.field_times.drain(..));
+        for command in commands {
+            self.destination.write(command, 0)?;
+        }
+        Ok(())
     }
 
     fn send(&mut self, arguments: &[&[u8]]) -> Result<()> {

@@ -553,7 +553,9 @@ pub(crate) fn print(report: &Report, verb: &str, how: &str, is_json: bool) -> bo
     if *functions > 0 {
         outln!("{verb} {functions} function libraries");
     }
-    comparison.iter().for_each(|comparison| outln!("{comparison}"));
+    if let Some(comparison) = &comparison {
+        outln!("{comparison}");
+    }
     databases::print_others(&report.other_databases, how);
     is_equal
 }

@@ -145,14 +145,18 @@ impl Pages<'_> {
                 return Ok(());
             }
 
-            strings(&page).into_iter().for_each(|element| visit(Element::ListElement(element)));
+            for element in strings(&page) {
+                visit(Element::ListElement(element));
+            }
             start += page.items().len();
         }
     }
 
     fn set(&mut self, visit: Visit<'_>) -> Result<()> {
         self.scan(b"SSCAN", |_, members| {
-            members.iter().for_each(|member| visit(Element::SetMember(member)));
+            for member in members {
+                visit(Element::SetMember(member));
+            }
             Ok(())
         })
     }

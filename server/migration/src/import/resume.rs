@@ -114,7 +114,8 @@ impl Progress {
         snapshots: &[Snapshot],
         destination: &mut Destination,
     ) -> Result<bool> {
-        if let Some(earlier) = self.marker.as_ref().filter(|_| !args.merge)
+        if let Some(earlier) = &self.marker
+            && !args.merge
             && !origin.continues(&earlier.origin)
         {
             return Err(refused(format!(
@@ -197,8 +198,11 @@ fn delete_where(
     is_stale: impl Fn(u64, &[u8]) -> bool,
 ) -> Result<()> {
     destination.scan_databases(|destination, database, keys| {
-        let mut stale = keys.iter().filter(|key| is_stale(database, key));
-        stale.try_for_each(|key| destination.write(command(&[b"DEL", key]), 0))
+        let stale = keys.iter().filter(|key| is_stale(database, key));
+        for key in stale {
+            destination.write(command(&[b"DEL", key]), 0)?;
+        }
+        Ok(())
     })
 }
 

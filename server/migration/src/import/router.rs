@@ -163,8 +163,9 @@ impl Router {
         for (address, all) in by_address {
             match self.connection(&address, database) {
                 Ok(connection) => {
-                    all.iter()
-                        .for_each(|one| queue(connection, &requests[one.at], one.needs_receipt));
+                    for routed in &all {
+                        queue(connection, &requests[routed.at], routed.needs_receipt);
+                    }
                     sent.push((connection.send(), address, all));
                 }
                 Err(Error::Connection { .. }) if may_reconnect => {
@@ -180,10 +181,12 @@ impl Router {
             let (connection, _) = self.connections.get_mut(&address).expect("it has been used");
             let mut answers = Vec::new();
             let result = result.and_then(|()| {
-                all.iter().try_for_each(|one| {
-                    let count = if one.needs_receipt { 1 } else { requests[one.at].commands.len() };
-                    receive(connection, count).map(|answer| answers.push(answer))
-                })
+                for routed in &all {
+                    let count =
+                        if routed.needs_receipt { 1 } else { requests[routed.at].commands.len() };
+                    answers.push(receive(connection, count)?);
+                }
+                Ok(())
             });
             if let Err(error) = result {
                 self.disconnect(&address, error, is_last)?;
@@ -275,7 +278,9 @@ impl Router {
             self.seed = self.seed.at(&spares[0]);
         }
         let routes = self.routes.values_mut().filter(|route| *route == address);
-        routes.for_each(|route| *route = self.seed.to_string());
+        for route in routes {
+            *route = self.seed.to_string();
+        }
     }
 
     pub(super) fn address_of(&self, route: &Route) -> String {

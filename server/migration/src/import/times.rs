@@ -90,7 +90,9 @@ impl<'a> Times<'a> {
         let hashes = &mut report.postponed_hashes;
         match change {
             Change::Moves(places) if places.iter().any(|place| hashes.contains(place)) => {
-                places.iter().for_each(|place| hashes.insert(place.clone()));
+                for place in places {
+                    hashes.insert(place.clone());
+                }
             }
             Change::Swaps if !hashes.is_empty() => hashes.overflow(),
             _ => {}
@@ -285,7 +287,10 @@ fn restore(
 ) -> Result<()> {
     let mut postponed = expiry::postponed_keys(destination, keys)?;
     ask_times(old, database, &mut postponed)?;
-    postponed.iter().try_for_each(|(key, time_ms)| set_time(key, *time_ms, destination))
+    for (key, time_ms) in &postponed {
+        set_time(key, *time_ms, destination)?;
+    }
+    Ok(())
 }
 
 /// Replaces the times of keys by those that an `old` source has for them.

@@ -150,10 +150,14 @@ impl<'a> Verifier<'a> {
         let Some((database, keys)) = batch else { return Ok(()) };
 
         // They remain suspects if they cannot be read.
-        keys.iter().for_each(|key| self.suspects.insert((database, key.clone())));
+        for key in &keys {
+            self.suspects.insert((database, key.clone()));
+        }
         let sides = (&mut *source, &mut *destination);
         let verdicts = compare::with_source(self.args, sides, *is_old, database, &keys)?;
-        keys.into_iter().for_each(|key| self.suspects.remove(&(database, key)));
+        for key in keys {
+            self.suspects.remove(&(database, key));
+        }
 
         for Verdict { key, difference, is_large } in verdicts {
             if is_large {

@@ -215,8 +215,10 @@ impl UserTable {
             let (len, rest) = bytes.split_first_chunk()?;
             let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*len).try_into().ok()?)?;
             let mut table = Self::default();
-            let mut lines = std::str::from_utf8(text).ok()?.split_terminator('\n');
-            lines.try_for_each(|line| table.add_line(line))?;
+            let lines = std::str::from_utf8(text).ok()?.split_terminator('\n');
+            for line in lines {
+                table.add_line(line)?;
+            }
             Some((table, rest))
         };
         decode().ok_or_else(|| malformed("machine state", "the user table is invalid"))

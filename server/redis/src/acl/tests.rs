@@ -5,7 +5,9 @@ use crate::tests::fixture::with_args;
 
 fn user(rules: &str) -> Result<User, RuleError> {
     let mut user = User::new("alice", 0);
-    rules.split(' ').try_for_each(|rule| user.apply(&normalize_rule(rule.as_bytes())?))?;
+    for rule in rules.split(' ') {
+        user.apply(&normalize_rule(rule.as_bytes())?)?;
+    }
     Ok(user)
 }
 

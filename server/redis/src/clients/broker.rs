@@ -518,7 +518,9 @@ impl Broker {
     }
 
     fn report_change(&self) {
-        self.observer.get().inspect(|observer| (observer.0)());
+        if let Some(observer) = self.observer.get() {
+            (observer.0)();
+        }
     }
 
     /// Returns the subscriptions of this node's clients.
@@ -674,7 +676,9 @@ impl Broker {
         let registry = lock(&self.registry);
         for (topic, names) in Topic::ALL.into_iter().zip(&registry.topics) {
             let affected = names.iter().filter(|(name, _)| is_affected(topic, name));
-            affected.for_each(|(_, recipients)| cut_off(audience, recipients));
+            for (_, recipients) in affected {
+                cut_off(audience, recipients);
+            }
         }
     }
 
@@ -695,7 +699,9 @@ impl Broker {
 
         let mut sending = registry.begin(Topic::Channel, Audience::OfReplicas);
         sending.is_charged = is_charged();
-        in_order(events.iter(), 0, messages).for_each(|notice| sending.deliver(&notice));
+        for notice in in_order(events.iter(), 0, messages) {
+            sending.deliver(&notice);
+        }
     }
 
     /// Sends the notifications and messages that have arrived in a feed.
@@ -708,7 +714,9 @@ impl Broker {
             let is_for_all = is_spread || registry.handover == Handover::Done;
             let audience = if is_for_all { Audience::OfGroups } else { Audience::OfFeeds };
             let mut sending = registry.begin(Topic::Channel, audience);
-            part.iter().for_each(|notice| sending.deliver(notice));
+            for notice in part {
+                sending.deliver(notice);
+            }
             drop(sending);
 
             if matches!(part, [.., Notice::Mark(token)] if registry.handover == Handover::At(*token))

@@ -159,14 +159,18 @@ impl Queue {
         if self.has_ended || self.len > QUEUE_LEN_MAX {
             self.end();
         }
-        self.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 
     fn end(&mut self) {
         self.has_ended = true;
         self.batches = VecDeque::new();
         self.len = 0;
-        self.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -247,7 +251,9 @@ impl FeedQueues {
     /// Adds a feed, which gets batches until it is dropped. Its first one has only `first`.
     pub(crate) fn open(&self, first: Option<Notice<'_>>) -> Arc<FeedQueue> {
         let mut batch = Vec::new();
-        first.iter().for_each(|notice| notice.push(&mut batch));
+        if let Some(notice) = &first {
+            notice.push(&mut batch);
+        }
 
         let feed = Arc::<FeedQueue>::default();
         lock(&feed.0).push(batch.into());
@@ -258,7 +264,9 @@ impl FeedQueues {
     /// Ends all feeds, because the replica has missed something or will deliver nothing more.
     pub(crate) fn end(&self) {
         let feeds = std::mem::take(&mut *lock(&self.0));
-        feeds.iter().filter_map(Weak::upgrade).for_each(|feed| lock(&feed.0).end());
+        for feed in feeds.iter().filter_map(Weak::upgrade) {
+            lock(&feed.0).end();
+        }
     }
 
     /// Returns whether no feed is open.
@@ -291,7 +299,9 @@ impl FeedQueues {
         {
             let part = events.starting_at(first_event).take(events_end - first_event);
             let notices = in_order(part, first_event, &messages[first_message..messages_end]);
-            notices.chain(last).filter(is_wanted).for_each(|notice| notice.push(&mut batch));
+            for notice in notices.chain(last).filter(is_wanted) {
+                notice.push(&mut batch);
+            }
             first_event = events_end;
             first_message = messages_end;
         }
@@ -299,7 +309,9 @@ impl FeedQueues {
         if !batch.is_empty() {
             let batch = Arc::<[u8]>::from(batch);
             let feeds = lock(&self.0);
-            feeds.iter().filter_map(Weak::upgrade).for_each(|one| lock(&one.0).push(batch.clone()));
+            for feed in feeds.iter().filter_map(Weak::upgrade) {
+                lock(&feed.0).push(batch.clone());
+            }
         }
     }
 }

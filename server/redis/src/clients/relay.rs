@@ -36,7 +36,9 @@ impl Relay {
         } else if *bytes != [EVERYTHING] {
             bytes.extend_from_slice(notices);
         }
-        waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = waker.take() {
+            waker.wake();
+        }
     }
 
     /// Is ready when there is a notice.
@@ -87,7 +89,9 @@ fn apply_notice<'a>(
 fn push_notice(out: &mut Vec<u8>, tag: u8, token: u64, key: Option<&[u8]>) {
     out.push(tag);
     push_varint(out, token);
-    key.into_iter().for_each(|key| push_sized(out, key));
+    if let Some(key) = key {
+        push_sized(out, key);
+    }
 }
 
 /// The relays of one replica.
@@ -134,7 +138,9 @@ impl Relays {
     }
 
     fn push(&self, notices: &[u8]) {
-        lock(&self.0).iter().filter_map(Weak::upgrade).for_each(|relay| relay.push(notices));
+        for relay in lock(&self.0).iter().filter_map(Weak::upgrade) {
+            relay.push(notices);
+        }
     }
 }
 

@@ -74,15 +74,21 @@ impl Inbox {
     pub fn push(&self, message: Invalidation) {
         let mut queues = lock(&self.0);
         queues.own.push(message);
-        queues.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = queues.waker.take() {
+            waker.wake();
+        }
     }
 
     /// Adds the invalidations that another connection redirects here. Returns false if this one has
     /// closed.
     pub fn redirect(&self, messages: Vec<Invalidation>) -> bool {
         let mut queues = lock(&self.0);
-        messages.into_iter().for_each(|message| queues.redirected.push(message));
-        queues.waker.take().into_iter().for_each(Waker::wake);
+        for message in messages {
+            queues.redirected.push(message);
+        }
+        if let Some(waker) = queues.waker.take() {
+            waker.wake();
+        }
         !queues.is_closed
     }
 
@@ -248,7 +254,9 @@ impl Tracking {
     /// Invalidates those of `keys` that one client has read, for that client only.
     pub fn revoke<'a>(&self, token: u64, keys: impl Iterator<Item = &'a [u8]>) {
         let mut table = lock(&self.0);
-        keys.for_each(|key| table.invalidate(key, |reader, _| reader == token));
+        for key in keys {
+            table.invalidate(key, |reader, _| reader == token);
+        }
     }
 
     /// Invalidates keys until at most `keys_max` remain, unless that is 0, and until they take at

@@ -148,7 +148,9 @@ impl Waiters {
         }
         for event in events.iter() {
             let readers = registry.readers[event.database].get(event.key);
-            readers.into_iter().flat_map(Line::values).for_each(|waiter| waiter.wake(|_| {}));
+            for waiter in readers.into_iter().flat_map(Line::values) {
+                waiter.wake(|_| {});
+            }
         }
     }
 
@@ -172,7 +174,9 @@ impl Waiters {
 
     /// Wakes all waiters, so that they check whether their wait is still valid.
     pub fn wake_all(&self) {
-        lock(&self.0).all.values().for_each(|waiter| waiter.wake(|_| {}));
+        for waiter in lock(&self.0).all.values() {
+            waiter.wake(|_| {});
+        }
     }
 }
 

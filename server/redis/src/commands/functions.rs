@@ -163,7 +163,9 @@ pub fn inspect(
     reply: &mut Reply<'_>,
 ) -> Result {
     let libraries = rows.map(libraries).transpose()?.unwrap_or_default();
-    libraries.values().flatten().try_for_each(|_| budget.count_row(0))?;
+    for _ in libraries.values().flatten() {
+        budget.count_row(0)?;
+    }
 
     let code_of = |name: &str| rows.map_or(Ok(Vec::new()), |rows| code(rows, name));
     if args.is(1, "list") {
@@ -228,7 +230,9 @@ fn list(
             reply.field("name").bulk(name.as_bytes());
             reply.field("description").bulk_or_null(description.as_deref());
             reply.field("flags").set(flags.len());
-            flags.iter().for_each(|flag| reply.simple(flag));
+            for flag in flags {
+                reply.simple(flag);
+            }
         }
         if let Some(code) = code {
             reply.field("library_code").bulk(&code);
@@ -273,7 +277,10 @@ impl Catalog {
                 apply.put_row(ELEMENTS, key, [value, &[]])?;
             }
         }
-        before.keys().try_for_each(|key| apply.delete_row(ELEMENTS, key))
+        for key in before.keys() {
+            apply.delete_row(ELEMENTS, key)?;
+        }
+        Ok(())
     }
 
     /// Removes a library, and returns whether it existed.
@@ -357,6 +364,9 @@ impl Catalog {
                 self.remove(budget, functions[0].library.as_bytes())?;
             }
         }
-        libraries.iter().try_for_each(|(functions, code)| self.add(code, functions))
+        for (functions, code) in &libraries {
+            self.add(code, functions)?;
+        }
+        Ok(())
     }
 }

@@ -93,7 +93,9 @@ pub fn describe_subscribers(
                 matching.extend(budget.matches(glob, &name, false)?.then_some(name));
             }
             reply.array(matching.len());
-            matching.iter().for_each(|name| reply.bulk(name));
+            for name in &matching {
+                reply.bulk(name);
+            }
         }
         (b"numsub" | b"shardnumsub", len) => {
             reply.array(2 * (len - 2));
@@ -162,7 +164,9 @@ pub(crate) fn execute_in_entry(
         ("wait", _) => reply.integer(0),
         ("waitaof", _) => {
             reply.array(2);
-            (0..2).for_each(|_| reply.integer(0));
+            for _ in 0..2 {
+                reply.integer(0);
+            }
         }
         (name, _) => return refuse(format!("ERR '{name}' cannot be executed as part of a write")),
     }

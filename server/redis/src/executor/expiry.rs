@@ -332,7 +332,9 @@ impl ActiveExpiry {
         arrivals.retain(|(end, _)| queue.start < *end && *end <= queue.end);
 
         // The clock may have been set back.
-        arrivals.iter_mut().for_each(|(_, seen_ms)| *seen_ms = now_ms.min(*seen_ms));
+        for (_, seen_ms) in arrivals.iter_mut() {
+            *seen_ms = now_ms.min(*seen_ms);
+        }
         let is_news = arrivals.back().map_or(!queue.is_empty(), |(end, seen_ms)| {
             *end < queue.end && now_ms - seen_ms >= lifetime_ms / RECEIPT_STEPS
         });
@@ -503,7 +505,9 @@ fn sweep_slice(
             }
             None => {
                 let head = apply.changes.get(DATA, data_key)?.map(Head::decode).transpose()?;
-                head.iter().try_for_each(|head| apply.delete_flushed(data_key, head))?;
+                if let Some(head) = &head {
+                    apply.delete_flushed(data_key, head)?;
+                }
                 head
             }
         };
@@ -555,7 +559,9 @@ pub(super) fn delete_heads(
         heads.push((data_key, Head::decode(value)?));
     }
 
-    heads.iter().try_for_each(|(data_key, head)| delete(apply, data_key, head))?;
+    for (data_key, head) in &heads {
+        delete(apply, data_key, head)?;
+    }
     Ok(next)
 }
 

@@ -242,7 +242,9 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             if command.runs_script() {
                 reads.declared = keys.map(<[u8]>::to_vec).collect();
             } else if sender == Sender::Script && !command.is_write() {
-                keys.for_each(|key| reads.note(key));
+                for key in keys {
+                    reads.note(key);
+                }
             }
         }
 
@@ -440,7 +442,9 @@ impl UndeclaredReads {
         if self.len > KEYS_LEN_MAX {
             return effects.log(Change::Read(token, None));
         }
-        self.keys.iter().for_each(|key| effects.log(Change::Read(token, Some(key))));
+        for key in &self.keys {
+            effects.log(Change::Read(token, Some(key)));
+        }
     }
 
     /// Keeps the client from caching the reply, on a replica that cannot log the keys.

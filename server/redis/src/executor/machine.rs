@@ -488,11 +488,17 @@ impl Application for RedisMachine {
                     put_rows += u64::from(value.is_some());
                     // Every change to a value also writes its head.
                     if keyspace == DATA {
-                        listeners.iter().for_each(|keys| keys.note(key, index));
+                        for keys in &listeners {
+                            keys.note(key, index);
+                        }
                     } else if !listeners.is_empty() && key.starts_with(key::FUNCTIONS_PREFIX) {
-                        listeners.iter().for_each(|keys| keys.note(LIBRARIES, index));
+                        for keys in &listeners {
+                            keys.note(LIBRARIES, index);
+                        }
                     } else if keyspace == crate::encoding::ELEMENTS {
-                        listeners.iter().for_each(|keys| keys.note_row(key, index));
+                        for keys in &listeners {
+                            keys.note_row(key, index);
+                        }
                     }
                 }
                 Change::Range(start, end) => {

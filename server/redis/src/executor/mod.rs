@@ -363,7 +363,9 @@ impl Draft {
         self.steps = apply.budget().steps();
         if let Some(window) = &shared.window {
             let messages = &effects.messages()[first_message..];
-            messages.iter().for_each(|one| window.add(one.channel.len() + one.payload.len()));
+            for message in messages {
+                window.add(message.channel.len() + message.payload.len());
+            }
         }
         match reads {
             Some(reads) if may_write => reads.log(tracker, first_event, effects),
@@ -1090,7 +1092,9 @@ impl RedisExecutor {
 
     fn deliver(&mut self, waiter: &Waiter, reply: &[u8]) {
         self.draft.effects.log(Change::Delivery(waiter.ticket, waiter.position, reply));
-        if let Some(attempt) = waiter.attempt.filter(|_| !reply.is_empty()) {
+        if let Some(attempt) = waiter.attempt
+            && !reply.is_empty()
+        {
             attempt.record(&mut self.draft, reply, true, self.time_ms);
         }
         self.draft.changes += 1;
@@ -1300,7 +1304,9 @@ impl Executor for RedisExecutor {
             Change::Growth.push(entry);
         }
 
-        overlay.deleted_ranges().for_each(|(start, end)| Change::Range(start, end).push(entry));
+        for (start, end) in overlay.deleted_ranges() {
+            Change::Range(start, end).push(entry);
+        }
 
         // The rows come next, because a mover needs those of a slot that this round seals.
         for (keyspace, key, value) in overlay.changed(0) {

@@ -26,7 +26,9 @@ use crate::types::delete_rows;
 /// Completes a request: counts its keys, and cancels all moves if it has flushed the epoch
 /// `flushed`.
 pub(crate) fn finish_request(state: &mut State, effects: &mut Effects, flushed: Option<u32>) {
-    effects.usage.drain(..).for_each(|change| state.usage.change(change));
+    for change in effects.usage.drain(..) {
+        state.usage.change(change);
+    }
     let Some(epoch) = flushed else { return };
 
     let mut ledger = Ledger::clone(&state.shard.ledger);

@@ -45,7 +45,9 @@ fn a_large_result_appears_with_its_last_entry_or_is_reclaimed() {
         assert!(reply == b":1\r\n" && entries.len() > 2);
 
         let last = entries.pop().unwrap();
-        entries.iter().for_each(|part| fixture.install(part).unwrap());
+        for part in &entries {
+            fixture.install(part).unwrap();
+        }
         check(&mut fixture, &[("exists copy", ":0")]);
         if is_interrupted {
             fixture.executor.restart(None);
@@ -183,7 +185,9 @@ fn a_stream_entry_costs_the_same_however_many_consumers_wait() {
     let cost = |consumers: u64| {
         let mut fixture = Fixture::default();
         fixture.run("xgroup create s g $ mkstream");
-        (1..=200).for_each(|id| drop(fixture.run(&format!("xgroup createconsumer s g c{id}"))));
+        for id in 1..=200 {
+            fixture.run(&format!("xgroup createconsumer s g c{id}"));
+        }
         let line = |id| format!("xreadgroup group g c{id} block 0 streams s >");
         let tickets: Vec<_> =
             (1..=consumers).map(|id| block(&mut fixture, id, &line(id))).collect();
@@ -218,7 +222,9 @@ fn a_truncated_machine_state_is_refused() {
 #[test]
 fn a_full_disk_refuses_only_the_requests_that_add_data() {
     let mut fixture = Fixture::default();
-    ["set a 1", "rpush list x y"].iter().for_each(|line| drop(fixture.run(line)));
+    for line in &["set a 1", "rpush list x y"] {
+        fixture.run(line);
+    }
     fixture.executor.set_disk_full(true);
     let refused = format!("-{}", crate::error::DISK_FULL);
     for line in
@@ -286,7 +292,9 @@ fn a_brief_request_that_needs_many_steps_waits_for_the_executors_thread() {
     fixture.run("set long <1000000*a>");
     let words = [&b""[..], b"strlen", b"long"];
     let mut transaction = Transaction::default();
-    (0..100).for_each(|_| transaction.push(words[1..].iter().copied()));
+    for _ in 0..100 {
+        transaction.push(words[1..].iter().copied());
+    }
 
     let mut bytes = Vec::new();
     let envelope = Envelope { is_brief: true, ..Envelope::internal(OPCODE_TRANSACTION) };

@@ -114,7 +114,9 @@ impl Watches {
     pub(super) fn touch(&mut self, event: Event<'_>) {
         if !canary::is_on(canary::WATCH_MISSES_WRITE) {
             let tickets = self.by_key[event.database].remove(event.key);
-            tickets.into_iter().flatten().for_each(|ticket| self.remove(ticket));
+            for ticket in tickets.into_iter().flatten() {
+                self.remove(ticket);
+            }
         }
     }
 
@@ -139,7 +141,9 @@ impl Watches {
     fn remove_if(&mut self, is_broken: impl Fn(&Watch) -> bool) {
         let broken = self.intact.iter().filter(|(_, watch)| is_broken(watch));
         let tickets: Vec<u64> = broken.map(|(ticket, _)| *ticket).collect();
-        tickets.into_iter().for_each(|ticket| self.remove(ticket));
+        for ticket in tickets {
+            self.remove(ticket);
+        }
     }
 
     /// Returns whether none of the keys of a watch has changed.
@@ -190,7 +194,9 @@ impl ReplicaWatches {
     pub(super) fn installed(&mut self, round: u64, events: &mut Events) {
         if round != self.round {
             if !self.watches.is_empty() {
-                events.iter().for_each(|event| self.watches.touch(event));
+                for event in events.iter() {
+                    self.watches.touch(event);
+                }
             }
             std::mem::swap(&mut self.recent, events);
             self.recent_after = std::mem::replace(&mut self.round, round);

@@ -350,7 +350,9 @@ impl Patch<'_> {
             self.consumers(before, after, group)?;
         }
 
-        deleted.into_iter().try_for_each(|id| self.run(b"XDEL", &[&text(id)]))?;
+        for id in deleted {
+            self.run(b"XDEL", &[&text(id)])?;
+        }
         if after.is_empty() {
             self.run(b"XTRIM", &[b"MAXLEN", b"0"])?;
         } else if after.first_id() != before.first_id() {

@@ -305,7 +305,9 @@ impl Mover {
         let is_last = changed == 0 && self.read_garbage(db, databases, &mut rows)?;
         if is_last {
             let libraries = Catalog::read(&db.view())?;
-            libraries.rows().for_each(|(key, value)| rows.push(ELEMENTS, key, Some(value)));
+            for (key, value) in libraries.rows() {
+                rows.push(ELEMENTS, key, Some(value));
+            }
         }
         Ok(Some(self.send(&rows, is_last.then(|| databases.next_id()), now_ms)))
     }

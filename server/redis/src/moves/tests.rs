@@ -93,7 +93,9 @@ impl Group {
         let work = Work { requests, origin: None, time_ms, must_wait: true };
         let (executor, view) = (&mut *self.executor.borrow_mut(), self.db.view());
         let (reply, entries) = run_round(executor, (&self.shared, &view), 1, work, Protocol::Resp2);
-        entries.iter().for_each(|entry| self.append(entry));
+        for entry in &entries {
+            self.append(entry);
+        }
         reply
     }
 
@@ -193,7 +195,11 @@ impl Move {
                 group.apply(&entry);
                 self.mover.answered(Some(&group.apply(&entry)));
             }
-            Action::Wait(_) => [&*self.from, &*self.to].into_iter().for_each(Group::clean_up),
+            Action::Wait(_) => {
+                for group in [&*self.from, &*self.to] {
+                    group.clean_up();
+                }
+            }
             Action::ChangeMap(MapChange::EndMove { has_moved, .. }) => return Some(has_moved),
             other => panic!("a mover does not ask for {other:?}"),
         }
@@ -201,7 +207,9 @@ impl Move {
     }
 
     fn steps(mut self, count: usize) -> Self {
-        (0..count).for_each(|_| assert_eq!(self.step(), None));
+        for _ in 0..count {
+            assert_eq!(self.step(), None);
+        }
         self
     }
 
@@ -367,7 +375,9 @@ fn blocked_clients_and_shard_subscribers_learn_that_their_slot_has_left() {
     let ticket = source.shared.waiters.register(1);
     source.run("block 1 blpop a 0");
     let mut subscriber = Subscriber::new(source.shared.broker.clone(), 1);
-    [b"a", b"b"].into_iter().for_each(|name| subscriber.subscribe(Topic::Shard, name));
+    for name in [b"a", b"b"] {
+        subscriber.subscribe(Topic::Shard, name);
+    }
     let moving = Move::new(5, &source, &target, 1).steps(2);
     assert!(ticket.poll_woken(&context).is_pending());
     assert!(moving.finish());

@@ -137,7 +137,9 @@ fn decompress(mut input: Input<'_>, len: usize) -> Result<Vec<u8>> {
         let distance = (usize::from(control & 31) << 8 | usize::from(input.byte()?)) + 1;
         let start = out.len().checked_sub(distance).ok_or(MALFORMED)?;
         // The source may overlap the bytes that the copy produces.
-        (start..start + count).for_each(|at| out.push(out[at]));
+        for at in start..start + count {
+            out.push(out[at]);
+        }
     }
     require(input.is_empty() && out.len() == len)?;
     Ok(out)

@@ -41,10 +41,11 @@ pub(super) fn skip_module(input: &mut Input<'_>) -> Result<u64, CommandError> {
 
 /// Skips a count, and that many pairs of a class of 4 bytes and its data.
 pub(super) fn skip_metadata(input: &mut Input<'_>) -> Result<(), CommandError> {
-    (0..input.number()?).try_for_each(|_| {
+    for _ in 0..input.number()? {
         input.bytes(4)?;
-        skip_tagged_values(input)
-    })
+        skip_tagged_values(input)?;
+    }
+    Ok(())
 }
 
 fn skip_tagged_values(input: &mut Input<'_>) -> Result<(), CommandError> {

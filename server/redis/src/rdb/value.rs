@@ -191,13 +191,20 @@ pub(super) fn read<E: From<CommandError>>(
         PACKED_SET | PACKED_HASH | PACKED_SORTED_SET => {
             decode_packed(kind, Packed::listpack(&input.string()?)?, visit)?;
         }
-        ZIPLIST_QUICKLIST => (0..input.number()?)
-            .try_for_each(|_| decode_packed(kind, Packed::ziplist(&input.string()?)?, visit))?,
-        QUICKLIST => (0..input.number()?).try_for_each(|_| match input.number()? {
-            PLAIN_NODE => visit(Element::ListElement(&input.string()?)),
-            PACKED_NODE => decode_packed(kind, Packed::listpack(&input.string()?)?, visit),
-            _ => Err(MALFORMED.into()),
-        })?,
+        ZIPLIST_QUICKLIST => {
+            for _ in 0..input.number()? {
+                decode_packed(kind, Packed::ziplist(&input.string()?)?, visit)?;
+            }
+        }
+        QUICKLIST => {
+            for _ in 0..input.number()? {
+                match input.number()? {
+                    PLAIN_NODE => visit(Element::ListElement(&input.string()?))?,
+                    PACKED_NODE => decode_packed(kind, Packed::listpack(&input.string()?)?, visit)?,
+                    _ => return Err(MALFORMED.into()),
+                }
+            }
+        }
         INTEGER_SET => decode_integer_set(&input.string()?, visit)?,
         ZIPMAP_HASH => {
             let bytes = input.string()?;

@@ -366,7 +366,9 @@ pub(crate) fn encode_strings(strings: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut array = Reply::new(&mut bytes, Protocol::Resp2);
     array.array(strings.len());
-    strings.iter().for_each(|string| array.bulk(string.as_ref()));
+    for string in strings {
+        array.bulk(string.as_ref());
+    }
     bytes
 }
 

@@ -133,7 +133,9 @@ impl Ledger {
         let blocks = self.held_rules().iter().map(|held| held.rule.slots()).filter(has_keys);
         let occupied = blocks.fold(SlotSet::default(), |all, block| all.union(&block));
 
-        if let Some(prefixes) = self.prefixes.as_mut().filter(|_| self.open.contains(0)) {
+        if let Some(prefixes) = &mut self.prefixes
+            && self.open.contains(0)
+        {
             prefixes.follow(wanted, &Facts { settled, occupied, is_swapped });
         }
     }
@@ -203,7 +205,9 @@ impl Ledger {
         let answer = self.change_slots(step, epoch);
 
         let is_home = self.is_home();
-        if let Some(prefixes) = self.prefixes.as_mut().filter(|_| !is_home) {
+        if let Some(prefixes) = &mut self.prefixes
+            && !is_home
+        {
             let leaving = self.outgoing.as_ref().map(|outgoing| outgoing.slots.clone());
             if let (Step::Open { rules, .. }, Answer::Opened) = (step, answer) {
                 prefixes.receive(rules);
@@ -247,7 +251,9 @@ impl Ledger {
         self.open = held.intersection(slots);
         self.granted = self.open.clone();
         self.incoming.clear();
-        self.prefixes.iter_mut().for_each(Prefixes::restart);
+        if let Some(prefixes) = &mut self.prefixes {
+            prefixes.restart();
+        }
         Answer::Done
     }
 

@@ -126,7 +126,9 @@ impl Shard {
             return Err(malformed("machine state", "it belongs to an unsharded database"));
         }
 
-        slots.capture().inspect(|capture| capture.invalidate());
+        if let Some(capture) = slots.capture() {
+            capture.invalidate();
+        }
         *slots.table() = usage;
         if !shard.is_plain || slots.ownership().is_some() {
             shard.announce(slots, directory);

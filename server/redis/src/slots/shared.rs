@@ -98,7 +98,9 @@ impl SharedSlots {
     pub(crate) fn start_capture(&self, slots: SlotSet) -> Arc<Capture> {
         let capture = Arc::new(Capture::new(slots));
         let earlier = std::mem::replace(&mut *lock(&self.capture), Arc::downgrade(&capture));
-        earlier.upgrade().inspect(|earlier| earlier.invalidate());
+        if let Some(earlier) = earlier.upgrade() {
+            earlier.invalidate();
+        }
         capture
     }
 

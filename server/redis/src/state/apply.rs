@@ -131,11 +131,15 @@ impl Effects {
         let mut events = self.events.iter();
         let mut count = 0;
         for Message { position, topic, channel, payload, .. } in self.messages.drain(..) {
-            events.by_ref().take(position - count).for_each(|one| Change::Event(one).push(entry));
+            for event in events.by_ref().take(position - count) {
+                Change::Event(event).push(entry);
+            }
             count = position;
             Change::Message(topic, &channel, &payload).push(entry);
         }
-        events.for_each(|event| Change::Event(event).push(entry));
+        for event in events {
+            Change::Event(event).push(entry);
+        }
         self.events.truncate(0);
         self.messages_len = 0;
     }
@@ -891,7 +895,11 @@ impl<'a> Apply<'a> {
     }
 
     fn notify_if_expired(&mut self, key: &KeyState) {
-        let Some(head) = key.stored().filter(|_| key.is_expired) else { return };
+        let Some(head) = key.stored() else { return };
+        if !key.is_expired {
+            return;
+        }
+
         if head.expire_ms().is_some_and(|expire_ms| expire_ms <= self.time_ms) {
             self.notify(EventClass::Expired, "expired", key);
         } else {

@@ -274,7 +274,9 @@ impl Budget {
 
     /// Notes that the request has used more of something that has a size limit.
     pub(super) fn note_progress(&self) {
-        self.switch.iter().for_each(KillSwitch::note_progress);
+        if let Some(switch) = &self.switch {
+            switch.note_progress();
+        }
     }
 
     /// Counts work.

@@ -144,8 +144,12 @@ impl ChangedKeys {
     pub(crate) fn take(&self, index: Index) -> Option<Changed> {
         // The machine waits for this lock, so the keys are examined outside it.
         let Keys { heads, rows } = std::mem::take(lock(&self.0).as_mut()?);
-        heads.after(index).for_each(|(key, last)| self.note(key, *last));
-        rows.after(index).for_each(|(key, last)| self.note_row(key, *last));
+        for (key, last) in heads.after(index) {
+            self.note(key, *last);
+        }
+        for (key, last) in rows.after(index) {
+            self.note_row(key, *last);
+        }
 
         let heads = heads.indexes.into_keys().collect();
         Some(Changed { heads, rows: rows.indexes.into_keys().collect() })

@@ -210,7 +210,7 @@ impl Overlay {
         self.savepoint_stamp = savepoint.outer;
         let Some(since) = savepoint.outer else { return self.undo.truncate(savepoint.undo_len) };
         let is_needed = |undo: &Undo| undo.previous.stamp < since;
-        self.undo.extract_if(savepoint.undo_len.., |undo| !is_needed(undo)).for_each(drop);
+        for _unneeded in self.undo.extract_if(savepoint.undo_len.., |undo| !is_needed(undo)) {}
     }
 
     /// Undoes the writes since `savepoint`, including those of savepoints that a panic left open.
@@ -227,7 +227,9 @@ impl Overlay {
             self.rows.remove_if(row, |version| version.stamp >= savepoint.stamp);
         }
 
-        self.indexed.iter().for_each(|end| end.set(end.get().min(savepoint.changed_len)));
+        for end in &self.indexed {
+            end.set(end.get().min(savepoint.changed_len));
+        }
         self.round_len = savepoint.round_len;
         self.writes = savepoint.writes;
     }
@@ -270,7 +272,9 @@ impl Overlay {
             self.rows.remove_if(id, |version| version.stamp < next_stamp || drops_early);
         }
         self.round_start -= row_count;
-        self.indexed.iter().for_each(|end| end.set(end.get().saturating_sub(row_count)));
+        for end in &self.indexed {
+            end.set(end.get().saturating_sub(row_count));
+        }
 
         if self.changed.is_empty() {
             self.shrink();
@@ -449,7 +453,11 @@ mod tests {
                     model.remove(&key);
                 }
                 8 if savepoints.len() < 3 => savepoints.push((overlay.savepoint(), model.clone())),
-                9 => savepoints.pop().into_iter().for_each(|(point, _)| overlay.release(point)),
+                9 => {
+                    if let Some((point, _)) = savepoints.pop() {
+                        overlay.release(point);
+                    }
+                }
                 10 if !savepoints.is_empty() => {
                     let savepoint;
                     (savepoint, model) = savepoints.pop().unwrap();
@@ -474,9 +482,12 @@ mod tests {
                 }
                 12 if savepoints.is_empty() && random.below(4) == 0 && !entries.is_empty() => {
                     let (installed, ranges, rows) = entries.pop_front().unwrap();
-                    ranges.into_iter().for_each(|range| base.delete_range(ELEMENTS, &range));
-                    rows.iter()
-                        .for_each(|(key, value)| base.write(ELEMENTS, key, value.as_deref()));
+                    for range in ranges {
+                        base.delete_range(ELEMENTS, &range);
+                    }
+                    for (key, value) in &rows {
+                        base.write(ELEMENTS, key, value.as_deref());
+                    }
                     overlay.forget(installed);
                 }
                 13 if random.below(4) == 0 => {

@@ -253,10 +253,12 @@ impl<'a> Reader<'a> {
         };
 
         // The key may be relocated at any moment, so one view must show both of its places.
-        for slot in [0, slot].into_iter().filter(|_| may_be_home) {
-            if head.is_none() {
-                key::set_slot(self.scratch, slot);
-                head = self.find_in_view()?;
+        if may_be_home {
+            for slot in [0, slot] {
+                if head.is_none() {
+                    key::set_slot(self.scratch, slot);
+                    head = self.find_in_view()?;
+                }
             }
         }
         self.budget()

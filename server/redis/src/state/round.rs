@@ -82,8 +82,12 @@ impl<'a> Change<'a> {
     pub fn push(self, out: &mut Vec<u8>) {
         let mut push = |tag: u8, numbers: &[u64], strings: &[&[u8]]| {
             out.push(tag);
-            numbers.iter().for_each(|number| push_varint(out, *number));
-            strings.iter().for_each(|string| push_sized(out, string));
+            for number in numbers {
+                push_varint(out, *number);
+            }
+            for string in strings {
+                push_sized(out, string);
+            }
         };
 
         match self {

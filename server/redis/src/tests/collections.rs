@@ -73,7 +73,9 @@ fn samples_are_uniform_and_distinct() {
         let reply = fixture.run("srandmember k 3");
         let members: BTreeSet<_> = reply.lines().filter(|line| line.starts_with('m')).collect();
         assert_eq!(members.len(), 3);
-        members.into_iter().for_each(|member| *counts.entry(member.to_owned()).or_insert(0) += 1);
+        for member in members {
+            *counts.entry(member.to_owned()).or_insert(0) += 1;
+        }
     }
     assert!(counts.len() == 10 && counts.values().all(|count| (240..360).contains(count)));
     assert!(fixture.run("srandmember k -9223372036854775807").starts_with("-ERR"));

@@ -23,7 +23,9 @@ fn check_section(page: &str, expected: &str) {
 /// Formats a Markdown list with one wrapped item for each group of commands.
 fn list(entries: impl Iterator<Item = (&'static str, String)>) -> String {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    entries.for_each(|(group, entry)| groups.entry(group).or_default().push(entry));
+    for (group, entry) in entries {
+        groups.entry(group).or_default().push(entry);
+    }
     let mut lines = Vec::new();
     for (group, entries) in groups {
         let mut line = format!("- **{group}:**");

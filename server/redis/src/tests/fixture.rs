@@ -149,7 +149,9 @@ pub(crate) fn request(line: &str) -> Vec<u8> {
         "watch" => (OPCODE_WATCH, ticket(), vec![&[1], rest.as_bytes()]),
         "watch-also" => (OPCODE_WATCH, ticket(), vec![&[0], rest.as_bytes()]),
         "multi" => {
-            rest.split(", ").for_each(|command| transaction.push(words(command)));
+            for command in rest.split(", ") {
+                transaction.push(words(command));
+            }
             (OPCODE_TRANSACTION, ticket(), no_user.chain(transaction.arguments()).collect())
         }
         "release" => (OPCODE_RELEASE, ticket(), Vec::new()),
@@ -352,7 +354,9 @@ impl Fixture {
     pub(crate) fn submit(&mut self, requests: &[Vec<u8>]) -> Vec<u8> {
         let (replies, entries) = self.round(requests);
         self.events.clear();
-        entries.iter().for_each(|entry| self.install(entry).unwrap());
+        for entry in &entries {
+            self.install(entry).unwrap();
+        }
         replies
     }
 

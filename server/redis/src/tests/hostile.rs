@@ -140,7 +140,9 @@ impl Target {
     fn new() -> Self {
         let mut fixture = Fixture::default();
         let mut run = |line: &str| assert!(!fixture.run(line).starts_with('-'), "{line}");
-        DATA.iter().for_each(|line| run(line));
+        for line in DATA {
+            run(line);
+        }
         for number in 1..=1000 {
             run(&format!("xadd stream 1-{number} field value"));
             run(&format!("xadd stream-deleted 1-{number} field value"));

@@ -29,7 +29,9 @@ fn a_list_with_constant_removals_is_read_with_few_lookups() {
     let mut fixture = Fixture::default();
     let mut random = Random::new(1);
     let mut running: Vec<_> = (0..500).collect();
-    (0..500).for_each(|number| drop(fixture.run(&format!("lpush k {number:036}"))));
+    for number in 0..500 {
+        fixture.run(&format!("lpush k {number:036}"));
+    }
 
     let mut visited = 0;
     for next in 500..1_100 {

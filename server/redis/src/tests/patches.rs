@@ -67,7 +67,9 @@ fn check(build: &str, changes: &[&str], reads: &[&str]) {
             };
             lines.push(fill(template, &mut random));
         }
-        lines.iter().for_each(|line| drop(source.run(line)));
+        for line in &lines {
+            source.run(line);
+        }
         if round % 8 == 0 {
             source.reclaim();
         }

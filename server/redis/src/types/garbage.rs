@@ -17,7 +17,7 @@ use strandline_disk::canary;
 use strandline_engine::{Range, Read};
 
 use super::list::{self, Run};
-use super::tree::{Corrupt, Tree};
+use super::tree::Tree;
 use super::{Collection, sorted_set};
 use crate::encoding::ELEMENTS;
 use crate::encoding::key::{self, PARTIAL_GARBAGE, TASK_COUNT_KEY};
@@ -172,12 +172,16 @@ fn work_on(
             let node = tree.take(apply, id)?;
             slice.takes(node.as_ref().len());
             match leaves {
-                _ if !node.is_leaf() => (0..node.len()).try_for_each(|at| {
-                    tasks.push(Task::Subtree(leaves, node.entry(at)?.child));
-                    Ok::<_, Corrupt>(())
-                })?,
-                Leaves::Runs => list::runs_in(&node)
-                    .try_for_each(|run| run.map(|run| tasks.push(Task::Run(run))))?,
+                _ if !node.is_leaf() => {
+                    for at in 0..node.len() {
+                        tasks.push(Task::Subtree(leaves, node.entry(at)?.child));
+                    }
+                }
+                Leaves::Runs => {
+                    for run in list::runs_in(&node) {
+                        tasks.push(Task::Run(run?));
+                    }
+                }
                 Leaves::Members => sorted_set::reclaim_members(apply, tree, &node, slice)?,
                 Leaves::Plain => {}
             }
@@ -249,7 +253,9 @@ pub(crate) fn delete_rows(
         }
         slice.count(keys.len(), len);
     }
-    keys.iter().try_for_each(|element_key| apply.delete_row(ELEMENTS, element_key))?;
+    for element_key in &keys {
+        apply.delete_row(ELEMENTS, element_key)?;
+    }
     Ok(next)
 }
 
@@ -269,7 +275,9 @@ fn put_page_count(apply: &mut Apply<'_>, rows: &mut Collection, count: u64) -> R
 
 fn put_page(apply: &mut Apply<'_>, rows: &mut Collection, page: u64, tasks: &[Task]) -> Result {
     let mut row = Vec::new();
-    tasks.iter().for_each(|task| task.push(&mut row));
+    for task in tasks {
+        task.push(&mut row);
+    }
     rows.put(apply, &page_key(page), &row)
 }
 

@@ -183,7 +183,9 @@ impl Hash {
         gaps.sort_unstable();
 
         // Each gap becomes the number of live fields before it.
-        gaps.iter_mut().zip(0..).for_each(|(gap, earlier_gaps)| *gap -= earlier_gaps);
+        for (gap, earlier_gaps) in gaps.iter_mut().zip(0..) {
+            *gap -= earlier_gaps;
+        }
         Ok(Box::new(move |live| Ok(live + gaps.partition_point(|gap| *gap <= live) as u64)))
     }
 
@@ -353,7 +355,9 @@ impl Hash {
             apply.put_collection(key, &rows, Some(apply.time_ms))?;
         }
 
-        events.iter().for_each(|event| apply.notify(EventClass::Hash, event, key));
+        for event in events {
+            apply.notify(EventClass::Hash, event, key);
+        }
         if is_empty {
             apply.notify(EventClass::Generic, "del", key);
         }

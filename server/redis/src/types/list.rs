@@ -369,7 +369,9 @@ impl List {
         let removed = self.tree.remove_range(apply, ranks.clone(), is_large)?;
         self.deferred.extend(removed.subtrees.iter().map(|id| Task::Subtree(Leaves::Runs, *id)));
         for (key, count) in removed.entries {
-            decode_run(&key, count)?.map_or(Ok(()), |run| self.delete_run(apply, run))?;
+            if let Some(run) = decode_run(&key, count)? {
+                self.delete_run(apply, run)?;
+            }
         }
         self.absorb_around(apply, ranks.start)
     }
@@ -385,7 +387,9 @@ impl List {
             return Ok(());
         }
 
-        run.clone().try_for_each(|position| self.tree.rows.delete(apply, &row_key(position)))?;
+        for position in run.clone() {
+            self.tree.rows.delete(apply, &row_key(position))?;
+        }
         if run.start == self.used.start || run.end == self.used.end {
             shrink(&mut self.used, &run);
         }
@@ -436,7 +440,10 @@ impl List {
             }
         }
         self.tree.remove_range(apply, end.indexes(elements.len() as u64, self.tree.len), false)?;
-        elements.iter().rev().try_for_each(|element| self.push(apply, end, element))
+        for element in elements.iter().rev() {
+            self.push(apply, end, element)?;
+        }
+        Ok(())
     }
 
     /// Splits the run that straddles a rank of the tree, if there is one.

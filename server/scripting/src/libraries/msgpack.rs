@@ -18,7 +18,9 @@ pub(super) fn load(lua: &Lua, run: Rc<Run>) -> Result<Table> {
         if count == 0 {
             return Err(Error::runtime("MessagePack pack needs input."));
         }
-        (1..=count).try_for_each(|at| pack(lua, &run, &arguments.raw_get(at)?, &mut out, 0))?;
+        for at in 1..=count {
+            pack(lua, &run, &arguments.raw_get(at)?, &mut out, 0)?;
+        }
         Results::one(lua, &out)
     })?;
     let unpack = lua.create_function(|lua, arguments: Table| {
@@ -90,7 +92,10 @@ fn pack_table(lua: &Lua, run: &Run, table: &Table, out: &mut Vec<u8>, depth: usi
     let (count, highest) = measure(table, run)?;
     if highest == Some(count) {
         encode::write_array_len(out, count as u32).into_lua_err()?;
-        return table.sequence_values().try_for_each(|value| pack(lua, run, &value?, out, depth));
+        for value in table.sequence_values() {
+            pack(lua, run, &value?, out, depth)?;
+        }
+        return Ok(());
     }
     encode::write_map_len(out, count as u32).into_lua_err()?;
     table.for_each(|key: Value, value: Value| {

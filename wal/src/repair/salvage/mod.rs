@@ -197,7 +197,9 @@ impl Salvage {
         }
         let away = found.away.iter().map(|segment| (segment.path.clone(), PathBuf::new()));
         self.steps.away.extend(away);
-        found.unplaced.iter().for_each(|(_, segment)| self.keep_copy(segment));
+        for (_, segment) in &found.unplaced {
+            self.keep_copy(segment);
+        }
         if extent.is_new() {
             let base = extent.base.map(|base| found.parts[base].segment.id);
             let last = self.steps.rewrites.last().filter(|rewrite| rewrite.is_repacked);

@@ -132,8 +132,9 @@ pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Resul
 /// Copies bytes to the same offsets in `target`.
 fn copy_range(source: &Segment, range: Range<u64>, target: &dyn File) -> Result<()> {
     let mut window = Window::new();
-    range.clone().step_by(SLICE_LEN).try_for_each(|offset| {
+    for offset in range.clone().step_by(SLICE_LEN) {
         let len = usize::try_from(range.end - offset).unwrap_or(SLICE_LEN).min(SLICE_LEN);
-        target.write_at(window.bytes(source, offset, len), offset)
-    })
+        target.write_at(window.bytes(source, offset, len), offset)?;
+    }
+    Ok(())
 }

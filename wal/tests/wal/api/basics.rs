@@ -214,7 +214,7 @@ fn invalid_requests_change_nothing() {
     assert_eq!(wal.last(), Lsn(0));
 
     let refused =
-        Wal::open_dir(&dir.path().join("other"), Options { segment_size: 5000, ..options() });
+        Wal::open_dir(dir.path().join("other"), Options { segment_size: 5000, ..options() });
     assert!(matches!(refused, Err(Error::InvalidOption { .. })));
 }
 

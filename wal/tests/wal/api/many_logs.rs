@@ -79,9 +79,13 @@ fn a_log_whose_file_fails_does_not_hurt_the_others() {
     };
 
     submit_all();
-    logs.iter().for_each(|wal| wal.sync().unwrap());
+    for wal in &logs {
+        wal.sync().unwrap();
+    }
     assert_eq!(logs.each_ref().map(|wal| wal.stats().rewrites), [1, 0, 0]);
-    logs.iter().for_each(|wal| wal.prepare(false).unwrap());
+    for wal in &logs {
+        wal.prepare(false).unwrap();
+    }
 
     submit_all();
     one.sync().unwrap();

@@ -301,7 +301,9 @@ fn records_appended_after_corruption_are_valid() {
     }
 
     DATA.write(&wal, 5);
-    (0..3).for_each(|_| drop(scrub(&wal)));
+    for _ in 0..3 {
+        scrub(&wal);
+    }
     let corruptions = wal.corruptions();
     assert!(corruptions.iter().all(|corruption| corruption.end <= last.next()), "{corruptions:?}");
 }

@@ -61,7 +61,9 @@ impl Caller {
     }
 
     fn wait_for_all(&self) {
-        (1..=self.wal.last().0).for_each(|lsn| self.wait(Lsn(lsn)));
+        for lsn in 1..=self.wal.last().0 {
+            self.wait(Lsn(lsn));
+        }
     }
 
     fn batches(&self) {

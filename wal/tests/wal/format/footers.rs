@@ -112,13 +112,17 @@ fn corrupt_footers_are_ignored() {
     // The last case is the footer of another segment, as after a misdirected write.
     for content in [vec![0; BLOCK_LEN], vec![0xff; BLOCK_LEN], old] {
         let corrupt = disk.fork(1);
-        paths[1..].iter().for_each(|path| corrupt.corrupt(path, FOOTER, &content));
+        for path in &paths[1..] {
+            corrupt.corrupt(path, FOOTER, &content);
+        }
         let found = verify(&corrupt);
         assert_eq!((found.footers, found.corruptions.len()), (1, 0), "{found:?}");
         assert_eq!(DATA.read(&open(&corrupt, options()), 1).unwrap(), RECORDS);
     }
 
-    paths.iter().for_each(|path| disk.make_unreadable(path, SEGMENT - 512));
+    for path in &paths {
+        disk.make_unreadable(path, SEGMENT - 512);
+    }
     assert_eq!(DATA.read(&open(&disk, options()), 1).unwrap(), RECORDS);
 }
 
@@ -167,7 +171,9 @@ fn the_stale_footer_of_a_recycled_segment_is_ignored() {
     let sealed = reused.len() - 1;
     reused.retain(|path| segments_in_use(&old).contains(path));
     assert!(!reused.is_empty(), "files were used again");
-    reused.iter().for_each(|path| disk.corrupt(path, FOOTER, &footer(&old, path)));
+    for path in &reused {
+        disk.corrupt(path, FOOTER, &footer(&old, path));
+    }
 
     let footers = verify(&disk).footers;
     assert!(footers <= sealed - (reused.len() - 1), "{footers} of {sealed}, {reused:?}");

@@ -129,7 +129,9 @@ fn golden_files(dir: &str) -> BTreeMap<PathBuf, Vec<u8>> {
 fn the_golden_logs_are_readable() {
     for dir in [GOLDEN, IN_PARTS] {
         let disk = SimulatedDisk::new(2);
-        golden_files(dir).iter().for_each(|(path, content)| put_file(&disk, path, content));
+        for (path, content) in &golden_files(dir) {
+            put_file(&disk, path, content);
+        }
 
         let expected = fs::read_to_string(Path::new(dir).join(DUMP)).unwrap();
         assert_eq!(described(&disk), expected, "{dir}");
@@ -143,7 +145,9 @@ fn written_logs() -> [(&'static str, Arc<SimulatedDisk>); 2] {
     // Preallocated segments are left out of this log.
     let in_parts = written_in_parts();
     let free = segment_files(&in_parts).into_iter().filter(|(_, content)| !is_in_use(content));
-    free.for_each(|(path, _)| in_parts.lose(&path));
+    for (path, _) in free {
+        in_parts.lose(&path);
+    }
     [(GOLDEN, written()), (IN_PARTS, in_parts)]
 }
 

@@ -39,7 +39,9 @@ fn open_many_logs(disk: &RealDisk, dir: &Path) {
     });
 
     // Trimming wakes the background worker.
-    logs.iter().for_each(|wal| wal.trim(Lsn(0)));
+    for wal in &logs {
+        wal.trim(Lsn(0));
+    }
     for wal in &logs {
         wait_until("segments are preallocated", || wal.stats().preallocated_segments == 3);
         wait_until("the idle marker is written", || {

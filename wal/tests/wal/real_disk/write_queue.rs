@@ -122,7 +122,9 @@ fn dropping_a_queue_waits_for_writes_in_flight() {
             let tracker = Tracker::new(disk);
             let file = log_file(disk, dir);
             file.allocate(16 * 65536).unwrap();
-            (0..16).for_each(|id| tracker.submit(piece(&file, id, 65536)));
+            for id in 0..16 {
+                tracker.submit(piece(&file, id, 65536));
+            }
             drop((file, tracker));
 
             assert_pieces(&*disk.open(&dir.join("log"), OpenMode::Log).unwrap(), 16, 65536);

@@ -318,7 +318,9 @@ impl WriteQueue for UringQueue {
     }
 
     fn notify(&self) {
-        self.event_fd.iter().for_each(|event_fd| event_fd.notify());
+        if let Some(event_fd) = &self.event_fd {
+            event_fd.notify();
+        }
     }
 }
 

@@ -55,7 +55,10 @@ impl Model {
     }
 
     fn try_change(&mut self, change: &MapChange) -> Result<(), MapError> {
-        self.map.apply(change).map(|next| next.into_iter().for_each(|next| self.map = next))
+        if let Some(next) = self.map.apply(change)? {
+            self.map = next;
+        }
+        Ok(())
     }
 
     fn change(&mut self, change: MapChange) {
@@ -256,7 +259,9 @@ fn a_replacement_takes_over_the_groups_of_a_lost_node_without_moving_slots() {
 fn a_group_without_a_majority_is_left_alone() {
     let mut model = Model::sharded(5);
     let before = model.holders(1);
-    before[..2].iter().for_each(|node| model.lose(*node));
+    for node in &before[..2] {
+        model.lose(*node);
+    }
     model.settle();
     assert_eq!(model.holders(1), before);
 }
@@ -441,7 +446,9 @@ fn random_changes_that_overlap_end_in_balance() {
                 2 if model.down.is_empty() => model.lose(node),
                 _ => (model.down, model.lost) = Default::default(),
             }
-            (0..model.draw(4)).for_each(|_| _ = model.round());
+            for _ in 0..model.draw(4) {
+                model.round();
+            }
         }
         (model.down, model.lost) = Default::default();
         model.settle();

@@ -128,7 +128,9 @@ fn two_queues_get_different_leaders() {
             }
 
             let slots = offsets.map(|offset| start + offset);
-            slots.iter().for_each(|slot| model.slot_bytes[usize::from(*slot)] = bytes);
+            for slot in &slots {
+                model.slot_bytes[usize::from(*slot)] = bytes;
+            }
             model.settle();
 
             let table = &model.map.databases[DEFAULT_DATABASE].slots;
@@ -144,7 +146,9 @@ fn a_few_queues_are_spread_in_a_few_moves() {
     for offsets in [&[0][..], &[500], &[1023], &[5, 900], &[300, 301, 700]] {
         let mut model = Model::ordinary(6);
         let start = model.spread("bull:", ":", 1).iter().next().unwrap();
-        offsets.iter().for_each(|offset| model.slot_bytes[usize::from(start + offset)] = 100);
+        for offset in offsets {
+            model.slot_bytes[usize::from(start + offset)] = 100;
+        }
 
         let steps = model.settle();
         let moves = steps.iter().filter(|step| matches!(step, Step::MoveSlots { .. })).count();
@@ -224,7 +228,9 @@ fn spreads_and_gathers_that_overlap_with_changes_of_nodes_come_to_an_end() {
                 }
                 _ => _ = model.spread(prefix, until, 64 << 10),
             }
-            (0..model.draw(6)).for_each(|_| _ = model.round());
+            for _ in 0..model.draw(6) {
+                model.round();
+            }
         }
 
         (model.down, model.lost) = Default::default();

@@ -23,7 +23,11 @@ impl Subject for Groups {
             ["fail-to-write", id] => assert!(!self.write(names.get(id), b"forked")),
             ["recover", seed] => self.recover(names.get(seed), &[]),
             ["recover", seed, "with", others] => self.recover(names.get(seed), &names.list(others)),
-            [verb, nodes] => names.list(nodes).into_iter().for_each(|id| act(self, verb, id)),
+            [verb, nodes] => {
+                for id in names.list(nodes) {
+                    act(self, verb, id);
+                }
+            }
             _ => panic!("unknown command"),
         }
         String::new()

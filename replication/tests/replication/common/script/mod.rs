@@ -156,7 +156,11 @@ impl<S: Subject> Scenario<S> {
 
         match &words(&step.command)[..] {
             ["let", name, "=", operand] => self.names.set(name, self.evaluate(operand).unwrap()[0]),
-            ["rounds", count] => (0..self.names.get(count)).for_each(|_| self.subject.round()),
+            ["rounds", count] => {
+                for _ in 0..self.names.get(count) {
+                    self.subject.round();
+                }
+            }
             ["expect", condition @ ..] => self.repeat_until(condition, 0, S::round),
             ["await", condition @ ..] => self.repeat_until(condition, 2000, S::round),
             ["deliver-until", condition @ ..] => self.repeat_until(condition, 20_000, S::advance),

@@ -60,10 +60,14 @@ impl Subject for Replicas {
             ["change", ref changes @ ..] => cluster.commit_change(parse_changes(changes, names)),
 
             ["add", nodes, ref settings @ ..] => {
-                names.list(nodes).into_iter().for_each(|id| self.add(id, &[], settings, names));
+                for id in names.list(nodes) {
+                    self.add(id, &[], settings, names);
+                }
             }
             ["configure", nodes, ref settings @ ..] => {
-                names.list(nodes).into_iter().for_each(|id| self.configure(id, settings, names));
+                for id in names.list(nodes) {
+                    self.configure(id, settings, names);
+                }
             }
             ["block-apply", id] => self.blocked = Some(BlockedTask::start(cluster, names.get(id))),
             ["resume-apply"] => self.blocked.take().unwrap().finish(cluster),
@@ -152,7 +156,9 @@ fn execute_on_cluster(cluster: &mut Cluster, words: &[&str], names: &Names) {
 
         ["commit", id, commands] => cluster.commit(names.get(id), &split(commands)),
         ["commit", id, commands, times, "times"] => {
-            (0..count(times)).for_each(|_| cluster.commit(names.get(id), &split(commands)));
+            for _ in 0..count(times) {
+                cluster.commit(names.get(id), &split(commands));
+            }
         }
         ["write", id, rounds] => cluster.write_rounds(names.get(id), count(rounds), &[]),
         ["write", id, rounds, "of", len] => {
@@ -178,7 +184,9 @@ fn execute_on_cluster(cluster: &mut Cluster, words: &[&str], names: &Names) {
         }
 
         [verb, nodes, ref arguments @ ..] => {
-            names.list(nodes).into_iter().for_each(|id| act(cluster, verb, id, arguments, names));
+            for id in names.list(nodes) {
+                act(cluster, verb, id, arguments, names);
+            }
         }
         _ => panic!("unknown command"),
     }
@@ -219,7 +227,9 @@ fn act(cluster: &mut Cluster, verb: &str, id: u64, arguments: &[&str], names: &N
             remove_files(cluster.disk(id), "/state/MANIFEST");
         }
         ("corrupt-segments", [segments]) => {
-            names.list(segments).into_iter().for_each(|at| corrupt_log::segment(cluster, id, at));
+            for at in names.list(segments) {
+                corrupt_log::segment(cluster, id, at);
+            }
         }
         ("corrupt-entry", [index]) => corrupt_log::entry(cluster, id, names.get(index)),
         ("corrupt-group", [at]) => corrupt_log::newest_group(cluster, id, names.get(at) as usize),

@@ -129,7 +129,9 @@ fn lpos(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
         None if found.is_empty() => reply.null(),
         None => {}
     }
-    found.into_iter().for_each(|index| reply.unsigned(index));
+    for index in found {
+        reply.unsigned(index);
+    }
     Ok(())
 }
 
@@ -163,7 +165,9 @@ fn push<const IS_LEFT: bool, const CREATES: bool>(
         reply.integer(0);
         return Ok(());
     }
-    args.from(2).try_for_each(|element| list.push(apply, end, element))?;
+    for element in args.from(2) {
+        list.push(apply, end, element)?;
+    }
     reply.unsigned(list.len());
     save(apply, &key, list, push_name(end))
 }
@@ -300,7 +304,9 @@ fn lrem(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result 
         ranges.reverse();
     }
     let len = list.len();
-    ranges.into_iter().try_for_each(|range| list.remove(apply, range))?;
+    for range in ranges {
+        list.remove(apply, range)?;
+    }
     reply.unsigned(len - list.len());
     if list.len() == len { Ok(()) } else { save(apply, &key, list, "lrem") }
 }

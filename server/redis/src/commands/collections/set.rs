@@ -156,7 +156,9 @@ fn combine(
 ) -> Result {
     let members = collect(reader, args.rest(1), operation)?;
     reply.set(members.len());
-    members.iter().for_each(|member| reply.bulk(member));
+    for member in &members {
+        reply.bulk(member);
+    }
     Ok(())
 }
 
@@ -173,7 +175,9 @@ fn store(
 
     let mut set = Dictionary::from(Collection::new(Kind::Set));
     reply.count(members.len());
-    members.into_iter().try_for_each(|member| set.append(apply, &member, &[]))?;
+    for member in members {
+        set.append(apply, &member, &[])?;
+    }
     apply.store(&key, &set.rows, event)
 }
 
@@ -276,7 +280,9 @@ fn pop_most(
         return apply.delete_and_notify(key);
     }
     let mut rest = Dictionary::from(Collection::new(Kind::Set));
-    kept.into_iter().try_for_each(|item| rest.append(apply, item.name(), &[]))?;
+    for item in kept {
+        rest.append(apply, item.name(), &[])?;
+    }
     apply.save(key, &rest.rows, "spop")
 }
 

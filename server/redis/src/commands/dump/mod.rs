@@ -248,7 +248,10 @@ impl<E: From<Failure>> Encoder<'_, E> {
         push_len(&mut self.out, stream.entries_added);
         let groups = stream.groups(self.store)?;
         push_len(&mut self.out, groups.len() as u64);
-        groups.iter().try_for_each(|group| self.group(stream, group))
+        for group in &groups {
+            self.group(stream, group)?;
+        }
+        Ok(())
     }
 
     fn group(&mut self, stream: &Stream, group: &Group) -> Result<(), E> {
@@ -294,8 +297,11 @@ fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
     for number in [entries.len(), 0, fields().count()] {
         block.integer(number as i64);
     }
-    fields().for_each(|field| block.string(field));
+    for field in fields() {
+        block.string(field);
+    }
     block.integer(0);
+
     for entry in entries {
         let has_same_fields = entry.strings().step_by(2).eq(fields());
         let count = entry.strings().count() as i64 / 2;
@@ -303,11 +309,15 @@ fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
         block.integer(entry.id.ms.wrapping_sub(first.id.ms).cast_signed());
         block.integer(entry.id.seq.wrapping_sub(first.id.seq).cast_signed());
         if has_same_fields {
-            entry.strings().skip(1).step_by(2).for_each(|value| block.string(value));
+            for value in entry.strings().skip(1).step_by(2) {
+                block.string(value);
+            }
             block.integer(count + 3);
         } else {
             block.integer(count);
-            entry.strings().for_each(|string| block.string(string));
+            for string in entry.strings() {
+                block.string(string);
+            }
             block.integer(2 * count + 4);
         }
     }

@@ -113,7 +113,9 @@ fn restore_collection(
             Element::HashField(_, _, Some(expire_ms)) if expire_ms <= apply.time_ms => {}
             Element::HashField(field, value, expire_ms) => {
                 require(hash.insert(apply, field, value)?)?;
-                expire_ms.map_or(Ok(()), |expire_ms| hash.expire(apply, field, expire_ms))?;
+                if let Some(expire_ms) = expire_ms {
+                    hash.expire(apply, field, expire_ms)?;
+                }
             }
             _ => unreachable!("strings and streams are restored elsewhere"),
         }

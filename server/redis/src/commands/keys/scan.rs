@@ -74,7 +74,9 @@ pub(crate) fn write_page(reply: &mut Reply<'_>, cursor: u64, strings: &[&[u8]]) 
     reply.array(2);
     reply.bulk(cursor.to_string().as_bytes());
     reply.array(strings.len());
-    strings.iter().for_each(|string| reply.bulk(string));
+    for string in strings {
+        reply.bulk(string);
+    }
     Ok(())
 }
 
@@ -153,7 +155,9 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         refuse_if(len > READ_REPLY_LEN_MAX, "ERR too many keys for one reply; use SCAN")?;
     }
     reply.array(found.len());
-    found.iter().for_each(|data_key| reply.bulk(key::user_key(data_key)));
+    for data_key in &found {
+        reply.bulk(key::user_key(data_key));
+    }
     Ok(())
 }
 
@@ -220,6 +224,8 @@ fn following(reader: &Reader<'_>, whole: Range, start: Vec<u8>) -> Result<Option
     }
 
     // Only an empty reply tells the client that these keys have expired.
-    expired.iter().for_each(|data_key| reader.note_expired(key::user_key(data_key)));
+    for data_key in &expired {
+        reader.note_expired(key::user_key(data_key));
+    }
     Ok(None)
 }

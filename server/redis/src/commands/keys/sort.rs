@@ -194,7 +194,9 @@ fn first_in_order(
             if first.len() > 2 * count {
                 first.select_nth_unstable_by(count, order);
                 for (_, weight, element) in first.drain(count..) {
-                    weight.iter().for_each(|weight| reader.budget().release(weight.len()));
+                    if let Some(weight) = &weight {
+                        reader.budget().release(weight.len());
+                    }
                     reader.budget().release(element.len());
                 }
             }
@@ -212,7 +214,9 @@ fn weigh(reader: &mut Reader<'_>, options: &Options<'_>, element: Vec<u8>) -> Re
     let weight = by.map(|pattern| look_up(reader, pattern, &element)).transpose()?;
     if options.is_alpha || options.keeps_order {
         let weight = weight.flatten();
-        weight.iter().try_for_each(|weight| reader.budget().hold(weight.len()))?;
+        if let Some(weight) = &weight {
+            reader.budget().hold(weight.len())?;
+        }
         return Ok((0.0, weight, element));
     }
 
@@ -264,7 +268,9 @@ fn look_up(reader: &mut Reader<'_>, pattern: &[u8], element: &[u8]) -> Result<Op
 
 fn write_values(reply: &mut Reply<'_>, values: &[Option<Vec<u8>>]) {
     reply.array(values.len());
-    values.iter().for_each(|value| reply.bulk_or_null(value.as_deref()));
+    for value in values {
+        reply.bulk_or_null(value.as_deref());
+    }
 }
 
 /// `SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA]`

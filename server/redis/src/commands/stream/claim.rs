@@ -139,7 +139,9 @@ pub(super) fn xclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
         claim.to.stream.put_group(apply, &claim.to.group)?;
     }
 
-    ids.into_iter().try_for_each(|id| claim.attempt(apply, id, &options))?;
+    for id in ids {
+        claim.attempt(apply, id, &options)?;
+    }
     claim.write_claimed(reply, &options);
     claim.finish(apply, advances)
 }
@@ -177,6 +179,8 @@ pub(super) fn xautoclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Repl
     write_id(reply, cursor);
     claim.write_claimed(reply, &options);
     reply.array(claim.deleted.len());
-    claim.deleted.iter().for_each(|id| write_id(reply, *id));
+    for id in &claim.deleted {
+        write_id(reply, *id);
+    }
     claim.finish(apply, false)
 }

@@ -72,7 +72,9 @@ pub(super) fn delete(
     let own_group = if acknowledges { stream.group(apply, args.at(2))? } else { None };
     reply.array(ids.len());
     if key.live().is_none() || acknowledges && own_group.is_none() {
-        ids.from(0).for_each(|_| reply.integer(NOT_FOUND));
+        for _ in ids.from(0) {
+            reply.integer(NOT_FOUND);
+        }
         return Ok(());
     }
 

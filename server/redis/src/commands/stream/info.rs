@@ -78,7 +78,9 @@ fn pending_summary(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         reply.null_array();
         return Ok(());
     };
-    bounds.into_iter().for_each(|id| write_id(reply, id));
+    for id in bounds {
+        write_id(reply, id);
+    }
     let mut counts = Vec::new();
     for consumer in stream.consumers(reader, &group)? {
         let count = stream.pending_count(reader, &group, Some(&consumer))?;

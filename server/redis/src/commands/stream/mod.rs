@@ -225,10 +225,14 @@ fn write_entry(reply: &mut Reply<'_>, entry: &StreamEntry) {
     reply.array(2);
     write_id(reply, entry.id);
     reply.array(entry.strings().count());
-    entry.strings().for_each(|string| reply.bulk(string));
+    for string in entry.strings() {
+        reply.bulk(string);
+    }
 }
 
 fn write_entries(reply: &mut Reply<'_>, entries: &[StreamEntry]) {
     reply.array(entries.len());
-    entries.iter().for_each(|entry| write_entry(reply, entry));
+    for entry in entries {
+        write_entry(reply, entry);
+    }
 }

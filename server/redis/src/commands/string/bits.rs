@@ -250,9 +250,21 @@ fn combine(
 
             let pairs = result[start..].iter_mut().zip(part);
             match operation {
-                _ if intersects => pairs.for_each(|(out, byte)| *out &= byte),
-                "xor" | "not" => pairs.for_each(|(out, byte)| *out ^= byte),
-                _ => pairs.for_each(|(out, byte)| *out |= byte),
+                _ if intersects => {
+                    for (out, byte) in pairs {
+                        *out &= byte;
+                    }
+                }
+                "xor" | "not" => {
+                    for (out, byte) in pairs {
+                        *out ^= byte;
+                    }
+                }
+                _ => {
+                    for (out, byte) in pairs {
+                        *out |= byte;
+                    }
+                }
             }
             ControlFlow::Continue(())
         })?;

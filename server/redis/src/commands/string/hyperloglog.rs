@@ -140,7 +140,9 @@ impl Sketch {
 
     fn merge_encoded(&mut self, is_dense: bool, body: &[u8]) -> Result {
         if !is_dense {
-            decode_sparse(body)?.into_iter().for_each(|register| self.raise(register));
+            for register in decode_sparse(body)? {
+                self.raise(register);
+            }
             return Ok(());
         }
         self.is_dense = true;
@@ -179,7 +181,9 @@ impl Sketch {
     /// algorithms for HyperLogLog sketches" (2017).
     fn count(&self) -> u64 {
         let mut histogram = [0.0; 64];
-        self.registers.iter().for_each(|register| histogram[usize::from(*register)] += 1.0);
+        for register in &self.registers {
+            histogram[usize::from(*register)] += 1.0;
+        }
         let m = REGISTERS as f64;
         let saturated = m * tau((m - histogram[RANK_BITS + 1]) / m);
         let z = histogram[1..=RANK_BITS].iter().rfold(saturated, |z, count| (z + count) * 0.5);
@@ -325,7 +329,9 @@ fn add_sparse(
     if is_changed {
         let bytes = encode_sparse(&registers).unwrap_or_else(|| {
             let mut sketch = Sketch { is_dense: true, ..Sketch::new() };
-            registers.iter().for_each(|register| sketch.raise(*register));
+            for register in &registers {
+                sketch.raise(*register);
+            }
             sketch.encode()
         });
         apply.put(key, &bytes, key.expire_ms())?;
@@ -384,7 +390,9 @@ fn pfdebug(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resu
                 // Integers do not count toward the limit of a reply by themselves.
                 reply.charge(REGISTERS * b":0\r\n".len());
                 reply.array(REGISTERS);
-                sketch.registers.iter().for_each(|register| reply.integer((*register).into()));
+                for register in &sketch.registers {
+                    reply.integer((*register).into());
+                }
             }
             if !std::mem::replace(&mut sketch.is_dense, true) {
                 apply.put(&key, &sketch.encode(), key.expire_ms())?;
@@ -418,8 +426,9 @@ fn pfselftest(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Re
     let mut added = 0_u64;
     for count in [10, 100, 1_000, 10_000, 100_000] {
         reader.budget().count_steps(count as usize * HASH_STEPS)?;
-        (std::mem::replace(&mut added, count)..count)
-            .for_each(|n| sketch.raise(locate(&n.to_le_bytes())));
+        for n in std::mem::replace(&mut added, count)..count {
+            sketch.raise(locate(&n.to_le_bytes()));
+        }
         let mut decoded = Sketch::new();
         let bytes = sketch.encode();
         decoded.merge_encoded(bytes.len() == DENSE_LEN, &bytes[HEADER_LEN..])?;

@@ -146,10 +146,12 @@ pub(super) fn check_msetex(args: Args<'_>) -> Result<(), CommandError> {
 pub(super) fn msetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (pairs, options) = parse_msetex(args)?;
     let expire_ms = options.expiry.map(|time| time.at_ms(apply.time_ms)).transpose()?;
-    for name in pairs.from(0).step_by(2).filter(|_| options.condition.is_some()) {
-        if !options.is_met(apply, &apply.find(name)?)? {
-            reply.integer(0);
-            return Ok(());
+    if options.condition.is_some() {
+        for name in pairs.from(0).step_by(2) {
+            if !options.is_met(apply, &apply.find(name)?)? {
+                reply.integer(0);
+                return Ok(());
+            }
         }
     }
 

@@ -221,7 +221,9 @@ fn the_rows_of_a_wait_that_has_ended_are_deleted() {
         let [first, _] = copies(id, fixture.now_ms, "block 1 blpop jobs 0");
         let _ticket = block(&mut fixture, &first, id);
         fixture.submit(&[request(end)]);
-        (0..2).for_each(|_| _ = pass_minute(&mut fixture));
+        for _ in 0..2 {
+            pass_minute(&mut fixture);
+        }
         assert_eq!(fixture.rows(REPLIES), 0);
     }
 }

@@ -406,9 +406,11 @@ impl Comparison {
         // Redis 7.0 creates a consumer only when it gets an entry.
         let creates_late = self.oracle == Oracle::Redis7
             && matches!(words[0], "xreadgroup" | "xclaim" | "xautoclaim");
-        for event in our_events.iter().filter(|_| creates_late) {
-            if let Some(key) = event.strip_prefix("xgroup-createconsumer ") {
-                self.redis.call(&["xgroup", "createconsumer", key, words[2], words[3]]);
+        if creates_late {
+            for event in &our_events {
+                if let Some(key) = event.strip_prefix("xgroup-createconsumer ") {
+                    self.redis.call(&["xgroup", "createconsumer", key, words[2], words[3]]);
+                }
             }
         }
 

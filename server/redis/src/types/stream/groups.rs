@@ -217,7 +217,9 @@ impl Stream {
     ) -> Result<usize> {
         let ids = self.pending_ids(apply, group, Some(consumer), StreamId::ALL)?;
         let ids = apply.budget().collect(ids, |_| 0)?;
-        ids.iter().try_for_each(|id| self.unlink_pending(apply, group, consumer.number, *id))?;
+        for id in &ids {
+            self.unlink_pending(apply, group, consumer.number, *id)?;
+        }
         let prefix = prefix(b'c', group.number);
         self.tree.remove(apply, &[&prefix[..], &consumer.name].concat())?;
         self.tree.rows.delete(apply, &named(&prefix, &consumer.name))?;
@@ -399,6 +401,8 @@ fn named(prefix: &[u8], name: &[u8]) -> Vec<u8> {
 
 fn encode<const N: usize>(numbers: [u64; N]) -> Vec<u8> {
     let mut row = Vec::new();
-    numbers.into_iter().for_each(|number| push_varint(&mut row, number));
+    for number in numbers {
+        push_varint(&mut row, number);
+    }
     row
 }

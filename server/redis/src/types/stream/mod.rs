@@ -280,7 +280,9 @@ impl Stream {
     ) -> Result {
         assert!(id > self.last_id, "stream IDs increase");
         let mut row = Vec::new();
-        strings.for_each(|string| push_sized(&mut row, string));
+        for string in strings {
+            push_sized(&mut row, string);
+        }
         if self.is_empty() {
             self.first_id = id;
         }

@@ -182,7 +182,9 @@ fn evaluate(
         }
     };
     // Adding zero turns negative zero into zero.
-    members.iter_mut().for_each(|member| member.score += 0.0);
+    for member in &mut members {
+        member.score += 0.0;
+    }
     members.sort_by(|one, other| one.score.total_cmp(&other.score).then(one.name.cmp(&other.name)));
     Ok((members, with_scores))
 }
@@ -198,7 +200,9 @@ pub(super) fn read(
 ) -> Result {
     let (members, with_scores) = evaluate(reader, args.rest(1), operation, name)?;
     begin_members(reply, members.len(), with_scores);
-    members.iter().for_each(|member| write_member(reply, member, with_scores));
+    for member in &members {
+        write_member(reply, member, with_scores);
+    }
     Ok(())
 }
 

@@ -77,7 +77,9 @@ pub(crate) fn store(
     let key = apply.find(name)?;
     let mut set = SortedSet::default();
     reply.count(members.len());
-    members.into_iter().try_for_each(|one| set.update(apply, &one.name, None, one.score))?;
+    for member in members {
+        set.update(apply, &member.name, None, member.score)?;
+    }
     let rows = set.finish(apply)?;
     apply.store(&key, &rows, event)
 }
@@ -341,7 +343,9 @@ fn pop(
         reply.double(member.score);
     } else {
         reply.pairs(members.len());
-        members.iter().for_each(|member| write_member(reply, member, true));
+        for member in &members {
+            write_member(reply, member, true);
+        }
     }
     Ok(())
 }
