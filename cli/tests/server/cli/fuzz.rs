@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::common::process::{await_true, binary, is_available};
+use crate::common::process::{await_answer, await_true, binary, is_available};
 
 fn run(command_line: &str) -> (Option<i32>, Value) {
     let mut command = binary();
@@ -91,8 +91,19 @@ fn stop_run(flags: &str, signal: Signal, is_due: impl Fn(&Path) -> bool) {
     kill_process(Pid::from_child(&run), signal).unwrap();
     assert!(!run.wait().unwrap().success());
 
-    let has_files = || std::fs::read_dir(dir.path()).unwrap().next().is_some();
-    await_true("nothing is left", || !has_files() && processes_in(dir.path()).next().is_none());
+    await_answer("the run has left", || Some(remains_in(dir.path())), str::is_empty);
+}
+
+/// Describes the files in `dir` and the processes that use it.
+fn remains_in(dir: &Path) -> String {
+    let files = std::fs::read_dir(dir).unwrap().flatten();
+    let files = files.map(|entry| entry.path().display().to_string());
+
+    let processes = processes_in(dir).map(|process| {
+        let read = |name| std::fs::read_to_string(process.join(name)).unwrap_or_default();
+        format!("{} with {}", read("cmdline").replace('\0', " "), read("status"))
+    });
+    files.chain(processes).collect::<Vec<_>>().join("; ")
 }
 
 /// Returns the entries in `/proc` of the processes whose arguments name `dir`.

@@ -133,7 +133,8 @@ impl<'a> Nodes<'a> {
         let mut settings: Vec<String> = words.map(str::to_owned).collect();
         if topology == Topology::Tls {
             // Peers trust the authority, so the certificate need not name their hosts.
-            process::run("cluster certificates --host other.invalid --dir", &[sandbox.path()])?;
+            let words = "cluster certificates --host other.invalid --dir";
+            process::run_with(words, &[sandbox.path()], |command| sandbox.adopt(command))?;
             for (flag, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
             {
                 settings

@@ -164,8 +164,19 @@ impl Drop for ServerProcess {
 
 /// Runs another subcommand to its end, with `paths` after its `words`, and returns its output.
 pub(crate) fn run(words: &str, paths: &[&Path]) -> Result<Vec<u8>> {
+    run_with(words, paths, |_| {})
+}
+
+/// Like [`run`], but lets `adjust` change the command first.
+pub(super) fn run_with(
+    words: &str,
+    paths: &[&Path],
+    adjust: impl FnOnce(&mut Command),
+) -> Result<Vec<u8>> {
     let program = program()?;
-    let output = command(&program).args(words.split(' ')).args(paths).output();
+    let mut command = command(&program);
+    adjust(&mut command);
+    let output = command.args(words.split(' ')).args(paths).output();
     let output = output.map_err(|source| Error::Spawn { program, source })?;
 
     // Ctrl-C ends the child too, which is no failure of its own.
