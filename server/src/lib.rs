@@ -16,6 +16,7 @@
 //! | [`clients`] | logins, transactions, subscriptions, tracking and overload control |
 //! | [`proxy`] | the forwarding of commands to the nodes that own their slots |
 //! | [`core`] | stores, routing, users, counters and events, which all features share |
+//! | `peers` | calls and streams between the nodes |
 //! | [`net`] | sockets, TLS and addresses |
 //! | [`error`] | the reasons why a server cannot start |
 //! | [`config`] | the settings |
@@ -40,6 +41,7 @@ mod fanout;
 mod fixture;
 pub mod monitor;
 pub mod net;
+mod peers;
 pub mod proxy;
 pub mod replicaof;
 pub mod runtime;

@@ -9,17 +9,17 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Error, Progress};
 use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_node::platform::task::Runtime;
 use strandline_node::platform::thread;
-use strandline_node::{GroupId, Node, NodeId, service};
+use strandline_node::{GroupId, Node, NodeId};
 
-use super::{Message, back_up, candidates, configured_url, groups, open_archiver, schedule};
+use super::{back_up, candidates, configured_url, groups, open_archiver, schedule};
 use crate::backup::state::{Backups, JobState, SharedArchiver, Summary, Task, TaskState};
 use crate::config::backup_url;
 use crate::core::events::Event;
+use crate::peers::{Json, call, requests};
 use crate::sync::lock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,13 +36,11 @@ const NEW_GROUP_PAUSE: Duration = Duration::from_secs(1);
 /// The time that a new group gets to open its replica and to elect its first leader.
 const OPENING_MAX: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Poll {
-    job: u64,
-    group: u64,
-    url: String,
-    /// Whether all groups have a backup.
-    may_finish: bool,
+requests! {
+    /// Starts or polls a task. `may_finish` says that all groups have a backup.
+    #[derive(Clone)]
+    pub(super) struct PollBackup { job: u64, group: u64, url: String, may_finish: bool }
+        -> Json<TaskState>;
 }
 
 /// Starts backing up all groups to `url`, and returns the id of the job.
@@ -134,14 +132,12 @@ fn run_tasks(
     while !backups.core.shutdown.is_asked() {
         let mut states = Vec::new();
         for (group, peer) in &placed {
-            let request = Poll { job: round, group: group.0, url: url.into(), may_finish };
+            let request = PollBackup { job: round, group: group.0, url: url.into(), may_finish };
             let state = match backups.core.node().zip(*peer) {
                 None => poll(backups, &request)?,
                 Some((node, peer)) => {
-                    let sent = node.request(peer, service::BACKUP, Message::Poll(request).encode());
-                    let failed = |error: &dyn std::fmt::Display| format!("node {peer}: {error}");
-                    let reply = runtime.block_on(sent).map_err(|error| failed(&error))?;
-                    serde_json::from_slice(&reply).map_err(|error| failed(&error))?
+                    let state = runtime.block_on(call(node, peer, &request));
+                    state.map_err(|error| format!("node {peer}: {error}"))?.0
                 }
             };
             states.push(state);
@@ -178,7 +174,7 @@ fn place(backups: &Backups, group: GroupId, url: &str) -> Result<Option<NodeId>,
 }
 
 /// Returns the state of a task, after starting it if this is the first poll.
-pub(super) fn poll(backups: &Arc<Backups>, poll: &Poll) -> Result<TaskState, String> {
+pub(super) fn poll(backups: &Arc<Backups>, poll: &PollBackup) -> Result<TaskState, String> {
     let mut tasks = lock(&backups.tasks);
     tasks.retain(|_, task| {
         let is_abandoned = lock(&task.polled).0.elapsed() > ABANDONED_AFTER;
@@ -219,7 +215,7 @@ fn await_opening(backups: &Backups, group: GroupId) {
 }
 
 impl Task {
-    fn start(backups: Arc<Backups>, poll: Poll) -> Result<Arc<Task>, String> {
+    fn start(backups: Arc<Backups>, poll: PollBackup) -> Result<Arc<Task>, String> {
         let polled = Mutex::new((Instant::now(), false));
         let task =
             Arc::new(Task { progress: Progress::default(), state: Mutex::default(), polled });

@@ -20,16 +20,16 @@ pub mod state;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use serde::{Deserialize, Serialize};
 use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress, Target};
 use strandline_node::platform::clock::{self, Instant};
-use strandline_node::{GroupId, Node, NodeId, service};
+use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::Health;
 
 use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
 use crate::core::events::{Event, Record};
+use crate::peers::{self, Json, notify, requests, serve_async};
 use crate::sync::lock;
-use job::Poll;
+use job::PollBackup;
 
 pub(crate) use schedule::{review, stop};
 
@@ -39,17 +39,9 @@ const PROGRAM: &str = "redis";
 /// The clocks of the nodes are assumed to agree to within this many milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
 
-/// A message for the backup service of another node.
-#[derive(Debug, Serialize, Deserialize)]
-enum Message {
-    Status { group: u64, url: String, status: Status },
-    Poll(Poll),
-}
-
-impl Message {
-    fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a message is plain data")
-    }
+requests! {
+    /// Reports the state of a group's archive.
+    struct BackupStatus { group: u64, url: String, status: Json<Status> } -> ();
 }
 
 /// Returns the status of the group that is furthest behind, or `None` without `backup-to`.
@@ -73,19 +65,11 @@ pub fn status(backups: &Backups) -> Option<Status> {
 
 /// Registers the handler for other nodes' backup status reports and polls of backup tasks.
 pub(crate) fn serve(backups: &Arc<Backups>, node: &Node) {
-    let backups = Arc::downgrade(backups);
-    node.serve(service::BACKUP, move |from, bytes| {
-        let answer = match (backups.upgrade(), serde_json::from_slice(&bytes)) {
-            (Some(backups), Ok(Message::Status { group, url, status })) => {
-                record(&backups, Some(from), GroupId(group), &url, status);
-                Ok(Vec::new())
-            }
-            (Some(backups), Ok(Message::Poll(poll))) => job::poll(&backups, &poll)
-                .map(|state| serde_json::to_vec(&state).expect("a state is plain data")),
-            (None, _) => Err("the node is shutting down".into()),
-            (_, Err(error)) => Err(format!("the request is malformed: {error}")),
-        };
-        std::future::ready(answer)
+    peers::serve(node, backups, |backups, from, BackupStatus { group, url, status }| {
+        record(backups, Some(from), GroupId(group), &url, status.0);
+    });
+    serve_async(node, backups, |backups, _, poll: PollBackup| async move {
+        job::poll(&backups, &poll).map(Json)
     });
 }
 
@@ -268,9 +252,9 @@ fn publish_status(backups: &Backups, group: GroupId, url: &str, status: Status) 
 
     let Some(node) = backups.core.node() else { return };
     let Some(map) = node.map() else { return };
-    let message = Message::Status { group: group.0, url: url.into(), status }.encode();
+    let message = BackupStatus { group: group.0, url: url.into(), status: Json(status) };
     for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
-        node.notify(*peer, service::BACKUP, message.clone());
+        notify(node, *peer, &message);
     }
 }
 
@@ -333,8 +317,8 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../testdata/format/v11/backup-service.txt");
-        assert_json::<Message>(golden, "request");
+        let golden = include_str!("../../testdata/format/v12/backup-service.txt");
+        assert_json::<Status>(golden, "status");
         assert_json::<TaskState>(golden, "poll-reply");
     }
 }

@@ -7,7 +7,9 @@
 //! messages of a deposed leader from arriving out of order.
 //!
 //! A sender numbers its messages for each node, and repeats the last number regularly. A node that
-//! finds a gap disconnects its subscribers, so that they know that they have missed something.
+//! finds a gap disconnects its subscribers, so that they know that they have missed something. The
+//! end of a [stream](crate::peers::Stream) would not tell them apart from those who have missed
+//! nothing, and every node that stops would disconnect the subscribers of all others.
 //!
 //! A leader can be replaced before it has sent the messages of a committed entry. The numbers do
 //! not show that, so its successor announces the position of the last message that it has skipped
@@ -18,19 +20,19 @@
 //! before that. Each leader therefore *reports* regularly up to which round it has sent everything,
 //! and up to which round it does not know the messages. A node for which no earlier report has
 //! covered those rounds may have missed one, and disconnects its subscribers.
-//!
-//! See `docs/format/joining.md` for the encoding.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use strandline_node::platform::clock::{self, Randomness};
-use strandline_node::{GroupId, Index, Node, NodeId, service};
+use strandline_node::{GroupId, Index, Node, NodeId};
 use strandline_redis::clients::{Outlet, Topic};
 
 use super::state::ClusterState;
 use crate::core::{Core, Store};
+use crate::peers::{Bytes, notify, requests, serve};
 use crate::sync::lock;
 
 /// The group, the index and the number of a message within its entry. The group is 0 for a message
@@ -46,17 +48,43 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// While nothing changes, the reports are repeated only once in this many intervals.
 const IDLE_INTERVALS: u32 = 10;
 
-/// The first number of a notification that has reports. A message has its group there.
-const REPORTS: u64 = u64::MAX;
-
 /// The run of a sender, which differs after each start, and the messages that it has sent to a node.
 type Count = [u64; 2];
+
+requests! {
+    /// Brings a notice, which `count` includes. A node that is down or too slow misses it.
+    struct Relayed { count: Count, notice: Notice } -> ();
+}
+
+#[derive(Serialize, Deserialize)]
+enum Notice {
+    Message {
+        position: Position,
+        database: String,
+        channel: Bytes,
+        payload: Bytes,
+    },
+    /// The last logged message that a new leader has applied as a follower, and how long ago.
+    Skipped {
+        position: Position,
+        age_us: u64,
+    },
+    /// These are repeated, so they are not counted.
+    Reports(Vec<Report>),
+}
+
+impl Notice {
+    fn message(position: Position, database: &str, channel: &[u8], payload: &[u8]) -> Self {
+        let [channel, payload] = [channel, payload].map(|bytes| Bytes(bytes.to_vec()));
+        Self::Message { position, database: database.to_owned(), channel, payload }
+    }
+}
 
 /// Sends a message to the subscribers on all nodes.
 pub(crate) fn publish(cluster: &ClusterState, database: &str, channel: &[u8], payload: &[u8]) {
     if let Some(node) = cluster.core.node() {
-        let message = encode([0; 3], [database.as_bytes(), channel, payload]);
-        lock(&cluster.relay).send(node, &message, false);
+        let message = Notice::message([0; 3], database, channel, payload);
+        lock(&cluster.relay).send(node, message, false);
     }
     cluster.core.broker_of(database).publish(Topic::Channel, channel, payload);
 }
@@ -84,7 +112,7 @@ struct Unseen {
 }
 
 /// Tells a node how far the leader of a group can account for the logged messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Report {
     group: u64,
     /// The leader has sent, announced or reported as unseen the messages up to this round.
@@ -129,7 +157,8 @@ impl Sender {
             let reports: Vec<_> =
                 led.iter().map(|&(group, round)| self.report_on(group, round, is_own)).collect();
             if !reports.is_empty() || self.counts.contains_key(&peer) {
-                notify(node, peer, *self.count_for(peer), &encode_reports(&reports));
+                let count = *self.count_for(peer);
+                notify(node, peer, &Relayed { count, notice: Notice::Reports(reports) });
             }
         }
     }
@@ -142,13 +171,15 @@ impl Sender {
         }
     }
 
-    fn send(&mut self, node: &Node, message: &[u8], includes_own: bool) {
+    fn send(&mut self, node: &Node, notice: Notice, includes_own: bool) {
         let Some(map) = node.map() else { return };
 
+        let mut relayed = Relayed { count: Count::default(), notice };
         for peer in map.nodes.keys().filter(|peer| includes_own || **peer != node.id()) {
             let count = self.count_for(*peer);
             count[1] += 1;
-            notify(node, *peer, *count, message);
+            relayed.count = *count;
+            notify(node, *peer, &relayed);
         }
     }
 
@@ -157,15 +188,9 @@ impl Sender {
     fn announce_skipped(&mut self, node: &Node, group: GroupId) {
         if let Some((position, skipped_us)) = self.skipped.remove(&group) {
             let age_us = clock::steady_us().saturating_sub(skipped_us);
-            self.send(node, &encode_announcement(position, age_us), true);
+            self.send(node, Notice::Skipped { position, age_us }, true);
         }
     }
-}
-
-/// A node that is down or too slow misses the message.
-fn notify(node: &Node, peer: NodeId, count: Count, message: &[u8]) {
-    let header = count.map(u64::to_le_bytes);
-    node.notify(peer, service::PUBSUB, [header.as_flattened(), message].concat());
 }
 
 /// Reveals the losses that no later message would: of this node's last messages, and of the last
@@ -206,13 +231,9 @@ async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
 pub(crate) fn listen(cluster: &Arc<ClusterState>, node: &Node) {
     node.spawn(reveal_losses(Arc::downgrade(cluster), node.clone()));
 
-    let core = Arc::downgrade(&cluster.core);
     let receiver = Mutex::new(Receiver::default());
-    node.serve(service::PUBSUB, move |from, bytes| {
-        if let Some(core) = core.upgrade() {
-            lock(&receiver).receive(&core, from, &bytes);
-        }
-        std::future::ready(Ok(Vec::new()))
+    serve(node, &cluster.core, move |core, from, relayed| {
+        lock(&receiver).receive(core, from, relayed)
     });
 }
 
@@ -234,43 +255,47 @@ impl Receiver {
         is_uncovered && Duration::from_micros(report.unseen_age_us) <= core.started.elapsed()
     }
 
-    fn receive(&mut self, core: &Core, from: NodeId, bytes: &[u8]) {
-        let ([run, count, ..], _) = bytes.as_chunks() else { return };
-        let [run, count] = [*run, *count].map(u64::from_le_bytes);
-        let mut message = &bytes[size_of::<Count>()..];
+    fn receive(&mut self, core: &Core, from: NodeId, Relayed { count, notice }: Relayed) {
+        let last = self.counts.insert(from, count).filter(|last| last[0] == count[0]);
+        let is_counted = !matches!(notice, Notice::Reports(_));
+        let expected = last.map_or(0, |last| last[1]).saturating_add(is_counted.into());
+        if count[1] != expected {
+            cut_off(core);
+        }
 
-        // Reports are repeated, so they are not counted as messages.
-        let mut has_unseen = false;
-        if let Some(reports) = decode_reports(message) {
-            message = &[];
-            for report in reports {
-                has_unseen |= self.reveals_loss(core, report);
+        match notice {
+            Notice::Message { position, database, channel, payload } => {
+                if is_new(&mut self.newest, position) {
+                    core.broker_of(&database).publish(Topic::Channel, &channel.0, &payload.0);
+                } else if position[2] == AFTER_ENTRY {
+                    // A late message that is not logged has no second sender, so it is lost.
+                    cut_off(core);
+                }
+            }
+            // An announced message is new to a node that has missed it, and to one that has started
+            // since. The delay of the announcement only makes the message seem younger.
+            Notice::Skipped { position, age_us } => {
+                let was_running = Duration::from_micros(age_us) <= core.started.elapsed();
+                if is_new(&mut self.newest, position) && was_running {
+                    cut_off(core);
+                }
+            }
+            Notice::Reports(reports) => {
+                for report in reports {
+                    if self.reveals_loss(core, report) {
+                        cut_off(core);
+                    }
+                }
             }
         }
+    }
+}
 
-        let last = self.counts.insert(from, [run, count]).filter(|last| last[0] == run);
-        let expected = last.map_or(0, |last| last[1]).saturating_add((!message.is_empty()).into());
-
-        // An announced message is new to a node that has missed it, and to one that has started
-        // since. The delay of the announcement only makes the message seem younger.
-        let is_behind = decode_announcement(message).is_some_and(|(position, age)| {
-            is_new(&mut self.newest, position) && age <= core.started.elapsed()
-        });
-
-        let message = decode(message);
-        let is_in_order = message.is_none_or(|(position, ..)| is_new(&mut self.newest, position));
-
-        // A late message that is not logged has no second sender, so to drop it is to lose it.
-        let is_dropped =
-            !is_in_order && message.is_some_and(|(position, ..)| position[2] == AFTER_ENTRY);
-        if count != expected || is_behind || has_unseen || is_dropped {
-            // The database of a lost message is not known.
-            let sharded = core.brokers().into_iter().filter(|(name, _)| core.is_sharded(name));
-            sharded.for_each(|(_, broker)| broker.cut_off());
-        }
-
-        if let Some((_, database, channel, payload)) = message.filter(|_| is_in_order) {
-            core.broker_of(database).publish(Topic::Channel, channel, payload);
+/// Disconnects the subscribers of all sharded databases. That of a lost message is not known.
+fn cut_off(core: &Core) {
+    for (database, broker) in core.brokers() {
+        if core.is_sharded(&database) {
+            broker.cut_off();
         }
     }
 }
@@ -306,12 +331,12 @@ fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet {
             Some(store) => [group.0, store.group().committed_in_log().0, AFTER_ENTRY],
             None => [group.0, index.0, number],
         };
-        let message = encode(position, [database.as_bytes(), channel, payload]);
+        let message = Notice::message(position, &database, channel, payload);
 
         let mut sender = lock(&cluster.relay);
         sender.announce_skipped(node, group);
         sender.report_unseen(node, group);
-        sender.send(node, &message, true);
+        sender.send(node, message, true);
     };
 
     let restorer = Arc::downgrade(cluster);
@@ -337,59 +362,6 @@ fn outlet(cluster: &Arc<ClusterState>, store: &Arc<Store>) -> Outlet {
     }
 }
 
-fn encode_reports(reports: &[Report]) -> Vec<u8> {
-    let mut numbers = vec![REPORTS];
-    for report in reports {
-        numbers.extend([
-            report.group,
-            report.sent_round,
-            report.unseen_round,
-            report.unseen_age_us,
-        ]);
-    }
-    numbers.into_iter().flat_map(u64::to_le_bytes).collect()
-}
-
-fn decode_reports(message: &[u8]) -> Option<Vec<Report>> {
-    let (numbers, _) = message.strip_prefix(&REPORTS.to_le_bytes())?.as_chunks::<8>();
-    let mut reports = Vec::new();
-    for fields in numbers.as_chunks::<4>().0 {
-        let [group, sent_round, unseen_round, unseen_age_us] = fields.map(u64::from_le_bytes);
-        reports.push(Report { group, sent_round, unseen_round, unseen_age_us });
-    }
-    Some(reports)
-}
-
-fn encode_announcement([group, index, number]: Position, age_us: u64) -> Vec<u8> {
-    [group, index, number, age_us].map(u64::to_le_bytes).concat()
-}
-
-fn decode_announcement(message: &[u8]) -> Option<(Position, Duration)> {
-    let (&[group, index, number, age_us], []) = message.as_chunks() else { return None };
-    let age = Duration::from_micros(u64::from_le_bytes(age_us));
-    Some(([group, index, number].map(u64::from_le_bytes), age))
-}
-
-fn encode(position: Position, [database, channel, payload]: [&[u8]; 3]) -> Vec<u8> {
-    let numbers = position.into_iter().chain([database.len() as u64, channel.len() as u64]);
-    let mut message: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
-    [database, channel, payload].into_iter().for_each(|part| message.extend_from_slice(part));
-    message
-}
-
-fn decode(mut message: &[u8]) -> Option<(Position, &str, &[u8], &[u8])> {
-    let mut numbers = [0; 5];
-    for number in &mut numbers {
-        let (bytes, rest) = message.split_first_chunk()?;
-        *number = u64::from_le_bytes(*bytes);
-        message = rest;
-    }
-    let [group, index, number, database_len, channel_len] = numbers;
-    let (database, rest) = message.split_at_checked(database_len.try_into().ok()?)?;
-    let (channel, payload) = rest.split_at_checked(channel_len.try_into().ok()?)?;
-    Some(([group, index, number], str::from_utf8(database).ok()?, channel, payload))
-}
-
 #[cfg(test)]
 mod tests {
     use strandline_redis::clients::Subscriber;
@@ -399,18 +371,17 @@ mod tests {
 
     /// Returns whether a subscriber is cut off after its node has got these notifications, each
     /// with the number of its sender. None is lost on the way.
-    fn is_cut_off_after(notifications: &[(u64, Vec<u8>)]) -> bool {
+    fn is_cut_off_after(notifications: impl IntoIterator<Item = (u64, Notice)>) -> bool {
         let core = fixture::core("cluster-enabled=yes");
         let mut subscriber = Subscriber::new(core.broker.clone(), 1);
         subscriber.subscribe(Topic::Channel, b"quiet");
 
         let mut receiver = Receiver::default();
         let mut counts = BTreeMap::new();
-        for (from, message) in notifications {
+        for (from, notice) in notifications {
             let count = counts.entry(from).or_insert(0);
-            *count += u64::from(decode_reports(message).is_none());
-            let header = [7, *count].map(u64::to_le_bytes);
-            receiver.receive(&core, NodeId(*from), &[header.as_flattened(), message].concat());
+            *count += u64::from(!matches!(notice, Notice::Reports(_)));
+            receiver.receive(&core, NodeId(from), Relayed { count: [7, *count], notice });
         }
         subscriber.is_cut_off()
     }
@@ -426,33 +397,36 @@ mod tests {
             (&[[2, 9, 0]], true),
             (&[], true),
         ];
-        let message = |position| encode(position, [b"default", b"news", b""]);
+        let message = |position| Notice::message(position, "default", b"news", b"");
 
         for (sent, is_cut_off) in cases {
             let mut notifications: Vec<_> = sent.iter().map(|sent| (1, message(*sent))).collect();
-            notifications.push((2, encode_announcement([1, 5, 1], 0)));
+            notifications.push((2, Notice::Skipped { position: [1, 5, 1], age_us: 0 }));
             notifications.push((2, message([1, 7, 0])));
-            assert_eq!(is_cut_off_after(&notifications), is_cut_off, "after {sent:?}");
+            assert_eq!(is_cut_off_after(notifications), is_cut_off, "after {sent:?}");
         }
     }
 
     #[test]
     fn a_node_keeps_its_subscribers_if_the_announced_message_is_older_than_its_start() {
-        assert!(!is_cut_off_after(&[(2, encode_announcement([1, 5, 1], u64::MAX))]));
+        assert!(!is_cut_off_after([(
+            2,
+            Notice::Skipped { position: [1, 5, 1], age_us: u64::MAX }
+        )]));
     }
 
     #[test]
     fn a_leader_that_has_not_seen_a_round_cuts_off_the_subscribers_unless_a_report_has_covered_it()
     {
         let report = |sent_round, unseen_round, unseen_age_us| {
-            encode_reports(&[Report { group: 1, sent_round, unseen_round, unseen_age_us }])
+            Notice::Reports(vec![Report { group: 1, sent_round, unseen_round, unseen_age_us }])
         };
 
         // The columns are the round that the first leader has reported, the age of its successor's
         // unseen rounds, which end with 5, and the result.
         for (covered, age_us, is_cut_off) in [(4, 0, true), (5, 0, false), (4, u64::MAX, false)] {
             let notifications = [(1, report(covered, 0, 0)), (2, report(7, 5, age_us))];
-            assert_eq!(is_cut_off_after(&notifications), is_cut_off, "after round {covered}");
+            assert_eq!(is_cut_off_after(notifications), is_cut_off, "after round {covered}");
         }
     }
 
@@ -464,13 +438,6 @@ mod tests {
             let reports = [true, false].map(|is_own| sender.report_on(GroupId(1), 9, is_own));
             assert_eq!(reports.map(|report| report.unseen_round), expected);
         }
-    }
-
-    #[test]
-    fn a_message_round_trips_and_a_truncated_one_is_ignored() {
-        let message = encode([1, 2, 3], [b"default", b"news", b""]);
-        assert_eq!(decode(&message), Some(([1, 2, 3], "default", &b"news"[..], &b""[..])));
-        assert!((0..message.len()).all(|len| decode(&message[..len]).is_none()));
     }
 
     #[test]
@@ -489,13 +456,9 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_the_documented_layout() {
-        let numbers = [1_u64, 2, 3, 2, 4].map(u64::to_le_bytes).concat();
-        let message = encode([1, 2, 3], [b"db", b"news", b"!"]);
-        assert_eq!(message, [&numbers[..], b"dbnews!"].concat());
-        assert_eq!(encode_announcement([1, 2, 3], 2), numbers[..32]);
-
-        let report = Report { group: 1, sent_round: 2, unseen_round: 3, unseen_age_us: 2 };
-        assert_eq!(encode_reports(&[report]), [&[0xff_u8; 8][..], &numbers[..32]].concat());
+    fn a_message_has_a_fixed_encoding() {
+        let notice = Notice::message([1, 2, 3], "db", b"news", b"!");
+        let encoded = crate::peers::encode(&Relayed { count: [7, 8], notice });
+        assert_eq!(encoded, b"\x07\x08\0\x01\x02\x03\x02db\x04news\x01!");
     }
 }

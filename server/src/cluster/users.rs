@@ -9,18 +9,18 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use strandline_node::Node;
 use strandline_node::platform::clock;
-use strandline_node::{Node, service};
 use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS, UserTable};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, USERS_HEADER};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::core::routing::peers::running_peers;
 use crate::core::{Core, WOULD_BE_OPEN};
+use crate::peers::{Answers, call_within, requests, serve};
 
 /// The longest wait for an answer. A node that hangs must not keep an operator from taking a
 /// permission away.
@@ -38,6 +38,11 @@ pub(super) const NOT_IMPORTED: &str =
 pub(crate) struct Change {
     pub(crate) opcode: u16,
     pub(crate) arguments: Vec<String>,
+}
+
+requests! {
+    /// Asks for the reason why the node's own settings would defeat a change.
+    struct CheckUsers { change: Change } -> Option<String>;
 }
 
 /// The encoded reply to a [`Change`], or the text of an error.
@@ -89,9 +94,8 @@ pub(crate) fn take(core: &Core, map: &ClusterMap) -> bool {
 
 /// Starts to answer the other nodes, and to import the users if that is necessary.
 pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
-    let weak = Arc::downgrade(core);
-    node.spawn(import(weak.clone(), node.clone()));
-    node.serve(service::USERS, move |_, request| std::future::ready(answer(&weak, &request)));
+    node.spawn(import(Arc::downgrade(core), node.clone()));
+    serve(node, core, |core, _, CheckUsers { change }| objection(core, &change));
 }
 
 /// Runs until the map has the users.
@@ -114,12 +118,6 @@ async fn import(core: Weak<Core>, node: Node) {
         }
         sleep(IMPORT_INTERVAL).await;
     }
-}
-
-fn answer(core: &Weak<Core>, request: &[u8]) -> Result<Vec<u8>, String> {
-    let core = core.upgrade().ok_or("the server has stopped")?;
-    let change = postcard::from_bytes(request).map_err(|error| error.to_string())?;
-    Ok(objection(&core, &change).unwrap_or_default().into_bytes())
 }
 
 /// Returns why this node's own settings would defeat a change.
@@ -146,16 +144,12 @@ fn objection(core: &Core, change: &Change) -> Option<String> {
 /// Fails with the error for the client if a running node would not follow a change.
 pub(crate) async fn check(core: &Core, change: &Change) -> Result<(), String> {
     let Some(node) = core.node() else { return Ok(()) };
-    let request = &postcard::to_stdvec(change).expect("a change is plain data");
-    let ask_peer = |peer| async move {
-        let answer = timeout(ANSWER_MAX, node.request(peer, service::USERS, request.clone())).await;
-        let reason = String::from_utf8(answer.ok()?.ok()?).ok()?;
-        (!reason.is_empty()).then_some((peer, reason))
-    };
+    let request = &CheckUsers { change: change.clone() };
+    let ask = |peer| async move { call_within(node, peer, request, ANSWER_MAX).await? };
 
     let own = objection(core, change).map(|reason| (node.id(), reason));
-    let others = join_all(running_peers(core).into_iter().map(ask_peer)).await;
-    let first = own.or_else(|| others.into_iter().flatten().next());
+    let others = Answers::gather(running_peers(core), ask).await.received;
+    let first = own.or_else(|| others.into_iter().next());
     first.map_or(Ok(()), |(id, reason)| Err(format!("ERR on node {id}, {reason}")))
 }
 

@@ -45,6 +45,7 @@ use crate::core::client::Clients;
 use crate::core::events::Events;
 use crate::core::memory::ClientMemory;
 use crate::core::routing::peers::Peers;
+use crate::core::routing::subscriptions::Subscriptions;
 use crate::core::routing::{Division, Routing};
 use crate::core::scripts::Scripts;
 use crate::core::shutdown::Shutdown;
@@ -52,6 +53,7 @@ use crate::core::stats::{SlowCommand, SlowLog, Stats};
 use crate::core::stores::{Role, load};
 use crate::core::trials::Trials;
 use crate::net::addresses::{allows_open_access, is_reachable};
+use crate::peers::Streams;
 use crate::sync::{lock, read, write};
 
 /// The bytes that one permit of [`Core::in_flight`] represents.
@@ -188,6 +190,10 @@ pub struct Core {
     pub request_memory: Arc<RequestMemory>,
     /// The ports and the clients of the other nodes.
     pub(crate) peers: Peers,
+    /// The announcements of this node's subscriptions to the others.
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    /// The streams to and from other nodes.
+    pub(crate) streams: Arc<Streams>,
     /// Counters for `INFO`.
     pub stats: Stats,
     /// Events for the log, the dashboard and the alert channels.
@@ -253,6 +259,8 @@ impl Core {
             request_memory: client_memory.for_requests(),
             client_memory,
             peers: Peers::default(),
+            subscriptions: Arc::default(),
+            streams: Arc::default(),
             stats: Stats::default(),
             events: Events::default(),
             pause: Pause::default(),
@@ -264,7 +272,7 @@ impl Core {
             addresses: Mutex::default(),
         };
 
-        core.peers.watch(&core.broker);
+        core.subscriptions.watch(DEFAULT_DATABASE, &core.broker);
         core.take_effect(&core.config());
         core
     }
@@ -404,7 +412,7 @@ impl Core {
         brokers.retain(|_, broker| broker.strong_count() > 0);
         brokers.get(database).and_then(Weak::upgrade).unwrap_or_else(|| {
             let broker = Arc::<Broker>::default();
-            self.peers.watch(&broker);
+            self.subscriptions.watch(database, &broker);
             self.limit_queues(&broker);
             broker.set_flags(self.broker.flags());
             brokers.insert(database.to_owned(), Arc::downgrade(&broker));

@@ -7,18 +7,18 @@ use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use strandline_node::NodeId;
+use strandline_node::{Node, NodeId};
 use strandline_redis::clients::{Inbox, Invalidation, OwnedArgs};
 use strandline_redis::resp::{Args, Reply, parse_unsigned};
 
-use super::{Answer, Answers, all_peers, ask, change_all, encode};
+use super::{all_peers, change_all, complete, run_on};
 use crate::clients::commands::client;
 use crate::clients::state::Task;
 use crate::clients::state::tracking::{self, RemoteTarget};
 use crate::clients::{Context, Result};
 use crate::core::Core;
-use crate::core::routing::peers::{ANSWER_MAX, running_peers};
+use crate::core::routing::peers::{ask, running_peers};
+use crate::peers::{requests, serve, serve_async};
 
 /// The pause before invalidations that were not confirmed are sent again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -26,53 +26,41 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The keys of one invalidation, or `None` for all keys.
 type Keys = Option<Vec<Vec<u8>>>;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+requests! {
     /// Executes this `CLIENT KILL` of the client `caller`, and asks for the number of clients.
-    Kill { words: Vec<Vec<u8>>, caller: u64 },
+    struct KillClients { words: Vec<Vec<u8>>, caller: u64 } -> usize;
     /// Executes this `CLIENT UNBLOCK`, and asks whether the client was blocked if the node has it.
-    Unblock(Vec<Vec<u8>>),
+    struct Unblock { words: Vec<Vec<u8>> } -> Option<bool>;
     /// Replaces the pause.
-    Pause { timeout_ms: u64, includes_reads: bool },
+    struct Pause { timeout_ms: u64, includes_reads: bool } -> ();
     /// Passes invalidations to a client. Asks whether it has this user and is open, if the node has
     /// it.
-    Invalidate { id: u64, user: String, messages: Vec<Keys> },
-}
-
-impl Request {
-    fn wrap(self) -> super::Request {
-        super::Request::Clients(self)
-    }
+    struct Invalidate { id: u64, user: String, messages: Vec<Keys> } -> Option<bool>;
 }
 
 fn words_of(args: Args<'_>) -> Vec<Vec<u8>> {
     args.from(0).map(<[u8]>::to_vec).collect()
 }
 
-pub(super) fn answer(core: &Core, request: Request) -> Answer {
-    let command = |words: &[Vec<u8>]| {
-        let has_arguments = words.len() >= 3;
-        let args = has_arguments.then(|| OwnedArgs::new(words.iter().map(Vec::as_slice)));
-        args.ok_or("the command is too short")
-    };
+fn command_of(words: &[Vec<u8>]) -> Result<OwnedArgs, &'static str> {
+    let args = (words.len() >= 3).then(|| OwnedArgs::new(words.iter().map(Vec::as_slice)));
+    args.ok_or("the command is too short")
+}
 
-    Ok(match request {
-        Request::Kill { words, caller } => {
-            let killed = client::kill_others(core, caller, command(&words)?.args());
-            encode(&killed.map_err(|failure| failure.to_string())?.count)
-        }
-        Request::Unblock(words) => {
-            let unblocked = client::unblock(core, command(&words)?.args());
-            encode(&unblocked.map_err(|failure| failure.to_string())?)
-        }
-        Request::Pause { timeout_ms, includes_reads } => {
-            core.pause.set(timeout_ms, includes_reads);
-            Vec::new()
-        }
-        Request::Invalidate { id, user, messages } => {
-            encode(&invalidate(core, id, &user, messages))
-        }
-    })
+pub(super) fn attach(core: &Arc<Core>, node: &Node) {
+    serve_async(node, core, |core, _, KillClients { words, caller }| async move {
+        let killed = client::kill_others(&core, caller, command_of(&words)?.args());
+        Ok(killed.map_err(|failure| failure.to_string())?.count)
+    });
+    serve_async(node, core, |core, _, Unblock { words }| async move {
+        client::unblock(&core, command_of(&words)?.args()).map_err(|failure| failure.to_string())
+    });
+    serve(node, core, |core, _, Pause { timeout_ms, includes_reads }| {
+        core.pause.set(timeout_ms, includes_reads);
+    });
+    serve(node, core, |core, _, Invalidate { id, user, messages }| {
+        invalidate(core, id, &user, messages)
+    });
 }
 
 /// `CLIENT KILL` on all nodes.
@@ -84,11 +72,11 @@ pub(crate) async fn kill(context: &Context<'_>, args: Args<'_>, reply: &mut Repl
 
     let names_id = (2..args.len()).step_by(2).any(|at| args.is(at, "id"));
     if !names_id || killed.count == 0 {
-        let request = Request::Kill { words: words_of(args), caller }.wrap();
-        let answers = Answers::<usize>::of(core, all_peers(core), &request).await;
+        let request = KillClients { words: words_of(args), caller };
+        let answers = run_on(core, all_peers(core), &request).await;
         killed.count += answers.received.iter().map(|(_, count)| count).sum::<usize>();
         if !names_id || killed.count == 0 {
-            answers.complete()?;
+            complete(answers)?;
         }
     }
 
@@ -101,17 +89,17 @@ pub(crate) async fn unblock(core: &Core, args: Args<'_>) -> Result<bool> {
         return Ok(was_blocked);
     }
 
-    let request = Request::Unblock(words_of(args)).wrap();
-    let answers = Answers::<Option<bool>>::of(core, all_peers(core), &request).await;
+    let request = Unblock { words: words_of(args) };
+    let answers = run_on(core, all_peers(core), &request).await;
     match answers.received.iter().find_map(|(_, found)| *found) {
         Some(was_blocked) => Ok(was_blocked),
-        None => answers.complete().map(|_| false),
+        None => complete(answers).map(|_| false),
     }
 }
 
 /// Replaces the pause of all other nodes.
 pub(crate) async fn pause(core: &Core, timeout_ms: u64, includes_reads: bool) -> Result<()> {
-    change_all::<()>(core, &Request::Pause { timeout_ms, includes_reads }.wrap()).await.map(drop)
+    change_all(core, &Pause { timeout_ms, includes_reads }).await.map(drop)
 }
 
 /// Looks for the client of `REDIRECT` in a `CLIENT TRACKING` on the other nodes, unless it is here.
@@ -124,8 +112,8 @@ pub(crate) async fn find_target(
     let Some(id) = id.filter(|id| core.clients.get(*id).is_none()) else { return Ok(None) };
 
     let user = context.client.identity().user_name().to_owned();
-    let request = Request::Invalidate { id, user: user.clone(), messages: Vec::new() }.wrap();
-    let answers = Answers::<Option<bool>>::of(core, running_peers(core), &request).await;
+    let request = Invalidate { id, user: user.clone(), messages: Vec::new() };
+    let answers = run_on(core, running_peers(core), &request).await;
     let found = answers.received.iter().find_map(|(peer, found)| Some((*peer, (*found)?)));
 
     match found {
@@ -157,8 +145,8 @@ async fn relay(weak: Weak<Core>, inbox: Arc<Inbox>, Target { peer, id, user }: T
             Invalidation::Keys(keys) => Some(keys.iter().map(|key| key.to_vec()).collect()),
             Invalidation::All => None,
         });
-        let request = Request::Invalidate { id, user: user.clone(), messages: messages.collect() };
-        match ask::<Option<bool>>(&core, peer, &request.wrap(), ANSWER_MAX).await {
+        let request = Invalidate { id, user: user.clone(), messages: messages.collect() };
+        match ask(&core, peer, &request).await {
             Some(Some(true)) => continue,
             Some(_) => inbox.close(),
             // The client may be alive and have missed them, so it must empty its cache.

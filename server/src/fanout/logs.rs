@@ -2,58 +2,58 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use strandline_node::Node;
 
-use super::{change_all, encode, read_all};
+use super::{change_all, read_all};
 use crate::clients::Result;
 use crate::core::Core;
 use crate::core::auth::Denial;
 use crate::core::stats::SlowCommand;
 use crate::core::stats::latency::Latencies;
+use crate::peers::{requests, serve};
 
+/// Something that each node records.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Request {
-    /// Asks for the slow log.
+pub(crate) enum Log {
     SlowCommands,
-    /// Empties the slow log.
-    ResetSlowCommands,
-    /// Asks for the [`Latencies`].
-    Latencies,
-    /// Forgets the history of these events.
-    ResetSpikes(Vec<String>),
-    /// Asks for the ACL log.
+    /// The history of these latency events.
+    Spikes(Vec<String>),
+    /// The ACL log.
     Denials,
-    /// Empties the ACL log.
-    ResetDenials,
-    /// Resets the counters of `INFO`.
-    ResetStatistics,
+    /// The counters of `INFO`.
+    Statistics,
 }
 
-pub(super) fn answer(core: &Core, request: Request) -> Vec<u8> {
-    match request {
-        Request::SlowCommands => return encode(&core.stats.slow().entries),
-        Request::Latencies => return encode(&core.stats.latencies()),
-        Request::Denials => return encode(&*core.users.log()),
-        Request::ResetSlowCommands => core.stats.slow().entries.clear(),
-        Request::ResetSpikes(events) => {
-            core.stats.spikes().retain(|event, _| !events.contains(event));
-        }
-        Request::ResetDenials => core.users.log().clear(),
-        Request::ResetStatistics => core.stats.reset(),
-    }
-    Vec::new()
+requests! {
+    struct GetSlowLog {} -> Vec<SlowCommand>;
+    struct GetLatencies {} -> Latencies;
+    struct GetDenials {} -> Vec<Denial>;
+    struct Reset { log: Log } -> ();
 }
 
-/// Executes a request that resets a log on all other nodes.
-pub(crate) async fn reset_others(core: &Core, request: Request) -> Result<()> {
-    change_all::<()>(core, &super::Request::Logs(request)).await.map(drop)
+pub(super) fn attach(core: &Arc<Core>, node: &Node) {
+    serve(node, core, |core, _, GetSlowLog {}| core.stats.slow().entries.clone().into());
+    serve(node, core, |core, _, GetLatencies {}| core.stats.latencies());
+    serve(node, core, |core, _, GetDenials {}| core.users.log().clone().into());
+    serve(node, core, |core, _, Reset { log }| match log {
+        Log::SlowCommands => core.stats.slow().entries.clear(),
+        Log::Spikes(events) => core.stats.spikes().retain(|event, _| !events.contains(event)),
+        Log::Denials => core.users.log().clear(),
+        Log::Statistics => core.stats.reset(),
+    });
+}
+
+/// Resets a log on all other nodes.
+pub(crate) async fn reset_others(core: &Core, log: Log) -> Result<()> {
+    change_all(core, &Reset { log }).await.map(drop)
 }
 
 /// Returns the slow commands of all nodes, newest first.
 pub(crate) async fn slow_commands(core: &Core) -> VecDeque<SlowCommand> {
-    let request = super::Request::Logs(Request::SlowCommands);
-    let mut all = read_all::<Vec<SlowCommand>>(core, &request).await.concat();
+    let mut all = read_all(core, &GetSlowLog {}).await.concat();
     all.extend(core.stats.slow().entries.iter().cloned());
 
     // Each node counts from 0, but tools tell the new entries by their greater ids.
@@ -65,7 +65,7 @@ pub(crate) async fn slow_commands(core: &Core) -> VecDeque<SlowCommand> {
 
 /// Returns the latencies of all nodes.
 pub(crate) async fn latencies(core: &Core) -> Latencies {
-    let others = read_all(core, &super::Request::Logs(Request::Latencies)).await;
+    let others = read_all(core, &GetLatencies {}).await;
     let mut all = core.stats.latencies();
     others.into_iter().for_each(|other| all.add(other));
     all
@@ -73,8 +73,7 @@ pub(crate) async fn latencies(core: &Core) -> Latencies {
 
 /// Returns the denials of all nodes, newest first. Repeated ones share an entry, as on one node.
 pub(crate) async fn denials(core: &Core) -> VecDeque<Denial> {
-    let request = super::Request::Logs(Request::Denials);
-    let mut all = read_all::<Vec<Denial>>(core, &request).await.concat();
+    let mut all = read_all(core, &GetDenials {}).await.concat();
     all.extend(core.users.log().iter().cloned());
 
     all.sort_by(|one, other| (one.subject(), other.time_ms).cmp(&(other.subject(), one.time_ms)));

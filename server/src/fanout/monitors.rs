@@ -1,145 +1,88 @@
 //! Brings the commands of the other nodes to a client that has run `MONITOR`.
 //!
 //! Each other node queues its lines for that client as for a monitor of its own, with the same
-//! limit, and the client's node polls them. The client is disconnected as soon as it may have
-//! missed a line: if a queue overflows, a poll fails, or a further node comes up.
+//! limit, and sends them in a stream. The client is disconnected as soon as it may have missed a
+//! line: if a queue overflows, a stream ends, or a further node comes up.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use strandline_node::platform::clock::{Instant, Randomness};
+use strandline_node::platform::clock::Randomness;
 use strandline_node::{Node, NodeId};
 use strandline_redis::clients::{Broker, Subscriber};
 use strandline_redis::resp::{Args, Protocol, Reply};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{Answer, Answers, ask, encode, notify};
 use crate::clients::state::{Task, pubsub};
 use crate::clients::{Context, Result, coded_error};
 use crate::core::Core;
 use crate::core::routing::peers::running_peers;
-use crate::sync::lock;
+use crate::peers::{ANSWER_MAX, Answers, Purpose, Service, Stream, while_up};
 
-/// A poll is answered after this long even if there is no line.
-const POLL_WAIT: Duration = Duration::from_millis(500);
-/// A poll has failed after this long, and a queue that nobody has polled for as long is dropped.
-const IDLE_MAX: Duration = Duration::from_secs(5);
-/// An answer ends with the line that takes it beyond this many bytes.
+/// The interval at which a monitor looks for further nodes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A message ends with the line that takes it beyond this many bytes.
 const BATCH_LEN_MAX: usize = 1 << 20;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
-    /// Starts to queue the lines of a database under a random token.
-    Open { token: u64, database: String },
-    /// Asks for the lines of this token, encoded as replies.
-    Poll(u64),
-    /// Drops the queue of this token.
-    Close(u64),
+/// Each message has lines of this database, encoded as replies.
+#[derive(Serialize, Deserialize)]
+struct MonitorFeed {
+    database: String,
 }
 
-/// The queue for a monitor on another node.
-struct Outlet {
-    subscriber: Subscriber,
-    polled: Instant,
+impl Purpose for MonitorFeed {
+    const SERVICE: Service = Service::MonitorFeed;
 }
 
-/// The queues for the monitors on other nodes, by their tokens.
-#[derive(Default)]
-pub(super) struct Outlets(Mutex<BTreeMap<u64, Outlet>>);
+pub(super) fn attach(core: &Arc<Core>, node: &Node) {
+    core.streams.accept(node, core, |core, stream, MonitorFeed { database }| {
+        // The highest bit keeps the id apart from those of clients.
+        let id = Randomness::new().draw() | 1 << 63;
+        let subscriber = Subscriber::new(core.broker_of(&database), id);
+        subscriber.set_monitor(true);
+        Some(send_lines(subscriber, stream))
+    });
+}
 
-impl Outlets {
-    pub(super) fn start(node: &Node) -> Arc<Self> {
-        let outlets = Arc::<Self>::default();
-        let swept = outlets.clone();
-        node.spawn(async move {
-            loop {
-                sleep(IDLE_MAX).await;
-                lock(&swept.0).retain(|_, outlet| outlet.polled.elapsed() < IDLE_MAX);
-            }
-        });
-        outlets
-    }
-
-    pub(super) async fn answer(&self, core: &Core, request: Request) -> Answer {
-        match request {
-            Request::Open { token, database } => {
-                let subscriber = Subscriber::new(core.broker_of(&database), token);
-                subscriber.set_monitor(true);
-                lock(&self.0).insert(token, Outlet { subscriber, polled: Instant::now() });
-            }
-            Request::Poll(token) => return self.poll(token).await,
-            Request::Close(token) => drop(lock(&self.0).remove(&token)),
+async fn send_lines(mut subscriber: Subscriber, stream: Stream) -> Option<()> {
+    loop {
+        stream.while_open(poll_fn(|context| subscriber.poll_ready(context))).await?;
+        if subscriber.has_overflowed() {
+            return None;
         }
-        Ok(Vec::new())
-    }
-
-    async fn poll(&self, token: u64) -> Answer {
-        let ready = poll_fn(|context| match lock(&self.0).get(&token) {
-            Some(outlet) => outlet.subscriber.poll_ready(context),
-            None => std::task::Poll::Ready(()),
-        });
-        let _ = timeout(POLL_WAIT, ready).await;
-
-        let mut outlets = lock(&self.0);
-        let outlet = outlets.get_mut(&token).filter(|outlet| !outlet.subscriber.has_overflowed());
-        let outlet = outlet.ok_or("the monitor has missed lines")?;
-        outlet.polled = Instant::now();
 
         let mut lines = Vec::new();
-        outlet.subscriber.take(&mut Reply::new(&mut lines, Protocol::Resp2), BATCH_LEN_MAX);
-        drop(outlets);
-        Ok(encode(&lines))
+        subscriber.take(&mut Reply::new(&mut lines, Protocol::Resp2), BATCH_LEN_MAX);
+        stream.send(lines).await?;
     }
 }
 
-/// The queues of one monitor on the other nodes. Dropping this closes them.
-struct Feed {
-    core: Arc<Core>,
-    peers: Vec<NodeId>,
-    token: u64,
-}
-
-impl Drop for Feed {
-    fn drop(&mut self) {
-        notify(&self.core, &self.peers, &super::Request::Monitors(Request::Close(self.token)));
-    }
-}
-
-impl Feed {
-    /// Passes the lines of all nodes to the client `id`, and cuts it off when some may be missing.
-    async fn run(self, broker: Arc<Broker>, id: u64) {
-        let followers = self.peers.iter().map(|peer| Box::pin(self.follow(*peer, &broker, id)));
-        let failed = async {
-            if self.peers.is_empty() {
-                return std::future::pending().await;
-            }
-            select_all(followers).await;
-        };
-        let outgrown = async {
-            while running_peers(&self.core).iter().all(|peer| self.peers.contains(peer)) {
-                sleep(POLL_WAIT).await;
-            }
-        };
-
-        tokio::select! {
-            () = failed => {}
-            () = outgrown => {}
+/// Passes the lines of all nodes to the client `id`, and cuts it off when some may be missing.
+async fn follow(core: Arc<Core>, streams: Vec<Stream>, broker: Arc<Broker>, id: u64) {
+    let pass_on = async |stream: &Stream| {
+        while let Some(lines) = stream.receive().await {
+            broker.send_to_monitor(id, &lines);
         }
-        broker.cut_off_monitor(id);
-    }
+    };
+    let mut followers: FuturesUnordered<_> = streams.iter().map(pass_on).collect();
 
-    async fn follow(&self, peer: NodeId, broker: &Broker, id: u64) {
-        let request = super::Request::Monitors(Request::Poll(self.token));
-        while let Some(lines) = ask::<Vec<u8>>(&self.core, peer, &request, IDLE_MAX).await {
-            if !lines.is_empty() {
-                broker.send_to_monitor(id, &lines);
-            }
+    let is_followed = |peer: &NodeId| streams.iter().any(|stream| stream.peer() == *peer);
+    let outgrown = async {
+        while running_peers(&core).iter().all(is_followed) {
+            sleep(CHECK_INTERVAL).await;
         }
+    };
+
+    tokio::select! {
+        biased;
+        Some(()) = followers.next() => {}
+        () = outgrown => {}
     }
+    broker.cut_off_monitor(id);
 }
 
 /// `MONITOR` on all nodes.
@@ -152,18 +95,21 @@ pub(crate) async fn monitor(
         return pubsub::monitor(context, args, reply);
     }
 
-    // The highest bit keeps the token apart from the ids of clients.
-    let token = Randomness::new().draw() | 1 << 63;
     let core = context.core;
-    let feed = Feed { core: core.clone(), peers: running_peers(core), token };
-    let database = context.state.route.database().to_owned();
-    let open = super::Request::Monitors(Request::Open { token, database });
-    if let Some(peer) = Answers::<()>::of(core, feed.peers.clone(), &open).await.silent {
+    let database = context.state.route.database();
+    let open = |peer| async move {
+        let node = core.node()?;
+        let feed = MonitorFeed { database: database.to_owned() };
+        while_up(node, peer, ANSWER_MAX, core.streams.open(node, peer, feed)).await
+    };
+    let streams = Answers::gather(running_peers(core), open).await;
+    if let Some(peer) = streams.silent {
         return Err(coded_error(format!("TRYAGAIN node {peer} does not report its commands")));
     }
 
     let broker = context.state.route.broker(core).clone();
     let next = pubsub::monitor(context, args, reply)?;
-    context.state.session.monitor_feed = Some(Task::spawn(feed.run(broker, context.client.id)));
+    let following = follow(core.clone(), streams.into_values(), broker, context.client.id);
+    context.state.session.monitor_feed = Some(Task::spawn(following));
     Ok(next)
 }

@@ -3,31 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use strandline_node::Node;
 use strandline_node::platform::clock::Instant;
 use strandline_redis::resp::{Args, parse_unsigned};
 
-use super::{Answer, change_all, encode, read_all};
+use super::{change_all, read_all};
 use crate::backup::job;
 use crate::backup::state::Backups;
 use crate::clients::{Result, coded_error};
 use crate::core::{Core, Store};
+use crate::peers::{requests, serve, serve_async};
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+requests! {
     /// Asks for the result of [`save_own`].
-    Save,
+    struct Save {} -> Result<(), String>;
     /// Asks for the reply to `BACKUP STATUS`, if the node knows this job.
-    Job(u64),
+    struct BackupJob { id: u64 } -> Option<String>;
 }
 
-pub(super) async fn answer(backups: &Arc<Backups>, request: Request) -> Answer {
-    Ok(match request {
-        Request::Save => encode(&save_own(&backups.core).await),
-        Request::Job(id) => {
-            encode(&job::state(backups, id).map(|state| serde_json::json!(state).to_string()))
-        }
-    })
+pub(super) fn attach(backups: &Arc<Backups>, node: &Node) {
+    serve_async(node, &backups.core, |core, _, Save {}| async move { Ok(save_own(&core).await) });
+    serve(node, backups, |backups, _, BackupJob { id }| {
+        job::state(backups, id).map(|state| serde_json::json!(state).to_string())
+    });
 }
 
 /// Waits until every write that this node has applied is on its disk. An error is the reply.
@@ -59,13 +57,12 @@ async fn wait_for_disk(store: &Store, timeout: Duration) -> Result<(), String> {
 /// `SAVE` on all nodes.
 pub(crate) async fn save(core: &Core) -> Result<()> {
     save_own(core).await.map_err(coded_error)?;
-    let others = change_all::<Result<(), String>>(core, &super::Request::Saving(Request::Save));
-    others.await?.into_iter().collect::<Result<(), String>>().map_err(coded_error)
+    let others = change_all(core, &Save {}).await?;
+    others.into_iter().collect::<Result<(), String>>().map_err(coded_error)
 }
 
 /// Returns the reply to a `BACKUP STATUS` if another node has started that backup.
 pub(crate) async fn job_elsewhere(backups: &Backups, args: Args<'_>) -> Option<String> {
     let id = parse_unsigned(args.get(2)?).filter(|id| job::state(backups, *id).is_none())?;
-    let request = super::Request::Saving(Request::Job(id));
-    read_all::<Option<String>>(&backups.core, &request).await.into_iter().flatten().next()
+    read_all(&backups.core, &BackupJob { id }).await.into_iter().flatten().next()
 }

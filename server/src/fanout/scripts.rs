@@ -14,7 +14,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use strandline_node::platform::clock::Instant;
@@ -25,12 +24,13 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::state::kill_switch::Cause;
 use strandline_replication::cluster::Health;
 
-use super::{Answer, all_peers, ask, change_all, encode, notify, read_all};
+use super::{all_peers, change_all, read_all};
 use crate::clients::{Context, Result, coded_error};
 use crate::core::Core;
-use crate::core::routing::peers::{ANSWER_MAX, running_peers};
+use crate::core::routing::peers::{ask, ask_all, running_peers};
 use crate::core::scripts::CacheChange;
 use crate::core::stores::Sighting;
+use crate::peers::{ANSWER_MAX, notify, requests, serve, serve_async};
 
 /// The interval at which a node looks for others whose cache it has not copied yet, or that have
 /// not confirmed the last flush.
@@ -42,28 +42,21 @@ const PAGE_LEN_MAX: usize = 1 << 20;
 /// The length of a SHA-1 digest in hexadecimal digits.
 const DIGEST_LEN: usize = 40;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+requests! {
     /// Adds a script to the cache. A loaded one is not evicted.
-    Keep { time_us: u64, source: Vec<u8>, is_loaded: bool },
-    /// Removes the script with this digest, which does not compile.
-    Discard(Vec<u8>),
+    struct KeepScript { time_us: u64, source: Vec<u8>, is_loaded: bool } -> ();
+    /// Removes a script that does not compile.
+    struct DiscardScript { sha: Vec<u8> } -> ();
     /// Asks for the time of the last flush, and for each digest and whether it is loaded.
-    Digests,
-    /// Asks for the fields of `Keep` for each script. The answer may cover only the first ones.
-    Fetch(Vec<Vec<u8>>),
+    struct ListScripts {} -> (u64, Vec<(Vec<u8>, bool)>);
+    /// Asks for the fields of [`KeepScript`]. The answer may cover only the first scripts.
+    struct FetchScripts { digests: Vec<Vec<u8>> } -> Vec<Option<(u64, Vec<u8>, bool)>>;
     /// Removes the scripts that were added up to this time.
-    Flush(u64),
+    struct FlushScripts { time_us: u64 } -> ();
     /// Stops the running scripts, and asks whether there were any.
-    Kill,
-    /// Asks for the [`Report`] of `FUNCTION STATS`.
-    FunctionStats { database: String, is_resp3: bool },
-}
-
-impl Request {
-    fn wrap(self) -> super::Request {
-        super::Request::Scripts(self)
-    }
+    struct KillScripts {} -> bool;
+    /// Asks for the node's reply to `FUNCTION STATS`.
+    struct FunctionStats { database: String, is_resp3: bool } -> Report;
 }
 
 /// One node's reply to `FUNCTION STATS`. The greatest one is the cluster's.
@@ -78,16 +71,34 @@ struct Report {
 
 /// Starts to share this node's scripts with the other nodes.
 pub(super) fn attach(core: &Arc<Core>, node: &Node) {
+    serve(node, core, |core, _, KeepScript { time_us, source, is_loaded }| {
+        core.scripts.adopt(&source, time_us, is_loaded);
+    });
+    serve(node, core, |core, _, DiscardScript { sha }| core.scripts.discard(&sha));
+    serve(node, core, |core, _, ListScripts {}| {
+        (core.scripts.flushed_us(), core.scripts.digests())
+    });
+    serve(node, core, |core, _, FetchScripts { digests }| page_of(core, &digests));
+    serve(node, core, |core, _, FlushScripts { time_us }| core.scripts.flush_until(time_us));
+    serve(node, core, |core, _, KillScripts {}| stop_running(core));
+    serve_async(node, core, |core, _, FunctionStats { database, is_resp3 }| async move {
+        report(&core, database, is_resp3).await
+    });
+
     let weak = Arc::downgrade(core);
     core.scripts.on_change(move |change| {
         let Some(core) = weak.upgrade() else { return };
-        let request = match change {
-            CacheChange::Added { time_us, source, is_loaded } => {
-                Request::Keep { time_us, source: source.to_vec(), is_loaded }
-            }
-            CacheChange::Invalid { sha } => Request::Discard(sha.into()),
-        };
-        notify(&core, &all_peers(&core), &request.wrap());
+        let Some(node) = core.node() else { return };
+        for peer in all_peers(&core) {
+            match change {
+                CacheChange::Added { time_us, source, is_loaded } => {
+                    notify(node, peer, &KeepScript { time_us, source: source.to_vec(), is_loaded })
+                }
+                CacheChange::Invalid { sha } => {
+                    notify(node, peer, &DiscardScript { sha: sha.into() })
+                }
+            };
+        }
     });
     node.spawn(synchronize(Arc::downgrade(core)));
 }
@@ -107,9 +118,8 @@ async fn synchronize(weak: Weak<Core>) {
             }
 
             let flushed_us = core.scripts.flushed_us();
-            let flush = Request::Flush(flushed_us).wrap();
             if confirmed_us.get(&peer).copied().unwrap_or(0) < flushed_us
-                && ask::<()>(&core, peer, &flush, ANSWER_MAX).await.is_some()
+                && ask(&core, peer, &FlushScripts { time_us: flushed_us }).await.is_some()
             {
                 confirmed_us.insert(peer, flushed_us);
             }
@@ -121,9 +131,7 @@ async fn synchronize(weak: Weak<Core>) {
 }
 
 async fn copy_cache(core: &Core, peer: NodeId) -> Option<()> {
-    let request = Request::Digests.wrap();
-    let (flushed_us, mut digests): (u64, Vec<(Vec<u8>, bool)>) =
-        ask(core, peer, &request, ANSWER_MAX).await?;
+    let (flushed_us, mut digests) = ask(core, peer, &ListScripts {}).await?;
 
     core.scripts.flush_until(flushed_us);
     digests.retain(|(sha, is_loaded)| !core.scripts.has(sha, *is_loaded));
@@ -135,8 +143,7 @@ async fn copy_cache(core: &Core, peer: NodeId) -> Option<()> {
 async fn fetch_from(core: &Core, peer: NodeId, mut digests: &[Vec<u8>]) -> Option<()> {
     while !digests.is_empty() {
         let asked = &digests[..digests.len().min(PAGE_DIGESTS_MAX)];
-        let request = Request::Fetch(asked.to_vec()).wrap();
-        let page: Vec<Option<(u64, Vec<u8>, bool)>> = ask(core, peer, &request, ANSWER_MAX).await?;
+        let page = ask(core, peer, &FetchScripts { digests: asked.to_vec() }).await?;
 
         digests = digests.get(page.len().max(1)..)?;
         for (time_us, source, is_loaded) in page.into_iter().flatten() {
@@ -144,22 +151,6 @@ async fn fetch_from(core: &Core, peer: NodeId, mut digests: &[Vec<u8>]) -> Optio
         }
     }
     Some(())
-}
-
-pub(super) async fn answer(core: &Arc<Core>, request: Request) -> Answer {
-    let scripts = &core.scripts;
-    match request {
-        Request::Keep { time_us, source, is_loaded } => scripts.adopt(&source, time_us, is_loaded),
-        Request::Discard(sha) => scripts.discard(&sha),
-        Request::Flush(time_us) => scripts.flush_until(time_us),
-        Request::Digests => return Ok(encode(&(scripts.flushed_us(), scripts.digests()))),
-        Request::Fetch(digests) => return Ok(encode(&page_of(core, &digests))),
-        Request::Kill => return Ok(encode(&stop_running(core))),
-        Request::FunctionStats { database, is_resp3 } => {
-            return report(core, database, is_resp3).await.map(|report| encode(&report));
-        }
-    }
-    Ok(Vec::new())
 }
 
 fn page_of(core: &Core, digests: &[Vec<u8>]) -> Vec<Option<(u64, Vec<u8>, bool)>> {
@@ -229,23 +220,21 @@ async fn search(core: &Core, peers: &[NodeId], digests: &[Vec<u8>]) -> Option<us
 /// the loss of this one. The others can fetch them from there.
 pub(crate) async fn await_copy(core: &Core) {
     // A node handles messages in order, so the answer to any later request will do.
-    let request = Request::Fetch(Vec::new()).wrap();
+    let request = FetchScripts { digests: Vec::new() };
     let peers = running_peers(core).into_iter();
-    let mut answers: FuturesUnordered<_> =
-        peers.map(|peer| ask::<Vec<()>>(core, peer, &request, ANSWER_MAX)).collect();
+    let mut answers: FuturesUnordered<_> = peers.map(|peer| ask(core, peer, &request)).collect();
     while answers.next().await.is_some_and(|answer| answer.is_none()) {}
 }
 
 /// Passes this node's `SCRIPT FLUSH` on. If `needs_all`, it fails unless every node confirms it.
 /// A node that does not will learn of the flush when it is back.
 pub(crate) async fn complete_flush(core: &Core, needs_all: bool) -> Result<()> {
-    let request = Request::Flush(core.scripts.flushed_us()).wrap();
+    let request = FlushScripts { time_us: core.scripts.flushed_us() };
     if needs_all {
-        return change_all::<()>(core, &request).await.map(drop);
+        return change_all(core, &request).await.map(drop);
     }
 
-    let peers = running_peers(core).into_iter();
-    join_all(peers.map(|peer| ask::<()>(core, peer, &request, ANSWER_MAX))).await;
+    ask_all(core, &request).await;
     Ok(())
 }
 
@@ -259,7 +248,7 @@ fn stop_running(core: &Core) -> bool {
 /// `SCRIPT KILL` and `FUNCTION KILL` on all nodes.
 pub(crate) async fn kill(core: &Core) -> Result<()> {
     let has_stopped = stop_running(core);
-    let others = change_all::<bool>(core, &Request::Kill.wrap()).await?;
+    let others = change_all(core, &KillScripts {}).await?;
 
     if has_stopped || others.contains(&true) {
         return Ok(());
@@ -296,8 +285,8 @@ pub(crate) async fn function_stats(context: &Context<'_>, reply: &mut Reply<'_>)
     let is_resp3 = reply.protocol() == Protocol::Resp3;
     let own = report(context.core, database.clone(), is_resp3).await.map_err(coded_error)?;
 
-    let request = Request::FunctionStats { database, is_resp3 }.wrap();
-    let others = read_all::<Report>(context.core, &request).await;
+    let request = FunctionStats { database, is_resp3 };
+    let others = read_all(context.core, &request).await;
     reply.raw(&others.into_iter().fold(own, Report::max).reply);
     Ok(())
 }

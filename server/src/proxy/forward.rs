@@ -34,7 +34,7 @@ use super::lane::{End, LEAVING, Lane, Opening, Stamp, WITHDRAWN};
 use super::merge::{Merger, Shape};
 use super::plan::{Plan, Scope};
 use super::resp::{encode, encode_error, for_each_request};
-use super::tunnel::Tunnels;
+use super::tunnel::{Tunnel, Tunnels};
 use crate::core::client::Client;
 use crate::core::memory::MemoryShare;
 use crate::core::routing::{CROSS_SLOT, Division, Miss, Routing, UNKNOWN};
@@ -111,7 +111,7 @@ impl Cluster {
             let (pipe, other_end) = (self.open_lane)(core, opening)?;
             return Some(Lane::new(node, pipe, Some(other_end)));
         }
-        Some(Lane::new(node, self.tunnels.open(core, node, opening)?, None))
+        Some(Lane::new(node, Tunnel::open(core, node, opening)?, None))
     }
 
     /// Returns the group of a slot. `left` is a group that has said that it does not have the slot.

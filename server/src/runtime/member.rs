@@ -54,6 +54,7 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
         server.follow_cluster_settings();
     }
 
+    server.streams.attach(&node);
     crate::backup::serve(&server.backups, &node);
     let config = server.config().clone();
     if server.needs_password() && !config.authenticates_peers() {
@@ -89,6 +90,7 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     crate::clients::state::feeds::serve(&server.core, &node);
     server.message_feeds.serve(&server.core, &node);
     crate::core::routing::peers::attach(&server.core, &node);
+    crate::core::routing::subscriptions::attach(&server.core, &node);
     server.tunnels.attach(&server.core, &node);
     crate::fanout::attach(&server.backups, &node);
     crate::sentinel::attach(&server.core, &node);

@@ -24,10 +24,11 @@ mod events;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use strandline_node::{AdminCommand, GroupId, Node, NodeId, service};
+use strandline_node::{AdminCommand, GroupId, Node, NodeId};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Health, Liveness, NodeEntry};
 
 use crate::core::Core;
+use crate::peers::{call, requests, serve_async};
 
 pub(crate) use commands::{COMMANDS_OF_THE_PORT, info, role, sentinel, shows_section};
 
@@ -131,18 +132,17 @@ fn leader_of(node: &Node, liveness: &Liveness, group: GroupId) -> (Option<NodeId
     (leader.filter(|leader| liveness.health(*leader) == Health::Up), term)
 }
 
+requests! {
+    /// Makes the leader of a group start a transfer.
+    struct StepDown { group: u64 } -> ();
+}
+
 /// Starts publishing Sentinel's events, and accepts requests for a failover from other nodes.
 pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
     node.spawn(events::publish(Arc::downgrade(core)));
-    let core = Arc::downgrade(core);
-    node.serve(service::FAILOVER, move |_, bytes: Vec<u8>| {
-        let id = bytes.try_into().ok().map(|id| GroupId(u64::from_le_bytes(id)));
-        let store = core.upgrade().zip(id).and_then(|(core, id)| core.store(id));
-        async move {
-            let store = store.ok_or("this node has no replica of the group")?;
-            let started = store.group().admin(AdminCommand::StepDown).await;
-            started.map(|()| Vec::new()).map_err(|refusal| refusal.to_string())
-        }
+    serve_async(node, core, |core, _, StepDown { group }| async move {
+        let store = core.store(GroupId(group)).ok_or("this node has no replica of the group")?;
+        store.group().admin(AdminCommand::StepDown).await.map_err(|refusal| refusal.to_string())
     });
 }
 
@@ -153,6 +153,6 @@ pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
 /// The text of the error reply.
 async fn fail_over(core: &Core, group: GroupId, leader: NodeId) -> Result<(), String> {
     let node = core.node().expect("only a cluster node knows a leader");
-    let started = node.request(leader, service::FAILOVER, group.0.to_le_bytes().to_vec()).await;
-    started.map(drop).map_err(|error| format!("NOGOODSLAVE the leader cannot hand over: {error}"))
+    let started = call(node, leader, &StepDown { group: group.0 }).await;
+    started.map_err(|error| format!("NOGOODSLAVE the leader cannot hand over: {error}"))
 }

@@ -63,7 +63,7 @@ pub fn check_channel(name: &[u8]) -> Result<(), CommandError> {
     refuse(format!("ERR a channel name is over the limit of {CHANNEL_LEN_MAX} bytes"))
 }
 
-/// Returns the most bytes that a name and its count take when [`Counts`] are sent to another node.
+/// Returns the bytes of a name and its count in the [`Counts`] that the other nodes keep.
 pub fn listed_len(name: &[u8]) -> usize {
     name.len() + 8
 }
@@ -251,7 +251,10 @@ struct Registry {
 }
 
 /// Is called after each change of the subscriptions.
-struct Observer(Box<dyn Fn() + Send + Sync>);
+struct Observer(Box<Observe>);
+
+/// Takes a name, and the number of its subscribers.
+type Observe = dyn Fn(Topic, &[u8], usize) + Send + Sync;
 
 impl std::fmt::Debug for Observer {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -512,14 +515,15 @@ impl Broker {
         registry.replica_queue_len_max = Some(replica_len_max.min(QUEUE_LEN_MAX));
     }
 
-    /// Calls `observer` after each change of the subscriptions. Only the first observer is kept.
-    pub fn on_change(&self, observer: impl Fn() + Send + Sync + 'static) {
+    /// Calls `observer` with the new number of subscribers of a name, in the order of the changes.
+    /// It must not use the broker. Only the first observer is kept.
+    pub fn on_change(&self, observer: impl Fn(Topic, &[u8], usize) + Send + Sync + 'static) {
         self.observer.get_or_init(|| Observer(Box::new(observer)));
     }
 
-    fn report_change(&self) {
-        if let Some(observer) = self.observer.get() {
-            (observer.0)();
+    fn report_change(&self, topic: Topic, name: &[u8], count: usize) {
+        if let Some(Observer(observe)) = self.observer.get() {
+            observe(topic, name, count);
         }
     }
 
@@ -531,13 +535,22 @@ impl Broker {
         })
     }
 
-    /// Records the [`counts`](Self::counts) of another node, or forgets them.
-    pub fn set_remote(&self, node: u64, counts: Option<Counts>) {
+    /// Records the number of subscribers of a name on another node. Returns whether that node has
+    /// any subscription left.
+    pub fn set_remote(&self, node: u64, topic: Topic, name: Vec<u8>, count: usize) -> bool {
         let mut remote = lock(&self.remote);
-        match counts {
-            Some(counts) => remote.insert(node, counts),
-            None => remote.remove(&node),
-        };
+        let counts = remote.entry(node).or_default();
+        if count == 0 {
+            counts[topic as usize].remove(&name);
+        } else {
+            counts[topic as usize].insert(name, count);
+        }
+        !counts.iter().all(BTreeMap::is_empty)
+    }
+
+    /// Forgets the subscriptions of another node.
+    pub fn forget_remote(&self, node: u64) {
+        lock(&self.remote).remove(&node);
     }
 
     /// Like [`subscribers`](Self::subscribers), for the other nodes.
@@ -893,7 +906,7 @@ impl Subscriber {
                 *patterns_cost += if topic == Topic::Pattern { patterns::cost_of(name) } else { 0 };
             }
             recipients.insert(self.id, (self.queue.clone(), self.supply));
-            self.broker.report_change();
+            self.broker.report_change(topic, name, recipients.len());
         }
     }
 
@@ -907,13 +920,13 @@ impl Subscriber {
         let names = &mut topics[topic as usize];
         if let Some(recipients) = names.get_mut(name) {
             recipients.remove(&self.id);
+            self.broker.report_change(topic, name, recipients.len());
             if recipients.is_empty() {
                 names.remove(name);
                 *names_len -= listed_len(name);
                 *patterns_cost -= if topic == Topic::Pattern { patterns::cost_of(name) } else { 0 };
             }
         }
-        self.broker.report_change();
     }
 
     /// Starts or stops receiving the lines of `MONITOR`.

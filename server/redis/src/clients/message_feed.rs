@@ -14,12 +14,12 @@ use super::events::{Event, EventClass, Events};
 use super::{Message, NotifyFlags, Topic, lock};
 use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
 
-/// A feed ends if it holds more bytes than this. They fit into one response.
+/// A feed ends if it holds more bytes than this. They fit into one message.
 const QUEUE_LEN_MAX: usize = 80 << 20;
 /// The memory that a queued batch takes in addition to its bytes.
 const OVERHEAD: usize = 64;
-/// A response takes no further batch once it has this many bytes.
-const RESPONSE_LEN: usize = 1 << 20;
+/// A message takes no further batch once it has this many bytes.
+const MESSAGE_LEN: usize = 1 << 20;
 
 // The tags of notices.
 const EVENT: u8 = 0;
@@ -210,7 +210,7 @@ impl FeedQueue {
 
         let queue = lock(&self.0);
         let mut batches = queue.batches.iter();
-        !queue.has_ended && queue.len <= RESPONSE_LEN && batches.all(|batch| is_clear(batch))
+        !queue.has_ended && queue.len <= MESSAGE_LEN && batches.all(|batch| is_clear(batch))
     }
 
     /// Is ready when a batch is queued or the feed has ended.
@@ -233,7 +233,7 @@ impl FeedQueue {
 
         let mut last = count;
         for batch in &queue.batches {
-            if out.len() >= RESPONSE_LEN {
+            if out.len() >= MESSAGE_LEN {
                 break;
             }
             out.extend_from_slice(batch);

@@ -11,13 +11,14 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use strandline_node::{GroupId, Node, service};
+use strandline_node::{GroupId, Node};
 use strandline_redis::clients::Window;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use super::{Request, until_suspected};
+use super::{AwaitFollowers, Drain};
 use crate::core::{Core, Store};
+use crate::peers::{call, call_behind, until_suspected};
 
 /// How long a probe is waited for. It is within the limit of the request that has caused it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -57,9 +58,10 @@ impl Backpressure {
     pub(crate) async fn wait_for_leader(&self, core: &Core, store: &Store) {
         let _turn = self.asking.acquire().await.expect("it is never closed");
         if let Some((node, leader)) = core.node().zip(store.group().status().leader) {
-            let request = Request::Drain { group: store.id().0 };
+            let request = Drain { group: store.id().0 };
             tokio::select! {
-                answer = request.send(node, leader) => if answer.is_ok() { return },
+                biased;
+                answer = call(node, leader, &request) => if answer.is_ok() { return },
                 () = until_suspected(node, leader) => {}
             }
         }
@@ -92,10 +94,10 @@ async fn probe(node: &Node, group: Option<GroupId>) {
     let paths = replicas.map(|replica| (replica.node(), group)).chain(all);
 
     let probes = paths.map(|(peer, group)| async move {
-        let request = Request::Probe { group: group.map(|group| group.0) };
+        let request = AwaitFollowers { group: group.map(|group| group.0) };
         let answered = async {
-            let Some(group) = group else { return request.send(node, peer).await };
-            node.request_behind(group, peer, service::MESSAGE_FEEDS, request.encode()).await
+            let Some(group) = group else { return call(node, peer, &request).await };
+            call_behind(node, group, peer, &request).await
         };
         tokio::select! {
             biased;

@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use strandline_node::platform::clock::{Instant, Randomness};
+use strandline_node::platform::clock::Instant;
 use strandline_node::platform::task;
-use strandline_node::{GroupId, Node, NodeId, RequestError};
+use strandline_node::{GroupId, Node, NodeId};
 use strandline_redis::clients::{Broker, Notice, NotifyFlags, Topic, may_get_events};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::Args;
@@ -22,17 +22,18 @@ use strandline_replication::cluster::{Database, SlotSet};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::source::{Polled, Sources};
+use super::source::{self, Sources, Update};
 use super::successor::{self, Successor};
-use super::{MessageFeeds, Request, until_suspected};
+use super::{FeedEnd, MessageFeeds};
 use crate::core::Core;
+use crate::peers::{Stream, call, while_up};
 use crate::sync::lock;
 
-/// The pause before a feed is opened or polled again after a failure.
+/// The pause before a feed is opened again after a failure.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The interval at which a database without changes is checked for having lost its subscribers.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A feed fails if its node has not answered for this long, and is suspected or unreachable.
+/// A feed fails if its node has been silent for this long, and is suspected.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// A feed fails if its replica is not current for this long although another node leads the group,
 /// or if it has waited this long for the source of a move.
@@ -129,12 +130,6 @@ impl Followed {
             |feeds| feeds.open.borrow().contains_key(&group),
         )
     }
-
-    /// Returns whether the feed with this token is open.
-    pub(super) fn has(&self, token: u64) -> bool {
-        let all: Vec<_> = lock(&self.0).values().filter_map(Weak::upgrade).collect();
-        all.iter().any(|feeds| feeds.open.borrow().values().any(|feed| feed.token == token))
-    }
 }
 
 /// The feeds of one database.
@@ -226,12 +221,13 @@ impl Feeds {
         let applied_of = |open: &BTreeMap<GroupId, Progress>| {
             open.get(&group).filter(|feed| feed.token == token).map(|feed| feed.applied)
         };
+        let request = FeedEnd { token };
         let end = tokio::select! {
-            end = Request::End { token }.send(node, source) => end.ok()?,
+            biased;
+            end = call(node, source, &request) => end.ok()?,
             _ = open.wait_for(|open| applied_of(open).is_none()) => return None,
         };
 
-        let end = u64::from_le_bytes(end.try_into().ok()?);
         let reached = open.wait_for(|open| applied_of(open).is_none_or(|applied| applied >= end));
         applied_of(&*reached.await.ok()?).map(drop)
     }
@@ -342,7 +338,8 @@ impl Follower {
 
     /// Opens a feed, and delivers it and its successors until one fails. It never returns `Some`.
     async fn follow(&mut self, source: NodeId) -> Option<()> {
-        let token = Randomness::new().draw();
+        let opening = source::open(&self.core, self.group, source);
+        let (mut stream, token) = while_up(&self.node, source, SILENCE_MAX, opening).await?;
         let mut progress = Progress { source, token, applied: 0, sealed: 0 };
         loop {
             let next = OnceLock::new();
@@ -351,9 +348,10 @@ impl Follower {
                 successor::prepare(core, self.node.clone(), self.group, progress.source, &next);
             progress = tokio::select! {
                 biased;
-                continued = self.follow_to_mark(progress, &next) => continued?,
+                continued = self.follow_to_mark(&stream, progress, &next) => continued?,
                 never = preparing => match never {},
             };
+            stream = next.into_inner().expect("the mark was that of the successor").stream;
             self.abandon_mark();
         }
     }
@@ -368,6 +366,7 @@ impl Follower {
     /// Delivers a feed up to the mark of the `next` one, and returns where that one begins.
     async fn follow_to_mark(
         &mut self,
+        stream: &Stream,
         mut progress: Progress,
         next: &OnceLock<Successor>,
     ) -> Option<Progress> {
@@ -376,8 +375,8 @@ impl Follower {
         let mut is_repeating = progress.applied > 0;
         let mut last_current = Instant::now();
         loop {
-            let response = self.poll(progress).await?;
-            let Polled { is_current, end, batches } = Polled::decode(&response)?;
+            let message = while_up(&self.node, source, SILENCE_MAX, stream.receive()).await?;
+            let Update { is_current, end, batches } = Update::decode(&message)?;
             let notices = Notice::decode(batches)?;
 
             let leader = self.core.upgrade()?.routing().leader(self.group);
@@ -399,11 +398,16 @@ impl Follower {
                 new = mark.map_or(&[], |at| &notices[at + 1..]);
             }
 
-            if let Some(&Successor { source, token, skipped }) = next.get()
+            if let Some(&Successor { ref stream, token, skipped }) = next.get()
                 && let Some(at) = position_of_mark(new, token)
             {
                 self.deliver(&new[..at], &mut progress).await?;
-                return Some(Progress { source, token, applied: skipped, ..progress });
+                return Some(Progress {
+                    source: stream.peer(),
+                    token,
+                    applied: skipped,
+                    ..progress
+                });
             }
 
             self.deliver(new, &mut progress).await?;
@@ -426,31 +430,6 @@ impl Follower {
             self.slots = open.clone();
         }
         self.cut_off();
-    }
-
-    /// Polls for the next batches. A lost response is asked for again.
-    async fn poll(&self, Progress { source, token, applied, .. }: Progress) -> Option<Vec<u8>> {
-        let request = Request::Poll { group: self.group.0, token, applied };
-        let began = Instant::now();
-        let polling = async {
-            loop {
-                match request.send(&self.node, source).await {
-                    Ok(response) => return Some(response),
-                    Err(RequestError::Failed(_)) => return None,
-                    Err(_) if applied == 0 || began.elapsed() > SILENCE_MAX => return None,
-                    Err(_) => sleep(RETRY_PAUSE).await,
-                }
-            }
-        };
-        let silence = async {
-            sleep(SILENCE_MAX).await;
-            until_suspected(&self.node, source).await;
-        };
-        tokio::select! {
-            biased;
-            response = polling => response,
-            () = silence => None,
-        }
     }
 
     async fn deliver(&mut self, notices: &[Notice<'_>], progress: &mut Progress) -> Option<()> {

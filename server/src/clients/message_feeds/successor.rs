@@ -24,17 +24,18 @@ use strandline_redis::request::{self, Envelope};
 use strandline_replication::cluster::GroupPlan;
 use tokio::time::{sleep, timeout};
 
-use super::source::{AGE_MAX, Polled};
-use super::{Request, until_suspected};
+use super::LogMark;
+use super::source::{self, AGE_MAX, Update};
 use crate::core::{Core, Store};
+use crate::peers::{Stream, call, until_suspected};
 
 /// The pause before the replicas or the group are asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An open feed whose first batches are not needed, because they precede its mark.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct Successor {
-    pub(super) source: NodeId,
+    pub(super) stream: Stream,
     pub(super) token: u64,
     /// The number of those batches.
     pub(super) skipped: u64,
@@ -96,7 +97,7 @@ pub(super) async fn prepare(
         let plan = map.as_ref().and_then(|map| map.groups.get(&group));
         let found = core.upgrade().zip(plan);
         let nodes = found.map(|(core, plan)| candidates(&core, node.id(), plan, (group, source)));
-        if let Some(opened) = open(&node, group, nodes.unwrap_or_default()).await {
+        if let Some(opened) = open(&core, &node, group, nodes.unwrap_or_default()).await {
             break opened;
         }
 
@@ -107,11 +108,13 @@ pub(super) async fn prepare(
     if let Some(core) = core.upgrade().filter(|_| source == node.id()) {
         take_subscribers(&core, group);
     }
+
+    let mark = LogMark { group: group.0, token: opened.token };
+    let source = opened.stream.peer();
     successor.set(opened).expect("a feed has one successor");
 
     // A second mark does no harm, because only the first one counts in both feeds.
-    let mark = Request::Mark { group: group.0, token: opened.token };
-    while mark.send(&node, opened.source).await.is_err() {
+    while call(&node, source, &mark).await != Ok(true) {
         sleep(RETRY_PAUSE).await;
     }
     std::future::pending().await
@@ -119,18 +122,25 @@ pub(super) async fn prepare(
 
 /// Opens a feed on the first of `candidates` that is current. One that is behind may still need a
 /// snapshot, which ends its feeds.
-async fn open(node: &Node, group: GroupId, candidates: Vec<NodeId>) -> Option<Successor> {
+async fn open(
+    core: &Weak<Core>,
+    node: &Node,
+    group: GroupId,
+    candidates: Vec<NodeId>,
+) -> Option<Successor> {
     for source in candidates {
-        let token = Randomness::new().draw();
-        let response = tokio::select! {
-            biased;
-            () = until_suspected(node, source) => continue,
-            response = Request::Poll { group: group.0, token, applied: 0 }.send(node, source) => {
-                response.unwrap_or_default()
-            }
+        let opening = async {
+            let (stream, token) = source::open(core, group, source).await?;
+            let Update { is_current, end, .. } = Update::decode(&stream.receive().await?)?;
+            is_current.then_some(Successor { stream, token, skipped: end })
         };
-        if let Some(Polled { is_current: true, end, .. }) = Polled::decode(&response) {
-            return Some(Successor { source, token, skipped: end });
+        let opened = tokio::select! {
+            biased;
+            () = until_suspected(node, source) => None,
+            opened = opening => opened,
+        };
+        if opened.is_some() {
+            return opened;
         }
     }
     None

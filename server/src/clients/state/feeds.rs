@@ -1,12 +1,11 @@
 //! Brings the changes of other nodes' groups to this node's tracking clients.
 //!
 //! A replica invalidates keys when it installs a change. The proxy also serves groups that have no
-//! replica on its node. While it has tracking clients, it polls the leader of each such group, which
-//! keeps a [`Relay`] for it and answers as soon as that has a notice.
+//! replica on its node. While it has tracking clients, it opens a stream to the leader of each such
+//! group, which keeps a [`Relay`] for it.
 //!
-//! A feed is named by a random token and starts by invalidating everything. After any failure the
-//! node invalidates everything too, and takes a new token. A lost response therefore needs no
-//! sequence numbers. See `docs/format/peer-protocol.md` for the encoding.
+//! Such a feed starts by invalidating everything. When it ends, the node invalidates everything
+//! too, and opens another. See `docs/format/peer-protocol.md` for the encoding.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -14,25 +13,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use strandline_node::platform::clock::{Instant, Randomness};
+use serde::{Deserialize, Serialize};
+use strandline_node::platform::clock::Instant;
 use strandline_node::platform::task;
-use strandline_node::{GroupId, Node, service};
+use strandline_node::{GroupId, Node};
 use strandline_redis::clients::{Broker, Relay};
-use strandline_redis::executor::machine::Shared;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::core::Core;
+use crate::peers::{Purpose, Service, Stream};
 use crate::sync::lock;
 
-/// A poll is answered after this long even if nothing has changed.
-const POLL_WAIT: Duration = Duration::from_millis(500);
-/// A poll without an answer has failed after this long. That bounds the age of a cached value.
-const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The source ends a feed that has not been polled for this long.
-const IDLE_MAX: Duration = Duration::from_secs(5);
+/// A message is sent after this long even if nothing has changed.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// A feed without a message has failed after this long. That bounds the age of a cached value.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The interval at which the set of groups is checked, and a failed feed is opened again.
 const PERIOD: Duration = Duration::from_millis(100);
+
+/// Each message has the notices of a [`Relay`] of this group.
+#[derive(Serialize, Deserialize)]
+struct TrackingFeed {
+    group: u64,
+}
+
+impl Purpose for TrackingFeed {
+    const SERVICE: Service = Service::TrackingFeed;
+}
 
 /// The feeds of each database that has tracking clients on this node.
 #[derive(Debug, Default)]
@@ -72,7 +80,7 @@ pub(crate) fn subscribe(
 /// Waits until the feeds have been opened, or until it is clear that this takes long.
 pub(crate) async fn wait_until_open(feeds: &Feeds) {
     let began = Instant::now();
-    while !feeds.are_open.load(Ordering::Acquire) && began.elapsed() < POLL_TIMEOUT {
+    while !feeds.are_open.load(Ordering::Acquire) && began.elapsed() < SILENCE_MAX {
         sleep(Duration::from_millis(1)).await;
     }
 }
@@ -124,63 +132,41 @@ async fn supervise(weak: Weak<Core>, feeds: Weak<Feeds>) {
 }
 
 async fn follow(weak: Weak<Core>, group: GroupId, broker: Arc<Broker>, is_open: Arc<AtomicBool>) {
-    let source = |core: Arc<Core>| Some((core.node()?.clone(), core.routing().leader(group)));
-    while let Some((node, leader)) = weak.upgrade().and_then(source) {
-        let request = [group.0, Randomness::new().draw()].map(u64::to_le_bytes).concat();
-        // A leader that is replaced remains a replica, and so remains a good source.
-        while let Some(leader) = leader
-            && let poll = node.request(leader, service::INVALIDATIONS, request.clone())
-            && let Ok(Ok(response)) = timeout(POLL_TIMEOUT, poll).await
-        {
-            Relay::apply(&response, broker.tracking());
-            is_open.store(true, Ordering::Release);
+    while weak.strong_count() > 0 {
+        if let Some(stream) = open(&weak, group).await {
+            while let Ok(Some(notices)) = timeout(SILENCE_MAX, stream.receive()).await {
+                Relay::apply(&notices, broker.tracking());
+                is_open.store(true, Ordering::Release);
+            }
         }
+
         broker.tracking().flush();
-        drop(node);
         sleep(PERIOD).await;
     }
 }
 
-/// A feed at its source.
-struct Outlet {
-    redis: Arc<Shared>,
-    relay: Arc<Relay>,
-    polled: Instant,
+/// Opens a feed at the leader. One that is replaced remains a replica, and so a good source.
+async fn open(core: &Weak<Core>, group: GroupId) -> Option<Stream> {
+    let core = core.upgrade()?;
+    let leader = core.routing().leader(group)?;
+    let opening = core.streams.open(core.node()?, leader, TrackingFeed { group: group.0 });
+    timeout(SILENCE_MAX, opening).await.ok()?
 }
 
-/// Starts to answer the polls of other nodes.
+/// Starts to accept the feeds of other nodes.
 pub(crate) fn serve(core: &Arc<Core>, node: &Node) {
-    let core = Arc::downgrade(core);
-    let outlets = Arc::new(Mutex::new(BTreeMap::new()));
-    let all = outlets.clone();
-    node.serve(service::INVALIDATIONS, move |_, request| {
-        let relay = core.upgrade().and_then(|core| open(&core, &mut lock(&all), &request));
-        async move {
-            let relay = relay.ok_or("this node has no data of the group")?;
-            let _ = timeout(POLL_WAIT, poll_fn(|context| relay.poll_ready(context))).await;
-            Ok(relay.take())
-        }
-    });
-    node.spawn(async move {
-        loop {
-            sleep(IDLE_MAX).await;
-            lock(&outlets).retain(|_, outlet| outlet.polled.elapsed() < IDLE_MAX);
-        }
-    });
-}
+    core.streams.accept(node, core, |core, stream, TrackingFeed { group }| {
+        let store = core.store(GroupId(group)).filter(|store| store.has_data())?;
+        let relay = store.redis().relays.open();
+        let store = Arc::downgrade(&store);
 
-/// Returns the relay of the feed that a poll names, and opens that feed if it is new.
-fn open(core: &Core, outlets: &mut BTreeMap<u64, Outlet>, poll: &[u8]) -> Option<Arc<Relay>> {
-    let ([group, token], []) = poll.as_chunks::<8>() else { return None };
-    let group = GroupId(u64::from_le_bytes(*group));
-    let token = u64::from_le_bytes(*token);
-    let redis = core.store(group).filter(|store| store.has_data())?.redis().clone();
-    if outlets.get(&token).is_some_and(|outlet| !Arc::ptr_eq(&outlet.redis, &redis)) {
-        outlets.remove(&token);
-    }
-
-    let new = || Outlet { relay: redis.relays.open(), redis, polled: Instant::now() };
-    let outlet = outlets.entry(token).or_insert_with(new);
-    outlet.polled = Instant::now();
-    Some(outlet.relay.clone())
+        Some(async move {
+            while store.upgrade().is_some_and(|one| one.has_data() && !one.group().is_closed()) {
+                let ready = poll_fn(|context| relay.poll_ready(context));
+                let _ = timeout(HEARTBEAT_INTERVAL, ready).await;
+                stream.send(relay.take()).await?;
+            }
+            Some(())
+        })
+    });
 }

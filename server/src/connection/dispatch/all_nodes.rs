@@ -11,7 +11,7 @@ use crate::clients::{Context, Next, Result, error};
 use crate::connection::Server;
 use crate::core::routing::peers;
 use crate::core::{CommandId, Core};
-use crate::fanout::logs::{self, Request};
+use crate::fanout::logs::{self, Log};
 use crate::fanout::scope::{Scope, scope_of};
 use crate::fanout::{clients, monitors, saving, scripts};
 
@@ -62,11 +62,11 @@ pub(crate) async fn execute_on_all_nodes(
 
         ("config", b"resetstat", 2) => {
             execute_here(server, id, context, args, reply)?;
-            logs::reset_others(core, Request::ResetStatistics).await?;
+            logs::reset_others(core, Log::Statistics).await?;
         }
         ("slowlog", b"reset", 2) => {
             execute_here(server, id, context, args, reply)?;
-            logs::reset_others(core, Request::ResetSlowCommands).await?;
+            logs::reset_others(core, Log::SlowCommands).await?;
         }
         ("slowlog", ..) => server::use_slow_log(&mut logs::slow_commands(core).await, args, reply)?,
         ("latency", b"reset", _) => {
@@ -75,12 +75,12 @@ pub(crate) async fn execute_on_all_nodes(
 
             core.stats.spikes().retain(|event, _| !events.contains(event));
             reply.count(events.len());
-            logs::reset_others(core, Request::ResetSpikes(events)).await?;
+            logs::reset_others(core, Log::Spikes(events)).await?;
         }
         ("latency", ..) => server::show_latencies(&logs::latencies(core).await, args, reply)?,
         ("acl", _, 3) if args.is(2, "reset") => {
             execute_here(server, id, context, args, reply)?;
-            logs::reset_others(core, Request::ResetDenials).await?;
+            logs::reset_others(core, Log::Denials).await?;
         }
         ("acl", _, 2 | 3) => acl::log(&mut logs::denials(core).await, args, reply)?,
 

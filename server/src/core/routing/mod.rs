@@ -22,6 +22,7 @@ use strandline_redis::error::{DISK_FULL, THROTTLED};
 mod division;
 pub(crate) mod peers;
 mod route;
+pub(crate) mod subscriptions;
 mod table;
 
 pub use division::{Division, Slots};

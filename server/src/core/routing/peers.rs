@@ -1,81 +1,51 @@
-//! Tracks the clients of the other nodes, so that a cluster can look like one
-//! server.
+//! Asks the other nodes about their clients, so that a cluster can look like one server.
 //!
-//! Each node follows every other one with a long poll, which is answered as soon as the peer's
-//! subscriptions have changed. The answer also has the peer's client ports. `PUBLISH` and `PUBSUB`
-//! therefore count all subscribers without a round trip, and redirections name the right port.
 //! The lists of clients and the figures of `INFO` are fetched when a command needs them, and
-//! `CLIENT PAUSE` is passed on.
+//! `CLIENT PAUSE` is passed on. The client ports, which redirections need, arrive with the
+//! [subscriptions](super::subscriptions).
 //!
 //! Nothing here is durable or decides where data is. See `docs/format/peer-protocol.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline_node::{GroupHandle, GroupId, Index, Node, NodeId, service};
-use strandline_redis::clients::{Broker, Counts};
+use strandline_node::{GroupHandle, GroupId, Index, Node, NodeId};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_replication::cluster::{ClusterMap, Health};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::config::split_address;
 use crate::core::Core;
 use crate::core::stats::figures::{self, Figures};
+use crate::peers::{ANSWER_MAX, Answers, Request, call, call_within, requests, serve, serve_async};
 use crate::sync::lock;
-
-/// A long poll is answered after this time at the latest, well within the limit of a request.
-const POLL_MAX: Duration = Duration::from_secs(5);
-/// The pause before a peer that has not answered is asked again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A node pauses this long for each name that it has received, which bounds the cost of following
-/// a peer whose many subscriptions keep changing.
-const PAUSE_PER_NAME: Duration = Duration::from_micros(20);
-/// How long a command waits for the other nodes. A frozen node is suspected by then.
-pub(crate) const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 /// The ports on which a node listens for clients. A port that it does not have is 0.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-struct Ports {
+pub(super) struct Ports {
     plain: u16,
     tls: u16,
 }
 
-/// The process of a node, and the number of changes to its subscriptions.
-type Version = (String, u64);
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Request {
-    /// Asks for an [`Update`] once it differs from `known`.
-    Follow { known: Version },
+requests! {
     /// Asks for the lines of `CLIENT LIST`, each with whether the client is a subscriber.
-    Clients,
-    /// Asks for the [`KeyCounts`] of each group of this database that the node leads, and for the
-    /// node's [`Figures`].
-    Totals(String),
-    /// Pauses writes for this many milliseconds, or ends the pause. Asks for the groups that the
-    /// node leads, once their earlier writes are complete.
-    Pause(u64),
-    /// Asks for the commit index of this group, if the node leads it.
-    Committed(u64),
-    /// Asks whether the client with this id is still connected.
-    HasClient(u64),
-    /// Asks for the [`Names`] of those of these clients that are still connected.
-    Names(BTreeSet<u64>),
-    /// Asks for the disk space that moves may use beyond this many bytes, if there is any.
-    Room(u64),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Update {
-    version: Version,
-    ports: Ports,
-    /// The subscriptions in each database, unless they have not changed.
-    subscriptions: Option<BTreeMap<String, Counts>>,
+    struct ListClients {} -> Vec<(String, bool)>;
+    /// Asks for the keys of each group of a database that the node leads, and for its figures.
+    struct Totals { database: String } -> (Vec<(u64, KeyCounts)>, Figures);
+    /// Pauses writes, or with 0 ends the pause. Asks for the groups that the node leads, once their
+    /// earlier writes are complete.
+    struct PauseWrites { timeout_ms: u64 } -> Vec<u64>;
+    /// Asks for the commit index of a group, if the node leads it.
+    struct Committed { group: u64 } -> Option<u64>;
+    /// Asks whether a client is still connected.
+    struct HasClient { id: u64 } -> bool;
+    /// Asks about those of these clients that are still connected.
+    struct ClientNames { ids: BTreeSet<u64> } -> Names;
+    /// Asks for the disk space that moves may use beyond `need` bytes, if there is any.
+    struct Room { need: u64 } -> Option<u64>;
 }
 
 /// The addresses and the names of clients, by their ids.
@@ -88,17 +58,13 @@ pub(crate) type KeyCounts = Vec<(u64, u64)>;
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     ports: Mutex<BTreeMap<NodeId, Ports>>,
-    /// Counts the changes to the subscriptions of this node's clients.
-    changes: watch::Sender<u64>,
     /// Changes when the slow log gets a command that another node has forwarded.
     unnamed: watch::Sender<()>,
 }
 
 impl Peers {
-    /// Tells the other nodes about the subscriptions in `broker` from now on.
-    pub(crate) fn watch(&self, broker: &Broker) {
-        let changes = self.changes.clone();
-        broker.on_change(move || changes.send_modify(|count| *count += 1));
+    pub(super) fn set_ports(&self, node: NodeId, ports: Ports) {
+        lock(&self.ports).insert(node, ports);
     }
 
     /// Starts to ask the other nodes who has sent the new commands in the slow log. A forwarded
@@ -136,78 +102,48 @@ impl Peers {
     }
 }
 
-fn own_ports(core: &Core) -> Ports {
+pub(super) fn own_ports(core: &Core) -> Ports {
     let config = core.config();
     Ports { plain: config.port, tls: config.tls_port }
 }
 
-/// Starts to answer the other nodes, and to follow them.
+/// Starts to answer the other nodes.
 pub(crate) fn attach(core: &Arc<Core>, node: &Node) {
-    lock(&core.peers.ports).insert(node.id(), own_ports(core));
-
-    let weak = Arc::downgrade(core);
-    node.serve(service::CLIENTS, move |_, request| answer(weak.clone(), request));
-    node.spawn(follow_all(Arc::downgrade(core), node.clone()));
+    core.peers.set_ports(node.id(), own_ports(core));
     node.spawn(complete_slow_log(Arc::downgrade(core), core.peers.unnamed.subscribe()));
-}
 
-async fn answer(core: Weak<Core>, request: Vec<u8>) -> Result<Vec<u8>, String> {
-    let upgrade = || core.upgrade().ok_or("the server has stopped");
-
-    let encoded = match postcard::from_bytes(&request).map_err(|error| error.to_string())? {
-        Request::Follow { known } => {
-            let mut changes = upgrade()?.peers.changes.subscribe();
-            if upgrade()?.run_id == known.0 {
-                let _ = timeout(POLL_MAX, changes.wait_for(|count| *count != known.1)).await;
-            }
-            postcard::to_stdvec(&update(&*upgrade()?, &known))
-        }
-        Request::Clients => {
-            let clients = upgrade()?.clients.all();
-            let lines = clients.iter().map(|client| {
-                let is_subscribed = client.activity().is_subscribed();
-                (client.line(None), is_subscribed)
-            });
-            postcard::to_stdvec(&lines.collect::<Vec<_>>())
-        }
-        Request::Totals(database) => {
-            let core = upgrade()?;
-            postcard::to_stdvec(&(led_keys(&core, &database), figures::all(&core)))
-        }
-        Request::HasClient(id) => postcard::to_stdvec(&upgrade()?.clients.sender(id).is_some()),
-        Request::Room(need) => postcard::to_stdvec(&upgrade()?.room_beyond(need)),
-        Request::Names(ids) => {
-            let core = upgrade()?;
-            let names = ids.into_iter().filter_map(|id| {
-                let client = core.clients.sender(id)?;
-                let name = client.identity().name.clone();
-                Some((id, (client.address.to_string(), name)))
-            });
-            postcard::to_stdvec(&names.collect::<Names>())
-        }
-        Request::Committed(group) => {
-            let led = upgrade()?.store(GroupId(group)).filter(|store| store.is_leader());
-            let status = led.and_then(|store| store.group().status().cluster);
-            postcard::to_stdvec(&status.map(|status| status.replica.committed.0))
-        }
-        Request::Pause(timeout_ms) => {
-            let core = upgrade()?;
-            core.pause.set(timeout_ms, false);
-            let led = if timeout_ms == 0 { Some(Vec::new()) } else { finish_writes(&core).await };
-            postcard::to_stdvec(&led.ok_or("the writes in progress have not finished")?)
-        }
-    };
-
-    encoded.map_err(|error| error.to_string())
-}
-
-fn update(core: &Core, known: &Version) -> Update {
-    // The version is read first, so that a change in between is sent again.
-    let version = (core.run_id.clone(), *core.peers.changes.borrow());
-    let subscriptions = (version != *known).then(|| {
-        core.brokers().into_iter().map(|(name, broker)| (name, broker.counts())).collect()
+    serve(node, core, |core, _, ListClients {}| {
+        let clients = core.clients.all();
+        let lines = clients.iter().map(|client| {
+            let is_subscribed = client.activity().is_subscribed();
+            (client.line(None), is_subscribed)
+        });
+        lines.collect()
     });
-    Update { version, ports: own_ports(core), subscriptions }
+    serve(node, core, |core, _, HasClient { id }| core.clients.sender(id).is_some());
+    serve(node, core, |core, _, ClientNames { ids }| {
+        let names = ids.into_iter().filter_map(|id| {
+            let client = core.clients.sender(id)?;
+            let name = client.identity().name.clone();
+            Some((id, (client.address.to_string(), name)))
+        });
+        names.collect()
+    });
+
+    serve(node, core, |core, _, Totals { database }| {
+        (led_keys(core, &database), figures::all(core))
+    });
+    serve(node, core, |core, _, Room { need }| core.room_beyond(need));
+    serve(node, core, |core, _, Committed { group }| {
+        let led = core.store(GroupId(group)).filter(|store| store.is_leader())?;
+        Some(led.group().status().cluster?.replica.committed.0)
+    });
+
+    serve_async(node, core, |core, _, PauseWrites { timeout_ms }| async move {
+        core.pause.set(timeout_ms, false);
+        let led = if timeout_ms == 0 { Some(Vec::new()) } else { finish_writes(&core).await };
+        Ok(led.ok_or("the writes in progress have not finished")?)
+    });
 }
 
 fn led_keys(core: &Core, database: &str) -> Vec<(u64, KeyCounts)> {
@@ -218,66 +154,6 @@ fn led_keys(core: &Core, database: &str) -> Vec<(u64, KeyCounts)> {
         (store.id().0, numbered.map(|one| (one.keys, one.expires)).collect())
     })
     .collect()
-}
-
-/// Follows each node from when it enters the map. Node ids are never used again.
-async fn follow_all(core: Weak<Core>, node: Node) {
-    let mut maps = node.watch_map();
-    let mut followed = BTreeSet::from([node.id()]);
-    loop {
-        let map = maps.borrow_and_update().clone();
-        for peer in map.iter().flat_map(|map| map.nodes.keys()) {
-            if followed.insert(*peer) {
-                node.spawn(follow(core.clone(), node.clone(), *peer));
-            }
-        }
-        if maps.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Keeps what this node knows about `peer` up to date, until the peer leaves the cluster.
-async fn follow(core: Weak<Core>, node: Node, peer: NodeId) {
-    let mut known = Version::default();
-    // A broker exists only while it is used, and must not forget the peer's subscriptions.
-    let mut brokers: Vec<Arc<Broker>> = Vec::new();
-
-    while node.map().is_some_and(|map| map.nodes.contains_key(&peer)) {
-        let request = Request::Follow { known: known.clone() };
-        let update = ask::<Update>(&node, peer, &request).await;
-        let Some(core) = core.upgrade() else { return };
-
-        let mut pause = Duration::ZERO;
-        let subscriptions = if let Some(update) = update {
-            lock(&core.peers.ports).insert(peer, update.ports);
-            known = update.version;
-            update.subscriptions
-        } else {
-            // No message reaches the subscribers of a node that cannot be reached.
-            known = Version::default();
-            pause = RETRY_PAUSE;
-            Some(BTreeMap::new())
-        };
-
-        if let Some(subscriptions) = subscriptions {
-            let mut current = Vec::new();
-            for (database, counts) in subscriptions {
-                let names: usize = counts.iter().map(BTreeMap::len).sum();
-                pause += PAUSE_PER_NAME * u32::try_from(names).unwrap_or(u32::MAX);
-                let broker = core.broker_of(&database);
-                broker.set_remote(peer.0, Some(counts));
-                current.push(broker);
-            }
-            brokers.retain(|old| !current.iter().any(|new| Arc::ptr_eq(old, new)));
-            brokers.iter().for_each(|old| old.set_remote(peer.0, None));
-            brokers = current;
-        }
-
-        drop(core);
-        sleep(pause).await;
-    }
-    brokers.iter().for_each(|broker| broker.set_remote(peer.0, None));
 }
 
 /// Adds the addresses and the names of the other nodes' clients to the slow log.
@@ -297,8 +173,7 @@ async fn complete_slow_log(core: Weak<Core>, mut unnamed: watch::Receiver<()>) {
 
         let node = core.node().expect("the task belongs to the node");
         let answers = wanted.into_iter().map(|(peer, ids)| async move {
-            let names = timeout(ANSWER_MAX, ask::<Names>(node, peer, &Request::Names(ids))).await;
-            Some((peer, names.ok()??))
+            Some((peer, call_within(node, peer, &ClientNames { ids }, ANSWER_MAX).await?))
         });
         let names: BTreeMap<_, _> = join_all(answers).await.into_iter().flatten().collect();
 
@@ -312,9 +187,9 @@ async fn complete_slow_log(core: Weak<Core>, mut unnamed: watch::Receiver<()>) {
     }
 }
 
-async fn ask<T: DeserializeOwned>(node: &Node, peer: NodeId, request: &Request) -> Option<T> {
-    let request = postcard::to_stdvec(request).expect("a request is plain data");
-    postcard::from_bytes(&node.request(peer, service::CLIENTS, request).await.ok()?).ok()
+/// Returns the response of a node, if it arrives in time for a command.
+pub(crate) async fn ask<R: Request>(core: &Core, peer: NodeId, request: &R) -> Option<R::Response> {
+    call_within(core.node()?, peer, request, ANSWER_MAX).await
 }
 
 /// Returns the other nodes that are up.
@@ -326,17 +201,13 @@ pub(crate) fn running_peers(core: &Core) -> Vec<NodeId> {
 }
 
 /// Asks the other nodes that are up, and returns the answers that arrive in time.
-async fn ask_all<T: DeserializeOwned>(core: &Core, request: &Request) -> Vec<(NodeId, T)> {
-    let Some(node) = core.node() else { return Vec::new() };
-    let answers = running_peers(core).into_iter().map(|peer| async move {
-        Some((peer, timeout(ANSWER_MAX, ask::<T>(node, peer, request)).await.ok()??))
-    });
-    join_all(answers).await.into_iter().flatten().collect()
+pub(crate) async fn ask_all<R: Request>(core: &Core, request: &R) -> Vec<(NodeId, R::Response)> {
+    Answers::gather(running_peers(core), |peer| ask(core, peer, request)).await.received
 }
 
 /// Asks a node whether one of its clients is still connected. Returns `None` without an answer.
 pub(crate) async fn has_client(core: &Core, peer: NodeId, id: u64) -> Option<bool> {
-    timeout(ANSWER_MAX, ask(core.node()?, peer, &Request::HasClient(id))).await.ok()?
+    ask(core, peer, &HasClient { id }).await
 }
 
 /// Asks nodes for their [room](Core::room_beyond) beyond the bytes that each needs. Those that are
@@ -353,16 +224,14 @@ pub(crate) async fn rooms_beyond(
             return Some((peer, core.room_beyond(need)));
         }
         running.iter().find(|id| **id == peer)?;
-        let answer = timeout(ANSWER_MAX, ask(node, peer, &Request::Room(need))).await;
-        Some((peer, answer.ok().flatten().unwrap_or(Some(0))))
+        Some((peer, ask(core, peer, &Room { need }).await.unwrap_or(Some(0))))
     });
     join_all(answers).await.into_iter().flatten().collect()
 }
 
 /// Asks the leader of a group for its commit index.
 pub(crate) async fn committed_by_leader(node: &Node, group: &GroupHandle) -> Option<Index> {
-    let request = Request::Committed(group.id().0);
-    ask::<Option<u64>>(node, group.status().leader?, &request).await?.map(Index)
+    call(node, group.status().leader?, &Committed { group: group.id().0 }).await.ok()?.map(Index)
 }
 
 /// Waits for the writes in progress in the groups that this node leads, and returns their ids.
@@ -382,7 +251,7 @@ pub(crate) async fn finish_writes(core: &Core) -> Option<Vec<u64>> {
 /// A leader's executor enforces the pause for the nodes that were not told. The followers are told
 /// so that it outlasts a change of leader.
 pub(crate) async fn pause_others(core: &Core, timeout_ms: u64) -> bool {
-    let answers = ask_all::<Vec<u64>>(core, &Request::Pause(timeout_ms)).await;
+    let answers = ask_all(core, &PauseWrites { timeout_ms }).await;
     let has_answered = |peer: &NodeId| answers.iter().any(|(node, _)| node == peer);
     let is_known_to_all = running_peers(core).iter().all(has_answered);
     if timeout_ms == 0 || !is_known_to_all {
@@ -396,15 +265,14 @@ pub(crate) async fn pause_others(core: &Core, timeout_ms: u64) -> bool {
 
 /// Returns the lines of `CLIENT LIST` from the other nodes, each with whether it is a subscriber's.
 pub(crate) async fn clients(core: &Core) -> Vec<(String, bool)> {
-    let answers = ask_all::<Vec<(String, bool)>>(core, &Request::Clients).await;
+    let answers = ask_all(core, &ListClients {}).await;
     answers.into_iter().flat_map(|(_, lines)| lines).collect()
 }
 
 /// Adds up the keys of all groups of a database whose leaders answer, and the figures of the other
 /// nodes that answer.
 pub(crate) async fn totals(core: &Core, database: &str) -> (KeyCounts, Figures) {
-    let request = Request::Totals(database.to_owned());
-    let answers = ask_all::<(Vec<(u64, KeyCounts)>, Figures)>(core, &request).await;
+    let answers = ask_all(core, &Totals { database: database.to_owned() }).await;
 
     // A deposed leader may report its group too, so the groups are collected by their ids.
     let mut groups = BTreeMap::new();
@@ -426,35 +294,4 @@ pub(crate) async fn totals(core: &Core, database: &str) -> (KeyCounts, Figures) 
         }
     }
     (sums, others)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn requests_and_updates_have_a_fixed_encoding() {
-        let version = ("p".to_owned(), 7);
-        let follow = Request::Follow { known: version.clone() };
-        let requests = [
-            follow,
-            Request::Clients,
-            Request::Totals("d".into()),
-            Request::Pause(9),
-            Request::Committed(6),
-            Request::HasClient(8),
-            Request::Names([3].into()),
-            Request::Room(5),
-        ];
-        assert_eq!(
-            postcard::to_stdvec(&requests).unwrap(),
-            b"\0\x01p\x07\x01\x02\x01d\x03\x09\x04\x06\x05\x08\x06\x01\x03\x07\x05"
-        );
-
-        let counts = [[(b"c".to_vec(), 3)].into(), BTreeMap::new(), BTreeMap::new()];
-        let subscriptions = Some([("d".to_owned(), counts)].into());
-        let update = Update { version, ports: Ports { plain: 5, tls: 6 }, subscriptions };
-        let expected = b"\x01p\x07\x05\x06\x01\x01\x01d\x01\x01c\x03\0\0";
-        assert_eq!(postcard::to_stdvec(&update).unwrap(), expected);
-    }
 }

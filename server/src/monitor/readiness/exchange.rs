@@ -9,22 +9,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use strandline_node::{GroupId, Index, Node, NodeId, service};
+use strandline_node::{GroupId, Index, Node, NodeId};
 use strandline_redis::clients::Delivery;
 use strandline_replication::cluster::Health;
-use tokio::time::timeout;
 
 use crate::core::routing::Routing;
 use crate::core::{Core, Store};
 use crate::monitor::state::Monitor;
+use crate::peers::{self, call_within, requests};
 
 /// How long to wait for an answer. A write would time out soon after.
 const ANSWER_MAX: Duration = Duration::from_millis(750);
 
-/// The tickets of the blocked clients that the sender cannot serve, by group.
-type Request = BTreeMap<u64, Vec<u64>>;
+requests! {
+    /// Has the tickets of the blocked clients that the sender cannot serve, by group.
+    struct CheckReadiness { stranded: BTreeMap<u64, Vec<u64>> } -> Answer;
+}
 
 /// The answers of one round.
 pub(super) type Answers = BTreeMap<NodeId, Answer>;
@@ -56,18 +57,10 @@ pub(super) fn leads(store: &Store, routing: &Routing) -> bool {
 
 /// Answers the requests of other nodes from now on.
 pub(in crate::monitor) fn serve(monitor: &Arc<Monitor>, node: &Node) {
-    let monitor = Arc::downgrade(monitor);
-    node.serve(service::READINESS, move |from, request| {
-        let monitor = monitor.upgrade().ok_or_else(|| "the server has stopped".to_owned());
-        std::future::ready(monitor.and_then(|monitor| {
-            let request = postcard::from_bytes(&request).map_err(|error| error.to_string())?;
-            let answer = answer(&monitor, from, &request);
-            postcard::to_stdvec(&answer).map_err(|error| error.to_string())
-        }))
-    });
+    peers::serve(node, monitor, answer);
 }
 
-fn answer(monitor: &Monitor, from: NodeId, request: &Request) -> Answer {
+fn answer(monitor: &Arc<Monitor>, from: NodeId, request: CheckReadiness) -> Answer {
     let core = &monitor.core;
     let routing = core.routing();
     let service = monitor.observed().service.clone();
@@ -80,7 +73,7 @@ fn answer(monitor: &Monitor, from: NodeId, request: &Request) -> Answer {
         let Some(cluster) = store.group().status().cluster else { continue };
         answer.committed.insert(group, cluster.replica.committed.0);
 
-        let Some(tickets) = request.get(&group) else { continue };
+        let Some(tickets) = request.stranded.get(&group) else { continue };
         store.group().forget_clients(from);
         for (ticket, delivery) in store.redis().waiters.recent(tickets) {
             let Delivery { position, reply, index } = delivery;
@@ -110,19 +103,20 @@ pub(super) async fn ask(core: &Core, stranded: BTreeMap<GroupId, Vec<u64>>) -> A
     let peers = peers.filter(|id| *id != node.id());
     let peers = peers.filter(|id| routing.liveness().health(*id) != Health::Down);
 
-    let answers = peers.map(|peer| {
+    let ask = |peer| {
         let led = stranded.iter().filter(|(group, _)| routing.leader(**group) == Some(peer));
-        let request: Request = led.map(|(group, tickets)| (group.0, tickets.clone())).collect();
-        let request = postcard::to_stdvec(&request).expect("a request is plain data");
+        let stranded = led.map(|(group, tickets)| (group.0, tickets.clone())).collect();
+        let request = CheckReadiness { stranded };
 
         async move {
-            let reply = timeout(ANSWER_MAX, node.request(peer, service::READINESS, request));
-            let mut answer: Answer = postcard::from_bytes(&reply.await.ok()?.ok()?).ok()?;
-            answer.replies.drain(..).for_each(|rescued| deliver(core, rescued));
-            Some((peer, answer))
+            let mut answer = call_within(node, peer, &request, ANSWER_MAX).await?;
+            for rescued in answer.replies.drain(..) {
+                deliver(core, rescued);
+            }
+            Some(answer)
         }
-    });
-    join_all(answers).await.into_iter().flatten().collect()
+    };
+    peers::Answers::gather(peers.collect(), ask).await.received.into_iter().collect()
 }
 
 fn deliver(core: &Core, Rescued { group, ticket, position, index, reply }: Rescued) {
@@ -138,7 +132,7 @@ mod tests {
 
     #[test]
     fn requests_and_answers_have_a_fixed_encoding() {
-        let request: Request = [(1, vec![2, 3])].into();
+        let request = CheckReadiness { stranded: [(1, vec![2, 3])].into() };
         assert_eq!(postcard::to_stdvec(&request).unwrap(), [1, 1, 2, 2, 3]);
 
         let replies = vec![Rescued { group: 1, ticket: 2, position: 0, index: 8, reply: vec![7] }];

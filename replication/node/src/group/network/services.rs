@@ -29,34 +29,12 @@ pub mod service {
     pub const PROPOSE: u8 = 1;
     /// Reports the sizes and members of the receiving node's groups to the planner.
     pub const STATISTICS: u8 = 2;
-    /// Reports a server's status.
-    pub const STATUS: u8 = 3;
-    /// Relays published messages.
-    pub const PUBSUB: u8 = 4;
-    /// Takes part in a backup.
-    pub const BACKUP: u8 = 5;
     /// Reports how far the sender's directory has come.
     pub const POSITIONS: u8 = 6;
     /// Reports the logs of the receiving node's replicas, for a recovery.
     pub const RECOVERY: u8 = 7;
-    /// Asks a group's leader to hand over, for `SENTINEL FAILOVER`.
-    pub const FAILOVER: u8 = 8;
-    /// Reports a server's ports, subscriptions, clients and numbers of keys.
-    pub const CLIENTS: u8 = 9;
-    /// Carries the requests of a server's clients to a group that has no replica on their node.
-    pub const LANES: u8 = 10;
-    /// Changes and compares a server's replicated users and settings.
-    pub const USERS: u8 = 11;
-    /// Executes a server command for the forward port of another node, and shares scripts.
-    pub const COMMANDS: u8 = 12;
-    /// Polls for the events and messages of a group, and applies backpressure to publishers.
-    pub const MESSAGE_FEEDS: u8 = 13;
-    /// Reports the commit indexes of a server's groups, and which groups it cannot serve.
-    pub const READINESS: u8 = 14;
     /// Tells a node that it is about to be removed. It answers when its requests have finished.
     pub const DEPARTURE: u8 = 15;
-    /// Polls for the keys of a group that have changed, for client tracking.
-    pub const INVALIDATIONS: u8 = 16;
     /// Asks a replica of an embedded store for the disk space that an ingestion needs.
     pub const INGESTION: u8 = 17;
 }
