@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use stateright::{Model, Property};
-use strandline_redis::slots::{Answer, Ledger, Piece, Step};
+use strandline_redis::slots::{Answer, Ledger, PieceId, Step};
 use strandline_replication::cluster::SlotSet;
 
 use crate::{check, check_violates};
@@ -109,7 +109,7 @@ impl State {
     }
 
     fn apply(&mut self, Proposal { id, source, kind }: Proposal) -> Answer {
-        let (target, piece) = (1 - source, |number| Piece { source: source as u64, id, number });
+        let (target, piece) = (1 - source, |number| PieceId { source: source as u64, id, number });
         let (group, step, rows) = match kind {
             Kind::Begin { mover } => {
                 (source, Step::Begin { id, slots: slot(), mover: mover.into() }, None)
@@ -266,7 +266,7 @@ impl Model for SlotMove {
             }),
             Property::sometimes("the slot moves and returns", |_, state: &State| {
                 state.id == 2
-                    && state.groups[0].ledger.has_applied(Piece { source: 1, id: 2, number: 1 })
+                    && state.groups[0].ledger.has_applied(PieceId { source: 1, id: 2, number: 1 })
             }),
         ]
     }

@@ -47,14 +47,14 @@ const PROBE_ROUNDS_MAX: usize = 8;
 const PROBE_READ_LEN_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
-enum Probe {
+enum DiskProbe {
     /// Looks up the head with this data key.
     Head(Vec<u8>),
     /// Executes a read of one key.
     Read(ReadHandler, Database, Option<Arc<Ownership>>, OwnedArgs),
 }
 
-impl Probe {
+impl DiskProbe {
     /// Returns the first block that the probe needs and that is not in memory.
     fn run(&self, view: &View, now_ms: u64) -> Option<Miss> {
         let result = match self {
@@ -86,7 +86,7 @@ impl Probe {
 #[derive(Debug, Default)]
 pub struct Prefetch {
     /// Each has the number of its store.
-    probes: Vec<(usize, Probe)>,
+    probes: Vec<(usize, DiskProbe)>,
     /// The bytes of their arguments.
     len: usize,
 }
@@ -105,7 +105,7 @@ impl Prefetch {
             return;
         }
 
-        let read = |handler, args| Probe::Read(handler, database, ownership.cloned(), args);
+        let read = |handler, args| DiskProbe::Read(handler, database, ownership.cloned(), args);
         let has_one_key = command.key_positions(args).count() == 1;
         match command.handler {
             Handler::Read(handler) if command.has(Trait::LooksUpMembers) => {
@@ -120,7 +120,7 @@ impl Prefetch {
                 for name in command.key_positions(args).map(|at| args.at(at)) {
                     let location = ownership.map(|slots| slots.locate(database.is_ruled, name));
                     let Location { slot, may_be_home } = location.unwrap_or_default();
-                    let probe = |slot| Probe::Head(key::data_key(database.epoch, slot, name));
+                    let probe = |slot| DiskProbe::Head(key::data_key(database.epoch, slot, name));
                     let slots = [slot].into_iter().chain(may_be_home.then_some(0));
                     self.extend(store, slots.map(probe));
                 }
@@ -128,9 +128,9 @@ impl Prefetch {
         }
     }
 
-    fn extend(&mut self, store: usize, probes: impl IntoIterator<Item = Probe>) {
+    fn extend(&mut self, store: usize, probes: impl IntoIterator<Item = DiskProbe>) {
         for probe in probes {
-            if let Probe::Read(.., args) = &probe {
+            if let DiskProbe::Read(.., args) = &probe {
                 self.len += args.size();
                 if self.probes.len() >= PROBES_MAX || self.len > PROBES_LEN_MAX {
                     return;
@@ -287,7 +287,8 @@ mod tests {
         let (_disk, db) = cold_copy(&fixture);
 
         let mut prefetch = Prefetch::default();
-        prefetch.extend(0, [Probe::Read(panics, database, None, OwnedArgs::new([&b"get"[..]]))]);
+        prefetch
+            .extend(0, [DiskProbe::Read(panics, database, None, OwnedArgs::new([&b"get"[..]]))]);
         let get = table::find(b"get").unwrap();
         for name in names.iter().step_by(20) {
             with_args(&format!("get {name}"), |args| prefetch.add(0, (database, None), get, args));

@@ -14,7 +14,7 @@ use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
 use crate::clients::state::messages::evict_subscriber;
 use crate::config::OutputLimit;
-use crate::proxy::{LEAVING, farewell};
+use crate::proxy::{farewell, leaving};
 
 /// The most request bytes buffered for a client that is not reading its replies.
 const UNREAD_LEN_MAX: usize = 256 << 20;
@@ -236,7 +236,7 @@ impl Connection {
     /// returns.
     pub(super) async fn leave(&mut self) {
         if self.state.is_proxied {
-            self.output.extend(farewell(LEAVING));
+            self.output.extend(farewell(&leaving()));
         }
         self.depart().await;
     }

@@ -66,7 +66,7 @@ use crate::connection::event_loop::{Inbox, Slot};
 use crate::core::auth::CONFIRMATION_POLL;
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
-use crate::core::routing::{Reach, Route};
+use crate::core::routing::{Cause, Miss, Reach, Route};
 use crate::core::scripts::NO_SCRIPT;
 use crate::core::stores::Fault;
 use crate::core::stores::admission_flags::READ_ONLY;
@@ -137,7 +137,7 @@ enum Step {
     /// It belongs on another node, which the client can reach only by reconnecting.
     Leave,
     /// It is a request of a lane, which must end for this reason so that the proxy repeats it.
-    Return(String),
+    Return(Miss),
     /// It must be retried in a moment, when its slot may have a leader or have finished moving.
     Wait,
     /// It must be retried in a moment, when the node may have confirmed its users.
@@ -543,10 +543,10 @@ impl Connection {
                     self.evict_blocked().await;
                     return false;
                 };
-                if let Err(text) = &counted {
-                    lanes::return_if_needed(self, text).await;
+                if let Err(miss) = &counted {
+                    lanes::return_if_needed(self, miss).await;
                 }
-                self.output.extend(counted.unwrap_or_else(|text| encode_error(&text)));
+                self.output.extend(counted.unwrap_or_else(|miss| encode_error(&miss.text)));
                 return !lanes::is_let_go(self);
             }
             Next::Propose { opcode, arguments, own } => {
@@ -768,7 +768,7 @@ impl Connection {
             login.check(command, args, self.state.next_database()).map_err(deny)
         });
         if let Err(refusal) = permitted {
-            return Err(self.reject(id, &refusal.to_string()));
+            return Err(self.reject(id, Miss::denied(refusal.to_string())));
         }
         if let Some(text) = self.state.refused_while_listening(command) {
             return Err(self.refuse(&text));
@@ -779,7 +779,11 @@ impl Connection {
         let is_local_message = flags & READ_ONLY != 0
             && command.has(Trait::Publishes)
             && !self.state.session.in_transaction();
-        Err(if is_local_message { self.publish_locally() } else { self.reject(id, text) })
+        Err(if is_local_message {
+            self.publish_locally()
+        } else {
+            self.reject(id, Miss::new(Cause::Degraded, text))
+        })
     }
 
     /// Returns a step if the current request must wait for the batch or for this node to catch up.
@@ -829,7 +833,7 @@ impl Connection {
             return Some(Step::CommitFirst);
         }
 
-        self.reject(id, admission::NOT_SERVING);
+        self.reject(id, Miss::unavailable(admission::NOT_SERVING));
         Some(Step::Next { next: Next::Close, is_muted: true })
     }
 
@@ -846,7 +850,7 @@ impl Connection {
             Verdict::Delay(delay) => Some(Step::Delay(delay)),
             Verdict::Reject(text) => {
                 self.gate.count_rejection();
-                Some(self.reject(id, &text))
+                Some(self.reject(id, Miss::new(Cause::Throttled, text)))
             }
         }
     }
@@ -977,14 +981,14 @@ impl Connection {
         let is_single = command.key_positions(args).count() == 1;
         let blocked_len = blocking.as_ref().map(|request| request.held_len(args));
         if blocked_len.is_some_and(|len| !self.reserve_for_blocking(len)) {
-            return self.reject(id, NO_ROOM);
+            return self.reject(id, Miss::denied(NO_ROOM));
         }
 
         let args = self.input.args();
         match self.reads.confirmation() {
             _ if blocking.is_some() => {}
             None if !self.is_readable() => return Step::ConfirmFirst,
-            Some(Err(text)) => return self.refuse(&text.clone()),
+            Some(Err(miss)) => return self.refuse_with(miss.clone()),
             None | Some(Ok(())) => {}
         }
 
@@ -1126,17 +1130,23 @@ impl Connection {
     }
 
     /// Refuses the command `id` before it is executed.
-    fn reject(&mut self, id: CommandId, text: &str) -> Step {
+    fn reject(&mut self, id: CommandId, miss: Miss) -> Step {
         self.server.stats.count_rejection(id.index());
-        self.refuse(text)
+        self.refuse_with(miss)
+    }
+
+    /// Refuses the current request for a reason that no other attempt would avoid.
+    fn refuse(&mut self, text: &str) -> Step {
+        self.refuse_with(Miss::denied(text))
     }
 
     /// Replies to the current request with an error, and makes an open transaction fail.
-    fn refuse(&mut self, text: &str) -> Step {
-        if lanes::must_return(self, text) {
-            return Step::Return(text.to_owned());
+    fn refuse_with(&mut self, miss: Miss) -> Step {
+        if lanes::must_return(self, miss.cause) {
+            return Step::Return(miss);
         }
 
+        let text = &miss.text;
         self.server.stats.count_error(text);
         self.state.proxy.iter_mut().for_each(|proxy| proxy.abort_transaction());
         let args = self.input.args();

@@ -25,8 +25,9 @@ use super::{Connection, OUTPUT_LEN_MAX, Step};
 use crate::clients::state::transaction::{DISCARDED, selected_by};
 use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
-use crate::core::routing::{UNKNOWN, refusal_text};
+use crate::core::routing::{Miss, UNKNOWN};
 use crate::core::scripts::NO_SCRIPT;
+use crate::peers::Retry;
 use crate::proxy::{Stamp, encode_error};
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
@@ -39,9 +40,6 @@ const EXTENSIONS_MAX: u32 = 2;
 
 /// A batch of this many bytes waits for its turn among the other large ones.
 const LARGE_BATCH_LEN: usize = 32 << 10;
-
-/// The pause before a request that was refused during an election is made again.
-pub(super) const ELECTION_PAUSE: Duration = Duration::from_millis(5);
 
 /// The interval between the attempts at a write, if only the leader knows of a `CLIENT PAUSE`.
 const PAUSED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -290,7 +288,7 @@ impl Connection {
             Role::Transaction { .. } => format!("{DISCARDED}: {error}"),
             _ => error.to_string(),
         };
-        self.refuse_first(&text).await;
+        self.refuse_first(&Miss::denied(text)).await;
     }
 
     /// Delays the replies to writes while the store throttles its writers.
@@ -336,7 +334,7 @@ impl Connection {
                 let command = self.batch.first_command();
                 let Some(source) = self.server.scripts.source_for_leader(command.args().at(1))
                 else {
-                    return self.refuse_first(NO_SCRIPT).await;
+                    return self.refuse_first(&Miss::denied(NO_SCRIPT)).await;
                 };
                 self.batch.replace_first_command(with_source(command.args(), &source).args());
             }
@@ -366,7 +364,7 @@ impl Connection {
         let waited = match self.batch.first_role() {
             Role::Unrouted => {
                 self.batch.note_closed(closed);
-                Err(closed.to_string())
+                Err(closed.into())
             }
             _ if self.state.proxy.is_some() && !may_have_published => {
                 return forwarding::hand_over(self).await;
@@ -374,8 +372,8 @@ impl Connection {
             _ if needs_proxy => return forwarding::hand_over_first(self).await,
             _ => self.wait_until_open(closed).await,
         };
-        if let Err(text) = waited {
-            self.refuse_first(&text).await;
+        if let Err(miss) = waited {
+            self.refuse_first(&miss).await;
         }
     }
 
@@ -414,9 +412,9 @@ impl Connection {
     }
 
     /// Answers the first request with an error. Neither it nor a later one has been executed.
-    pub(super) async fn refuse_first(&mut self, text: &str) {
-        lanes::return_if_needed(self, text).await;
-        self.fail_first(text);
+    pub(super) async fn refuse_first(&mut self, miss: &Miss) {
+        lanes::return_if_needed(self, miss).await;
+        self.fail_first(&miss.text);
     }
 
     /// Answers the first request with an error.
@@ -437,8 +435,8 @@ impl Connection {
 
     /// Executes the first request, which is a read, on the committed state.
     async fn read_first(&mut self) {
-        if let Err(text) = self.make_readable().await {
-            return self.refuse_first(&text).await;
+        if let Err(miss) = self.make_readable().await {
+            return self.refuse_first(&miss).await;
         }
         if !self.review_batch() {
             return self.close().await;
@@ -488,7 +486,7 @@ impl Connection {
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
                 (Role::MaybePublished, _) => self.fail_as_unknown(),
-                (_, Failure::Refused(refusal)) => self.fail_first(&refusal_text(refusal)),
+                (_, Failure::Refused(refusal)) => self.fail_first(&Miss::from(refusal).text),
                 (Role::Read | Role::Watch { .. }, Failure::Unknown) => self.fail_first(UNCONFIRMED),
                 (_, Failure::Unknown) => self.fail_as_unknown(),
             }
@@ -519,8 +517,8 @@ impl Connection {
         }
 
         let slot = self.batch.first_header().slot;
-        if let Err(text) = self.wait_for_slot(slot).await {
-            self.fail_first(&text);
+        if let Err(miss) = self.wait_for_slot(slot).await {
+            self.fail_first(&miss.text);
         }
     }
 
@@ -623,9 +621,9 @@ impl Connection {
             }
 
             // The last attempt needs enough time, or a certain refusal would turn into `UNKNOWN`.
-            let retry_until = began + timeout * 2 / 3;
+            let retry = Retry::since(began, timeout * 2 / 3);
             let is_repeated = is_transient
-                && Instant::now() < retry_until
+                && !retry.is_over()
                 && !self.server.shutdown.is_asked()
                 && !wait.as_ref().is_some_and(Wait::is_served);
             if !is_repeated {
@@ -635,9 +633,9 @@ impl Connection {
 
             // Without a leader, the batches behind this one would otherwise time out one by one.
             *turn = None;
-            tokio::time::sleep(ELECTION_PAUSE).await;
+            retry.pause().await;
             if is_large {
-                *turn = Box::pin(self.take_turn(Some(retry_until))).await;
+                *turn = Box::pin(self.take_turn(Some(retry.deadline()))).await;
                 if turn.is_none() {
                     return (completion, None);
                 }

@@ -9,14 +9,12 @@ use strandline_redis::commands::{Command, Trait, numbered};
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
 
-use super::proposal::ELECTION_PAUSE;
 use crate::clients::{ClientState, Next};
 use crate::connection::{Connection, Step};
-use crate::core::routing::{
-    Miss, NO_REPLICA, Need, moved_elsewhere, refusal_text, slot_of_command,
-};
+use crate::core::routing::{Cause, Miss, NO_REPLICA, Need, moved_elsewhere, slot_of_command};
 use crate::core::stores::Fault;
 use crate::core::{CommandId, Store};
+use crate::peers::Retry;
 
 /// The interval at which a waiting command looks for its slot again.
 pub(super) const WAIT_SLICE: Duration = Duration::from_millis(2);
@@ -47,16 +45,12 @@ pub(super) fn spans_slots(command: &Command) -> bool {
 
 /// Returns the reply to a read that has timed out. It blames the majority only if this replica is
 /// not known to be the cause.
-fn unconfirmed(store: &Store) -> String {
+fn unconfirmed(store: &Store) -> Miss {
     let is_full = store.is_disk_full() && !store.is_leader();
     match store.fitness().fault().or(is_full.then_some(Fault::FullDisk)) {
-        None | Some(Fault::NoLeader) => UNCONFIRMED.into(),
-        Some(fault) => format!("CLUSTERDOWN {}; ask another node", fault.text()),
+        None | Some(Fault::NoLeader) => Miss::unavailable(UNCONFIRMED),
+        Some(fault) => Miss::unavailable(format!("CLUSTERDOWN {}; ask another node", fault.text())),
     }
-}
-
-pub(super) fn moving_text(slot: u16) -> String {
-    Closed { slot, is_sealed: true }.to_string()
 }
 
 impl Connection {
@@ -121,15 +115,15 @@ impl Connection {
             Err(miss) if miss.is_transient && self.state.route.may_wait(&self.server) => {
                 Some(Step::Wait)
             }
-            Err(miss) if miss.text.starts_with("MOVED") && self.prefers_to_reconnect() => {
+            Err(miss) if miss.cause == Cause::Moved && self.prefers_to_reconnect() => {
                 Some(Step::Leave)
             }
-            Err(Miss { text, .. }) => {
+            Err(miss) => {
                 // A redirected `EXEC` ends its transaction, and the client needs the plain error.
                 if command.has(Trait::Commits) {
                     self.state.session.end_transaction(&self.client);
                 }
-                Some(self.refuse(&text))
+                Some(self.refuse_with(miss))
             }
         }
     }
@@ -202,17 +196,17 @@ impl Connection {
 
         if command.has(Trait::UnshardedOnly) {
             let name = command.name.to_uppercase();
-            return Err(Miss::permanent(format!("ERR {name} is not allowed in cluster mode")));
+            return Err(Miss::denied(format!("ERR {name} is not allowed in cluster mode")));
         }
         if numbered::inner_command(command, args).is_some_and(|(inner, _)| spans_slots(inner)) {
-            return Err(Miss::permanent(
+            return Err(Miss::denied(
                 "ERR a numbered request cannot span the slots of a sharded database",
             ));
         }
         let is_wide =
             spans_slots(command) || session.queues(command) && command.changes_functions(args);
         if is_wide && self.server.serving(route.database()).len() > 1 {
-            return Err(Miss::permanent(
+            return Err(Miss::denied(
                 "ERR this node leads several groups, which one transaction cannot span",
             ));
         }
@@ -276,10 +270,10 @@ impl Connection {
     /// # Errors
     ///
     /// The redirection or the error for the client.
-    pub(super) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), String> {
+    pub(super) async fn wait_for_slot(&mut self, slot: u16) -> Result<(), Miss> {
         loop {
             if !self.state.route.may_wait(&self.server) {
-                return Err(moving_text(slot));
+                return Err(Miss::moving(slot));
             }
             tokio::time::sleep(WAIT_SLICE).await;
             let route = &self.state.route;
@@ -287,13 +281,13 @@ impl Connection {
                 Ok(store) if route.is_at(&store) => return Ok(()),
                 Ok(_) => return Err(route.moved_here(&self.server, slot)),
                 Err(miss) if miss.is_transient => {}
-                Err(miss) => return Err(miss.text),
+                Err(miss) => return Err(miss),
             }
         }
     }
 
     /// Like [`wait_for_slot`](Self::wait_for_slot), after a group has refused a request.
-    pub(super) async fn wait_until_open(&mut self, closed: Closed) -> Result<(), String> {
+    pub(super) async fn wait_until_open(&mut self, closed: Closed) -> Result<(), Miss> {
         // The slot may well be open, if the request was planned by older rules.
         if !closed.is_sealed && !self.state.route.is_sharded() {
             return Err(moved_elsewhere(closed.slot));
@@ -302,9 +296,10 @@ impl Connection {
     }
 
     /// Waits until this node's state is recent enough for all reads received so far.
-    pub(super) async fn confirm_read(&self) -> Result<(), String> {
-        let store = self.state.route.get().ok_or(NO_REPLICA)?;
+    pub(super) async fn confirm_read(&self) -> Result<(), Miss> {
+        let store = self.state.route.get().ok_or_else(|| Miss::unavailable(NO_REPLICA))?;
         let group = store.group();
+        let retry = Retry::within(self.server.write_timeout());
         let mut error = None;
         let confirmed = async {
             loop {
@@ -314,18 +309,18 @@ impl Connection {
                     Err(refusal) if refusal.is_due_to_election() => error = Some(refusal),
                     result => return result,
                 }
-                tokio::time::sleep(ELECTION_PAUSE).await;
+                retry.pause().await;
             }
         };
         let outcome = store.await_read(self.server.write_timeout(), confirmed).await;
         match outcome {
-            Some(result) => result.map_err(|refusal| refusal_text(&refusal)),
-            None => Err(error.map_or_else(|| unconfirmed(store), |refusal| refusal_text(&refusal))),
+            Some(result) => result.map_err(|refusal| Miss::from(&refusal)),
+            None => Err(error.map_or_else(|| unconfirmed(store), |refusal| Miss::from(&refusal))),
         }
     }
 
     /// Like [`confirm_read`](Self::confirm_read), unless a read needs no confirmation.
-    pub(super) async fn make_readable(&self) -> Result<(), String> {
+    pub(super) async fn make_readable(&self) -> Result<(), Miss> {
         if self.is_readable() { Ok(()) } else { self.confirm_read().await }
     }
 

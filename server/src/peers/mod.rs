@@ -5,9 +5,11 @@
 //! | a [`call()`] | one typed [`Request`] and its response | the caller gets an error |
 //! | a [`Stream`] | messages in both directions, in order | it ends on both nodes |
 //!
-//! Neither sends anything twice. See `docs/format/peer-protocol.md` for the encoding.
+//! Neither sends anything twice. That is up to the caller, under the policy of [`Retry`]. See
+//! `docs/format/peer-protocol.md` for the encoding.
 
 mod call;
+mod retry;
 mod service;
 mod stream;
 
@@ -15,6 +17,7 @@ pub(crate) use call::{
     Answers, Bytes, Json, Request, call, call_behind, call_within, encode, notify, requests, serve,
     serve_async,
 };
+pub(crate) use retry::Retry;
 pub(crate) use service::Service;
 pub(crate) use stream::{Purpose, Stream, Streams};
 

@@ -4,9 +4,10 @@ use std::ops::Range;
 
 use strandline_redis::resp::Args;
 
-use super::forward::{Cluster, Forwarder, Request};
-use super::merge::{Merger, Piece, Shape};
+use super::forward::{Cluster, Forwarder};
+use super::merge::{Merger, ReplyPiece, Shape};
 use super::plan::{Plan, Scope};
+use super::request::Request;
 use super::resp::{array, encode, last_entry_id, last_entry_request};
 
 /// A long `MGET` is executed in parts of this many requests.
@@ -41,7 +42,7 @@ impl<'a> Execution<'a> {
             Box::pin(self.add(plan, &mut merger)).await;
         }
         self.flush(&mut merger).await;
-        merger.into_rest().into_iter().map(Piece::into_whole).collect()
+        merger.into_rest().into_iter().map(ReplyPiece::into_whole).collect()
     }
 
     /// Executes the requests that have been added.

@@ -5,10 +5,6 @@
 //! | has a usable replica of the group | that replica, which forwards writes | the replica's own log |
 //! | has none | the leader, over the peer link | the receipt that the group keeps |
 //!
-//! A write to another node has a [`Stamp`]. If its lane breaks, the write is *unsettled*: it is sent
-//! again with the same stamp, and only to the same group, until an executor has answered it or has
-//! found its slot gone. The client gets `UNKNOWN` only if that takes too long.
-//!
 //! If the rules of the database change meanwhile, the requests that are left may have other slots.
 //! Each is then settled, planned again and executed, one after another.
 
@@ -20,29 +16,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_client::{Cause, Failure};
-use strandline_node::platform::clock::{self, Instant, Randomness};
+use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_node::{GroupId, NodeId};
 use strandline_redis::acl::User;
-use strandline_redis::commands::{BlockingRequest, Command};
 use strandline_redis::resp::{Protocol, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::execution::Execution;
-use super::lane::{End, LEAVING, Lane, Opening, Stamp, WITHDRAWN};
+use super::lane::{End, Opening, ProxyLane};
 use super::merge::{Merger, Shape};
 use super::plan::{Plan, Scope};
-use super::resp::{encode, encode_error, for_each_request};
+use super::request::{Call, NO_LINK, Outcome, Request};
+use super::resp::{encode, encode_error};
 use super::tunnel::{Tunnel, Tunnels};
+use crate::core::Core;
 use crate::core::client::Client;
 use crate::core::memory::MemoryShare;
-use crate::core::routing::{CROSS_SLOT, Division, Miss, Routing, UNKNOWN};
-use crate::core::{CommandId, Core};
+use crate::core::routing::{Cause, Division, Miss, Routing};
 use crate::net::socket::Pipe;
-
-/// The pause before a request is repeated. The first repetition has none.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+use crate::peers::Retry;
 
 /// The interval at which a silent lane is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,9 +43,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const DEPOSED_CHECKS_MAX: u32 = 10;
 
 const NO_LEADER: &str = "CLUSTERDOWN the slot has no leader; the command was not executed";
-const NO_LINK: &str =
-    "CLUSTERDOWN the leader of the slot cannot be reached; the command was not executed";
-const REROUTED: &str = "TRYAGAIN the slot is moving; the command was not executed";
 pub(super) const NO_MEMORY: &str =
     "OOM the reply does not fit into maxmemory-clients at present; ask for less at once";
 
@@ -92,7 +82,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Opens a lane to the replica of `group` on `node`.
-    fn open(&self, group: GroupId, node: NodeId) -> Option<Lane> {
+    fn open(&self, group: GroupId, node: NodeId) -> Option<ProxyLane> {
         let Self { core, client, caller, .. } = self;
         let opening = Opening {
             group: group.0,
@@ -109,9 +99,9 @@ impl Cluster {
 
         if core.node()?.id() == node {
             let (pipe, other_end) = (self.open_lane)(core, opening)?;
-            return Some(Lane::new(node, pipe, Some(other_end)));
+            return Some(ProxyLane::new(node, pipe, Some(other_end)));
         }
-        Some(Lane::new(node, Tunnel::open(core, node, opening)?, None))
+        Some(ProxyLane::new(node, Tunnel::open(core, node, opening)?, None))
     }
 
     /// Returns the group of a slot. `left` is a group that has said that it does not have the slot.
@@ -139,158 +129,9 @@ impl Cluster {
             return miss;
         }
         if name != DEFAULT_DATABASE && routing.database(name).is_none() {
-            return Miss::permanent(format!("ERR database {name} has been dropped"));
+            return Miss::denied(format!("ERR database {name} has been dropped"));
         }
         Miss::transient(NO_LEADER)
-    }
-}
-
-/// One or more commands that a group executes together.
-#[derive(Debug, Default)]
-pub(super) struct Request {
-    /// Requests of one slot take effect in their order. It is 0 for the keys of a home.
-    pub(super) slot: u16,
-    pub(super) bytes: Vec<u8>,
-    /// The number of replies before the one for the client, which only an error replaces.
-    pub(super) preamble: usize,
-    /// Whether executing it twice is harmless.
-    pub(super) is_read: bool,
-    pub(super) is_blocking: bool,
-    /// Whether it is a transaction that must go to the lane with the client's watch.
-    pub(super) is_watched: bool,
-}
-
-impl Request {
-    pub(super) fn write(slot: u16, bytes: Vec<u8>) -> Self {
-        Self { slot, bytes, ..Self::default() }
-    }
-
-    pub(super) fn read(slot: u16, bytes: Vec<u8>) -> Self {
-        Self { is_read: true, ..Self::write(slot, bytes) }
-    }
-
-    pub(super) fn of(command: &Command, slot: u16, bytes: Vec<u8>) -> Self {
-        Self { is_read: !command.is_write() && !command.is_scripting(), ..Self::write(slot, bytes) }
-    }
-
-    /// Takes the time of an earlier attempt off the timeout of a blocking command.
-    fn resume(&mut self, waited: Duration) {
-        let mut resumed = None;
-        for_each_request(&self.bytes, |args| {
-            let request = BlockingRequest::parse(CommandId::of(args.at(0)).command(), args);
-            resumed = request.map(|request| request.resume(args, waited));
-        });
-
-        if let Some(command) = resumed {
-            self.bytes = encode(command.args().from(0));
-        }
-    }
-}
-
-/// A request, and what has become of it so far.
-#[derive(Debug, Default)]
-struct Call {
-    request: Request,
-    /// Whether it must not simply be executed again. That includes a read with a later write in
-    /// its slot, whose effect it could then see.
-    is_once_only: bool,
-    /// The group that has the present attempt.
-    sent_to: Option<GroupId>,
-    /// The stamp of the last attempt.
-    stamp: Option<Stamp>,
-    /// The group that may have executed it.
-    unsettled_in: Option<GroupId>,
-    /// The reply. Unless it `is_final`, the client gets it only if no later attempt succeeds.
-    reply: Vec<u8>,
-    is_final: bool,
-}
-
-impl Call {
-    fn all(requests: Vec<Request>) -> Vec<Self> {
-        let mut calls: Vec<_> =
-            requests.into_iter().map(|request| Self { request, ..Self::default() }).collect();
-
-        let mut written = BTreeSet::new();
-        for Self { request, is_once_only, .. } in calls.iter_mut().rev() {
-            if !request.is_read {
-                written.insert(request.slot);
-            }
-            *is_once_only = written.contains(&request.slot);
-        }
-        calls
-    }
-
-    /// Returns how many calls have no final reply, and how many of those are unsettled.
-    fn count_open(calls: &[Self]) -> (usize, usize) {
-        let open = calls.iter().filter(|call| !call.is_final);
-        (open.clone().count(), open.filter(|call| call.unsettled_in.is_some()).count())
-    }
-
-    /// Chooses the stamp of the next attempt. A local lane needs none, because its replica learns
-    /// the outcome itself.
-    fn stamp(&mut self, is_remote: bool, randomness: &mut Randomness) -> Option<Stamp> {
-        self.stamp = match self.stamp.filter(|_| self.unsettled_in.is_some()) {
-            Some(stamp) => Some(Stamp { is_repeated: true, ..stamp }),
-            None => (is_remote && self.is_once_only).then(|| Stamp {
-                id: randomness.draw().max(1),
-                sent_ms: clock::now_ms(),
-                is_repeated: false,
-                is_watched: self.request.is_watched,
-            }),
-        };
-        self.stamp
-    }
-
-    fn answer(&mut self, reply: Vec<u8>) {
-        self.reply = reply;
-        self.is_final = true;
-    }
-
-    fn refuse(&mut self, miss: &Miss) {
-        self.reply = encode_error(&miss.text);
-        self.is_final = !miss.is_transient && self.unsettled_in.is_none();
-    }
-
-    /// Records that the lane to `group` has ended before the reply. `is_first` says that the lane
-    /// has answered all earlier requests, so that the reason of a farewell concerns this one.
-    fn interrupt(&mut self, group: GroupId, end: &End, is_first: bool) {
-        let End::Farewell(reason) = end else {
-            self.reply = encode_error(NO_LINK);
-            self.unsettled_in = self.stamp.map(|_| group);
-            if self.is_once_only && self.unsettled_in.is_none() {
-                self.answer(encode_error(if self.request.is_read { NO_LINK } else { UNKNOWN }));
-            }
-            return;
-        };
-
-        let cause = Failure::of(reason);
-        let is_moved = matches!(cause, Failure::NotExecuted(Cause::Moved(_)));
-        let is_passing = is_moved || cause == Failure::NotExecuted(Cause::Unavailable);
-
-        // In these cases, the executor has looked for the receipt and found none.
-        if is_first && (is_moved || reason == WITHDRAWN) {
-            self.unsettled_in = None;
-        }
-
-        // The rest of a throttled pipeline would only be sent back one by one.
-        let is_shed = cause == Failure::NotExecuted(Cause::Throttled);
-        let text = if is_moved { REROUTED } else { reason };
-        let is_transient = is_passing || !is_first && !is_shed;
-        self.refuse(&Miss { text: text.to_owned(), is_transient });
-
-        // No later attempt can do better, and the requests behind this one must get their turn.
-        if is_first && !self.is_final && cause == Failure::Final && !reason.starts_with("BUSY") {
-            let has_never_run = self.request.is_read || reason == CROSS_SLOT;
-            self.answer(encode_error(if has_never_run { reason } else { UNKNOWN }));
-        }
-    }
-
-    fn into_reply(self, core: &Core) -> Vec<u8> {
-        if self.is_final || self.unsettled_in.is_none() || self.request.is_read {
-            return self.reply;
-        }
-        core.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
-        encode_error(UNKNOWN)
     }
 }
 
@@ -315,19 +156,20 @@ enum Watch {
 /// The lanes of one client.
 #[derive(Debug, Default)]
 pub(super) struct Forwarder {
-    lanes: BTreeMap<GroupId, Lane>,
+    lanes: BTreeMap<GroupId, ProxyLane>,
     /// The state with which they were opened.
     caller: Option<Caller>,
     watch: Option<Watch>,
     /// The group that has given the last reply.
     answered_by: Option<GroupId>,
-    /// The group and the stamp of a blocking command that was given up without an outcome.
-    abandoned: Option<(GroupId, Stamp)>,
+    /// What has become of the last request of this batch.
+    last_outcome: Outcome,
 }
 
 impl Forwarder {
     /// Closes the lanes that were opened in another state than the client's present one.
     pub(super) async fn prepare(&mut self, cluster: &Cluster) {
+        self.last_outcome = Outcome::default();
         let caller = &cluster.caller;
         if self.caller.as_ref() == Some(caller) {
             return;
@@ -391,8 +233,8 @@ impl Forwarder {
         self.watch == Some(Watch::Lost)
     }
 
-    pub(super) fn take_abandoned(&mut self) -> Option<(GroupId, Stamp)> {
-        self.abandoned.take()
+    pub(super) fn last_outcome(&self) -> Outcome {
+        self.last_outcome
     }
 
     /// Forgets the watched keys. `is_consumed` says that a transaction has been sent to them.
@@ -438,7 +280,7 @@ impl Forwarder {
     async fn plan_again(&mut self, cluster: &Cluster, call: Call, merger: &mut Merger<'_>) {
         // Only its old group knows whether it has been executed, or whether its watch is intact.
         let is_free = |_: &Routing, call: &Call| {
-            !call.is_final && call.unsettled_in.is_none() && !call.request.is_watched
+            !call.is_done() && call.unsettled_in().is_none() && !call.request.is_watched
         };
         let Some(call) = self.repeat(cluster, vec![call], merger, is_free).await.pop() else {
             return;
@@ -463,7 +305,8 @@ impl Forwarder {
     ) -> Vec<Call> {
         let core = &*cluster.core;
         let mut detours = Detours::default();
-        let mut deadline = None;
+        // The first repetition has no pause, and starts the time.
+        let mut retry = None;
 
         loop {
             let routing = core.routing();
@@ -484,36 +327,45 @@ impl Forwarder {
             let is_recalled = cluster.is_recalled.get();
             let has_waited = is_blocking && !is_recalled && began.elapsed() > core.write_timeout();
             if has_waited || open.0 < open_before.0 {
-                deadline = None;
+                retry = None;
             }
 
             // A node that stops or leaves has no time to wait for an election, but tries once more.
-            let is_late = |deadline| Instant::now() >= deadline || core.shutdown.is_leaving();
-            let is_withdrawn = is_recalled && first.unsettled_in.is_none();
+            let is_late = |retry: Retry| retry.is_over() || core.shutdown.is_leaving();
+            let is_withdrawn = is_recalled && first.unsettled_in().is_none();
 
             // The node will look for the receipt when it can, so its client need not wait for that.
             let is_let_go = is_recalled && core.shutdown.is_letting_go();
-            if is_withdrawn || is_let_go || deadline.is_some_and(is_late) {
+            if is_withdrawn || is_let_go || retry.is_some_and(is_late) {
                 break;
             }
 
-            if deadline.is_some() && open >= open_before {
+            if let Some(retry) = retry
+                && open >= open_before
+            {
                 merger.flush().await;
-                sleep(RETRY_PAUSE).await;
+                retry.pause().await;
             }
-            deadline.get_or_insert_with(|| Instant::now() + core.job_timeout());
+            retry.get_or_insert_with(|| Retry::within(core.job_timeout()));
             if is_blocking {
                 calls[0].request.resume(began.elapsed());
             }
         }
 
         for call in calls {
-            if call.request.is_blocking && !call.is_final {
-                self.abandoned = call.unsettled_in.zip(call.stamp);
-            }
-            merger.finish(call.into_reply(core)).await;
+            merger.finish(self.conclude(core, call)).await;
         }
         Vec::new()
+    }
+
+    /// Ends the attempts at a request, and returns its reply.
+    fn conclude(&mut self, core: &Core, call: Call) -> Vec<u8> {
+        let (outcome, reply) = call.conclude();
+        if let Outcome::Unknown(_) = outcome {
+            core.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
+        }
+        self.last_outcome = outcome;
+        reply
     }
 
     /// Queues each unanswered request in the lane of its group.
@@ -528,9 +380,9 @@ impl Forwarder {
         let mut groups = BTreeMap::new();
         let mut misses = BTreeMap::new();
 
-        for call in calls.iter_mut().filter(|call| !call.is_final) {
+        for call in calls.iter_mut().filter(|call| !call.is_done()) {
             let slot = call.request.slot;
-            let mut bound_to = call.unsettled_in;
+            let mut bound_to = call.unsettled_in();
             if call.request.is_watched && bound_to.is_none() {
                 bound_to = self.watching_group();
                 if bound_to.is_none() {
@@ -560,9 +412,8 @@ impl Forwarder {
             }
 
             let lane = self.lanes.get_mut(&group).expect("it has just been opened");
-            let stamp = call.stamp(lane.is_remote(), &mut randomness);
+            let stamp = call.send(group, lane.is_remote(), &mut randomness);
             lane.push(&call.request.bytes, stamp);
-            call.sent_to = Some(group);
         }
     }
 
@@ -582,7 +433,8 @@ impl Forwarder {
     ) -> Result<(), Miss> {
         let node = cluster.node_of(routing, group, avoids_own);
         let has_watch = self.watch == Some(Watch::At(group));
-        let fits = |lane: &mut Lane| (has_watch || Some(lane.node()) == node) && lane.is_usable();
+        let fits =
+            |lane: &mut ProxyLane| (has_watch || Some(lane.node()) == node) && lane.is_usable();
         if self.lanes.get_mut(&group).is_some_and(fits) {
             return Ok(());
         }
@@ -611,7 +463,7 @@ impl Forwarder {
         let mut ended = BTreeSet::new();
 
         for mut call in calls {
-            if let Some(group) = call.sent_to.take() {
+            if let Some(group) = call.sent_to() {
                 let is_next = rest.is_empty();
                 let held = Held { merger, is_next, share: &share, rest_len };
                 match self.receive(cluster, group, &call.request, held).await {
@@ -625,15 +477,15 @@ impl Forwarder {
                         if is_first {
                             detours.note(group, call.request.slot, &end);
                         }
-                        call.interrupt(group, &end, is_first);
+                        call.interrupt(&end, is_first);
                     }
                 }
             }
 
-            if call.is_final && rest.is_empty() {
-                merger.finish(call.reply).await;
+            if call.is_done() && rest.is_empty() {
+                merger.finish(self.conclude(&cluster.core, call)).await;
             } else {
-                rest_len += call.reply.len();
+                rest_len += call.reply_len();
                 rest.push(call);
             }
         }
@@ -712,7 +564,7 @@ impl Forwarder {
         }
     }
 
-    fn lane(&mut self, group: GroupId) -> &mut Lane {
+    fn lane(&mut self, group: GroupId) -> &mut ProxyLane {
         self.lanes.get_mut(&group).expect("a lane is closed after its batch")
     }
 
@@ -749,75 +601,11 @@ impl Detours {
     /// Learns from the end of the lane to `group`, which has left a request in `slot` unanswered.
     fn note(&mut self, group: GroupId, slot: u16, end: &End) {
         let End::Farewell(reason) = end else { return };
-        if matches!(Failure::of(reason), Failure::NotExecuted(Cause::Moved(_))) {
+        if reason.cause == Cause::Moved {
             self.left.insert(slot, group);
         }
-        if reason != WITHDRAWN && reason != LEAVING {
+        if !matches!(reason.cause, Cause::Withdrawn | Cause::Leaving) {
             self.avoided.insert(group);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const GROUP: GroupId = GroupId(1);
-
-    fn call(is_remote: bool) -> Call {
-        let mut call = Call::all(vec![Request::write(1, Vec::new())]).remove(0);
-        call.stamp(is_remote, &mut Randomness::new());
-        call
-    }
-
-    fn farewell(reason: &str) -> End {
-        End::Farewell(reason.into())
-    }
-
-    #[test]
-    fn a_read_is_not_simply_repeated_if_it_could_see_a_later_write() {
-        let request = |(slot, is_read)| Request { is_read, ..Request::write(slot, Vec::new()) };
-        let calls = Call::all([(1, true), (2, true), (1, false), (1, true)].map(request).into());
-        let flags: Vec<_> = calls.iter().map(|call| call.is_once_only).collect();
-        assert_eq!(flags, [true, false, true, false]);
-    }
-
-    #[test]
-    fn a_write_stays_unsettled_until_an_executor_has_looked_for_its_receipt() {
-        let mut call = call(true);
-        let first = call.stamp.unwrap();
-        call.interrupt(GROUP, &End::Broken, true);
-
-        for (reason, is_first) in [(NO_LEADER, true), ("MISCONF full", true), ("MOVED 1 a", false)]
-        {
-            let repeated = call.stamp(false, &mut Randomness::new());
-            assert_eq!(repeated, Some(Stamp { is_repeated: true, ..first }));
-            call.interrupt(GROUP, &farewell(reason), is_first);
-            assert_eq!((call.unsettled_in, call.is_final), (Some(GROUP), false), "{reason}");
-        }
-
-        call.interrupt(GROUP, &farewell("MOVED 1 a"), true);
-        assert_eq!((call.unsettled_in, call.is_final), (None, false));
-        assert_ne!(call.stamp(true, &mut Randomness::new()).unwrap().id, first.id);
-    }
-
-    #[test]
-    fn an_unsettled_request_that_is_always_refused_does_not_hold_up_the_others() {
-        for (reason, expected) in [(CROSS_SLOT, CROSS_SLOT), ("NOPERM no", UNKNOWN)] {
-            let mut call = call(true);
-            call.interrupt(GROUP, &End::Broken, true);
-            call.interrupt(GROUP, &farewell(reason), true);
-            assert_eq!((call.is_final, call.reply), (true, encode_error(expected)));
-        }
-    }
-
-    #[test]
-    fn a_write_without_a_stamp_is_repeated_only_after_a_farewell() {
-        let mut call = call(false);
-        call.interrupt(GROUP, &farewell(NO_LEADER), true);
-        assert!(!call.is_final);
-
-        call.interrupt(GROUP, &End::Broken, true);
-        assert!(call.is_final && call.reply.starts_with(b"-UNKNOWN"));
     }
 }

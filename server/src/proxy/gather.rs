@@ -14,7 +14,8 @@ use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
 use strandline_redis::resp::{Args, parse_integer};
 use strandline_replication::cluster::SlotSet;
 
-use super::forward::{Cluster, Forwarder, NO_MEMORY, Request};
+use super::forward::{Cluster, Forwarder, NO_MEMORY};
+use super::request::Request;
 use super::resp::{
     OK, array, bulk, combine_function_replies, encode, encode_error, integer, scan_page, sum,
 };

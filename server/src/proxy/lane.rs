@@ -20,19 +20,12 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 
 use super::resp::encode;
 use crate::core::client::Client;
+use crate::core::routing::{Cause, Miss};
 use crate::net::socket::{Address, Pipe, Stream};
+use crate::peers;
 
 /// The minimum size of one read, and the capacity that an idle lane keeps.
 const READ_LEN: usize = 4 << 10;
-
-/// The end of a farewell. No error reply can contain a carriage return, so no script can imitate it.
-const FAREWELL_END: &[u8] = b"\r\0";
-
-/// The reason of a lane that is idle, or whose node stops or leaves.
-pub const LEAVING: &str = "TRYAGAIN this node is leaving; the command was not executed";
-
-/// The reason of a lane whose blocked command has been removed from the executor without effect.
-pub const WITHDRAWN: &str = "TRYAGAIN the wait has been withdrawn; the command was not executed";
 
 /// The request with which a proxy makes a lane withdraw a blocked command. The lane sends the reply
 /// if the command has been served, and otherwise a [`farewell`].
@@ -42,9 +35,21 @@ pub const RECALL: &[u8] = b"QUIT\r\n";
 /// removes it. It has no reply, and exists only in lanes.
 pub const STAMP: &[u8] = b"#stamp";
 
-/// Returns the last bytes of a lane. `reason` is the error of its first unanswered request.
-pub fn farewell(reason: &str) -> Vec<u8> {
-    [b"-", reason.as_bytes(), FAREWELL_END].concat()
+/// Returns the last bytes of a lane. `reason` concerns its first unanswered request.
+///
+/// No error reply can contain a carriage return, so no script can imitate a farewell.
+pub fn farewell(reason: &Miss) -> Vec<u8> {
+    [b"-", reason.text.as_bytes(), b"\r", &peers::encode(&reason.cause)].concat()
+}
+
+fn decode_farewell(bytes: &[u8]) -> Option<Miss> {
+    let [b'-', text @ .., b'\r', cause] = bytes else { return None };
+    Some(Miss::new(postcard::from_bytes(&[*cause]).ok()?, String::from_utf8_lossy(text)))
+}
+
+/// Returns the reason of a lane that is idle, or whose node stops or leaves.
+pub fn leaving() -> Miss {
+    Miss::new(Cause::Leaving, "TRYAGAIN this node is leaving; the command was not executed")
 }
 
 /// The client on whose behalf a lane runs, and the group that it uses.
@@ -101,13 +106,13 @@ impl Stamp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// With a farewell for this reason.
-    Farewell(String),
+    Farewell(Miss),
     /// Its unanswered requests may have been executed.
     Broken,
 }
 
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct ProxyLane {
     node: NodeId,
     stream: Stream,
     /// The other end, if it is on this node.
@@ -128,7 +133,7 @@ pub(super) struct Lane {
     end: Option<End>,
 }
 
-impl Lane {
+impl ProxyLane {
     /// Creates the lane to `node`. `local` is its other end, if that node is the client's own.
     pub(super) fn new(node: NodeId, pipe: Pipe, local: Option<Arc<Client>>) -> Self {
         Self {
@@ -221,9 +226,7 @@ impl Lane {
         let read = std::task::ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context));
 
         if !matches!(read, Ok(1..)) {
-            let text = self.input.strip_prefix(b"-").filter(|_| !self.is_within_reply);
-            let reason = text.and_then(|text| text.strip_suffix(FAREWELL_END));
-            let reason = reason.map(|reason| String::from_utf8_lossy(reason).into_owned());
+            let reason = decode_farewell(&self.input).filter(|_| !self.is_within_reply);
             self.end = Some(reason.map_or(End::Broken, End::Farewell));
         }
         Poll::Ready(())
@@ -271,7 +274,7 @@ impl Lane {
     }
 }
 
-impl Drop for Lane {
+impl Drop for ProxyLane {
     /// A request that is still running or blocked must not outlast its client.
     fn drop(&mut self) {
         if let Some(client) = &self.local {
@@ -291,7 +294,7 @@ mod tests {
         let [near, far] = Pipe::pair();
         assert_eq!(Stream::Pipe(far).try_write(bytes).unwrap(), bytes.len());
 
-        let mut lane = Lane::new(NodeId(1), near, None);
+        let mut lane = ProxyLane::new(NodeId(1), near, None);
         let mut replies = Vec::new();
         while lane.end().is_none() {
             assert!(lane.poll_receive(&mut Context::from_waker(Waker::noop())).is_ready());
@@ -303,15 +306,15 @@ mod tests {
     #[test]
     fn only_a_whole_farewell_proves_that_nothing_more_ran() {
         let reply = b"-TRYAGAIN from a script\r\n";
-        let ended = End::Farewell(LEAVING.into());
+        let ended = End::Farewell(leaving());
         assert_eq!(
-            received(&[reply, &farewell(LEAVING)[..]].concat()),
+            received(&[reply, &farewell(&leaving())[..]].concat()),
             (vec![reply.into()], ended)
         );
 
         for len in 1..reply.len() {
             assert_eq!(received(&reply[..len]), (Vec::new(), End::Broken));
         }
-        assert_eq!(received(&[b"$99\r\n", &farewell(LEAVING)[..]].concat()).1, End::Broken);
+        assert_eq!(received(&[b"$99\r\n", &farewell(&leaving())[..]].concat()).1, End::Broken);
     }
 }

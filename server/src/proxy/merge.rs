@@ -23,7 +23,7 @@ const PARTLY_EXECUTED: &str =
 
 /// A part of the replies to a batch.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Piece {
+pub enum ReplyPiece {
     /// More bytes of a reply that is not complete yet.
     Start(Vec<u8>),
     /// A reply, or the rest of it.
@@ -32,11 +32,11 @@ pub enum Piece {
     Broken,
 }
 
-impl Piece {
+impl ReplyPiece {
     /// Returns a reply that was not relayed while it arrived.
     pub fn into_whole(self) -> Vec<u8> {
         match self {
-            Piece::End(reply) => reply,
+            ReplyPiece::End(reply) => reply,
             _ => unreachable!("a reply that is not relayed is whole"),
         }
     }
@@ -59,7 +59,7 @@ pub(super) enum Shape {
 pub(super) struct Merger<'a> {
     memory: &'a ClientMemory,
     /// Takes the pieces. Without it, they are kept, and each is a whole reply.
-    sender: Option<&'a mpsc::Sender<Vec<Piece>>>,
+    sender: Option<&'a mpsc::Sender<Vec<ReplyPiece>>>,
     shapes: VecDeque<Shape>,
     /// The replies to the first command's requests so far, or for `MGET` its first error.
     parts: Vec<Vec<u8>>,
@@ -70,14 +70,14 @@ pub(super) struct Merger<'a> {
     is_within_part: bool,
     /// Whether a piece has the start of the first command's reply.
     is_started: bool,
-    pieces: Vec<Piece>,
+    pieces: Vec<ReplyPiece>,
     pieces_len: usize,
 }
 
 impl<'a> Merger<'a> {
     pub(super) fn new(
         memory: &'a ClientMemory,
-        sender: Option<&'a mpsc::Sender<Vec<Piece>>>,
+        sender: Option<&'a mpsc::Sender<Vec<ReplyPiece>>>,
     ) -> Self {
         Self {
             memory,
@@ -96,7 +96,7 @@ impl<'a> Merger<'a> {
     /// Adds the next command.
     pub(super) fn expect(&mut self, shape: Shape) {
         match shape {
-            Shape::Ready(reply) if self.shapes.is_empty() => self.push(Piece::End(reply)),
+            Shape::Ready(reply) if self.shapes.is_empty() => self.push(ReplyPiece::End(reply)),
             shape => self.shapes.push_back(shape),
         }
     }
@@ -139,7 +139,7 @@ impl<'a> Merger<'a> {
             self.add_values(*count, &bytes);
         } else {
             self.is_started = true;
-            self.push(Piece::Start(bytes));
+            self.push(ReplyPiece::Start(bytes));
         }
         self.is_within_part = true;
         self.flush().await;
@@ -149,14 +149,14 @@ impl<'a> Merger<'a> {
     pub(super) async fn finish(&mut self, bytes: Vec<u8>) {
         self.part_count += 1;
         let piece = match *self.shapes.front().expect("every request belongs to a command") {
-            Shape::Whole => Some(Piece::End(bytes)),
+            Shape::Whole => Some(ReplyPiece::End(bytes)),
             Shape::Values { parts, count } => {
                 self.add_values(count, &bytes);
                 (self.part_count == parts).then(|| self.end_values())
             }
             Shape::Sum { parts, is_write } => {
                 self.parts.push(bytes);
-                (self.part_count == parts).then(|| Piece::End(add_up(&self.parts, is_write)))
+                (self.part_count == parts).then(|| ReplyPiece::End(add_up(&self.parts, is_write)))
             }
             Shape::Ready(_) => unreachable!("a finished reply never waits at the front"),
         };
@@ -165,7 +165,7 @@ impl<'a> Merger<'a> {
         if let Some(piece) = piece {
             self.end_command(piece);
         }
-        if self.pieces_len >= CHUNK_LEN || self.pieces.last() == Some(&Piece::Broken) {
+        if self.pieces_len >= CHUNK_LEN || self.pieces.last() == Some(&ReplyPiece::Broken) {
             self.flush().await;
         }
     }
@@ -190,19 +190,19 @@ impl<'a> Merger<'a> {
         if self.is_long(self.values.len()) {
             self.is_started = true;
             let values = std::mem::take(&mut self.values);
-            self.push(Piece::Start(values));
+            self.push(ReplyPiece::Start(values));
         }
     }
 
-    fn end_values(&mut self) -> Piece {
+    fn end_values(&mut self) -> ReplyPiece {
         let values = std::mem::take(&mut self.values);
         match self.parts.pop() {
-            Some(_) if self.is_started => Piece::Broken,
-            error => Piece::End(error.unwrap_or(values)),
+            Some(_) if self.is_started => ReplyPiece::Broken,
+            error => ReplyPiece::End(error.unwrap_or(values)),
         }
     }
 
-    fn end_command(&mut self, piece: Piece) {
+    fn end_command(&mut self, piece: ReplyPiece) {
         self.push(piece);
         self.shapes.pop_front();
         self.parts.clear();
@@ -212,20 +212,20 @@ impl<'a> Merger<'a> {
         while let Some(Shape::Ready(reply)) = self.shapes.front_mut() {
             let reply = std::mem::take(reply);
             self.shapes.pop_front();
-            self.push(Piece::End(reply));
+            self.push(ReplyPiece::End(reply));
         }
     }
 
     /// Reports that the reply which has been started will not end. The connection then closes, so
     /// this never returns.
     pub(super) async fn break_off(&mut self) {
-        self.push(Piece::Broken);
+        self.push(ReplyPiece::Broken);
         self.flush().await;
         std::future::pending().await
     }
 
-    fn push(&mut self, piece: Piece) {
-        if let Piece::Start(bytes) | Piece::End(bytes) = &piece {
+    fn push(&mut self, piece: ReplyPiece) {
+        if let ReplyPiece::Start(bytes) | ReplyPiece::End(bytes) = &piece {
             self.pieces_len += bytes.len();
         }
         self.pieces.push(piece);
@@ -241,7 +241,7 @@ impl<'a> Merger<'a> {
     }
 
     /// Returns the pieces that have not been sent on.
-    pub(super) fn into_rest(self) -> Vec<Piece> {
+    pub(super) fn into_rest(self) -> Vec<ReplyPiece> {
         assert!(self.shapes.is_empty(), "every command has its reply");
         self.pieces
     }
@@ -268,7 +268,9 @@ mod tests {
         for reply in replies {
             merger.finish(reply.replace(' ', "\r\n").into_bytes()).await;
         }
-        let [Piece::End(reply)] = &merger.into_rest()[..] else { panic!("there is one reply") };
+        let [ReplyPiece::End(reply)] = &merger.into_rest()[..] else {
+            panic!("there is one reply")
+        };
         String::from_utf8_lossy(reply).replace("\r\n", " ")
     }
 

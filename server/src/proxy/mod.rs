@@ -22,11 +22,11 @@ mod gather;
 mod lane;
 mod merge;
 mod plan;
+mod request;
 mod resp;
 mod transaction;
 mod tunnel;
 
-use strandline_node::GroupId;
 use strandline_redis::commands::{Command, Handler, Trait, functions};
 use strandline_redis::resp::Args;
 use tokio::sync::mpsc;
@@ -41,9 +41,10 @@ use plan::Plan;
 use transaction::{Transaction, may_notify};
 
 pub use forward::{Caller, Cluster, OpenLane};
-pub use lane::{LEAVING, Opening, RECALL, STAMP, Stamp, WITHDRAWN, farewell};
-pub use merge::Piece;
+pub use lane::{Opening, RECALL, STAMP, Stamp, farewell, leaving};
+pub use merge::ReplyPiece;
 pub use plan::Scope;
+pub use request::Outcome;
 pub(crate) use resp::{
     OK, combine_function_replies, encode_error, last_entry_id, last_entry_request, scan_page,
 };
@@ -408,8 +409,8 @@ impl Proxy {
     pub async fn forward(
         &mut self,
         cluster: &Cluster,
-        sender: Option<&mpsc::Sender<Vec<Piece>>>,
-    ) -> Vec<Piece> {
+        sender: Option<&mpsc::Sender<Vec<ReplyPiece>>>,
+    ) -> Vec<ReplyPiece> {
         let batch = std::mem::take(&mut self.batch);
         self.batch_len = 0;
         self.used = Slots::default();
@@ -432,10 +433,9 @@ impl Proxy {
         merger.into_rest()
     }
 
-    /// Returns the group and the stamp of the last batch, if that was a blocking command which has
-    /// got `UNKNOWN` although the group may have its receipt.
-    pub fn take_abandoned(&mut self) -> Option<(GroupId, Stamp)> {
-        self.forwarder.take_abandoned()
+    /// Returns what has become of the last request of the last batch.
+    pub fn last_outcome(&self) -> Outcome {
+        self.forwarder.last_outcome()
     }
 
     /// Closes the lanes. That ends a batch whose [`forward`](Self::forward) was cancelled.

@@ -9,8 +9,8 @@ use strandline_redis::commands::{BlockingRequest, Command, Trait, functions};
 use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
 use strandline_redis::resp::{Args, parse_unsigned};
 
-use super::forward::Request;
 use super::gather::Gather;
+use super::request::Request;
 use super::resp::{encode, encode_error, for_each_request};
 use super::transaction::{self, may_notify};
 use crate::core::routing::{Division, Slots};

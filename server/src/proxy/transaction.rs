@@ -7,9 +7,9 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers};
 use strandline_redis::resp::Args;
 
-use super::forward::Request;
 use super::gather::Gather;
 use super::plan::{Plan, Scope};
+use super::request::Request;
 use super::resp::{encode, encode_error, for_each_request};
 use crate::core::CommandId;
 use crate::core::routing::Slots;

@@ -12,8 +12,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::sleep;
 
-use super::lane::{LEAVING, Opening, farewell};
+use super::lane::{Opening, farewell, leaving};
 use crate::core::Core;
+use crate::core::routing::Miss;
 use crate::net::socket::{self, Pipe};
 use crate::peers::{Purpose, Service, Stream};
 
@@ -69,7 +70,8 @@ impl Tunnels {
 
             Some(async move {
                 if is_full || is_stopping {
-                    return stream.send(farewell(if is_full { TOO_MANY } else { LEAVING })).await;
+                    let miss = if is_full { Miss::unavailable(TOO_MANY) } else { leaving() };
+                    return stream.send(farewell(&miss)).await;
                 }
                 arrived.send((Box::new(opening), Tunnel { node, stream })).ok()
             })

@@ -25,7 +25,7 @@ use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::malformed;
 use crate::executor::machine::Shared;
 use crate::slots::rows::{PIECE_ROWS_MAX, Rows};
-use crate::slots::{Answer, Capture, Piece, Stage, Step};
+use crate::slots::{Answer, Capture, PieceId, Stage, Step};
 
 /// The slots are sealed when no more than this many rows have changed since the last piece.
 const SEAL_ROWS_MAX: usize = 256;
@@ -314,7 +314,7 @@ impl Mover {
 
     /// Proposes the next piece. With the source's `next_id`, it is the last.
     fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> Action {
-        let piece = Piece { source: self.order.from.0, id: self.order.id, number: self.pieces };
+        let piece = PieceId { source: self.order.from.0, id: self.order.id, number: self.pieces };
         let step = match next_id {
             Some(next_id) => {
                 let rules = self.shared.published.ledger().rules_of(&self.order.slots);

@@ -12,7 +12,7 @@ use strandline_engine::GroupId;
 use strandline_replication::cluster::{Rule, RuleStage, Rules, SlotSet};
 
 use super::prefixes::{Facts, Prefixes};
-use super::{Answer, HeldRule, Ownership, Piece, Step};
+use super::{Answer, HeldRule, Ownership, PieceId, Step};
 
 /// How far a move has come in one group's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -193,7 +193,7 @@ impl Ledger {
     }
 
     /// Whether `piece` belongs to the newest move of its source and was applied.
-    pub fn has_applied(&self, piece: Piece) -> bool {
+    pub fn has_applied(&self, piece: PieceId) -> bool {
         let incoming = self.incoming.get(&piece.source);
         incoming.is_some_and(|incoming| incoming.id == piece.id && incoming.pieces > piece.number)
     }
@@ -319,8 +319,8 @@ impl Ledger {
         }
     }
 
-    fn import(&mut self, piece: Piece, slots: &SlotSet, epoch: u32) -> Answer {
-        let Piece { source, id, number } = piece;
+    fn import(&mut self, piece: PieceId, slots: &SlotSet, epoch: u32) -> Answer {
+        let PieceId { source, id, number } = piece;
         if number == 0 && self.incoming.get(&source).is_none_or(|incoming| incoming.id < id) {
             self.stop_import(source, epoch);
             // Another import of these slots belongs to an abandoned move and will be refused.
@@ -337,7 +337,7 @@ impl Ledger {
         self.target_answer(piece)
     }
 
-    fn open_imported(&mut self, piece: Piece) -> Answer {
+    fn open_imported(&mut self, piece: PieceId) -> Answer {
         if let Some(incoming) = self.count_piece(piece) {
             incoming.stage = Stage::Moved;
             let slots = std::mem::take(&mut incoming.slots);
@@ -347,7 +347,7 @@ impl Ledger {
     }
 
     /// Counts a piece and returns its move, if it is the next one.
-    fn count_piece(&mut self, piece: Piece) -> Option<&mut Incoming> {
+    fn count_piece(&mut self, piece: PieceId) -> Option<&mut Incoming> {
         let incoming = self.incoming.get_mut(&piece.source).filter(|incoming| {
             (incoming.id, incoming.pieces, incoming.stage)
                 == (piece.id, piece.number, Stage::Copying)
@@ -367,7 +367,7 @@ impl Ledger {
             let stage = Stage::Cancelled;
             self.incoming.insert(source, Incoming { id, slots, pieces: 0, stage });
         }
-        self.target_answer(Piece { source, id, number: 0 })
+        self.target_answer(PieceId { source, id, number: 0 })
     }
 
     /// Refuses the import from `source`, if one is in progress.
@@ -380,7 +380,7 @@ impl Ledger {
         }
     }
 
-    fn target_answer(&self, piece: Piece) -> Answer {
+    fn target_answer(&self, piece: PieceId) -> Answer {
         match self.incoming.get(&piece.source) {
             Some(incoming) if incoming.id > piece.id => Answer::Obsolete,
             Some(incoming) if incoming.id == piece.id => match incoming.stage {

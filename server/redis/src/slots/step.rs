@@ -49,14 +49,14 @@ pub enum Step {
     /// At the target: writes rows.
     Import {
         /// The move that the rows belong to, and their sequence number in it.
-        piece: Piece,
+        piece: PieceId,
         /// The slots of the move in its first piece, and an empty set in the others.
         slots: SlotSet,
     },
     /// At the target: writes the last rows and opens the slots.
     Open {
         /// The move that the rows belong to, and their sequence number in it.
-        piece: Piece,
+        piece: PieceId,
         /// The source's counter for collection ids, which the target must not fall behind.
         next_id: u64,
         /// The rules that give the keys of these slots their places.
@@ -80,7 +80,7 @@ pub enum Step {
 
 /// Names one piece of the rows of a move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Piece {
+pub struct PieceId {
     /// The id of the source's group.
     pub source: u64,
     /// The id of the move.
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn steps_and_answers_have_the_bytes_of_the_format() {
         let slots = || SlotSet::range(5..=6);
-        let piece = Piece { source: 21, id: 22, number: 23 };
+        let piece = PieceId { source: 21, id: 22, number: 23 };
         let rules = Rules { list: vec![Rule::new(b"p", b":", 3)], version: 25 };
         let steps: [(Step, &[u8]); 12] = [
             (Step::Grant(slots()), &[0, 1, 5, 6]),

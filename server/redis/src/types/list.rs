@@ -63,7 +63,7 @@ impl End {
 }
 
 /// Consecutive elements.
-enum Piece {
+enum ListPiece {
     Element(Value),
     Run(Run),
 }
@@ -207,8 +207,8 @@ impl List {
                     return Some(element);
                 }
                 run = match pieces.next()? {
-                    Ok(Piece::Run(run)) => Some(self.read_run(store, run, direction)),
-                    Ok(Piece::Element(element)) => return Some(Ok(element)),
+                    Ok(ListPiece::Run(run)) => Some(self.read_run(store, run, direction)),
+                    Ok(ListPiece::Element(element)) => return Some(Ok(element)),
                     Err(error) => return Some(Err(error)),
                 };
             }
@@ -234,8 +234,8 @@ impl List {
         let mut index = 0;
         for piece in self.pieces(store, 0..self.len(), Direction::Forward) {
             match piece? {
-                Piece::Element(_) => index += 1,
-                Piece::Run(run) => {
+                ListPiece::Element(_) => index += 1,
+                ListPiece::Run(run) => {
                     runs.push((number_of(run.start)..number_of(run.end), index));
                     index += len_of(&run);
                 }
@@ -262,7 +262,7 @@ impl List {
         store: &'a dyn Store,
         indexes: Range<u64>,
         direction: Direction,
-    ) -> impl Iterator<Item = Result<Piece>> + 'a {
+    ) -> impl Iterator<Item = Result<ListPiece>> + 'a {
         let is_forward = direction == Direction::Forward;
         let (left, mut ranks, right) = self.divide(&indexes);
         let (first, last) = if is_forward { (left, right) } else { (right, left) };
@@ -288,7 +288,7 @@ impl List {
             }
             pending.pop().map(Ok)
         });
-        let end_run = |run: Run| (!run.is_empty()).then_some(Ok(Piece::Run(run)));
+        let end_run = |run: Run| (!run.is_empty()).then_some(Ok(ListPiece::Run(run)));
         end_run(first).into_iter().chain(middle).chain(end_run(last))
     }
 
@@ -435,7 +435,9 @@ impl List {
         let mut elements = Vec::new();
         for piece in self.pieces(apply, nearest, end.inwards()) {
             match piece? {
-                Piece::Element(element) if element.len() <= MOVED_LEN_MAX => elements.push(element),
+                ListPiece::Element(element) if element.len() <= MOVED_LEN_MAX => {
+                    elements.push(element)
+                }
                 _ => break,
             }
         }
@@ -517,7 +519,7 @@ pub(super) fn runs_in(leaf: &Node) -> impl Iterator<Item = Result<Run, Corrupt>>
 }
 
 /// Returns the pieces at `ranks` in a leaf whose first rank is `start`. They share its memory.
-fn leaf_pieces(leaf: &Node, mut start: u64, ranks: &Range<u64>) -> Result<Vec<Piece>, Corrupt> {
+fn leaf_pieces(leaf: &Node, mut start: u64, ranks: &Range<u64>) -> Result<Vec<ListPiece>, Corrupt> {
     let owner = Arc::new(leaf.clone());
     let bytes = leaf.as_ref();
     let mut pieces = Vec::with_capacity(leaf.len());
@@ -525,8 +527,8 @@ fn leaf_pieces(leaf: &Node, mut start: u64, ranks: &Range<u64>) -> Result<Vec<Pi
         let (span, count) = leaf.key_span(at)?;
         if start < ranks.end && ranks.start < start + count {
             pieces.push(match decode_run(&bytes[span.clone()], count)? {
-                Some(run) => Piece::Run(part_of(&run, start, ranks)),
-                None => Piece::Element(Value::new(owner.clone(), span.start + 1..span.end)),
+                Some(run) => ListPiece::Run(part_of(&run, start, ranks)),
+                None => ListPiece::Element(Value::new(owner.clone(), span.start + 1..span.end)),
             });
         }
         start += count;

@@ -7,20 +7,20 @@ use std::time::Duration;
 use strandline_node::platform::task;
 
 use crate::core::stores::{Store, release_request};
+use crate::peers::Retry;
 
-/// How often and at what interval the end of a claim is proposed while the group refuses it.
-const RELEASE_ATTEMPTS_MAX: u32 = 6_000;
-const RELEASE_PAUSE: Duration = Duration::from_millis(10);
+/// How long the end of a claim is proposed while the group refuses it.
+const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// Something that the executor keeps for a client: a wait or a watch. Dropping this ends it there.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct TicketClaim {
     store: Weak<Store>,
     ticket: u64,
     is_forgotten: AtomicBool,
 }
 
-impl Claim {
+impl TicketClaim {
     pub(crate) fn new(store: &Arc<Store>, ticket: u64) -> Self {
         Self { store: Arc::downgrade(store), ticket, is_forgotten: AtomicBool::new(false) }
     }
@@ -39,7 +39,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for TicketClaim {
     fn drop(&mut self) {
         if *self.is_forgotten.get_mut() {
             return;
@@ -56,11 +56,9 @@ impl Drop for Claim {
 
         // A wait that stayed in the executor would take an element for a client that has left.
         runtime.spawn(async move {
-            for _ in 0..RELEASE_ATTEMPTS_MAX {
-                if proposed.outcome().await.is_ok() {
-                    return;
-                }
-                tokio::time::sleep(RELEASE_PAUSE).await;
+            let retry = Retry::within(RETRY_MAX);
+            while proposed.outcome().await.is_err() && !retry.is_over() {
+                retry.pause().await;
                 let Some(next) = propose() else { return };
                 proposed = next;
             }

@@ -9,7 +9,7 @@ pub(crate) mod pubsub;
 pub(crate) mod tracking;
 pub(crate) mod transaction;
 
-pub(crate) use claim::Claim;
+pub(crate) use claim::TicketClaim;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -7,11 +7,11 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers, table};
 use strandline_redis::resp::{Args, Reply};
 
-use super::{Claim, Session};
+use super::{Session, TicketClaim};
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::CommandId;
 use crate::core::client::Client;
-use crate::core::routing::{CROSS_SLOT, Miss, slot_of_command};
+use crate::core::routing::{CROSS_SLOT, Cause, Miss, slot_of_command};
 
 /// The start of the reply to an `EXEC` that was itself refused.
 pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of";
@@ -65,7 +65,7 @@ pub(crate) fn selected_by(command: &Command, args: Args<'_>) -> Option<usize> {
 /// The keys that a connection watches.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
-    pub(crate) claim: Option<Arc<Claim>>,
+    pub(crate) claim: Option<Arc<TicketClaim>>,
     /// The user, with its permissions at the first `WATCH`.
     pub(crate) user: Option<Arc<User>>,
     /// The slot of the first key, and whether another key is in a different one.
@@ -97,14 +97,14 @@ impl Session {
             return Ok(None);
         };
         if self.watches.spans_slots {
-            return Err(Miss::permanent(CROSS_SLOT));
+            return Err(Miss::new(Cause::Impossible, CROSS_SLOT));
         }
         let watched = self.watches.slot.map(Ok);
         let queued = queue
             .commands()
             .filter_map(|(command, args)| slot_of_command(command, args).transpose());
         queued.chain(watched).try_fold(None, |first, slot| match (first, slot?) {
-            (Some(first), slot) if first != slot => Err(Miss::permanent(CROSS_SLOT)),
+            (Some(first), slot) if first != slot => Err(Miss::new(Cause::Impossible, CROSS_SLOT)),
             (_, slot) => Ok(Some(slot)),
         })
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::pacing::{Pacer, Piece};
+use super::pacing::{Pacer, PlannedWrite};
 use crate::clients::message_feeds::wait_until_followed;
 use crate::cluster::state::ClusterState;
 use crate::core::Store;
@@ -154,15 +154,19 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
 }
 
 /// Returns the rows that an action writes, if it can wait. Clients wait for a sealed move.
-fn piece_of(manager: &SlotManager, store: &Store, action: &Action) -> Option<Piece> {
+fn piece_of(manager: &SlotManager, store: &Store, action: &Action) -> Option<PlannedWrite> {
     let Action::Propose(target, entry) = action else { return None };
     if manager.is_relocating() {
-        return Some(Piece { target: *target, len: SLICE_LEN, order: None });
+        return Some(PlannedWrite { target: *target, len: SLICE_LEN, order: None });
     }
 
     let (id, progress) = manager.progress().filter(|(_, progress)| !progress.is_sealed)?;
     let order = Some((id, progress.bytes_total));
-    (*target != store.id()).then_some(Piece { target: *target, len: entry.len() as u64, order })
+    (*target != store.id()).then_some(PlannedWrite {
+        target: *target,
+        len: entry.len() as u64,
+        order,
+    })
 }
 
 /// Records the end of a move in the map. Returns the intent of that move, if this has succeeded.

@@ -33,7 +33,7 @@ pub(super) struct Pacer {
 
 /// Rows that are about to be written.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Piece {
+pub(super) struct PlannedWrite {
     /// The group that stores them.
     pub(super) target: GroupId,
     pub(super) len: u64,
@@ -51,7 +51,7 @@ impl Pacer {
         &mut self,
         core: &Core,
         map: &ClusterMap,
-        piece: Piece,
+        piece: PlannedWrite,
     ) -> Result<(), NodeId> {
         if let Some((target, left, asked)) = &mut self.allowance
             && *target == piece.target
@@ -81,7 +81,7 @@ impl Pacer {
 ///
 /// A move frees nothing until it ends, so several half-done ones could block each other for ever.
 /// Each leaves room for the older moves to that node, which it takes to be as large as itself.
-fn need_on(map: &ClusterMap, node: NodeId, piece: Piece) -> u64 {
+fn need_on(map: &ClusterMap, node: NodeId, piece: PlannedWrite) -> u64 {
     let (id, len) = piece.order.unwrap_or_default();
     let older = map.moves().filter(|order| order.id < id && map.hosts(order.to, node));
     piece.len + older.count() as u64 * len

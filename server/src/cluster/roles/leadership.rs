@@ -7,7 +7,7 @@ use strandline_node::{AdminCommand, GroupHandle, Refusal};
 use tokio::time::timeout;
 
 use crate::clients::{Context, Next};
-use crate::core::routing::refusal_text;
+use crate::core::routing::Miss;
 
 /// The timeout of a cluster command. A hung disk can block the Raft thread.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
@@ -66,8 +66,8 @@ async fn start_admin_command(group: &GroupHandle, command: AdminCommand) -> Resu
     result.map_err(|refusal| match (&refusal, group.status().cluster) {
         (Refusal::NotLeader(id), Some(cluster)) => match cluster.nodes.get(*id) {
             Some(node) => format!("READONLY node {id} leads: ask {}", node.address),
-            None => refusal_text(&refusal),
+            None => Miss::from(&refusal).text,
         },
-        _ => refusal_text(&refusal),
+        _ => Miss::from(&refusal).text,
     })
 }

@@ -22,14 +22,14 @@ use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::put_back::Abandoned;
 use super::{Reads, forwarding, lanes};
-use crate::clients::state::Claim;
+use crate::clients::state::TicketClaim;
 use crate::connection::batch::Role;
-use crate::connection::proposal::ELECTION_PAUSE;
-use crate::connection::routing::moving_text;
 use crate::connection::{Connection, admission};
 use crate::core::CommandId;
+use crate::core::routing::{Cause, Miss};
 use crate::core::stores::{admission_flags, release_request};
-use crate::proxy::{RECALL, WITHDRAWN, encode_error, last_entry_id, last_entry_request};
+use crate::peers::Retry;
+use crate::proxy::{RECALL, encode_error, last_entry_id, last_entry_request};
 
 /// The interval at which a blocked client checks its permissions and the role of the node.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,6 +40,7 @@ const INPUT_LEN_MAX: usize = 1 << 20;
 const LAST_WITHDRAWAL_MAX: Duration = Duration::from_secs(3);
 
 pub(super) const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
+const WITHDRAWN: &str = "TRYAGAIN the wait has been withdrawn; the command was not executed";
 const CLOSED: &str = "UNBLOCKED the replica on this node has been closed; repeat the command";
 const DEMOTED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
@@ -48,7 +49,7 @@ const DEMOTED: &str =
 #[derive(Debug)]
 pub(in crate::connection) struct Wait {
     ticket: Ticket,
-    claim: Claim,
+    claim: TicketClaim,
     /// The number of snapshots that this node had installed. A later one may skip the reply.
     restores: u64,
 }
@@ -108,7 +109,7 @@ pub(in crate::connection) fn begin_wait(connection: &mut Connection) -> Wait {
     connection.batch.set_ticket(id);
     Wait {
         ticket: store.redis().waiters.register(id),
-        claim: Claim::new(store, id),
+        claim: TicketClaim::new(store, id),
         restores: store.redis().restores.load(Ordering::Acquire),
     }
 }
@@ -154,15 +155,19 @@ pub(in crate::connection) async fn await_delivery(
             let group = connection.state.route.store().group().clone();
             task::spawn(settle_later(group, wait, abandon(connection, command)));
 
-            // Workers reconnect after a closed connection, but fail a job after an error.
-            if matches!(end, Some(End::Leave)) || cannot_serve(connection) {
+            // Workers reconnect after a closed connection, but fail a job after an error. A lane
+            // leaves that choice to its proxy.
+            if matches!(end, Some(End::Leave))
+                || connection.state.is_proxied
+                || cannot_serve(connection)
+            {
                 connection.close().await;
             }
             return connection.fail_as_unknown();
         }
         (None, Some(End::Leave)) if connection.state.is_proxied => {
             wait.claim.forget();
-            lanes::end(connection, WITHDRAWN).await;
+            lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
         }
         (None, Some(End::Leave)) => {
             wait.claim.forget();
@@ -180,14 +185,14 @@ pub(in crate::connection) async fn await_delivery(
         // a client that is still there follows the redirection.
         (None, _) if connection.state.lane.is_remote() => {
             wait.claim.forget();
-            lanes::end(connection, WITHDRAWN).await;
+            lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
         }
         (None, _) if connection.state.route.needs_leader() => {
             let slot = connection.batch.first_header().slot;
             let redirection = connection.wait_for_slot(slot).await.err();
-            let text = redirection
+            let miss = redirection
                 .unwrap_or_else(|| connection.state.route.moved_here(&connection.server, slot));
-            connection.fail_first(&text);
+            connection.fail_first(&miss.text);
         }
         (None, _) => {}
     }
@@ -345,19 +350,19 @@ async fn withdraw(connection: &Connection, wait: &Wait) -> bool {
     let group = store.group();
     let is_stopping = connection.server.shutdown.is_asked();
     let patience = if is_stopping { LAST_WITHDRAWAL_MAX } else { connection.server.job_timeout() };
-    let mut deadline = Instant::now() + patience;
-    while Instant::now() < deadline && !group.is_closed() && !wait.is_served() {
-        match timeout_at(deadline, group.propose(&request).outcome()).await {
+    let mut retry = Retry::within(patience);
+    while !retry.is_over() && !group.is_closed() && !wait.is_served() {
+        match timeout_at(retry.deadline(), group.propose(&request).outcome()).await {
             Ok(Ok(was_waiting)) if was_waiting == b":1\r\n" => return true,
             // The reply, if there is one, is in an entry that is committed by now.
             Ok(Ok(_)) if connection.confirm_read().await.is_ok() => {
                 let restores = store.redis().restores.load(Ordering::Acquire);
                 return restores == wait.restores && group.failure().is_none();
             }
-            _ => sleep(ELECTION_PAUSE).await,
+            _ => retry.pause().await,
         }
         if group.since_busy().is_some_and(|elapsed| elapsed < connection.server.write_timeout()) {
-            deadline = Instant::now() + patience;
+            retry = Retry::within(patience);
         }
     }
     false
@@ -379,16 +384,16 @@ pub(in crate::connection) async fn read_blocking(
 
     let outcome = match resolve_last_ids(connection, words, &request).await {
         Ok(command) => await_entries(connection, &ticket, &command, &request).await,
-        Err(text) => Err(text),
+        Err(miss) => Err(miss),
     };
     connection.client.activity().waiter = None;
     connection.holdings.blocked_len = 0;
     connection.forget_state();
-    if let Err(text) = &outcome {
-        lanes::return_if_needed(connection, text).await;
+    if let Err(miss) = &outcome {
+        lanes::return_if_needed(connection, miss).await;
     }
 
-    let outcome = outcome.unwrap_or_else(|text| Some(encode_error(&text)));
+    let outcome = outcome.unwrap_or_else(|miss| Some(encode_error(&miss.text)));
     outcome.map(|bytes| connection.respond(|reply| reply.raw(&bytes))).is_some()
 }
 
@@ -398,7 +403,7 @@ async fn resolve_last_ids(
     connection: &mut Connection,
     mut words: Vec<Vec<u8>>,
     request: &BlockingRequest,
-) -> Result<OwnedArgs, String> {
+) -> Result<OwnedArgs, Miss> {
     connection.make_readable().await?;
     for (key_at, id_at) in request.keys.clone().zip(request.keys.end..) {
         if words[id_at] != b"$" {
@@ -412,10 +417,10 @@ async fn resolve_last_ids(
             if !connection.state.route.is_sharded() && !connection.state.is_proxied {
                 break;
             }
-            return Err(moving_text(closed.slot));
+            return Err(Miss::moving(closed.slot));
         }
 
-        let refusal = || String::from_utf8_lossy(reads.replies[1..].trim_ascii_end()).into_owned();
+        let refusal = || Miss::denied(String::from_utf8_lossy(reads.replies[1..].trim_ascii_end()));
         words[id_at] = last_entry_id(&reads.replies).ok_or_else(refusal)?.to_vec();
     }
     Ok(OwnedArgs::new(words.iter().map(Vec::as_slice)))
@@ -427,7 +432,7 @@ async fn await_entries(
     ticket: &Ticket,
     command: &OwnedArgs,
     request: &BlockingRequest,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, Miss> {
     let deadline = deadline_after(request.timeout_ms);
     let mut input_len_max = None;
     let mut is_counted = false;
@@ -438,7 +443,7 @@ async fn await_entries(
         connection.server.users.await_confirmation().await;
         let end = reason_to_end(connection, ticket, command, deadline);
         if let Some(End::Error(text)) = end {
-            return Err(text);
+            return Err(Miss::denied(text));
         }
         if let Some(End::Leave) = end {
             if forwarding::may_borrow_proxy(connection) {
@@ -450,12 +455,12 @@ async fn await_entries(
         if route.store().group().is_closed() && !route.is_sharded() {
             // The keys may have moved to another group before this one was retired.
             if connection.state.is_proxied {
-                lanes::end(connection, WITHDRAWN).await;
+                lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
             }
             if forwarding::may_borrow_proxy(connection) {
                 return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
             }
-            return Err(CLOSED.into());
+            return Err(Miss::denied(CLOSED));
         }
 
         let Reads { replies: reply, closed, .. } =
@@ -479,7 +484,7 @@ async fn await_entries(
             return if is_allowed {
                 Ok(Some(reply))
             } else {
-                Err(super::users::UNCONFIRMED.into())
+                Err(Miss::unavailable(super::users::UNCONFIRMED))
             };
         }
         if end.is_some() {

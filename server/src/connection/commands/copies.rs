@@ -7,7 +7,7 @@ use crate::clients::Wait;
 use crate::connection::Connection;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::ONLY_ONE_SHARD;
-use crate::core::routing::Need;
+use crate::core::routing::{Miss, Need};
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
@@ -17,7 +17,7 @@ pub(in crate::connection) async fn count_copies(
     connection: &Connection,
     wait: Wait,
     writes: &LastWrites,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, Miss> {
     let wanted = Copies { replicas: wait.replicas, on_leader: wait.local == Some(true) };
     let store = connection.state.route.get();
     let shutdown = &connection.server.shutdown;
@@ -36,7 +36,7 @@ pub(in crate::connection) async fn count_copies(
 
     // A shutdown ends the wait early, but a proxy can continue it on the next leader.
     let copies = copies.filter(|_| !(connection.state.is_proxied && must_stop()));
-    Ok(encode_copies(connection, wait, copies.ok_or(NO_LEADER)?))
+    Ok(encode_copies(connection, wait, copies.ok_or_else(|| Miss::unavailable(NO_LEADER))?))
 }
 
 pub(in crate::connection) fn encode_copies(
@@ -58,13 +58,13 @@ pub(in crate::connection) fn encode_copies(
 pub(in crate::connection) async fn count_copies_for_proxy(
     connection: &mut Connection,
     wait: Wait,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, Miss> {
     if connection.state.route.is_sharded() {
-        return Err(ONLY_ONE_SHARD.into());
+        return Err(Miss::denied(ONLY_ONE_SHARD));
     }
 
     let found = connection.state.route.find(&connection.server, 0, Need::Replica);
-    connection.enter(found.map_err(|miss| miss.text)?, None);
+    connection.enter(found?, None);
     connection.confirm_read().await?;
     count_copies(connection, wait, &LastWrites::default()).await
 }

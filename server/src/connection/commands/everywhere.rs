@@ -17,16 +17,33 @@ use crate::clients::{Context, Next};
 use crate::cluster::roles::parse_wait;
 use crate::connection::admission::READ_ONLY;
 use crate::connection::parts::LastWrites;
-use crate::connection::routing::{WAIT_SLICE, moving_text, spans_slots};
+use crate::connection::routing::{WAIT_SLICE, spans_slots};
 use crate::connection::{Connection, admission, dispatch};
 use crate::core::Store;
-use crate::core::routing::{Need, UNKNOWN, peers};
+use crate::core::routing::{Miss, Need, UNKNOWN, peers};
 use crate::fanout::clients;
 use crate::proxy::{OK, encode_error, scan_page};
 
 /// The reply to `CLIENT PAUSE` or `CLIENT UNPAUSE` if it may not be in effect everywhere.
 const PAUSE_INCOMPLETE: &str =
     "UNKNOWN a node or a leader has not confirmed the change of the pause; repeat the command";
+
+const INSLOT_USAGE: &str =
+    "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys";
+
+/// The reason why a command has not covered its groups.
+enum Unfinished {
+    /// It has had no effect.
+    Missed(Miss),
+    /// This encoded error is its result.
+    Failed(Vec<u8>),
+}
+
+impl From<Miss> for Unfinished {
+    fn from(miss: Miss) -> Self {
+        Self::Missed(miss)
+    }
+}
 
 /// Returns whether a command counts copies, which `INSLOT` does for one group.
 fn is_wait(command: &Command) -> bool {
@@ -94,24 +111,26 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
         ("scan", _) => scan_stores(connection, stores, args).await,
         (name, _) => read_stores(connection, stores, name, args).await,
     };
-    if let Err([b'-', text @ ..]) = result.as_ref().map_err(Vec::as_slice)
-        && !text.starts_with(b"UNKNOWN")
-    {
-        lanes::return_if_needed(connection, &String::from_utf8_lossy(text.trim_ascii_end())).await;
-    }
 
-    let (Ok(reply) | Err(reply)) = result;
+    let reply = match result {
+        Ok(reply) | Err(Unfinished::Failed(reply)) => reply,
+        Err(Unfinished::Missed(miss)) => {
+            lanes::return_if_needed(connection, &miss).await;
+            encode_error(&miss.text)
+        }
+    };
     connection.output.extend_from_slice(&reply);
 }
 
 /// `INSLOT slot command [argument ...]`: executes a command without keys in the group that owns
 /// `slot`. The reply has the ranges of slots that the command covered, and then its own reply.
-async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<Vec<u8>, Vec<u8>> {
-    let (command, slot, store) =
-        check_in_slot(connection, args).map_err(|text| encode_error(&text))?;
+async fn execute_in_slot(
+    connection: &mut Connection,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Unfinished> {
+    let (command, slot, store) = check_in_slot(connection, args)?;
     if is_wait(command) {
-        let counted = wait_in_slot(connection, slot, store, args.rest(2)).await;
-        return counted.map_err(|text| encode_error(&text));
+        return Ok(wait_in_slot(connection, slot, store, args.rest(2)).await?);
     }
 
     let writes = command.is_write() || command.changes_functions(args.rest(2));
@@ -119,8 +138,7 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
         return write_in_slot(connection, command, slot, store, args.rest(2)).await;
     }
 
-    let moving = encode_error(&moving_text(slot));
-    let Some(before) = settled_slots(&store, slot) else { return Err(moving) };
+    let before = settled_slots(&store, slot).ok_or_else(|| Miss::moving(slot))?;
 
     // Anyone can send `INSLOT`, so its command is logged only after it has passed the checks.
     connection.audit(command, args.rest(2));
@@ -128,7 +146,7 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
         Handler::Server => match execute_unsealed(connection, store.clone(), args.rest(2)).await {
             // The proxy must also visit the other groups after an error of the command itself.
             reply if reply.starts_with(b"-") && !reply.starts_with(b"-ERR") => {
-                return Err(reply);
+                return Err(Unfinished::Failed(reply));
             }
             reply => reply,
         },
@@ -147,7 +165,7 @@ async fn execute_in_slot(connection: &mut Connection, args: Args<'_>) -> Result<
         _ => read_store(connection, store.clone(), args.rest(2)).await?,
     };
     if !Arc::ptr_eq(&before, &store.redis().slots.owned()) {
-        return Err(moving);
+        return Err(Miss::moving(slot).into());
     }
     Ok(with_slots(connection, &before.open, &result))
 }
@@ -160,23 +178,23 @@ async fn write_in_slot(
     slot: u16,
     store: Arc<Store>,
     args: Args<'_>,
-) -> Result<Vec<u8>, Vec<u8>> {
+) -> Result<Vec<u8>, Unfinished> {
     connection.enter(store.clone(), None);
-    connection.confirm_read().await.map_err(|text| encode_error(&text))?;
+    connection.confirm_read().await?;
     let before = store.redis().slots.owned();
     if !connection.state.lane.is_repeated() && settled_slots(&store, slot).is_none() {
-        return Err(encode_error(&moving_text(slot)));
+        return Err(Miss::moving(slot).into());
     }
 
     // The proxy must also visit the other groups after an error of a function's library.
     connection.audit(command, args);
     let reply = execute_unsealed(connection, store.clone(), args).await;
     if reply.starts_with(b"-") && (command.is_write() || !reply.starts_with(b"-ERR")) {
-        return Err(reply);
+        return Err(Unfinished::Failed(reply));
     }
 
     // The command has had its effect, but only in the slots that the group has had throughout.
-    connection.confirm_read().await.map_err(|_| encode_error(UNKNOWN))?;
+    connection.confirm_read().await.map_err(|_| Unfinished::Failed(encode_error(UNKNOWN)))?;
     let after = store.redis().slots.owned();
     let covered = before.open.complement().union(&after.open.complement()).complement();
     Ok(with_slots(connection, &covered, &reply))
@@ -188,14 +206,15 @@ async fn wait_in_slot(
     slot: u16,
     store: Arc<Store>,
     args: Args<'_>,
-) -> Result<Vec<u8>, String> {
-    let wait = parse_wait(&connection.server, args).map_err(|error| error.to_string())?;
+) -> Result<Vec<u8>, Miss> {
+    let wait =
+        parse_wait(&connection.server, args).map_err(|error| Miss::denied(error.to_string()))?;
 
     // After the confirmation, this replica has applied every earlier write to the slots that it
     // owns, whichever leader or group took it. Later moves therefore do not matter.
     connection.enter(store.clone(), None);
     connection.confirm_read().await?;
-    let covered = settled_slots(&store, slot).ok_or_else(|| moving_text(slot))?;
+    let covered = settled_slots(&store, slot).ok_or_else(|| Miss::moving(slot))?;
 
     let counted = copies::count_copies(connection, wait, &LastWrites::default()).await?;
     Ok(with_slots(connection, &covered.open, &counted))
@@ -216,7 +235,7 @@ fn with_slots(connection: &Connection, slots: &SlotSet, result: &[u8]) -> Vec<u8
 fn check_in_slot(
     connection: &Connection,
     args: Args<'_>,
-) -> Result<(&'static Command, u16, Arc<Store>), String> {
+) -> Result<(&'static Command, u16, Arc<Store>), Miss> {
     let route = &connection.state.route;
     let inner = args.rest(2);
     let is_function =
@@ -226,15 +245,14 @@ fn check_in_slot(
     let command =
         command.filter(is_wide).filter(|_| route.is_sharded() || connection.state.is_proxied);
     let slot = parse_unsigned(args.at(1)).and_then(|slot| u16::try_from(slot).ok());
-    let (command, slot) = command.zip(slot).ok_or(
-        "ERR INSLOT needs a sharded database, a slot, and a command such as SCAN that has no keys",
-    )?;
+    let (command, slot) = command.zip(slot).ok_or_else(|| Miss::denied(INSLOT_USAGE))?;
 
-    admission::admit(command, inner, &connection.state).map_err(|error| error.to_string())?;
+    admission::admit(command, inner, &connection.state)
+        .map_err(|error| Miss::denied(error.to_string()))?;
     let login = &connection.state.login;
     let deny = |denied| login.deny(denied, &connection.server.users, &connection.client);
     let permitted = login.check(command, inner, connection.state.database);
-    permitted.map_err(|denied| deny(denied).to_string())?;
+    permitted.map_err(|denied| Miss::denied(deny(denied).to_string()))?;
 
     let writes = command.is_write() || command.changes_functions(inner);
     let need = if writes { Need::Write } else { Need::Leader };
@@ -243,7 +261,7 @@ fn check_in_slot(
     } else {
         route.find(&connection.server, slot, need)
     };
-    Ok((command, slot, found.map_err(|miss| miss.text)?))
+    Ok((command, slot, found?))
 }
 
 /// Executes a read in one store. An error is returned as its encoded reply.
@@ -251,10 +269,14 @@ async fn read_store(
     connection: &mut Connection,
     store: Arc<Store>,
     args: Args<'_>,
-) -> Result<Vec<u8>, Vec<u8>> {
+) -> Result<Vec<u8>, Unfinished> {
     connection.enter(store, None);
-    connection.make_readable().await.map_err(|text| encode_error(&text))?;
+    connection.make_readable().await?;
     let reads = connection.read_together(&[(0, args)], false).await;
+    if let Some(closed) = reads.closed {
+        return Err(Miss::from(closed).into());
+    }
+
     let mut reply = reads.replies;
     if reads.needs_upkeep && connection.may_do_upkeep() {
         let arguments: Vec<_> = [&b""[..]].into_iter().chain(args.from(0)).collect();
@@ -264,7 +286,7 @@ async fn read_store(
             reply = executed;
         }
     }
-    if reply.starts_with(b"-") { Err(reply) } else { Ok(reply) }
+    if reply.starts_with(b"-") { Err(Unfinished::Failed(reply)) } else { Ok(reply) }
 }
 
 /// `DBSIZE`, `KEYS` and `RANDOMKEY`
@@ -273,7 +295,7 @@ async fn read_stores(
     mut stores: Vec<Arc<Store>>,
     name: &str,
     args: Args<'_>,
-) -> Result<Vec<u8>, Vec<u8>> {
+) -> Result<Vec<u8>, Unfinished> {
     let first = connection.randomness.draw().checked_rem(stores.len() as u64).unwrap_or(0);
     stores.rotate_left(usize::try_from(first).expect("it is below the length"));
 
@@ -289,7 +311,7 @@ async fn read_stores(
         count += usize::try_from(number.unwrap_or(0)).unwrap_or(0);
         keys.extend_from_slice(&reply[header_len..]);
         if keys.len() > READ_REPLY_LEN_MAX {
-            return Err(b"-ERR too many keys for one reply; use SCAN\r\n".to_vec());
+            return Err(Miss::denied("ERR too many keys for one reply; use SCAN").into());
         }
     }
 
@@ -309,9 +331,9 @@ async fn scan_stores(
     connection: &mut Connection,
     stores: Vec<Arc<Store>>,
     args: Args<'_>,
-) -> Result<Vec<u8>, Vec<u8>> {
+) -> Result<Vec<u8>, Unfinished> {
     let cursor = parse_unsigned(args.at(1)).filter(|cursor| *cursor <= key::CURSOR_MAX);
-    let from = key::slot_of_cursor(cursor.ok_or(&b"-ERR invalid cursor\r\n"[..])?);
+    let from = key::slot_of_cursor(cursor.ok_or_else(|| Miss::denied("ERR invalid cursor"))?);
 
     let next_slot = |store: Arc<Store>| {
         let held = store.redis().slots.ownership()?.held();
@@ -334,14 +356,14 @@ async fn flush_stores(
     connection: &mut Connection,
     stores: Vec<Arc<Store>>,
     args: Args<'_>,
-) -> Result<Vec<u8>, Vec<u8>> {
+) -> Result<Vec<u8>, Unfinished> {
     if stores.iter().any(|store| !store.is_leader()) {
-        return Err(encode_error(READ_ONLY));
+        return Err(Miss::denied(READ_ONLY).into());
     }
     for store in stores {
         let reply = execute_unsealed(connection, store, args).await;
         if reply.starts_with(b"-") {
-            return Err(reply);
+            return Err(Unfinished::Failed(reply));
         }
     }
     Ok(OK.to_vec())

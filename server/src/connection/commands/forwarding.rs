@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_client::{Cause, Failure, IMPORT_LIBRARY, split_array};
+use strandline_client::{IMPORT_LIBRARY, split_array};
+use strandline_node::Failure;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::task;
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
@@ -29,11 +30,13 @@ use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
-use crate::core::routing::{Division, refusal_text};
+use crate::core::routing::{Division, Miss};
 use crate::core::trials::Example;
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
-use crate::proxy::{Caller, Cluster, OK, Opening, OwnCommands, Piece, Proxy, Scope, encode_error};
+use crate::proxy::{
+    Caller, Cluster, OK, Opening, Outcome, OwnCommands, Proxy, ReplyPiece, Scope, encode_error,
+};
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -225,7 +228,7 @@ pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
         let command = OwnedArgs::new(connection.input.args().from(0));
         let cluster = cluster(connection, &proxy).await;
         let reply = Box::pin(forward_blocking(connection, &mut proxy, &cluster, &command)).await;
-        deliver(connection, vec![Piece::End(reply)], &mut 0).await;
+        deliver(connection, vec![ReplyPiece::End(reply)], &mut 0).await;
     } else {
         Box::pin(forward(connection, &mut proxy)).await;
     }
@@ -236,16 +239,11 @@ pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
 }
 
 /// Returns whether the connection has a proxy that may repeat its whole batch after `failure`.
-pub(in crate::connection) fn may_hand_over(
-    connection: &Connection,
-    failure: &strandline_node::Failure,
-) -> bool {
+pub(in crate::connection) fn may_hand_over(connection: &Connection, failure: &Failure) -> bool {
     let may_repeat = |role: &Role| match failure {
         _ if matches!(role, Role::Unrouted | Role::MaybePublished) => false,
-        strandline_node::Failure::Unknown => matches!(role, Role::Read),
-        strandline_node::Failure::Refused(refusal) => {
-            Failure::of(&refusal_text(refusal)) == Failure::NotExecuted(Cause::Unavailable)
-        }
+        Failure::Unknown => matches!(role, Role::Read),
+        Failure::Refused(refusal) => Miss::from(refusal).cause.passes(),
     };
     connection.state.proxy.is_some() && connection.batch.roles().all(may_repeat)
 }
@@ -410,11 +408,11 @@ async fn forward(connection: &mut Connection, proxy: &mut Proxy) {
 
 /// Appends pieces of replies to the output. They answer the connection's own batch if that has been
 /// handed over. `started_len` counts the bytes of an incomplete reply.
-async fn deliver(connection: &mut Connection, pieces: Vec<Piece>, started_len: &mut usize) {
+async fn deliver(connection: &mut Connection, pieces: Vec<ReplyPiece>, started_len: &mut usize) {
     for piece in pieces {
         let before = connection.output.len();
         match piece {
-            Piece::Start(bytes) => {
+            ReplyPiece::Start(bytes) => {
                 let is_muted = if connection.is_collecting() {
                     connection.batch.is_first_muted()
                 } else {
@@ -428,7 +426,7 @@ async fn deliver(connection: &mut Connection, pieces: Vec<Piece>, started_len: &
                     connection.close().await;
                 }
             }
-            Piece::End(bytes) => {
+            ReplyPiece::End(bytes) => {
                 *started_len = 0;
                 if connection.is_collecting() {
                     connection.batch.answer(1, &bytes, &mut connection.output);
@@ -436,7 +434,7 @@ async fn deliver(connection: &mut Connection, pieces: Vec<Piece>, started_len: &
                     connection.respond(|reply| reply.raw(&bytes));
                 }
             }
-            Piece::Broken => connection.depart().await,
+            ReplyPiece::Broken => connection.depart().await,
         }
 
         // The lane has charged these bytes to the rate limits.
@@ -537,16 +535,17 @@ async fn forward_blocking(
     };
     drop(forwarding);
     connection.client.activity().waiter = None;
-    if let Some((group, stamp)) = proxy.take_abandoned() {
+
+    // A command that was cancelled has no outcome, and its client gets no reply to it.
+    let outcome = if reply.is_some() { proxy.last_outcome() } else { Outcome::NotExecuted };
+    if let Outcome::Unknown(Some((group, stamp))) = outcome {
         task::spawn(blocking::abandon(connection, command.clone()).settle(group, stamp.receipt()));
     }
 
     // The lane can notice before this loop that the node is leaving, or has given its replica up.
-    let failure = reply.as_deref().and_then(Failure::of_encoded);
+    let is_unknown = matches!(outcome, Outcome::Unknown(_));
     let has_given_up = || connection.server.stores().iter().any(|one| one.fitness().is_given_up());
-    if connection.server.shutdown.is_leaving()
-        || failure == Some(Failure::Unknown) && has_given_up()
-    {
+    if connection.server.shutdown.is_leaving() || is_unknown && has_given_up() {
         recall = Some(Recall::Leave);
     }
 
@@ -555,10 +554,10 @@ async fn forward_blocking(
         proxy.disconnect();
     }
 
-    let is_unserved = reply.is_none() || matches!(failure, Some(Failure::NotExecuted(_)));
+    let is_unserved = outcome == Outcome::NotExecuted;
     match recall {
         // As in Redis, the command gets no reply. A worker would report an error as a failure.
-        Some(Recall::Leave) if is_unserved || failure == Some(Failure::Unknown) => {
+        Some(Recall::Leave) if is_unserved || is_unknown => {
             connection.leave().await;
             unreachable!("a closed connection does not continue")
         }

@@ -14,7 +14,7 @@ use super::{encode_failure, everywhere, lanes};
 use crate::connection::Connection;
 use crate::connection::admission::READ_ONLY;
 use crate::core::Store;
-use crate::core::routing::NO_REPLICA;
+use crate::core::routing::{Miss, NO_REPLICA};
 use crate::proxy::{combine_function_replies, encode_error};
 
 const NO_SLOTS: &str =
@@ -29,15 +29,15 @@ pub(super) async fn manage_functions(
     let is_change = functions::is_change(args);
     let route = &connection.state.route;
     let refusal = if !route.is_sharded() {
-        stores.is_empty().then(|| NO_REPLICA.into())
+        stores.is_empty().then(|| Miss::unavailable(NO_REPLICA))
     } else if is_change && stores.iter().any(|store| !store.is_leader()) {
-        Some(READ_ONLY.into())
+        Some(Miss::denied(READ_ONLY))
     } else {
-        route.check_all(&connection.server, is_change).err().map(|miss| miss.text)
+        route.check_all(&connection.server, is_change).err()
     };
-    if let Some(text) = refusal {
-        lanes::return_if_needed(connection, &text).await;
-        return encode_error(&text);
+    if let Some(miss) = refusal {
+        lanes::return_if_needed(connection, &miss).await;
+        return encode_error(&miss.text);
     }
     if stores.is_empty() {
         return manage_without_slots(connection, args);
@@ -50,14 +50,7 @@ pub(super) async fn manage_functions(
     for store in stores {
         replies.push(everywhere::execute_unsealed(connection, store, args).await);
     }
-    let reply = combine_function_replies(replies);
-
-    // The proxy has not known yet that the libraries must go to the groups of spread keys too.
-    if reply.starts_with(b"-TRYAGAIN") && !connection.state.route.is_sharded() {
-        let text = String::from_utf8_lossy(reply[1..].trim_ascii_end());
-        lanes::return_if_needed(connection, &text).await;
-    }
-    reply
+    combine_function_replies(replies)
 }
 
 fn manage_without_slots(connection: &Connection, args: Args<'_>) -> Vec<u8> {

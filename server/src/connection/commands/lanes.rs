@@ -11,21 +11,20 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_client::{Cause, Failure};
-use strandline_node::{GroupId, NodeId};
+use strandline_node::{Failure, GroupId, NodeId};
 use strandline_redis::acl::User;
 use strandline_redis::commands::Trait;
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::resp::Protocol;
 
 use crate::clients::LaneState;
-use crate::clients::state::Claim;
+use crate::clients::state::TicketClaim;
 use crate::connection::batch::Role;
 use crate::connection::event_loop::Slot;
 use crate::connection::routing::UNCONFIRMED;
 use crate::connection::{Connection, Step};
 use crate::core::CommandId;
-use crate::core::routing::{NO_REPLICA, Reach, UNKNOWN, refusal_text};
+use crate::core::routing::{Cause, Miss, NO_REPLICA, Reach, UNKNOWN};
 use crate::proxy::{Opening, STAMP, Stamp, encode_error, farewell};
 
 /// A lane closes after this many seconds without a request, unless it watches keys.
@@ -41,7 +40,7 @@ pub(in crate::connection) async fn begin(
     peer: Option<NodeId>,
 ) {
     if let Err(reason) = take_state(connection, opening, peer) {
-        end(connection, reason).await;
+        end(connection, &Miss::unavailable(reason)).await;
     }
 }
 
@@ -107,32 +106,32 @@ pub(in crate::connection) fn step_lane(connection: &mut Connection) -> Option<St
     if has_lost_watch {
         let ticket = connection.draw_ticket();
         let state = &mut connection.state;
-        let Some(store) = state.route.get() else { return Some(Step::Return(NO_REPLICA.into())) };
-        state.session.watches.claim = Some(Claim::new(store, ticket).into());
+        let Some(store) = state.route.get() else {
+            return Some(Step::Return(Miss::unavailable(NO_REPLICA)));
+        };
+        state.session.watches.claim = Some(TicketClaim::new(store, ticket).into());
         state.session.watches.user = state.login.user().cloned();
     }
     None
 }
 
-/// Returns whether the connection is a lane that must end instead of sending this error, which says
-/// that a request was not executed.
+/// Returns whether the connection is a lane that must end instead of replying to a request that
+/// it has not executed.
 ///
 /// An earlier attempt at a repeated request may have been. And a refusal leaves no receipt, so if
 /// the lane went on and then broke, the repetition of this request would follow the later ones.
-pub(in crate::connection) fn must_return(connection: &Connection, text: &str) -> bool {
-    let is_passing =
-        || matches!(Failure::of(text), Failure::NotExecuted(Cause::Moved(_) | Cause::Unavailable));
+pub(in crate::connection) fn must_return(connection: &Connection, cause: Cause) -> bool {
     let lane = &connection.state.lane;
     let may_be_stamped = lane.stamp.is_some() || lane.is_remote() && connection.is_collecting();
-    connection.state.is_proxied && (lane.has_repeated || may_be_stamped || is_passing())
+    connection.state.is_proxied && (lane.has_repeated || may_be_stamped || cause.passes())
 }
 
 /// Ends a lane if it [must](must_return), and then never returns. No request that is left without a
 /// reply may have had an effect.
-pub(in crate::connection) async fn return_if_needed(connection: &mut Connection, text: &str) {
+pub(in crate::connection) async fn return_if_needed(connection: &mut Connection, miss: &Miss) {
     let may_have_published = |role: &Role| matches!(role, Role::MaybePublished);
-    if must_return(connection, text) && !connection.batch.roles().any(may_have_published) {
-        Box::pin(end(connection, text)).await;
+    if must_return(connection, miss.cause) && !connection.batch.roles().any(may_have_published) {
+        Box::pin(end(connection, miss)).await;
     }
 }
 
@@ -153,17 +152,20 @@ pub(in crate::connection) fn is_let_go(connection: &Connection) -> bool {
 /// Leaves the batch of a lane to the proxy, if another attempt can do better than `failure`.
 pub(in crate::connection) async fn return_failed_batch(
     connection: &mut Connection,
-    failure: &strandline_node::Failure,
+    failure: &Failure,
 ) {
     let is_read = |role: &Role| matches!(role, Role::Read | Role::Watch { .. });
+    let may_block = |role: &Role| matches!(role, Role::Blocking { .. });
     match failure {
-        strandline_node::Failure::Refused(refusal) => {
-            return_if_needed(connection, &refusal_text(refusal)).await;
+        Failure::Refused(refusal) => {
+            return_if_needed(connection, &refusal.into()).await;
         }
-        strandline_node::Failure::Unknown if connection.batch.roles().all(is_read) => {
-            return_if_needed(connection, UNCONFIRMED).await;
+        Failure::Unknown if connection.batch.roles().all(is_read) => {
+            return_if_needed(connection, &Miss::unavailable(UNCONFIRMED)).await;
         }
-        strandline_node::Failure::Unknown => break_if_stamped(connection).await,
+        // The proxy may have to disconnect a worker instead of replying, so it must know.
+        Failure::Unknown if connection.batch.roles().all(may_block) => break_off(connection).await,
+        Failure::Unknown => break_if_stamped(connection).await,
     }
 }
 
@@ -172,13 +174,18 @@ pub(in crate::connection) async fn return_failed_batch(
 pub(in crate::connection) async fn break_if_stamped(connection: &mut Connection) {
     let lane = &connection.state.lane;
     if lane.is_remote() || lane.has_repeated {
-        let _ = connection.send().await;
-        connection.close().await;
+        break_off(connection).await;
     }
 }
 
+/// Closes a lane without a farewell, which says that the outcome is unknown. It never returns.
+async fn break_off(connection: &mut Connection) {
+    let _ = connection.send().await;
+    connection.close().await;
+}
+
 /// Sends the finished replies and a farewell with `reason`, and closes. It never returns.
-pub(in crate::connection) async fn end(connection: &mut Connection, reason: &str) {
+pub(in crate::connection) async fn end(connection: &mut Connection, reason: &Miss) {
     assert!(connection.state.is_proxied, "only a proxy understands a farewell");
     connection.output.extend(farewell(reason));
     connection.depart().await;

@@ -20,10 +20,10 @@ use strandline_redis::request::{self, Envelope, Receipt};
 use strandline_redis::resp::Args;
 
 use crate::core::Core;
+use crate::peers::Retry;
 
-/// How often and at what interval a request is proposed while it has no outcome.
-const ATTEMPTS_MAX: u32 = 6_000;
-const PAUSE: Duration = Duration::from_millis(100);
+/// How long a request is repeated while it has no outcome.
+const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// A blocking command whose client has left without learning its outcome.
 pub(super) struct Abandoned {
@@ -43,9 +43,8 @@ impl Abandoned {
 
         // This gets the reply of the command, or else takes its place in the executor.
         match self.execute(Some(group), &[b"exists", key], receipt).await {
-            Some(reply) if reply.starts_with(b"-UNKNOWN") => warn(key),
-            Some(reply) => self.put_back(&reply).await,
-            None => warn(key),
+            Some(reply) if !reply.starts_with(b"-") => self.put_back(&reply).await,
+            _ => warn(key),
         }
     }
 
@@ -73,7 +72,8 @@ impl Abandoned {
             EntryHeader { database: self.number, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let no_user: &[u8] = &[];
 
-        for _ in 0..ATTEMPTS_MAX {
+        let retry = Retry::within(RETRY_MAX);
+        while !retry.is_over() {
             let slot = self.core.division(&self.database).slot_of(self.number.into(), words[1]);
             let header = EntryHeader { slot, ..header };
             let owner = || self.core.routing().database(&self.database)?.slots.owner(slot);
@@ -100,7 +100,7 @@ impl Abandoned {
             if self.core.shutdown.is_asked() {
                 break;
             }
-            tokio::time::sleep(PAUSE).await;
+            retry.pause().await;
         }
         None
     }

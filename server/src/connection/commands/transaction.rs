@@ -21,16 +21,16 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{copies, encode_failure, lanes, scripts};
 use crate::clients::commands::connection::named_database;
-use crate::clients::state::Claim;
+use crate::clients::state::TicketClaim;
 use crate::clients::state::transaction::{DISCARDED, Queue, Watches, selected_by};
 use crate::clients::{Context, Next, Wait};
 use crate::connection::batch::{Role, append_reply};
 use crate::connection::io::TimeSlice;
 use crate::connection::proposal::with_source;
-use crate::connection::routing::moving_text;
 use crate::connection::{Connection, OUTPUT_LEN_MAX, Step, admission, dispatch};
 use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
+use crate::core::routing::Miss;
 use crate::core::routing::NO_REPLICA;
 use crate::core::scripts::NO_SCRIPT;
 use crate::fanout;
@@ -139,7 +139,7 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     if is_first {
         watches.user = connection.state.login.user().cloned();
     }
-    let claim = watches.claim.get_or_insert_with(|| Claim::new(store, ticket).into()).clone();
+    let claim = watches.claim.get_or_insert_with(|| TicketClaim::new(store, ticket).into()).clone();
     watches.is_broken |= !claim.is_in(store);
     envelope.ticket = claim.ticket();
     let flag = [u8::from(is_first)];
@@ -362,9 +362,9 @@ async fn read_transaction(
     if connection.state.route.division().tried().is_some() && connection.may_do_upkeep() {
         return None;
     }
-    if let Err(text) = connection.make_readable().await {
-        lanes::return_if_needed(connection, &text).await;
-        return Some(encode_error(&text));
+    if let Err(miss) = connection.make_readable().await {
+        lanes::return_if_needed(connection, &miss).await;
+        return Some(encode_error(&miss.text));
     }
 
     let reads = connection.read_together(&commands, true).await;
@@ -373,7 +373,7 @@ async fn read_transaction(
     if (reads.needs_upkeep || reads.closed.is_some()) && connection.may_do_upkeep() {
         return None;
     }
-    Some(reads.closed.map_or(reads.replies, |closed| encode_error(&moving_text(closed.slot))))
+    Some(reads.closed.map_or(reads.replies, |closed| encode_error(&Miss::moving(closed.slot).text)))
 }
 
 /// Writes the reply of `EXEC`, running each server command when its position is reached.

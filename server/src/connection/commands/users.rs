@@ -14,7 +14,7 @@ use crate::cluster::users::{self, Change};
 use crate::config::Deployment;
 use crate::connection::{Connection, Step};
 use crate::core::auth::CONFIRMATION_POLL;
-use crate::core::routing::NO_REPLICA;
+use crate::core::routing::{Miss, NO_REPLICA};
 use crate::core::{Absence, CommandId};
 use crate::proxy::encode_error;
 
@@ -123,7 +123,7 @@ fn refuse(connection: &mut Connection, id: CommandId, text: &str) -> Option<Step
         Some(proxy) if command.has(Trait::Watches) => proxy.adopt_broken_watch(),
         _ => state.session.watches.is_broken |= command.has(Trait::Watches),
     }
-    Some(connection.reject(id, text))
+    Some(connection.reject(id, Miss::unavailable(text)))
 }
 
 /// Returns how long ago the current pipeline first waited for the users.
@@ -151,7 +151,7 @@ pub(in crate::connection) async fn await_same_users(connection: &mut Connection)
     if time_waited(connection) < connection.server.job_timeout() {
         pause(connection).await;
     } else {
-        connection.refuse_first(OTHER_USERS).await;
+        connection.refuse_first(&Miss::unavailable(OTHER_USERS)).await;
     }
 }
 

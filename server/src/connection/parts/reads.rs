@@ -11,6 +11,7 @@ use strandline_redis::state::budget::Store as _;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
 
 use crate::clients::ClientState;
+use crate::core::routing::Miss;
 
 /// The clock is read again after commands have run for this long.
 const CLOCK_REFRESH_INTERVAL: Duration = Duration::from_millis(1);
@@ -27,7 +28,7 @@ pub(crate) struct ReadOutcome {
 #[derive(Default)]
 pub(crate) struct ReadState {
     /// The result of the last read confirmation.
-    confirmation: Option<Result<(), String>>,
+    confirmation: Option<Result<(), Miss>>,
     /// It keeps old data on disk, so it is released before any write or wait and at the end of the
     /// pipeline.
     view: Option<View>,
@@ -57,11 +58,11 @@ impl ReadState {
     }
 
     /// Returns whether the group has confirmed that reads are current, if it has been asked.
-    pub(crate) fn confirmation(&self) -> Option<&Result<(), String>> {
+    pub(crate) fn confirmation(&self) -> Option<&Result<(), Miss>> {
         self.confirmation.as_ref()
     }
 
-    pub(crate) fn confirm(&mut self, confirmation: Result<(), String>) {
+    pub(crate) fn confirm(&mut self, confirmation: Result<(), Miss>) {
         self.confirmation = Some(confirmation);
     }
 

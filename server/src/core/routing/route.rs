@@ -10,10 +10,10 @@ use strandline_redis::commands::{Command, Trait};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Args;
-use strandline_redis::slots::{Closed, Ownership};
+use strandline_redis::slots::Ownership;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Database};
 
-use super::{Division, Routing};
+use super::{Cause, Division, Miss, Routing};
 use crate::core::{Absence, Core, Store};
 
 /// The reply to a command that needs a replica on this node when there is none.
@@ -60,34 +60,6 @@ pub enum Reach {
     },
 }
 
-/// The reason why a command cannot be executed on this node now.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Miss {
-    /// The error reply.
-    pub text: String,
-    /// Whether the reason should pass in a moment, so that waiting is better than replying.
-    pub is_transient: bool,
-}
-
-impl Miss {
-    /// Creates a miss that is answered at once.
-    pub fn permanent(text: impl Into<String>) -> Self {
-        Self { text: text.into(), is_transient: false }
-    }
-
-    /// Creates a miss that is answered only if it persists.
-    pub fn transient(text: impl Into<String>) -> Self {
-        Self { text: text.into(), is_transient: true }
-    }
-
-    /// Returns the miss of a node that was removed or is fenced. Such a node hears of no leader,
-    /// however healthy its cluster is.
-    pub fn of_excluded_node(core: &Core) -> Option<Self> {
-        let Absence::Excluded(why) = core.absence()? else { return None };
-        Some(Self::permanent(format!("CLUSTERDOWN {why}")))
-    }
-}
-
 /// Returns the slot of a command's keys or shard channels, or `None` if it has neither.
 ///
 /// # Errors
@@ -101,7 +73,9 @@ pub fn slot_of_command(command: &Command, args: Args<'_>) -> Result<Option<u16>,
     };
     let mut slots = command.key_positions(args).chain(channels).map(|at| slot_of(args.at(at)));
     match slots.next() {
-        Some(first) if slots.any(|other| other != first) => Err(Miss::permanent(CROSS_SLOT)),
+        Some(first) if slots.any(|other| other != first) => {
+            Err(Miss::new(Cause::Impossible, CROSS_SLOT))
+        }
         first => Ok(first),
     }
 }
@@ -384,7 +358,7 @@ impl Route {
         };
         match local {
             Some(store) if need == Need::Write && lacks_copies(&store, &routing, database) => {
-                Err(Miss::transient(TOO_FEW_COPIES))
+                Err(Miss { cause: Cause::Degraded, ..Miss::transient(TOO_FEW_COPIES) })
             }
             Some(store) => Ok(store),
             None => Err(redirect(self, core, &routing, database, slot, owner)),
@@ -413,18 +387,18 @@ impl Route {
     fn find_of_lane(&self, core: &Core) -> Option<Result<Arc<Store>, Miss>> {
         let Reach::Lane { group, .. } = self.reach else { return None };
         let is_usable = |store: &Arc<Store>| store.has_data() && !store.group().is_leaving();
-        Some(core.store(group).filter(is_usable).ok_or_else(|| Miss::permanent(NO_REPLICA)))
+        Some(core.store(group).filter(is_usable).ok_or_else(|| Miss::unavailable(NO_REPLICA)))
     }
 
     /// Returns the miss for a database that this node's map does not have.
     fn miss_database(&self, core: &Core) -> Miss {
         match (core.absence(), &self.named) {
-            (Some(Absence::Unformed(_)), _) => Miss::permanent(NOT_SERVED),
+            (Some(Absence::Unformed(_)), _) => Miss::unavailable(NOT_SERVED),
             // A node with a list usually has its cluster a moment after its start.
             (Some(Absence::Joining(why)), _) => Miss::transient(format!("CLUSTERDOWN {why}")),
-            (Some(Absence::Excluded(why)), _) => Miss::permanent(format!("CLUSTERDOWN {why}")),
+            (Some(Absence::Excluded(why)), _) => Miss::unavailable(format!("CLUSTERDOWN {why}")),
             (None, Some(Named { name, .. })) => {
-                Miss::permanent(format!("ERR database {name} has been dropped"))
+                Miss::denied(format!("ERR database {name} has been dropped"))
             }
             (None, None) => Miss::transient(NO_REPLICA),
         }
@@ -441,11 +415,9 @@ impl Route {
         }
 
         match core.serving(self.database()).into_iter().next() {
-            Some(store) if need == Need::Write && !store.is_leader() => {
-                Err(Miss::permanent(DEMOTED))
-            }
+            Some(store) if need == Need::Write && !store.is_leader() => Err(Miss::denied(DEMOTED)),
             Some(store) => Ok(store),
-            None => Err(Miss::of_excluded_node(core).unwrap_or(Miss::permanent(NO_REPLICA))),
+            None => Err(Miss::of_excluded_node(core).unwrap_or(Miss::unavailable(NO_REPLICA))),
         }
     }
 
@@ -473,15 +445,17 @@ impl Route {
         }
         let is_demoted = !groups.iter().any(is_led)
             && map.own_groups(name, node.id()).any(|group| groups.contains(&group));
-        if is_write && is_demoted { Err(Miss::permanent(DEMOTED)) } else { Ok(()) }
+        if is_write && is_demoted { Err(Miss::denied(DEMOTED)) } else { Ok(()) }
     }
 
     /// Returns the reply that sends a client to the node where its command belongs now. It is for a
     /// command that cannot change its store, so that node may be this one.
-    pub fn moved_here(&self, core: &Core, slot: u16) -> String {
+    pub fn moved_here(&self, core: &Core, slot: u16) -> Miss {
         let routing = core.routing();
         let own = core.node().and_then(|node| Some((node.id(), routing.address(node.id())?)));
-        own.map_or(NO_REPLICA.to_owned(), |(id, own)| moved(slot, &self.address(core, id, own)))
+        own.map_or(Miss::unavailable(NO_REPLICA), |(id, own)| {
+            moved(slot, &self.address(core, id, own))
+        })
     }
 }
 
@@ -504,7 +478,7 @@ fn local_owner(
         match ownership.check(slot) {
             Ok(()) if may_execute(&store) => return Ok(Some(store)),
             Err(closed) if closed.is_sealed && store.is_leader() => {
-                miss = Some(Miss::transient(closed.to_string()));
+                miss = Some(closed.into());
             }
             _ => {}
         }
@@ -516,8 +490,8 @@ fn local_owner(
 fn check_slot(store: Arc<Store>, slot: u16) -> Result<Arc<Store>, Miss> {
     match store.redis().slots.ownership().map_or(Ok(()), |ownership| ownership.check(slot)) {
         Ok(()) => Ok(store),
-        Err(closed) if closed.is_sealed => Err(Miss::transient(closed.to_string())),
-        Err(_) => Err(Miss::permanent(moved_elsewhere(slot))),
+        Err(closed) if closed.is_sealed => Err(closed.into()),
+        Err(_) => Err(moved_elsewhere(slot)),
     }
 }
 
@@ -542,7 +516,7 @@ fn redirect(
         return Miss::of_excluded_node(core).unwrap_or_else(|| Miss::transient(NO_LEADER));
     };
     let Some(address) = routing.address(leader).filter(|_| Some(leader) != own) else {
-        return Miss::transient(Closed { slot, is_sealed: true }.to_string());
+        return Miss::moving(slot);
     };
 
     // A leader that this node does not hear is probably about to be replaced.
@@ -555,18 +529,18 @@ fn redirect(
         !database.is_sharded && placement.is_some_and(|placement| !placement.is_witness);
     let lacks_port = route.is_tls && !core.peers.knows(leader);
 
-    let text = moved(slot, &route.address(core, leader, address));
-    Miss { text, is_transient: is_suspected || is_opening || lacks_port }
+    let moved = moved(slot, &route.address(core, leader, address));
+    Miss { is_transient: is_suspected || is_opening || lacks_port, ..moved }
 }
 
 /// Returns the farewell with which a lane sends a request back to be routed again.
-pub fn moved_elsewhere(slot: u16) -> String {
+pub fn moved_elsewhere(slot: u16) -> Miss {
     moved(slot, "elsewhere")
 }
 
 /// Clients expect an IPv6 address without brackets.
-fn moved(slot: u16, address: &str) -> String {
-    format!("MOVED {slot} {}", address.replace(['[', ']'], ""))
+fn moved(slot: u16, address: &str) -> Miss {
+    Miss::new(Cause::Moved, format!("MOVED {slot} {}", address.replace(['[', ']'], "")))
 }
 
 /// Whether a group without keys is still waiting for replicas that the map has given it.

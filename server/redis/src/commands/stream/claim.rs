@@ -25,7 +25,7 @@ struct Options {
 }
 
 /// A claim in progress.
-struct Claim<'a> {
+struct Claiming<'a> {
     to: Recipient<'a>,
     /// The consumer, once it has got an entry.
     consumer: Option<Consumer>,
@@ -34,7 +34,7 @@ struct Claim<'a> {
     deleted: Vec<StreamId>,
 }
 
-impl<'a> Claim<'a> {
+impl<'a> Claiming<'a> {
     /// Starts the claim of a command that starts with `name key group consumer`.
     fn begin(apply: &Apply<'_>, args: Args<'a>) -> Result<Self> {
         let (key, stream) = open(apply, args.at(1))?;
@@ -106,7 +106,7 @@ fn parse_min_idle(args: Args<'_>, command: &str) -> Result<Options, CommandError
 /// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME ms] [RETRYCOUNT count]
 /// [FORCE] [JUSTID] [LASTID id]`
 pub(super) fn xclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let mut claim = Claim::begin(apply, args)?;
+    let mut claim = Claiming::begin(apply, args)?;
     let mut options = parse_min_idle(args, "XCLAIM")?;
 
     let ids: Vec<_> = args.from(5).map_while(|id| parse_id(id).ok()).collect();
@@ -162,7 +162,7 @@ pub(super) fn xautoclaim(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Repl
         }
     }
 
-    let mut claim = Claim::begin(apply, args)?;
+    let mut claim = Claiming::begin(apply, args)?;
     let mut attempts = count * ATTEMPTS_PER_CLAIM;
     let cursor = loop {
         let next = claim.to.stream.pending_range(apply, &claim.to.group, None, ids)?.next();
