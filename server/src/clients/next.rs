@@ -10,6 +10,7 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Reply;
 
+use crate::clients::message_feeds::Interest;
 use crate::clients::takeover::Takeover;
 
 /// The result of a handler, or of a part of one.
@@ -64,8 +65,8 @@ pub(crate) enum Next {
     Hold(Pin<Box<dyn Future<Output = ()>>>),
     /// Executes a command that concerns all groups that the node leads, or all nodes.
     Everywhere(OwnedArgs),
-    /// Executes a subscription command once the feeds that it needs are open.
-    Subscribe(OwnedArgs),
+    /// Changes subscriptions once these feeds have delivered the earlier messages.
+    Subscribe(OwnedArgs, Box<Interest>),
     /// Passes a pause of this many milliseconds, or its end, to the other nodes, and replies.
     Pause(u64),
     /// Waits until enough replicas have the client's writes, and replies with their number.

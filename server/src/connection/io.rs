@@ -9,6 +9,7 @@ use std::time::Duration;
 use strandline_node::platform::clock::Instant;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::commands::messages;
 use super::memory::LOGIN_LEN;
 use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
@@ -37,6 +38,12 @@ enum Transfer {
 impl Connection {
     /// Sends all replies.
     pub(super) async fn send(&mut self) -> std::io::Result<()> {
+        // This can wait for the client, which must not hold up the others.
+        self.place.end_writing();
+        if self.place.is_subscribing() {
+            Box::pin(messages::end_series(self)).await;
+        }
+
         // As in Redis, the limit applies to a reply even if the socket could take all of it.
         if self.output.len() > READ_LEN {
             self.check_output_limit(self.output.len()).inspect_err(|_| self.output.clear())?;
@@ -251,7 +258,7 @@ impl Connection {
 
     /// Sends as much as the socket accepts without blocking. An error recurs in the next send.
     pub(super) fn send_what_fits(&mut self) {
-        if self.output.is_empty() {
+        if self.output.is_empty() || self.place.is_subscribing() {
             return;
         }
         if let Ok(sent) = self.stream.try_write(&self.output) {

@@ -57,7 +57,7 @@ use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::time::MissedTickBehavior;
 
-use crate::clients::message_feeds::PendingSubscription;
+use crate::clients::message_feeds::Pending;
 use crate::clients::overload::{Account, Gate, Verdict};
 use crate::clients::state::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
@@ -75,6 +75,7 @@ use crate::net::socket;
 use crate::proxy::{OpenLane, encode_error};
 use batch::{Batch, Role};
 use commands::long_reads::LongReply;
+use commands::messages::Place;
 use commands::scripts::{self, Search};
 use commands::{
     Obstacle, ReadJob, Reads, blocking, copies, everywhere, forwarding, lanes, messages,
@@ -104,8 +105,6 @@ enum Path {
     Exec,
     /// A command whose reply does not depend on the batch.
     Immediate,
-    /// A command that must not see messages from before it was sent.
-    Subscribe,
     /// Any other command. It runs when the batch is complete.
     Barrier,
 }
@@ -118,7 +117,6 @@ impl Path {
             _ if command.has(Trait::Watches) => Self::Watch,
             _ if command.has(Trait::Commits) => Self::Exec,
             _ if command.is_immediate(args) => Self::Immediate,
-            _ if command.has(Trait::Subscribes) => Self::Subscribe,
             _ => Self::Barrier,
         }
     }
@@ -155,7 +153,11 @@ enum Step {
     /// It is a read that may block.
     Block(BlockingRequest),
     /// It must wait for the subscriptions that have arrived before it.
-    AwaitSubscriptions,
+    AwaitTurn(Pending, u64),
+    /// It changes subscriptions, and must wait for the messages that have arrived before it.
+    BeginSeries,
+    /// It must wait until the other nodes know of the client's subscriptions.
+    EndSeries,
     /// It needs a further action. `is_muted` suppresses that action's reply.
     Next { next: Next, is_muted: bool },
 }
@@ -204,10 +206,7 @@ pub struct Connection {
     is_tried: bool,
     /// Whether a request has borrowed a proxy, so the rest of the pipeline needs a new route.
     is_route_stale: bool,
-    /// Set during consecutive subscription commands that wait for feeds.
-    subscribing: Option<PendingSubscription>,
-    /// Whether this pipeline has waited for the subscriptions of other clients.
-    has_awaited_subscriptions: bool,
+    place: Place,
     /// Since when this pipeline has waited for the node to learn or confirm the users.
     awaits_users_since: Option<Instant>,
     randomness: Randomness,
@@ -255,8 +254,7 @@ impl Connection {
             script_search: Search::default(),
             is_tried: false,
             is_route_stale: false,
-            subscribing: None,
-            has_awaited_subscriptions: false,
+            place: Place::None,
             awaits_users_since: None,
             randomness: Randomness::new(),
         }
@@ -381,8 +379,6 @@ impl Connection {
                 tokio::task::yield_now().await;
             }
         }
-        self.subscribing = None;
-        self.has_awaited_subscriptions = false;
         self.commit_batch().await;
         self.awaits_users_since = None;
         if stays_open {
@@ -446,7 +442,11 @@ impl Connection {
             }
             Step::FetchScripts(digests) => Box::pin(scripts::fetch(self, digests)).await,
             Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
-            Step::AwaitSubscriptions => Box::pin(messages::await_subscriptions(self)).await,
+            Step::AwaitTurn(kind, number) => {
+                Box::pin(messages::await_turn(self, kind, number)).await
+            }
+            Step::BeginSeries => Box::pin(messages::begin_series(self)).await,
+            Step::EndSeries => Box::pin(messages::end_series(self)).await,
             Step::Leave => {
                 self.commit_batch().await;
                 Box::pin(self.leave()).await;
@@ -480,6 +480,7 @@ impl Connection {
         if !matches!(next, Next::Exec | Next::Refresh) {
             self.gate.skip_timing();
             self.prepare_to_wait();
+            self.place.end_writing();
         }
         self.send_what_fits();
         self.reads.release_view();
@@ -519,7 +520,10 @@ impl Connection {
             }
             Next::Hold(wait) => wait.await,
             Next::Everywhere(args) => everywhere::execute_everywhere(self, args.args()).await,
-            Next::Subscribe(args) => Box::pin(messages::subscribe(self, args.args())).await,
+            Next::Subscribe(args, interest) => {
+                return Box::pin(messages::change_subscriptions(self, args.args(), &interest))
+                    .await;
+            }
             Next::Pause(timeout_ms) => {
                 let reply = everywhere::complete_pause(self, timeout_ms).await;
                 self.output.extend_from_slice(&reply);
@@ -645,7 +649,7 @@ impl Connection {
             return step;
         }
 
-        if !self.server.message_feeds.pending.is_empty()
+        if self.server.message_feeds.turns.has_subscriptions()
             && let Some(step) = messages::keep_behind_subscriptions(self)
         {
             return step;
@@ -803,16 +807,15 @@ impl Connection {
                     session.can_collect_exec(true)
                         && !(session.is_watching() && self.batch.roles().any(adds_keys))
                 }
-                Path::Subscribe | Path::Barrier => false,
+                Path::Barrier => false,
             };
             return (!joins).then_some(Step::CommitFirst);
         }
 
-        // Catching up keeps older messages from reaching a new subscriber. A node that cannot catch
-        // up continues with the messages that it has.
-        let must_catch_up = path == Path::Subscribe;
-        let is_behind = || self.reads.confirmation().is_none() && !self.is_readable();
-        (must_catch_up && self.state.route.is_direct() && is_behind()).then_some(Step::ConfirmFirst)
+        let begins_series = path == Path::Barrier
+            && !self.place.is_subscribing()
+            && messages::changes_subscriptions(self, command);
+        begins_series.then_some(Step::BeginSeries)
     }
 
     /// Ends the connection if the current request would wait on this node, which cannot serve.
@@ -859,6 +862,7 @@ impl Connection {
     async fn wait_for_rate_limit(&mut self, delay: Duration) {
         let deadline = Instant::now() + delay;
         self.commit_batch().await;
+        self.place.end_writing();
         self.send_what_fits();
         self.reads.release_view();
         tokio::time::sleep_until(deadline).await;

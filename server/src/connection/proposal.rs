@@ -18,7 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};
-use super::commands::{forwarding, lanes, users};
+use super::commands::{forwarding, lanes, messages, users};
 use super::parts::failed;
 use super::routing::UNCONFIRMED;
 use super::{Connection, OUTPUT_LEN_MAX, Step};
@@ -65,6 +65,7 @@ impl Connection {
             return self.refuse(NO_ROOM);
         }
 
+        messages::note_collected(self, command);
         let is_muted = self.state.take_muting();
         let seed = self.randomness.draw();
         let args = self.input.args();
@@ -320,7 +321,7 @@ impl Connection {
     /// Ends the connection if its client has left, because that client may have written again
     /// elsewhere. Within the write timeout it goes on, since a client may close only its sending
     /// side and still wait for the replies.
-    async fn close_if_abandoned(&self, started: Instant) {
+    pub(super) async fn close_if_abandoned(&self, started: Instant) {
         if started.elapsed() > self.server.write_timeout() && self.stream.has_closed().await {
             self.close().await;
         }
@@ -402,6 +403,7 @@ impl Connection {
 
     /// Waits until the earlier messages of the group have reached the other nodes.
     async fn wait_for_leaders_window(&mut self) {
+        self.place.end_writing();
         self.gate.skip_timing();
         self.send_what_fits();
 

@@ -11,9 +11,7 @@ use crate::common::client::{Client, encode};
 use crate::common::node::Node;
 use crate::common::process::{await_true, own_port};
 
-/// The age of an unconfirmed subscription up to which writes wait for it.
-const WRITE_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A feed bears two seconds of silence, of which a waiting poll may have used half a second.
+/// A feed bears two seconds of silence, of which half a second may have passed already.
 const FEED_SILENCE_MIN: Duration = Duration::from_millis(1500);
 
 struct Shards {
@@ -127,26 +125,19 @@ fn a_write_does_not_overtake_an_unconfirmed_subscription(shards: &Shards) {
     let [mut subscriber, mut writer] = [3, 3].map(|index| shards.client(index));
     let listing = format!("client list id {}", subscriber.ask("client id"));
     shards.nodes[2].signal(Signal::STOP);
-    let began = Instant::now();
     subscriber.send(&format!("subscribe {channel}"));
     shards.nodes[3].await_word(&listing, "cmd=subscribe");
 
-    let answered_after = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         scope.spawn(|| {
             // A write that does not wait has this long to get ahead.
             std::thread::sleep(Duration::from_millis(200));
             shards.nodes[2].signal(Signal::CONT);
         });
         writer.check(&[("append {b}early x", "1")]);
-        began.elapsed()
     });
     subscriber.receives(&[&format!("subscribe {channel} 1")]);
-
-    // Only a write that has used up its time to wait may go unheard.
-    writer.check(&[("append {b}late x", "1")]);
-    if answered_after < WRITE_WAIT_MAX {
-        subscriber.receives(&[&format!("message {channel} {{b}}early")]);
-    }
+    subscriber.receives(&[&format!("message {channel} {{b}}early")]);
 }
 
 fn a_burst_reaches_every_subscriber(shards: &Shards, database: &str, kind: &str) {

@@ -17,7 +17,6 @@ use strandline_node::platform::task;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_redis::clients::{Broker, Notice, NotifyFlags, Topic, may_get_events};
 use strandline_redis::encoding::slot::slot_of;
-use strandline_redis::resp::Args;
 use strandline_replication::cluster::{Database, SlotSet};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -62,12 +61,12 @@ pub(crate) enum Interest {
 
 impl Interest {
     /// Returns `None` if the command needs no feed, because its messages are sent to all nodes.
-    pub(crate) fn of(is_sharded: bool, topic: Topic, args: Args<'_>) -> Option<Self> {
-        let has_events = || args.from(1).any(|name| may_get_events(topic, name));
+    pub(crate) fn of(is_sharded: bool, topic: Topic, names: &[Vec<u8>]) -> Option<Self> {
+        let has_events = || names.iter().any(|name| may_get_events(topic, name));
         match topic {
             _ if !is_sharded && (topic == Topic::Pattern || has_events()) => Some(Self::Messages),
-            _ if !is_sharded => Some(Self::Channels(args.from(1).map(<[u8]>::to_vec).collect())),
-            Topic::Shard => Some(Self::Slots(args.from(1).map(slot_of).collect())),
+            _ if !is_sharded => Some(Self::Channels(names.iter().cloned().collect())),
+            Topic::Shard => Some(Self::Slots(names.iter().map(|name| slot_of(name)).collect())),
             _ => has_events().then_some(Self::Events),
         }
     }
@@ -101,7 +100,12 @@ impl Followed {
         }
 
         let broker = core.broker_of(database);
-        let feeds = Arc::new(Feeds { database: database.into(), broker, open: Open::default() });
+        let feeds = Arc::new(Feeds {
+            database: database.into(),
+            broker,
+            open: Open::default(),
+            unavailable: Mutex::default(),
+        });
         all.insert(database.into(), Arc::downgrade(&feeds));
         task::spawn(start(Arc::downgrade(core), Arc::downgrade(&feeds)));
         feeds
@@ -138,6 +142,8 @@ pub(crate) struct Feeds {
     database: String,
     broker: Arc<Broker>,
     open: Open,
+    /// The groups whose feeds have stayed closed since a subscription has waited for them in vain.
+    unavailable: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Drop for Feeds {
@@ -163,6 +169,13 @@ impl Feeds {
         let is_optional =
             matches!(interest, Interest::Events) && self.broker.flags() == NotifyFlags::default();
         let limit = if is_optional { OPTIONAL_WAIT } else { core.write_timeout() };
+        let late = if is_optional { Ok(()) } else { Err(UNAVAILABLE) };
+
+        // Writes wait for a subscription, so clients that keep trying must not keep them waiting.
+        let mut needed = self.groups_of(core, interest)?.unwrap_or_default();
+        if !lock(&self.unavailable).is_disjoint(&needed) {
+            return late;
+        }
 
         let caught_up = timeout(limit, async {
             while !core.shutdown.is_asked() {
@@ -183,7 +196,15 @@ impl Feeds {
             }
             Err(UNAVAILABLE)
         });
-        caught_up.await.unwrap_or(if is_optional { Ok(()) } else { Err(UNAVAILABLE) })
+        if let Ok(result) = caught_up.await {
+            return result;
+        }
+
+        // The lock on `open` keeps a feed from opening in between.
+        let open = self.open.borrow();
+        needed.retain(|group| !is_optional && !open.contains_key(group));
+        lock(&self.unavailable).extend(needed);
+        late
     }
 
     /// Returns the groups that `interest` concerns, or `None` if this node has no map yet.
@@ -234,7 +255,7 @@ impl Feeds {
 }
 
 /// Returns whether a subscription need not wait for the messages that an open feed has queued.
-/// Writes [wait for it](super::pending) in turn.
+/// Writes [wait for it](super::order) in turn.
 async fn may_skip(sources: &Sources, interest: &Interest, is_home: bool, feed: Progress) -> bool {
     let Interest::Channels(channels) = interest else { return false };
     !is_home || sources.is_clear_of(feed.token, channels).await
@@ -460,6 +481,9 @@ impl Follower {
 
     fn report(&self, progress: Progress) {
         self.open.send_modify(|open| _ = open.insert(self.group, progress));
+        if let Some(feeds) = self.owner.upgrade() {
+            lock(&feeds.unavailable).remove(&self.group);
+        }
     }
 
     /// Cuts off the subscribers that depend on this feed.

@@ -17,7 +17,7 @@
 
 mod backpressure;
 mod follower;
-mod pending;
+mod order;
 mod source;
 mod successor;
 
@@ -31,8 +31,8 @@ use tokio::time::{sleep, timeout};
 use self::backpressure::Backpressure;
 use self::follower::Followed;
 pub(crate) use self::follower::{Feeds, Interest};
-pub(crate) use self::pending::PendingSubscription;
-use self::pending::PendingSubscriptions;
+use self::order::Turns;
+pub(crate) use self::order::{Pending, Turn};
 use self::source::Sources;
 use crate::core::Core;
 use crate::peers::{HEALTH_INTERVAL, call, requests, serve, serve_async, until_suspected};
@@ -78,7 +78,7 @@ pub(crate) async fn wait_until_followed(node: &Node, group: GroupId) {
 #[derive(Debug, Default)]
 pub(crate) struct MessageFeeds {
     pub(crate) followed: Followed,
-    pub(crate) pending: Arc<PendingSubscriptions>,
+    pub(crate) turns: Arc<Turns>,
     sources: Arc<Sources>,
     pub(crate) backpressure: Backpressure,
 }

@@ -56,6 +56,28 @@ impl Context<'_> {
         Ok(())
     }
 
+    /// Returns the names that a subscription command concerns.
+    fn names_of(&mut self, args: Args<'_>) -> Vec<Vec<u8>> {
+        match args.len() {
+            1 => self.subscriber().names(topic_of(args).0).iter().cloned().collect(),
+            _ => args.from(1).map(<[u8]>::to_vec).collect(),
+        }
+    }
+
+    /// Returns the wait for the feeds that a subscription command needs, if there are any.
+    fn wait_for_feeds(&mut self, args: Args<'_>) -> Option<Next> {
+        let supply = self.subscriber().supply();
+        let is_handed_over = || self.state.route.broker(self.core).is_handed_over();
+        let uses_feeds = supply == Supply::Feeds || supply == Supply::Replicas && is_handed_over();
+        if !uses_feeds {
+            return None;
+        }
+
+        let names = self.names_of(args);
+        let interest = Interest::of(self.state.route.is_sharded(), topic_of(args).0, &names)?;
+        Some(Next::Subscribe(OwnedArgs::new(args.from(0)), Box::new(interest)))
+    }
+
     fn subscriber(&mut self) -> &mut Subscriber {
         let broker = self.state.route.broker(self.core);
         let id = self.client.id;
@@ -90,11 +112,8 @@ pub(crate) fn subscribe(
     let supply = context.supply();
     context.subscriber().set_supply(supply);
 
-    let is_handed_over = || context.state.route.broker(context.core).is_handed_over();
-    let uses_feeds = supply == Supply::Feeds || supply == Supply::Replicas && is_handed_over();
-    let is_sharded = context.state.route.is_sharded();
-    if uses_feeds && Interest::of(is_sharded, topic_of(args).0, args).is_some() {
-        return Ok(Next::Subscribe(OwnedArgs::new(args.from(0))));
+    if let Some(wait) = context.wait_for_feeds(args) {
+        return Ok(wait);
     }
     add_subscriptions(context, args, reply).map(|()| Next::Continue)
 }
@@ -131,16 +150,28 @@ pub(crate) fn unsubscribe(
     args: Args<'_>,
     reply: &mut Reply<'_>,
 ) -> Result {
+    if context.state.session.is_subscribed()
+        && let Some(wait) = context.wait_for_feeds(args)
+    {
+        return Ok(wait);
+    }
+    Ok(if remove_subscriptions(context, args, reply) { Next::Continue } else { Next::Close })
+}
+
+/// Completes [`unsubscribe`], when the earlier messages have arrived. Returns false if the
+/// connection must close.
+pub(crate) fn remove_subscriptions(
+    context: &mut Context<'_>,
+    args: Args<'_>,
+    reply: &mut Reply<'_>,
+) -> bool {
     if !context.state.may_receive_messages(context.core, context.client) {
-        return Ok(Next::Close);
+        return false;
     }
 
     let (topic, command) = topic_of(args);
+    let names = context.names_of(args);
     let subscriber = context.subscriber();
-    let names: Vec<Vec<u8>> = match args.len() {
-        1 => subscriber.names(topic).iter().cloned().collect(),
-        _ => args.from(1).map(<[u8]>::to_vec).collect(),
-    };
     let mut counts = Vec::new();
     for name in &names {
         subscriber.unsubscribe(topic, name);
@@ -158,7 +189,7 @@ pub(crate) fn unsubscribe(
         context.state.session.feeds = None;
     }
     context.state.session.report(context.client);
-    Ok(Next::Continue)
+    true
 }
 
 /// `PUBSUB subcommand ...`, which covers all nodes unless the client sees a Redis Cluster.

@@ -23,7 +23,7 @@ use strandline_redis::resp::Args;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::mpsc;
 
-use super::{blocking, transaction};
+use super::{blocking, messages, transaction};
 use crate::clients::ReplyMode;
 use crate::connection::batch::{ReadyReplies, Role};
 use crate::connection::event_loop::Inbox;
@@ -209,6 +209,7 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     proxy.add(scope(connection), command, args);
     let is_full = runs_alone || proxy.is_full();
     connection.state.proxy = Some(proxy);
+    messages::note_collected(connection, command);
     connection.count_memory();
     Some(if is_full { Step::DoneThenCommit } else { Step::Done })
 }

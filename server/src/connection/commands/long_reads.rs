@@ -267,7 +267,13 @@ impl LongReply {
         while is_sound {
             match self.pieces.recv().await {
                 Some(piece) if piece.is_empty() => return self.count(connection, 0),
-                Some(piece) => is_sound = connection.send_piece(&piece).await.is_ok(),
+                // A client must not have the whole reply while its memory is still counted, or its
+                // next request could be refused. The last byte therefore waits for the next piece.
+                Some(mut piece) => {
+                    let last = piece.pop();
+                    is_sound = connection.send_piece(&piece).await.is_ok();
+                    connection.output.extend(last);
+                }
                 None => is_sound = false,
             }
         }

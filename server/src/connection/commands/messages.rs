@@ -1,62 +1,223 @@
 //! The subscriptions and the messages that must wait for other nodes.
+//!
+//! On a node of a cluster, a command that adds or removes subscriptions takes four steps:
+//!
+//! 1. It takes its [turns](Turn), so that later messages wait for it.
+//! 2. It waits until the earlier messages have reached this node.
+//! 3. It changes the subscriptions, and the later messages go on.
+//! 4. Its confirmation is held back until the other nodes know of the change.
+//!
+//! Consecutive commands of a pipeline share the waits. No turn is held while the connection waits
+//! for its client.
 
-use strandline_redis::commands::Trait;
+use std::time::Duration;
+
+use strandline_node::platform::clock::Instant;
+use strandline_redis::clients::NotifyFlags;
+use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::{Args, Reply};
+use tokio::time::timeout;
 
 use super::encode_failure;
 use crate::clients::Context;
-use crate::clients::message_feeds::Interest;
-use crate::clients::state::pubsub::{add_subscriptions, topic_of};
+use crate::clients::message_feeds::{Interest, Pending, Turn};
+use crate::clients::state::pubsub::{add_subscriptions, remove_subscriptions};
 use crate::cluster::relay;
 use crate::connection::{Connection, Step};
 use crate::core::CommandId;
 use crate::proxy::encode_error;
 
-/// Executes a subscription command that needs feeds.
-pub(in crate::connection) async fn subscribe(connection: &mut Connection, args: Args<'_>) {
-    let Connection { server, client, state, output, subscribing, .. } = connection;
-    subscribing
-        .get_or_insert_with(|| server.message_feeds.pending.add(client.address.ip(), client.id));
+/// After this time, the rest of a long series of subscription commands takes new turns.
+const SERIES_MAX: Duration = Duration::from_secs(1);
 
-    let interest = Interest::of(state.route.is_sharded(), topic_of(args).0, args);
-    let interest = interest.expect("the handler has found that the command needs feeds");
-
-    let database = state.route.database();
-    let feeds = server.message_feeds.followed.feeds_of(&server.core, database);
-    if let Err(text) = feeds.catch_up(&server.core, &server.message_feeds, &interest).await {
-        return output.extend(encode_error(text));
-    }
-
-    let mut reply = Reply::new(output, state.protocol);
-    match add_subscriptions(&mut Context { core: &server.core, client, state }, args, &mut reply) {
-        Ok(()) => state.session.feeds = Some(feeds),
-        Err(failure) => output.extend(encode_failure(server, failure)),
-    }
-    connection.count_memory();
+/// The place of a connection's requests among those of the other clients.
+#[derive(Debug, Default)]
+pub(in crate::connection) enum Place {
+    /// They have not needed one.
+    #[default]
+    None,
+    /// They have this number, and a turn if they include a message.
+    Writing { number: u64, turn: Option<Turn> },
+    /// They change subscriptions.
+    Subscribing(Box<Series>),
 }
 
-/// Returns a step if the current request is a write that could overtake a pending subscription.
+/// Consecutive commands that change subscriptions.
+#[derive(Debug)]
+pub(in crate::connection) struct Series {
+    caught_up: Instant,
+    change: Option<[Turn; 2]>,
+    _announcement: Turn,
+}
+
+impl Place {
+    /// Returns whether the output may have confirmations that must not be sent yet.
+    pub(in crate::connection) fn is_subscribing(&self) -> bool {
+        matches!(self, Self::Subscribing(_))
+    }
+
+    /// Lets subscriptions pass the connection's messages, which are complete or may wait for long.
+    pub(in crate::connection) fn end_writing(&mut self) {
+        if let Self::Writing { .. } = self {
+            *self = Self::None;
+        }
+    }
+}
+
+/// Returns whether a command adds or removes subscriptions that concern other nodes.
+pub(in crate::connection) fn changes_subscriptions(
+    connection: &Connection,
+    command: &Command,
+) -> bool {
+    let Connection { server, state, .. } = connection;
+    let removes = command.has(Trait::Unsubscribes) || command.name == "reset";
+    (command.has(Trait::Subscribes) || removes && state.session.is_subscribed())
+        && server.node().is_some()
+        && !state.is_sentinel
+}
+
+/// Takes the first two steps for the current request, which changes subscriptions.
+pub(in crate::connection) async fn begin_series(connection: &mut Connection) {
+    connection.gate.skip_timing();
+    connection.place.end_writing();
+    connection.send_what_fits();
+    connection.reads.release_view();
+
+    let Connection { server, client, state, .. } = &*connection;
+    let turns = &server.message_feeds.turns;
+    let number = turns.draw_number();
+    let take = |kind| turns.take(state.route.database(), kind, number);
+    let change = [Pending::Subscription, Pending::SubscriptionFrom(client.address.ip())].map(take);
+    let _announcement = take(Pending::Announcement);
+
+    // A node that cannot catch up continues with the messages that it has.
+    let catching_up = async {
+        turns.wait(state.route.database(), Pending::Message, number).await;
+        if state.route.is_direct() {
+            let _ = connection.make_readable().await;
+        }
+    };
+    let _ = timeout(server.write_timeout(), catching_up).await;
+
+    let series = Series { caught_up: Instant::now(), change: Some(change), _announcement };
+    connection.place = Place::Subscribing(Box::new(series));
+    connection.forget_state();
+}
+
+/// Takes the last step of a series.
+pub(in crate::connection) async fn end_series(connection: &mut Connection) {
+    let Place::Subscribing(series) = &mut connection.place else { return };
+    series.change = None;
+
+    let node = connection.server.node().expect("only a node of a cluster begins a series");
+    connection.server.subscriptions.announced(node).await;
+    connection.place = Place::None;
+    connection.forget_state();
+}
+
+/// Executes a subscription command that needs feeds. Returns false if the connection must close.
+pub(in crate::connection) async fn change_subscriptions(
+    connection: &mut Connection,
+    args: Args<'_>,
+    interest: &Interest,
+) -> bool {
+    let Connection { server, client, state, output, .. } = connection;
+    let feeds = server.message_feeds.followed.feeds_of(&server.core, state.route.database());
+    let caught_up = feeds.catch_up(&server.core, &server.message_feeds, interest).await;
+
+    let mut reply = Reply::new(output, state.protocol);
+    let context = &mut Context { core: &server.core, client, state };
+    if CommandId::of(args.at(0)).command().has(Trait::Unsubscribes) {
+        return remove_subscriptions(context, args, &mut reply);
+    }
+
+    match caught_up.map(|()| add_subscriptions(context, args, &mut reply)) {
+        Ok(Ok(())) => state.session.feeds = Some(feeds),
+        Ok(Err(failure)) => output.extend(encode_failure(server, failure)),
+        Err(text) => output.extend(encode_error(text)),
+    }
+    connection.count_memory();
+    true
+}
+
+/// Returns a step if the current request must wait for earlier changes of subscriptions.
 pub(in crate::connection) fn keep_behind_subscriptions(
     connection: &mut Connection,
 ) -> Option<Step> {
     let command = CommandId::for_client(connection.input.args().at(0))?.command();
-    if !command.has(Trait::Subscribes) && !command.has(Trait::Unsubscribes) {
-        connection.subscribing = None;
+    if let Place::Subscribing(series) = &connection.place {
+        let continues =
+            changes_subscriptions(connection, command) && series.caught_up.elapsed() < SERIES_MAX;
+        return (!continues).then_some(Step::EndSeries);
     }
 
-    // A proxy has done the waiting for its lanes.
-    let is_exempt = connection.has_awaited_subscriptions || connection.state.is_proxied;
-    let writes = command.may_write() || command.has(Trait::Publishes) || command.name == "exec";
-    (writes && !is_exempt).then_some(Step::AwaitSubscriptions)
+    let kind = must_follow(connection, command)?;
+    let number = take_place(connection, command);
+    let turns = &connection.server.message_feeds.turns;
+    let is_behind = turns.is_behind(connection.state.route.database(), kind, number);
+    is_behind.then_some(Step::AwaitTurn(kind, number))
 }
 
-/// Completes the earlier requests, and waits for the subscriptions from the client's host.
-pub(in crate::connection) async fn await_subscriptions(connection: &mut Connection) {
+/// Returns what a command must not overtake. A proxy has done the waiting for its lanes.
+fn must_follow(connection: &Connection, command: &Command) -> Option<Pending> {
+    let Connection { server, client, state, .. } = connection;
+    let publishes = command.has(Trait::Publishes);
+    let may_publish = publishes || command.runs_script() || command.has(Trait::Commits);
+    let has_events = || command.may_write() && server.broker.flags() != NotifyFlags::default();
+
+    if state.is_proxied {
+        None
+    } else if publishes && state.proxy.is_some() && !state.route.is_direct() {
+        // Another node may count the receivers.
+        Some(Pending::Announcement)
+    } else if may_publish || command.name == "pubsub" || has_events() {
+        Some(Pending::Subscription)
+    } else {
+        // Celery subscribes to a result and then pushes the task, whose worker can use any node.
+        command.may_write().then(|| Pending::SubscriptionFrom(client.address.ip()))
+    }
+}
+
+/// Returns the number of the connection's requests, and takes a turn if `command` is a message.
+fn take_place(connection: &mut Connection, command: &Command) -> u64 {
+    let Connection { server, state, place, .. } = connection;
+    let turns = &server.message_feeds.turns;
+    if let Place::None = place {
+        *place = Place::Writing { number: turns.draw_number(), turn: None };
+    }
+
+    let Place::Writing { number, turn } = place else { unreachable!("the series has ended") };
+    if command.has(Trait::Publishes) && turn.is_none() {
+        *turn = Some(turns.take(state.route.database(), Pending::Message, *number));
+    }
+    *number
+}
+
+/// Makes later subscriptions wait for a command that joins a batch, if it is a message.
+pub(in crate::connection) fn note_collected(connection: &mut Connection, command: &Command) {
+    if command.has(Trait::Publishes)
+        && !connection.state.is_proxied
+        && connection.server.node().is_some()
+    {
+        take_place(connection, command);
+    }
+}
+
+/// Completes the earlier requests, and waits for the turns of this kind before `number`.
+pub(in crate::connection) async fn await_turn(
+    connection: &mut Connection,
+    kind: Pending,
+    number: u64,
+) {
     connection.gate.skip_timing();
     connection.commit_batch().await;
+    connection.send_what_fits();
     connection.reads.release_view();
-    connection.server.message_feeds.pending.wait_for(connection.client.address.ip()).await;
-    connection.has_awaited_subscriptions = true;
+
+    let started = Instant::now();
+    let database = connection.state.route.database();
+    connection.server.message_feeds.turns.wait(database, kind, number).await;
+    connection.close_if_abandoned(started).await;
     connection.forget_state();
 }
 
