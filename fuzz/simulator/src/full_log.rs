@@ -20,17 +20,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
 use strandline_disk::Disk;
 use strandline_disk::simulated::Fault;
 use strandline_engine::{Batch, Changes, Entry, KeyspaceId};
 use strandline_replication::group::{Application, Completion, Input, ReplyBuffer};
 use strandline_replication::{Event as ReplicaEvent, Options, ReplicaId, Role, Status};
-
-use crate::driver::node::Node;
-use crate::driver::{Launch, Scenario};
-use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, SECOND};
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
+use strandline_simulation::driver::node::Node;
+use strandline_simulation::driver::{Launch, Scenario};
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 const NODES: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
@@ -40,7 +40,7 @@ const STAGE_MAX: u64 = 20 * SECOND;
 /// Each write replaces one large value of up to this many bytes, so the log outgrows the state.
 const VALUE_LEN_MAX: usize = 6000;
 
-type World = crate::driver::World<FullLog>;
+type World = strandline_simulation::driver::World<FullLog>;
 
 /// The only event: the client sends its next write to the leader.
 pub(crate) struct Write;
@@ -125,6 +125,7 @@ impl Scenario for FullLog {
     }
 }
 
+#[ext(FullLogRun)]
 impl World {
     fn write(&mut self) -> CheckResult {
         self.queue.after(MILLISECOND + self.random.below(20 * MILLISECOND), Write);

@@ -5,10 +5,12 @@
 //! client operations and all latencies, so a failing run can be replayed exactly. Run the binary
 //! with `--help` for usage.
 //!
+//! [`strandline_simulation`] has the world and its event loop. This crate has the scenarios, which
+//! add their methods to that world with extension traits.
+//!
 //! | module | purpose |
 //! |---|---|
-//! | [`world`] | virtual time, the network and the choice of faults |
-//! | `driver` | the event loop, which starts, steps, connects and crashes replicas |
+//! | [`profiles`] | the named choices of faults |
 //! | `redis` | the Redis server around a replica, with transactions, scripts and messages |
 //! | [`simulation`] | one group under all kinds of faults, with its clients and checkers |
 //! | [`sharded`] | several groups that move slots, and prefixes that are spread over them |
@@ -26,15 +28,13 @@
 //!                                           +---> oracle (executed) --+
 //! ```
 
-mod driver;
 pub mod forming;
 pub mod full_log;
-pub mod hash;
 pub mod library;
+pub mod profiles;
 mod redis;
 pub mod runner;
 pub mod sharded;
 pub mod simulation;
-pub mod world;
 
 use strandline_disk::sync::lock;

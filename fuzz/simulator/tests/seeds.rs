@@ -1,10 +1,10 @@
 //! A few seeds that keep the simulator itself working. CI runs thousands.
 #![allow(clippy::unwrap_used)]
 
+use strandline_simulation::world::stats::Stats;
+use strandline_simulation::world::swarm::Swarm;
+use strandline_simulator::profiles;
 use strandline_simulator::runner;
-use strandline_simulator::world::profiles;
-use strandline_simulator::world::stats::Stats;
-use strandline_simulator::world::swarm::Swarm;
 
 /// Runs each seed twice and returns the summed counters.
 fn run(profile: &str, seeds: std::ops::Range<u64>) -> Stats {

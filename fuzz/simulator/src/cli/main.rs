@@ -7,9 +7,10 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use strandline_simulation::world::profile::Profile;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulator::profiles;
 use strandline_simulator::runner;
-use strandline_simulator::world::profiles::{self, Profile};
-use strandline_simulator::world::swarm::FaultClass;
 
 /// Runs a Strandline cluster on simulated disks, network and time, injects faults, and checks that
 /// it stays correct.

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
+use strandline_simulation::world::stats::Stats;
+use strandline_simulation::world::swarm::Swarm;
+use strandline_simulation::world::time::SECOND;
 use strandline_simulator::runner::minimise::minimise;
 use strandline_simulator::runner::{self, Failure, Plan, Report};
-use strandline_simulator::world::stats::Stats;
-use strandline_simulator::world::swarm::Swarm;
-use strandline_simulator::world::time::SECOND;
 
 use crate::Cli;
 

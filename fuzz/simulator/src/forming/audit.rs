@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_replication::cluster::joining::{Affiliation, Introduction, Replies, Trigger};
 use strandline_replication::cluster::{ClusterMap, DirectoryId};
 use strandline_replication::group::{ClusterId, NodeId};
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use super::links::Link;
 use super::machine::LEADER_VALID;
-use super::{Host, LISTED, World};
+use super::{FormingRun, Host, LISTED, World};
 use crate::simulation::checkers::map::Maps;
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::{CheckResult, ensure};
 
 /// On a healthy network, two clusters have heard of each other after this long.
 const HEARING_MAX: u64 = 5 * SECOND;
@@ -114,9 +115,10 @@ pub(super) fn check_choice(
     Ok(())
 }
 
-impl World {
+#[ext(FormingChecks)]
+pub(super) impl World {
     /// Checks that `host` may found a cluster after a round of calls that `began` at that time.
-    pub(super) fn check_founding(
+    fn check_founding(
         &self,
         host: Host,
         trigger: Trigger,
@@ -137,14 +139,14 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn check_admission(&self, host: Host) -> CheckResult {
+    fn check_admission(&self, host: Host) -> CheckResult {
         let has_data = self.state.machines[&host].directory.has_data;
         ensure!(!has_data, Durability, "host {host} joins a cluster, and so discards its data");
         Ok(())
     }
 
     /// Checks that the member on `from` is not behind what it has told the one on `to`.
-    pub(super) fn check_link(&self, from: Host, to: Host) -> CheckResult {
+    fn check_link(&self, from: Host, to: Host) -> CheckResult {
         let member = self.state.machines[&from].member().expect("a link joins members");
         let found = member.at_start;
         let report = self.state.machines[&to].directory.reports.get(&member.controller.own());
@@ -160,7 +162,7 @@ impl World {
 
     /// Checks that a link which a second process of its sender takes over has fallen silent.
     /// For a process that `has_moved` to another address, a short stall is not enough.
-    pub(super) fn check_displacement(&self, link: Link, has_moved: bool) -> CheckResult {
+    fn check_displacement(&self, link: Link, has_moved: bool) -> CheckResult {
         let silence_min = if has_moved { 3 * SECOND } else { 300 * MILLISECOND };
         let is_alive = link.heard.is_some_and(|at| self.queue.now().since(at) < silence_min);
         let Link { from, to, .. } = link;
@@ -169,7 +171,7 @@ impl World {
     }
 
     /// Checks that the member on `host` really is wrong.
-    pub(super) fn check_fencing(&self, host: Host, cause: Cause) -> CheckResult {
+    fn check_fencing(&self, host: Host, cause: Cause) -> CheckResult {
         let member = self.state.machines[&host].member().expect("only a member is fenced");
         let (cluster, node) = member.identity();
         let is_copied = self.state.audit.copied.contains(&member.controller.directory());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use strandline_replication::cluster::joining::{
     Admission, Affiliation, Answer, Call, ClusterSettings, Decision, FOUNDING_DELAY_US,
     Introduction, NoReply, Purpose, Rivalry, Sighting, Standing, Trigger, Verdict, admit,
@@ -9,12 +10,13 @@ use strandline_replication::cluster::joining::{
 };
 use strandline_replication::cluster::{ClusterMap, ControlInput, NodeEntry};
 use strandline_replication::group::ClusterId;
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::CheckResult;
 
-use super::audit::{Cause, check_choice};
-use super::machine::{Stage, Waiting};
-use super::{Event, HOSTS, Host, LISTED, ProcessEvent, World, address, host_at};
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::CheckResult;
+use super::audit::{Cause, FormingChecks, check_choice};
+use super::links::NodeLinks;
+use super::machine::{MachineLifecycle, Stage, Waiting};
+use super::{Event, FormingRun, HOSTS, Host, LISTED, ProcessEvent, World, address, host_at};
 
 /// A call that is on its way.
 #[derive(Clone, Debug)]
@@ -25,8 +27,9 @@ pub(crate) struct Sent {
     purpose: Purpose,
 }
 
-impl World {
-    pub(super) fn round(&mut self, host: Host) -> CheckResult {
+#[ext(NodeCalls)]
+pub(super) impl World {
+    fn round(&mut self, host: Host) -> CheckResult {
         let pause = 100 * MILLISECOND + self.random.below(300 * MILLISECOND);
         self.schedule(host, pause, ProcessEvent::Round);
 
@@ -40,7 +43,7 @@ impl World {
         }
     }
 
-    pub(super) fn waiting(&mut self, host: Host) -> Option<&mut Waiting> {
+    fn waiting(&mut self, host: Host) -> Option<&mut Waiting> {
         match &mut self.machine(host).process.as_mut()?.stage {
             Stage::Waiting(waiting) => Some(waiting),
             _ => None,
@@ -86,7 +89,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn found(&mut self, host: Host, founders: &[NodeEntry]) -> CheckResult {
+    fn found(&mut self, host: Host, founders: &[NodeEntry]) -> CheckResult {
         let cluster = ClusterId(self.next_serial());
         let founded_ms = self.queue.now().0 / MILLISECOND;
         let map = first_map(cluster, founded_ms, founders, &ClusterSettings::default());
@@ -130,7 +133,7 @@ impl World {
         self.transmit(host, to, Event::Call { call, to, bytes });
     }
 
-    pub(super) fn on_call(&mut self, call: Sent, host: Host, bytes: &[u8]) -> CheckResult {
+    fn on_call(&mut self, call: Sent, host: Host, bytes: &[u8]) -> CheckResult {
         // A call is a connection, so it needs both directions.
         if self.state.machines[&host].process.is_none() || self.network.is_cut(host, call.host) {
             return Ok(());
@@ -157,7 +160,7 @@ impl World {
     }
 
     /// Returns the verdict about a call from a rival cluster, or `None` for any other call.
-    pub(super) fn judge_rival(&mut self, host: Host, call: &Call) -> CheckResult<Option<Verdict>> {
+    fn judge_rival(&mut self, host: Host, call: &Call) -> CheckResult<Option<Verdict>> {
         let Some(rivalry) = find_rivalry(&self.introduce(host), call) else { return Ok(None) };
         if !self.call_back(host, call).is_some_and(|answered| call.is_confirmed_by(&answered)) {
             return Ok(Some(Verdict::Noted));
@@ -256,7 +259,7 @@ impl World {
         ))
     }
 
-    pub(super) fn on_answer(&mut self, call: Sent, peer: Host, bytes: &[u8]) -> CheckResult {
+    fn on_answer(&mut self, call: Sent, peer: Host, bytes: &[u8]) -> CheckResult {
         let host = call.host;
         let Answer { from, verdict } = Answer::decode(bytes).expect("the answer is intact");
         let Some(waiting) = self.waiting(host) else {
@@ -331,12 +334,7 @@ impl World {
         }
     }
 
-    pub(super) fn yield_to(
-        &mut self,
-        host: Host,
-        other: &Introduction,
-        is_listed: bool,
-    ) -> CheckResult {
+    fn yield_to(&mut self, host: Host, other: &Introduction, is_listed: bool) -> CheckResult {
         match other.affiliation() {
             Some(rival) if must_yield(&self.introduce(host), other, is_listed) => {
                 self.fence(host, Cause::SecondCluster(*rival))

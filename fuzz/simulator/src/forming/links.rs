@@ -1,13 +1,15 @@
 //! The links between members, and the controllers that talk over them.
 
+use easy_ext::ext;
 use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ControlEffects, ControlInput, MapChange};
 use strandline_replication::group::NodeId;
+use strandline_simulation::world::time::Time;
+use strandline_simulation::world::violation::CheckResult;
 
-use super::machine::Member;
-use super::{Event, Host, ProcessEvent, TICK, World, address};
-use crate::world::time::Time;
-use crate::world::violation::CheckResult;
+use super::audit::FormingChecks;
+use super::machine::{MachineLifecycle, Member};
+use super::{Event, FormingRun, Host, ProcessEvent, TICK, World, address};
 
 /// One direction between two running members of a cluster.
 #[derive(Clone, Copy)]
@@ -25,9 +27,10 @@ pub(crate) enum Payload {
     Report(Position),
 }
 
-impl World {
+#[ext(NodeLinks)]
+pub(super) impl World {
     /// Opens a link that the process `run` on `to` has approved.
-    pub(super) fn open_link(&mut self, from: Host, to: Host, run: u64) -> CheckResult {
+    fn open_link(&mut self, from: Host, to: Host, run: u64) -> CheckResult {
         let is_new = self.is_running(to, run) && !self.state.links.contains_key(&(from, to));
         let places = self.place(from).zip(self.place(to)).filter(|_| is_new);
         let Some((sender, receiver)) = places else { return Ok(()) };
@@ -40,7 +43,7 @@ impl World {
     }
 
     /// Closes the link to `to` of any process of `node` that does not run on `caller`.
-    pub(super) fn displace_twin(
+    fn displace_twin(
         &mut self,
         caller: Host,
         node: NodeId,
@@ -57,7 +60,7 @@ impl World {
         self.control(ends.0, ControlInput::Disconnected(link.to))
     }
 
-    pub(super) fn close_links(&mut self, host: Host) -> CheckResult {
+    fn close_links(&mut self, host: Host) -> CheckResult {
         let ends =
             self.state.links.keys().copied().filter(|(from, to)| *from == host || *to == host);
         ends.collect::<Vec<_>>().into_iter().try_for_each(|ends| self.close_link(ends))
@@ -71,13 +74,13 @@ impl World {
         self.control(from, ControlInput::Disconnected(link.to))
     }
 
-    pub(super) fn tick(&mut self, host: Host) -> CheckResult {
+    fn tick(&mut self, host: Host) -> CheckResult {
         self.schedule(host, TICK, ProcessEvent::Tick);
         self.control(host, ControlInput::Tick)
     }
 
     /// A member's periodic work: it reports its position, announces its address, and writes.
-    pub(super) fn keep_up(&mut self, host: Host) -> CheckResult {
+    fn keep_up(&mut self, host: Host) -> CheckResult {
         let token = self.next_serial();
         let member = self.member(host).expect("the node is a member");
         let id = member.controller.own();
@@ -106,7 +109,7 @@ impl World {
     }
 
     /// Delivers one input to the controller on `host`, if there is one, and handles its effects.
-    pub(super) fn control(&mut self, host: Host, input: ControlInput) -> CheckResult {
+    fn control(&mut self, host: Host, input: ControlInput) -> CheckResult {
         let now = self.queue.now();
         let is_stranger = self.state.machines[&host].directory.is_stranger();
         let Some(member) = self.member(host) else { return Ok(()) };
@@ -143,7 +146,7 @@ impl World {
         self.transmit(from, to, Event::Process { host: to, run, event });
     }
 
-    pub(super) fn on_message(
+    fn on_message(
         &mut self,
         (from, run): (Host, u64),
         host: Host,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_disk::SimulatedDisk;
 use strandline_replication::cluster::joining::{
     Affiliation, Applicant, Duplicates, Introduction, Locations, PeerPositions, Position,
@@ -13,10 +14,11 @@ use strandline_replication::cluster::{
     ClusterMap, ControlConfig, Controller, DirectoryId, NodeEntry,
 };
 use strandline_replication::group::{ClusterId, NodeId};
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::CheckResult;
 
-use super::{HOSTS, Host, LISTED, ProcessEvent, TICK, World, address};
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::CheckResult;
+use super::links::NodeLinks;
+use super::{FormingRun, HOSTS, Host, LISTED, ProcessEvent, TICK, World, address};
 
 const DIR: &str = "/node";
 
@@ -171,8 +173,9 @@ impl Machine {
     }
 }
 
-impl World {
-    pub(super) fn start(&mut self, host: Host) -> CheckResult {
+#[ext(MachineLifecycle)]
+pub(super) impl World {
+    fn start(&mut self, host: Host) -> CheckResult {
         if self.state.machines[&host].process.is_some() {
             return Ok(());
         }
@@ -196,7 +199,7 @@ impl World {
     }
 
     /// Makes a waiting node a member, by saving its first map.
-    pub(super) fn save_map(&mut self, host: Host, own: NodeId, map: ClusterMap) -> CheckResult {
+    fn save_map(&mut self, host: Host, own: NodeId, map: ClusterMap) -> CheckResult {
         self.trace(|| format!("{host} becomes node {own} of cluster {}", map.cluster));
         let config = self.control_config();
         let now = self.queue.now();
@@ -239,7 +242,7 @@ impl World {
     }
 
     /// Cuts the power of a machine.
-    pub(super) fn stop(&mut self, host: Host) -> CheckResult {
+    fn stop(&mut self, host: Host) -> CheckResult {
         self.close_links(host)?;
         let machine = self.machine(host);
         machine.directory.disk.power_cut();
@@ -247,7 +250,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn member(&mut self, host: Host) -> Option<&mut Member> {
+    fn member(&mut self, host: Host) -> Option<&mut Member> {
         match &mut self.machine(host).process.as_mut()?.stage {
             Stage::Member(member) => Some(member),
             _ => None,
@@ -255,7 +258,7 @@ impl World {
     }
 
     /// Returns the place of the member that runs on `host`.
-    pub(super) fn place(&self, host: Host) -> Option<Affiliation> {
+    fn place(&self, host: Host) -> Option<Affiliation> {
         let member = self.state.machines[&host].member()?;
         let map = member.controller.map();
         Some(Affiliation {
@@ -271,7 +274,7 @@ impl World {
         })
     }
 
-    pub(super) fn introduce(&self, host: Host) -> Introduction {
+    fn introduce(&self, host: Host) -> Introduction {
         let Machine { directory, process, .. } = &self.state.machines[&host];
         let process = process.as_ref().expect("the process runs");
         let standing = match &process.stage {

@@ -24,16 +24,19 @@ mod outsiders;
 
 use std::collections::BTreeMap;
 
+use easy_ext::ext;
 use strandline_replication::ReplicaId;
+use strandline_simulation::driver::Scenario;
+use strandline_simulation::world::network::LinkFaults;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use self::audit::Audit;
-use self::links::{Link, Payload};
-use self::machine::{Directory, Machine, Process};
-use crate::driver::Scenario;
-use crate::world::network::LinkFaults;
-use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::{CheckResult, Checker, Violation};
+use self::calls::NodeCalls;
+use self::links::{Link, NodeLinks, Payload};
+use self::machine::{Directory, Machine, MachineLifecycle, Process};
+use self::operator::OperatorActions;
 
 /// A machine, which keeps its address whichever node runs on it.
 type Host = ReplicaId;
@@ -49,7 +52,7 @@ const FAULTS_END: Time = Time(12 * SECOND);
 const REPAIR_INTERVAL: u64 = 8 * SECOND;
 const REPAIRS_MAX: u32 = 5;
 
-type World = crate::driver::World<Forming>;
+type World = strandline_simulation::driver::World<Forming>;
 
 #[derive(Debug)]
 pub(crate) enum Event {
@@ -152,6 +155,7 @@ impl Scenario for Forming {
     }
 }
 
+#[ext(FormingRun)]
 impl World {
     /// Whether all machines run different members of one cluster, and all of them take writes.
     fn is_one_cluster(&self) -> bool {

@@ -1,17 +1,20 @@
 //! Faults, an operator's mistakes, and the repairs that the nodes ask for.
 
+use easy_ext::ext;
 use strandline_replication::cluster::{DirectoryId, NodeEntry};
+use strandline_simulation::driver::DriverEvent;
+use strandline_simulation::world::network::Partition;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+use strandline_simulation::world::violation::CheckResult;
 
-use super::machine::{Directory, Member};
-use super::{Event, FAULTS_END, HOSTS, Host, LISTED, UNLISTED, World, address};
-use crate::driver::DriverEvent;
-use crate::world::network::Partition;
-use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, SECOND};
-use crate::world::violation::CheckResult;
+use super::calls::NodeCalls;
+use super::machine::{Directory, MachineLifecycle, Member};
+use super::outsiders::OutsiderCalls;
+use super::{Event, FAULTS_END, FormingRun, HOSTS, Host, LISTED, UNLISTED, World, address};
 
 #[derive(Clone, Copy, Debug)]
-enum Mistake {
+pub(super) enum Mistake {
     /// The machine loses its disk.
     Wipe,
     /// The machine gets the directory of a standalone store.
@@ -44,9 +47,10 @@ const MISTAKES: [Mistake; 9] = [
     Mistake::Abandon,
 ];
 
-impl World {
+#[ext(OperatorActions)]
+pub(super) impl World {
     /// Gives some founders data, and schedules the first starts.
-    pub(super) fn install(&mut self) -> CheckResult {
+    fn install(&mut self) -> CheckResult {
         for host in LISTED {
             self.machine(host).directory.has_data = self.random.chance(200);
             let latest = [100 * MILLISECOND, 2 * SECOND][self.random.index(2)];
@@ -70,7 +74,7 @@ impl World {
         self.found(UNLISTED, &[own, lost])
     }
 
-    pub(super) fn strike(&mut self) -> CheckResult {
+    fn strike(&mut self) -> CheckResult {
         self.queue.after(self.random.below(2 * SECOND), Event::Fault);
         self.meet_outsiders()?;
 
@@ -164,7 +168,7 @@ impl World {
     }
 
     /// Empties the directories that cannot become part of one cluster, and no others.
-    pub(super) fn repair(&mut self) -> CheckResult {
+    fn repair(&mut self) -> CheckResult {
         let is_viable = |host: &Host| {
             self.state.machines[host].member().is_some_and(|one| self.has_majority(one))
         };

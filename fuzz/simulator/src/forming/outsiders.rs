@@ -3,20 +3,23 @@
 //! That cluster is larger and older than any simulated one, and claims a leader. It has no machines
 //! and no writes here, so the audit fails if a node yields to it.
 
+use easy_ext::ext;
 use strandline_replication::cluster::NodeEntry;
 use strandline_replication::cluster::joining::{
     Affiliation, Call, Introduction, Purpose, Standing,
 };
 use strandline_replication::group::{ClusterId, NodeId};
+use strandline_simulation::world::violation::CheckResult;
 
+use super::calls::NodeCalls;
+use super::machine::MachineLifecycle;
 use super::{HOSTS, Host, World, address};
-use crate::world::violation::CheckResult;
 
 /// An address that only the unrelated cluster has.
 const OUTSIDE: &str = "outside:1";
 
 #[derive(Clone, Copy, Debug)]
-enum Mistake {
+pub(super) enum Mistake {
     /// It dials one of its stopped members, and a relay passes the call on.
     Relay,
     /// The same, from another network in which the nodes have the same addresses.
@@ -30,9 +33,10 @@ enum Mistake {
 const MISTAKES: [Mistake; 4] =
     [Mistake::Relay, Mistake::SameAddresses, Mistake::CopiedList, Mistake::ReusedAddress];
 
-impl World {
+#[ext(OutsiderCalls)]
+pub(super) impl World {
     /// Exposes every running member to each mistake.
-    pub(super) fn meet_outsiders(&mut self) -> CheckResult {
+    fn meet_outsiders(&mut self) -> CheckResult {
         for host in HOSTS {
             MISTAKES.into_iter().try_for_each(|mistake| self.meet_outsider(host, mistake))?;
         }

@@ -11,10 +11,10 @@ use strandline_engine::{
     Changes, Entry, GrowthCheck, Index, KeyspaceId, Range, Read, Result, Value, View,
 };
 use strandline_replication::group::{Application, ReplyBuffer};
+use strandline_simulation::hash::Hash;
+use strandline_simulation::world::violation::{CheckResult, Violation, ensure};
 
-use crate::hash::Hash;
 use crate::lock;
-use crate::world::violation::{CheckResult, Violation, ensure};
 
 pub(super) const ACCOUNT_PREFIX: &[u8] = b"account/";
 pub(super) const ACCOUNTS: [&[u8]; 4] = [b"account/a", b"account/b", b"account/c", b"account/d"];

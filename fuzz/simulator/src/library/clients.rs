@@ -8,17 +8,18 @@
 
 use std::collections::VecDeque;
 
+use easy_ext::ext;
 use strandline::replicated::protocol::{Outcome, Reply, Session, Setback, Snapshot};
 use strandline_engine as engine;
 use strandline_engine::{Batch, KeyspaceId};
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Completion, Failure, Tag};
+use strandline_simulation::world::time::{MILLISECOND, Time};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use super::audit::{ACCOUNT_PREFIX, ACCOUNTS, balance, client_key, receipt_key};
-use super::{Event, World};
+use super::{Event, LibraryRun, World};
 use crate::lock;
-use crate::world::time::{MILLISECOND, Time};
-use crate::world::violation::{CheckResult, Checker, Violation};
 
 const ATTEMPT_TIMEOUT: u64 = 100 * MILLISECOND;
 
@@ -32,7 +33,7 @@ pub(crate) struct Client {
     has_settled: bool,
 }
 
-struct Request {
+pub(super) struct Request {
     serial: u64,
     is_transfer: bool,
     body: Vec<u8>,
@@ -49,9 +50,10 @@ impl Client {
     }
 }
 
-impl World {
+#[ext(Clients)]
+pub(super) impl World {
     /// Starts an attempt if the session has room for one.
-    pub(super) fn act(&mut self, node: ReplicaId) -> CheckResult {
+    fn act(&mut self, node: ReplicaId) -> CheckResult {
         let now = self.queue.now();
         let client = self.client(node);
         let is_lost =
@@ -169,7 +171,7 @@ impl World {
         }
     }
 
-    pub(super) fn time_out(&mut self, node: ReplicaId, token: u64) -> CheckResult {
+    fn time_out(&mut self, node: ReplicaId, token: u64) -> CheckResult {
         let unknown = Completion {
             tag: Tag { sequence: token, ..Tag::default() },
             replies: Vec::new(),
@@ -181,7 +183,7 @@ impl World {
     }
 
     /// Ends an attempt, unless it has ended before.
-    pub(super) fn complete(&mut self, node: ReplicaId, done: Completion) -> CheckResult {
+    fn complete(&mut self, node: ReplicaId, done: Completion) -> CheckResult {
         let replies = self.client(node).session.finish_attempt(done);
         replies.iter().try_for_each(|reply| self.finish_request(node, reply))
     }

@@ -15,23 +15,24 @@ mod clients;
 
 use std::sync::{Arc, Mutex};
 
+use easy_ext::ext;
 use strandline_disk::Disk;
 use strandline_replication::group::Completion;
 use strandline_replication::{Options, ReplicaId};
+use strandline_simulation::driver::{Launch, ProcessEvent, Scenario};
+use strandline_simulation::world::network::LinkFaults;
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::CheckResult;
 
 use self::audit::{Audit, AuditedMachine};
-use self::clients::Client;
-use crate::driver::{Launch, ProcessEvent, Scenario};
+use self::clients::{Client, Clients};
 use crate::lock;
-use crate::world::network::LinkFaults;
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::CheckResult;
 
 const NODES: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 /// The faults begin when the first leader has been elected, and last until the second time.
 const FAULTS: (Time, Time) = (Time(400 * MILLISECOND), Time(3 * SECOND));
 
-type World = crate::driver::World<Library>;
+type World = strandline_simulation::driver::World<Library>;
 
 pub(crate) enum Event {
     /// The client on this node makes requests, or repeats them.
@@ -107,6 +108,7 @@ impl Scenario for Library {
     }
 }
 
+#[ext(LibraryRun)]
 impl World {
     fn client(&mut self, node: ReplicaId) -> &mut Client {
         &mut self.process_mut(node).expect("the node runs").program

@@ -14,15 +14,17 @@
 //! The accounts have different types. An account with the balance 0 is deleted, because a watch on
 //! an absent key works differently.
 
+use easy_ext::ext;
 use strandline_client::split_replies;
 use strandline_redis::executor::OPCODE_WATCH;
 use strandline_replication::group::Completion;
+use strandline_simulation::driver::World;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 use super::commands::{Space, parse_number};
-use super::{Purpose, Serving};
-use crate::driver::World;
-use crate::world::swarm::FaultClass;
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
+use super::news::NewsWorkload;
+use super::{Purpose, RedisProposals, Serving};
 
 fn space<S: Serving>() -> Space {
     Space::of::<S>(2, "{1}")
@@ -103,14 +105,11 @@ fn fill(line: &str, amount: i64) -> String {
     line.replace('#', &amount.to_string())
 }
 
-impl<S: Serving> World<S> {
+#[ext(BankWorkload)]
+pub(crate) impl<S: Serving> World<S> {
     /// Sometimes audits a node and starts a transfer there, usually as part of the pipeline
     /// `requests`.
-    pub(crate) fn add_transfer(
-        &mut self,
-        id: S::Address,
-        requests: &mut Vec<Vec<u8>>,
-    ) -> CheckResult {
+    fn add_transfer(&mut self, id: S::Address, requests: &mut Vec<Vec<u8>>) -> CheckResult {
         // Transactions whose watch is set follow the next write, so other transfers can come
         // between.
         requests.extend(self.state.workloads().prepared.remove(&id).unwrap_or_default());
@@ -143,12 +142,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Builds the transaction of a transfer whose balances have been read.
-    pub(super) fn finish_transfer(
-        &mut self,
-        id: S::Address,
-        transfer: Transfer,
-        reads: &Completion,
-    ) {
+    fn finish_transfer(&mut self, id: S::Address, transfer: Transfer, reads: &Completion) {
         if let Some(replies) = split_replies(&reads.replies, 3) {
             let balances = [parse_number(replies[1]), parse_number(replies[2])];
             let transaction = transfer.write(space::<S>(), reads.tag.sequence, balances);
@@ -157,7 +151,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Checks that the balances in a node's current state add up to 0.
-    pub(crate) fn audit(&self, id: S::Address) -> CheckResult {
+    fn audit(&self, id: S::Address) -> CheckResult {
         let mut balances = Vec::new();
         for account in &ACCOUNTS {
             let Some(read) = self.peek(id, space::<S>(), account.read) else { return Ok(()) };

@@ -6,14 +6,15 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use strandline_redis::executor::{OPCODE_RELEASE, Stop};
 use strandline_replication::group::Completion;
+use strandline_simulation::driver::World;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use super::commands::Space;
-use super::{Purpose, Serving};
-use crate::driver::World;
-use crate::world::swarm::FaultClass;
-use crate::world::violation::{CheckResult, ensure};
+use super::{Purpose, RedisProposals, Serving};
 
 /// A node forgets its oldest consumer when it has more than this many.
 const CONSUMERS_MAX: usize = 4;
@@ -47,10 +48,11 @@ impl Jobs {
     }
 }
 
-impl<S: Serving> World<S> {
+#[ext(JobWorkload)]
+pub(crate) impl<S: Serving> World<S> {
     /// Sometimes pushes a job as part of the pipeline `requests`, or starts or withdraws a
     /// consumer.
-    pub(crate) fn add_job(&mut self, id: S::Address, requests: &mut Vec<Vec<u8>>) -> CheckResult {
+    fn add_job(&mut self, id: S::Address, requests: &mut Vec<Vec<u8>>) -> CheckResult {
         if !self.is_workload_due(300) {
             return Ok(());
         }
@@ -82,7 +84,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Checks the replies that have reached the blocked consumers of a node.
-    pub(super) fn read_deliveries(&mut self, id: S::Address) -> CheckResult {
+    fn read_deliveries(&mut self, id: S::Address) -> CheckResult {
         let Some(process) = &self.nodes[&id].process else { return Ok(()) };
         let jobs = &mut self.state.workloads().jobs;
         for consumer in &process.program.consumers {

@@ -9,15 +9,16 @@
 //! | `news` | published messages arrive in order, and after the state that they describe |
 //! | `receipts` | a request with a receipt is executed once, however often it is sent |
 
-mod bank;
+pub(crate) mod bank;
 pub(crate) mod commands;
-mod jobs;
+pub(crate) mod jobs;
 pub(crate) mod news;
-mod receipts;
+pub(crate) mod receipts;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_engine::{Error, GroupId, View};
 use strandline_redis::clients::{OwnedArgs, Ticket};
 use strandline_redis::commands::{Command, Handler, table};
@@ -29,16 +30,16 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::state::reader::{Reader, Source};
 use strandline_replication::group::Completion;
 use strandline_scripting::Scripts;
+use strandline_simulation::driver::node::Process;
+use strandline_simulation::driver::{Scenario, World};
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
-use self::bank::Transfer;
+use self::bank::{BankWorkload, Transfer};
 use self::commands::Space;
-use self::jobs::Jobs;
-use self::news::Audience;
-use self::receipts::Receipts;
-use crate::driver::node::Process;
-use crate::driver::{Scenario, World};
-use crate::world::swarm::FaultClass;
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
+use self::jobs::{JobWorkload, Jobs};
+use self::news::{Audience, NewsWorkload};
+use self::receipts::{ReceiptWorkload, Receipts};
 
 /// A scenario whose replicas run the Redis machine.
 pub(crate) trait Serving: Scenario<Program = Server<Self>> {
@@ -154,10 +155,11 @@ impl Host for ScriptHost {
     }
 }
 
-impl<S: Serving> Process<S> {
+#[ext(RedisReads)]
+pub(crate) impl<S: Serving> Process<S> {
     /// Executes a read command and returns its reply. Without a view it reads through the cache, as
     /// the server does.
-    pub(crate) fn read(&self, view: Option<&View>, database: u16, line: &str) -> Result<Vec<u8>> {
+    fn read(&self, view: Option<&View>, database: u16, line: &str) -> Result<Vec<u8>> {
         let command = OwnedArgs::new(line.split(' ').map(str::as_bytes));
         let handler = table::find(command.args().at(0)).map(|row| row.handler);
         let Some(Handler::Read(handler)) = handler else { unreachable!("it is a read") };
@@ -175,9 +177,10 @@ impl<S: Serving> Process<S> {
     }
 }
 
-impl<S: Serving> World<S> {
+#[ext(RedisProposals)]
+pub(crate) impl<S: Serving> World<S> {
     /// Proposes requests on a node, which need not be the leader. Does nothing if it is down.
-    pub(crate) fn propose(
+    fn propose(
         &mut self,
         id: S::Address,
         token: u64,
@@ -190,11 +193,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Proposes requests for which no client waits, unless there are none.
-    pub(crate) fn propose_unwatched(
-        &mut self,
-        id: S::Address,
-        requests: Vec<Vec<u8>>,
-    ) -> CheckResult {
+    fn propose_unwatched(&mut self, id: S::Address, requests: Vec<Vec<u8>>) -> CheckResult {
         if requests.is_empty() {
             return Ok(());
         }
@@ -203,11 +202,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Checks the deliveries and the completed proposals of a running node, and passes them on.
-    pub(crate) fn serve_completions(
-        &mut self,
-        id: S::Address,
-        all: Vec<Completion>,
-    ) -> CheckResult {
+    fn serve_completions(&mut self, id: S::Address, all: Vec<Completion>) -> CheckResult {
         self.read_deliveries(id)?;
         self.read_served_attempts(id)?;
         self.check_news(id)?;
@@ -236,7 +231,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Lets a running leader propose the deletion of the next slices of expired and unused rows.
-    pub(crate) fn reclaim(&mut self, id: S::Address) -> CheckResult {
+    fn reclaim(&mut self, id: S::Address) -> CheckResult {
         let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
         let Process { group, program, .. } = self.process_mut(id).expect("the replica runs");
         match program.expiry.search(group.replica().db(), &program.redis, now_ms, true) {
@@ -251,7 +246,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Returns whether [`reclaim`](Self::reclaim) has work on a running leader.
-    pub(crate) fn has_rows_to_reclaim(&self, id: S::Address) -> bool {
+    fn has_rows_to_reclaim(&self, id: S::Address) -> bool {
         let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
         let leader = self.process(id).expect("the leader runs");
         let due = ActiveExpiry::default().search(leader.db(), &leader.program.redis, now_ms, true);

@@ -13,17 +13,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
+use easy_ext::ext;
 use strandline_engine::GroupId;
 use strandline_redis::clients::{Subscriber, Topic};
 use strandline_redis::executor::RoundLimits;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::resp::{Protocol, Reply};
+use strandline_simulation::driver::{Address, World};
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 use super::commands::{Space, parse_number};
-use super::{Purpose, Serving};
-use crate::driver::{Address, World};
-use crate::world::swarm::FaultClass;
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
+use super::{Purpose, RedisProposals, Serving};
 
 fn space<S: Serving>() -> Space {
     Space::of::<S>(4, "{2}")
@@ -129,9 +130,10 @@ impl Audience {
     }
 }
 
-impl<S: Serving> World<S> {
+#[ext(NewsWorkload)]
+pub(crate) impl<S: Serving> World<S> {
     /// Sometimes publishes a message or replaces the list, as a proposal of its own.
-    pub(crate) fn add_news(&mut self, id: S::Address) -> CheckResult {
+    fn add_news(&mut self, id: S::Address) -> CheckResult {
         if !self.nodes[&id].is_up() || !self.is_workload_due(400) {
             return Ok(());
         }
@@ -150,7 +152,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Checks the messages that a running node has delivered.
-    pub(super) fn check_news(&mut self, id: S::Address) -> CheckResult {
+    fn check_news(&mut self, id: S::Address) -> CheckResult {
         let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
         let server = &mut process.expect("the replica runs").program;
         let restores = server.redis.restores.load(Ordering::Relaxed);
@@ -168,7 +170,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Checks that a node shows the whole list or none of it.
-    pub(crate) fn check_long_list(&self, id: S::Address) -> CheckResult {
+    fn check_long_list(&self, id: S::Address) -> CheckResult {
         let reason = match self.peek(id, space::<S>(), "lindex ~list -1") {
             Some(Err(error)) => error.to_string(),
             Some(Ok(last)) => match self.peek(id, space::<S>(), "lindex ~list 0") {

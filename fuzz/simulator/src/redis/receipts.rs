@@ -14,16 +14,17 @@
 
 use std::collections::BTreeMap;
 
+use easy_ext::ext;
 use strandline_engine::GroupId;
 use strandline_redis::executor::{OPCODE_COMMAND, OPCODE_TRANSACTION, Stop, Transaction};
 use strandline_redis::request::{Envelope, Receipt};
 use strandline_replication::group::Completion;
+use strandline_simulation::driver::{Address, World};
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use super::commands::Space;
-use super::{Purpose, Serving};
-use crate::driver::{Address, World};
-use crate::world::swarm::FaultClass;
-use crate::world::violation::{CheckResult, ensure};
+use super::{Purpose, RedisProposals, Serving};
 
 /// Only this many of a group's latest requests are sent again.
 const RECENT_MAX: usize = 8;
@@ -107,9 +108,10 @@ impl Receipts {
     }
 }
 
-impl<S: Serving> World<S> {
+#[ext(ReceiptWorkload)]
+pub(crate) impl<S: Serving> World<S> {
     /// Sometimes sends a new request with a receipt to a node, or a copy of a recent one.
-    pub(crate) fn add_attempt(&mut self, id: S::Address) -> CheckResult {
+    fn add_attempt(&mut self, id: S::Address) -> CheckResult {
         if !self.is_workload_due(300) {
             return Ok(());
         }
@@ -144,7 +146,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Takes the outcome of a copy of the request whose receipt has the id `receipt`.
-    pub(super) fn finish_attempt(&mut self, receipt: u64, mut done: Completion) -> CheckResult {
+    fn finish_attempt(&mut self, receipt: u64, mut done: Completion) -> CheckResult {
         Stop::take(&mut done.replies);
         let is_replayed = self.state.workloads().receipts.check(receipt, &done.replies)?;
         self.stats.replayed += u64::from(is_replayed);
@@ -152,7 +154,7 @@ impl<S: Serving> World<S> {
     }
 
     /// Checks the replies that have reached the blocked copies on a node.
-    pub(super) fn read_served_attempts(&mut self, id: S::Address) -> CheckResult {
+    fn read_served_attempts(&mut self, id: S::Address) -> CheckResult {
         let Some(process) = &self.nodes[&id].process else { return Ok(()) };
         for (receipt, ticket) in &process.program.attempts {
             if let Some(delivery) = ticket.take_delivery() {

@@ -5,9 +5,9 @@
 //! or a scenario that exposes it instead of raising its budget.
 
 use Checker::*;
+use strandline_simulation::world::violation::Checker;
 
 use crate::runner::{self, Failure, Plan};
-use crate::world::violation::Checker;
 
 /// A deliberate bug and the conditions under which it must be found.
 #[derive(Debug)]
@@ -335,7 +335,7 @@ const BATCH_SIZE: u64 = 4;
 ///
 /// Panics if the canary's profile does not exist.
 pub fn search(canary: &Canary, from: u64, threads: usize) -> Search {
-    let profile = crate::world::profiles::named(canary.profile).expect("the table names profiles");
+    let profile = crate::profiles::named(canary.profile).expect("the table names profiles");
     let mut search = Search { caught: None, seeds: 0, others: Vec::new() };
     while search.caught.is_none() && search.seeds < canary.seeds {
         let plan = Plan {
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn every_row_names_a_profile_and_a_checker() {
         for canary in CANARIES {
-            assert!(crate::world::profiles::named(canary.profile).is_some(), "{}", canary.name);
+            assert!(crate::profiles::named(canary.profile).is_some(), "{}", canary.name);
             assert!(!canary.by.is_empty());
         }
         let key = |canary: &Canary| (canary.number, canary.profile);

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeSet;
 
+use strandline_simulation::world::swarm::{FaultClass, Swarm};
+use strandline_simulation::world::violation::Violation;
+
 use crate::runner;
-use crate::world::swarm::{FaultClass, Swarm};
-use crate::world::violation::Violation;
 
 /// The result of minimizing a failure.
 #[derive(Clone, Debug)]
@@ -59,8 +60,8 @@ fn minimise_by(swarm: &Swarm, run: &dyn Fn(&Swarm) -> Option<Violation>) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::profiles;
-    use crate::world::violation::Checker;
+    use crate::profiles;
+    use strandline_simulation::world::violation::Checker;
 
     #[test]
     fn unneeded_classes_are_disabled() {

@@ -10,17 +10,19 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::driver;
+use strandline_simulation::driver;
+use strandline_simulation::world::RunResult;
+use strandline_simulation::world::profile::Profile;
+use strandline_simulation::world::stats::Stats;
+use strandline_simulation::world::swarm::Swarm;
+use strandline_simulation::world::violation::{Checker, Violation};
+
 use crate::forming::Forming;
 use crate::full_log::FullLog;
 use crate::library::Library;
+use crate::profiles;
 use crate::sharded::Sharded;
 use crate::simulation::OneGroup;
-use crate::world::RunResult;
-use crate::world::profiles::{self, Profile};
-use crate::world::stats::Stats;
-use crate::world::swarm::Swarm;
-use crate::world::violation::{Checker, Violation};
 
 /// A seed that failed.
 #[derive(Clone, Debug)]
@@ -59,11 +61,11 @@ pub fn catch_panics() {
 /// Runs one simulation. A panic is reported as a violation of [`Checker::Panic`].
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
-        profiles::SHARDED | profiles::SPREAD => driver::run::<Sharded>(swarm, is_traced),
-        profiles::LIBRARY => driver::run::<Library>(swarm, is_traced),
-        profiles::FORMING => driver::run::<Forming>(swarm, is_traced),
-        profiles::FULL_LOG => driver::run::<FullLog>(swarm, is_traced),
-        _ => driver::run::<OneGroup>(swarm, is_traced),
+        profiles::SHARDED | profiles::SPREAD => driver::run(Sharded::default(), swarm, is_traced),
+        profiles::LIBRARY => driver::run(Library::default(), swarm, is_traced),
+        profiles::FORMING => driver::run(Forming::default(), swarm, is_traced),
+        profiles::FULL_LOG => driver::run(FullLog::default(), swarm, is_traced),
+        _ => driver::run(OneGroup::default(), swarm, is_traced),
     }));
     ended.unwrap_or_else(|panic| {
         let kept = PANIC.with(|kept| std::mem::take(&mut *kept.borrow_mut()));

@@ -2,21 +2,26 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use strandline_engine::{GroupId, Range, Read};
 use strandline_redis::encoding::head::Head;
 use strandline_redis::encoding::number::split_ordered;
 use strandline_redis::encoding::{DATA, ELEMENTS, EXPIRY, key};
 use strandline_redis::slots::{Stage, Usage};
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
-use super::clients::{BULK_KEY, REGISTERS, register_slot};
-use super::{Place, Process, World, unreadable};
+use super::clients::{BULK_KEY, REGISTERS, RegisterReads, ShardClients, register_slot};
+use super::{Place, Process, ShardedRun, World, unreadable};
+use crate::redis::RedisProposals;
+use crate::redis::bank::BankWorkload;
+use crate::redis::news::NewsWorkload;
 use crate::simulation::workload::history::{CallKind, CallResult};
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
-impl World {
+#[ext(ShardChecks)]
+pub(super) impl World {
     /// Checks that no slot is open in two groups, if the replica's slots have changed.
-    pub(super) fn check_open_slots(&mut self, place: Place) -> CheckResult {
+    fn check_open_slots(&mut self, place: Place) -> CheckResult {
         let Some(process) = self.process_mut(place) else { return Ok(()) };
         let moves = process.program.redis.directory.moves();
         if std::mem::replace(&mut process.program.local.checked_moves, moves) == moves {
@@ -36,12 +41,12 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
+    fn processes_of(&self, group: GroupId) -> impl Iterator<Item = (Place, &Process)> {
         self.replicas_of(group).into_iter().filter_map(|place| Some((place, self.process(place)?)))
     }
 
     /// Returns the first reason why the cluster has not come to rest.
-    pub(super) fn unsettled(&self) -> Option<String> {
+    fn unsettled(&self) -> Option<String> {
         if let Some(order) = self.newest_map().moves().next() {
             return Some(format!("a move does not end: {order:?}"));
         }
@@ -79,7 +84,7 @@ impl World {
     }
 
     /// Checks every replica against the map, and adds a last read of every register to the history.
-    pub(super) fn check_final_state(&mut self) -> CheckResult {
+    fn check_final_state(&mut self) -> CheckResult {
         if let Some((slot, to)) = self.state.promises.first() {
             let reason = format!("slot {slot} was promised to group {to}, but has not moved there");
             return Err(Violation::new(Checker::Ownership, reason));

@@ -3,19 +3,25 @@
 //! An even register is a string, and an odd one is a field of a hash that is too large for its
 //! head. Two registers share each slot. A compare-and-swap is a transaction that watches its key.
 
+use easy_ext::ext;
 use strandline_engine::GroupId;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::OPCODE_WATCH;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::Input;
+use strandline_simulation::world::time::MILLISECOND;
+use strandline_simulation::world::violation::CheckResult;
 
-use super::replicas::{Origin, REFUSED};
-use super::{Event, Place, Process, World, owner_in, slot_in, unreadable};
+use super::replicas::{Origin, REFUSED, ShardReplicas};
+use super::{Event, Place, Process, ShardedRun, World, owner_in, slot_in, unreadable};
+use crate::redis::bank::BankWorkload;
 use crate::redis::commands::Space;
+use crate::redis::jobs::JobWorkload;
+use crate::redis::news::NewsWorkload;
+use crate::redis::receipts::ReceiptWorkload;
+use crate::redis::{RedisProposals, RedisReads};
 use crate::simulation::workload::history::{CallId, CallKind, CallResult};
 use crate::simulation::workload::operation::Action;
-use crate::world::time::MILLISECOND;
-use crate::world::violation::CheckResult;
 
 pub(super) const REGISTERS: u16 = 6;
 /// The large hash, which makes a move take several pieces. It is in the slot of register 0.
@@ -38,7 +44,7 @@ pub(super) struct Client {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Watch {
+pub(super) struct Watch {
     key: u16,
     value: u64,
     group: GroupId,
@@ -66,29 +72,31 @@ fn read_line(key: u16) -> String {
     }
 }
 
-impl Process {
+#[ext(RegisterReads)]
+pub(super) impl Process {
     /// Executes a read command, and returns the number that its reply is or starts with. A null is
     /// 0.
-    pub(super) fn read_number(&self, line: &str) -> Result<u64, Failure> {
+    fn read_number(&self, line: &str) -> Result<u64, Failure> {
         Ok(last_number(&self.read(None, 0, line)?))
     }
 
-    pub(super) fn read_register(&self, key: u16) -> Result<u64, Failure> {
+    fn read_register(&self, key: u16) -> Result<u64, Failure> {
         self.read_number(&read_line(key))
     }
 }
 
-impl World {
-    pub(super) fn pick_register(&mut self) -> u16 {
+#[ext(ShardClients)]
+pub(super) impl World {
+    fn pick_register(&mut self) -> u16 {
         u16::try_from(self.random.below(REGISTERS.into())).expect("the number is small")
     }
 
-    pub(super) fn has_calls(&self) -> bool {
+    fn has_calls(&self) -> bool {
         self.state.clients.iter().any(|client| client.call.is_some())
     }
 
     /// Writes the large hash in a few runs. It is expensive to move.
-    pub(super) fn write_bulk(&mut self) {
+    fn write_bulk(&mut self) {
         if !self.random.chance(40) {
             return;
         }
@@ -107,7 +115,7 @@ impl World {
 
     /// Sometimes pushes or takes a job, makes a transfer or publishes news. Each of these workloads
     /// shares the slot of two registers, and only the executor checks that it is open.
-    pub(super) fn run_workloads(&mut self, client: usize) -> CheckResult {
+    fn run_workloads(&mut self, client: usize) -> CheckResult {
         let [jobs, bank, news] = [0, 2, 4].map(|key| self.route(client, key));
         let mut requests = Vec::new();
         self.add_job(jobs, &mut requests)?;
@@ -126,7 +134,7 @@ impl World {
     }
 
     /// Begins a client's next call.
-    pub(super) fn act(&mut self, client: usize) -> CheckResult {
+    fn act(&mut self, client: usize) -> CheckResult {
         let (token, key) = (self.next_serial(), self.pick_register());
         let watch = self.state.clients[client].watch.take_if(|_| self.random.chance(300));
         let (kind, place) = match watch {
@@ -191,12 +199,7 @@ impl World {
         Space::PLAIN.transaction(watch.map_or(0, |watch| watch.ticket), &lines)
     }
 
-    pub(super) fn finish_read(
-        &mut self,
-        place: Place,
-        token: u64,
-        is_confirmed: bool,
-    ) -> CheckResult {
+    fn finish_read(&mut self, place: Place, token: u64, is_confirmed: bool) -> CheckResult {
         let Some(client) = self.local(place).and_then(|local| local.reads.remove(&token)) else {
             return Ok(());
         };
@@ -217,7 +220,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn answer_client(&mut self, client: usize, token: u64, reply: Option<&[u8]>) {
+    fn answer_client(&mut self, client: usize, token: u64, reply: Option<&[u8]>) {
         let result = match reply {
             None => CallResult::Unknown,
             Some(REFUSED | b"*-1\r\n") => CallResult::Rejected,

@@ -3,17 +3,23 @@
 //! The flushed head is deleted in the background, often while the move runs. This is the last phase
 //! of a run, because a flush also deletes the keys of the other workloads.
 
+use easy_ext::ext;
 use strandline_replication::cluster::{MapChange, SlotSet};
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
-use super::replicas::Origin;
-use super::{GROUPS, World, owner_in, slot_in, unreadable};
+use super::checks::ShardChecks;
+use super::clients::RegisterReads;
+use super::moves::SlotMoves;
+use super::replicas::{Origin, ShardReplicas};
+use super::spreading::SpreadOperator;
+use super::{GROUPS, ShardedRun, World, owner_in, slot_in, unreadable};
 use crate::redis::commands::Space;
-use crate::world::violation::{CheckResult, ensure};
 
 const KEY: &str = "flushed";
 
-impl World {
-    pub(super) fn flush_and_move(&mut self) -> CheckResult {
+#[ext(Flushes)]
+pub(super) impl World {
+    fn flush_and_move(&mut self) -> CheckResult {
         let slot = slot_in(self.newest_map(), KEY);
         let from = owner_in(self.newest_map(), slot);
         let (leader, _) = self.leader_of(from).expect("the cluster is at rest");
@@ -41,7 +47,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn answer_flush(&mut self, reply: Option<&[u8]>) {
+    fn answer_flush(&mut self, reply: Option<&[u8]>) {
         self.state.has_flushed = reply == Some(b"+OK\r\n+OK\r\n+OK\r\n");
     }
 }

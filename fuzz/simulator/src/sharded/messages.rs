@@ -5,13 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use easy_ext::ext;
 use strandline_redis::executor::machine::Shared;
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
+use super::replicas::ShardReplicas;
 use super::{Place, World};
 use crate::redis::commands::Space;
 use crate::redis::news::Subscription;
 use crate::simulation::workload::history::CallResult;
-use crate::world::violation::{CheckResult, ensure};
 
 const SCRIPT: &[u8] =
     b"redis.call('publish', 'writes', '@' .. ARGV[1]) return redis.call('set', KEYS[1], ARGV[1])";
@@ -55,9 +57,10 @@ impl Audience {
     }
 }
 
-impl World {
+#[ext(ShardMessages)]
+pub(super) impl World {
     /// Takes the messages that a running replica has delivered.
-    pub(super) fn listen(&mut self, place: Place) -> CheckResult {
+    fn listen(&mut self, place: Place) -> CheckResult {
         let Audience(subscription, seen) = &mut self.local(place).expect("it runs").audience;
         let values = subscription.take().concat();
         for value in &values {

@@ -28,6 +28,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_disk::Disk;
 use strandline_engine::{GroupId, Index};
 use strandline_redis::encoding::slot::slot_of;
@@ -35,28 +36,33 @@ use strandline_redis::slots::slot_by_rule;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
 use strandline_replication::group::{Completion, Effects};
 use strandline_replication::{Options, ReplicaId};
+use strandline_simulation::driver::options::node_list;
+use strandline_simulation::driver::{Address, Launch, Scenario};
+use strandline_simulation::world::network::LinkFaults;
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
-use self::clients::Client;
-use self::messages::Scripts;
-use self::replicas::{Local, Origin};
-use self::spreading::Spreading;
-use crate::driver::options::node_list;
-use crate::driver::{Address, Launch, Scenario};
-use crate::redis::{Server, Serving, Workloads};
+use self::checks::ShardChecks;
+use self::clients::{Client, ShardClients};
+use self::flush::Flushes;
+use self::messages::{Scripts, ShardMessages};
+use self::moves::SlotMoves;
+use self::replicas::{Local, Origin, ShardReplicas};
+use self::spreading::checks::SpreadChecks;
+use self::spreading::clients::SpreadClients;
+use self::spreading::{SpreadOperator, Spreading};
+use crate::profiles;
+use crate::redis::{RedisProposals, Server, Serving, Workloads};
 use crate::simulation::checkers::linearizability;
 use crate::simulation::workload::history::History;
-use crate::world::network::LinkFaults;
-use crate::world::profiles;
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::{CheckResult, Checker, Violation};
 
 const NODES: [ReplicaId; 4] = [ReplicaId(1), ReplicaId(2), ReplicaId(3), ReplicaId(4)];
 const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];
 /// The faults begin when the first leaders have been elected, and last until the second time.
 const FAULTS: (Time, Time) = (Time(300 * MILLISECOND), Time(1800 * MILLISECOND));
 
-type World = crate::driver::World<Sharded>;
-type Process = crate::driver::node::Process<Sharded>;
+type World = strandline_simulation::driver::World<Sharded>;
+type Process = strandline_simulation::driver::node::Process<Sharded>;
 
 /// A group and the host of one of its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -229,6 +235,7 @@ impl Serving for Sharded {
     }
 }
 
+#[ext(ShardedRun)]
 impl World {
     fn found(&mut self) {
         for (at, group) in GROUPS.into_iter().enumerate() {

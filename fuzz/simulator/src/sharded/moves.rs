@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_redis::moves::{Action, SlotManager};
 use strandline_redis::slots::{Answer, HeldRule};
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, SlotSet};
+use strandline_simulation::world::time::MILLISECOND;
+use strandline_simulation::world::violation::CheckResult;
 
-use super::clients::register_slot;
-use super::replicas::Origin;
-use super::{Event, GROUPS, Place, Process, World};
-use crate::world::time::MILLISECOND;
-use crate::world::violation::CheckResult;
+use super::clients::{ShardClients, register_slot};
+use super::replicas::{Origin, ShardReplicas};
+use super::spreading::SpreadOperator;
+use super::{Event, GROUPS, Place, Process, ShardedRun, World};
 
 /// A manager gives up waiting for a reply after this long. The proposal may still be applied.
 const REPLY_TIMEOUT: u64 = 150 * MILLISECOND;
@@ -20,10 +22,11 @@ const STRIKE_CHANCE: u32 = 35;
 /// The probability, per thousand, that the operator's next move is a promised one.
 const PROMISE_CHANCE: u32 = 300;
 
-impl World {
+#[ext(SlotMoves)]
+pub(super) impl World {
     /// Starts or cancels a move. A move has the slots around a register, so that it also has empty
     /// ones and splits ranges.
-    pub(super) fn operate(&mut self) {
+    fn operate(&mut self) {
         self.queue.after(self.random.below(120 * MILLISECOND), Event::Operator);
         let map = self.newest_map().clone();
         let ids: Vec<u64> = map.moves().map(|order| order.id).collect();
@@ -54,7 +57,7 @@ impl World {
         }
     }
 
-    pub(super) fn change_map(&mut self, change: &MapChange) {
+    fn change_map(&mut self, change: &MapChange) {
         let Ok(Some(map)) = self.newest_map().apply(change) else { return };
         self.trace(|| format!("map {}: {change:?}", map.version));
         match change {
@@ -91,7 +94,7 @@ impl World {
         self.state.promises.retain(|(slot, to)| table.owner(*slot) != Some(*to));
     }
 
-    pub(super) fn learn_map(&mut self, node: ReplicaId, map: Arc<ClusterMap>) {
+    fn learn_map(&mut self, node: ReplicaId, map: Arc<ClusterMap>) {
         if map.version > self.state.known_maps[&node].version {
             self.delete_replicas(node, &map);
             self.state.known_maps.insert(node, map);
@@ -100,7 +103,7 @@ impl World {
 
     /// Starts a manager on a replica that has become the leader, and drops that of a former one.
     /// Returns whether it leads.
-    pub(super) fn follow_leadership(&mut self, place: Place) -> bool {
+    fn follow_leadership(&mut self, place: Place) -> bool {
         let token = self.next_serial();
         let Some(Process { group, program, .. }) = self.process_mut(place) else { return false };
         let is_leader = group.is_leader();
@@ -114,12 +117,7 @@ impl World {
         is_leader
     }
 
-    pub(super) fn answer_manager(
-        &mut self,
-        place: Place,
-        token: u64,
-        reply: Option<&[u8]>,
-    ) -> CheckResult {
+    fn answer_manager(&mut self, place: Place, token: u64, reply: Option<&[u8]>) -> CheckResult {
         let manager = self.local(place).and_then(|local| local.manager.as_mut());
         let Some((manager, _)) = manager.filter(|(_, awaited)| *awaited == token) else {
             return Ok(());
@@ -136,7 +134,7 @@ impl World {
         self.manage(place, token)
     }
 
-    pub(super) fn manage(&mut self, place: Place, awaited: u64) -> CheckResult {
+    fn manage(&mut self, place: Place, awaited: u64) -> CheckResult {
         let token = self.next_serial();
         let now_ms = self.nodes[&place].clock.wall_ms(self.queue.now());
         let map = self.state.known_maps[&place.1].clone();

@@ -2,20 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use easy_ext::ext;
 use strandline_engine::GroupId;
 use strandline_redis::executor::Stop;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::moves::SlotManager;
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Application, Completion, Failure};
+use strandline_simulation::world::swarm::Swarm;
+use strandline_simulation::world::violation::CheckResult;
 
 use super::messages::Audience;
 use super::spreading::Call;
 use super::{Event, GROUPS, Place, Sharded, World};
-use crate::redis::{Purpose, Server, news};
-use crate::world::profiles;
-use crate::world::swarm::Swarm;
-use crate::world::violation::CheckResult;
+use crate::profiles;
+use crate::redis::{Purpose, RedisProposals, Server, news};
 
 /// The reply that stands for a refusal, after which a proposal has certainly had no effect.
 pub(super) const REFUSED: &[u8] = b"-REFUSED";
@@ -62,22 +63,18 @@ pub(super) fn launch(group: GroupId, swarm: &Swarm) -> (Box<dyn Application>, Se
     (Box::new(RedisMachine::new(server.redis.clone())), server)
 }
 
-impl World {
-    pub(super) fn local(&mut self, place: Place) -> Option<&mut Local> {
+#[ext(ShardReplicas)]
+pub(super) impl World {
+    fn local(&mut self, place: Place) -> Option<&mut Local> {
         Some(&mut self.process_mut(place)?.program.local)
     }
 
     /// Returns a random replica of a group.
-    pub(super) fn any_place(&mut self, group: GroupId) -> Place {
+    fn any_place(&mut self, group: GroupId) -> Place {
         self.pick(&self.replicas_of(group))
     }
 
-    pub(super) fn propose_for(
-        &mut self,
-        origin: Origin,
-        to: Place,
-        entries: Vec<Vec<u8>>,
-    ) -> CheckResult {
+    fn propose_for(&mut self, origin: Origin, to: Place, entries: Vec<Vec<u8>>) -> CheckResult {
         if !self.nodes[&to].is_up() {
             self.send_reply(to.1, origin, Some(REFUSED.to_vec()));
         }
@@ -86,7 +83,7 @@ impl World {
     }
 
     /// Schedules an event at another node, unless the network loses it.
-    pub(super) fn send_event(&mut self, from: ReplicaId, to: ReplicaId, event: Event) {
+    fn send_event(&mut self, from: ReplicaId, to: ReplicaId, event: Event) {
         if from == to {
             return self.queue.after(50, event);
         }
@@ -98,12 +95,7 @@ impl World {
         self.send_event(from, to, Event::Reply { origin, reply });
     }
 
-    pub(super) fn deliver_completion(
-        &mut self,
-        place: Place,
-        origin: Origin,
-        mut done: Completion,
-    ) {
+    fn deliver_completion(&mut self, place: Place, origin: Origin, mut done: Completion) {
         let is_client = !matches!(origin, Origin::Manager { .. });
         let reply = match done.failure {
             // The only reason to stop these requests is a slot that is not open.

@@ -6,26 +6,31 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_disk::Disk;
 use strandline_replication::cluster::{
     ClusterMap, ControlConfig, ControlEffects, ControlInput, Controller, DirectoryId, MapChange,
 };
 use strandline_replication::group::{Effects, GroupId, Input, NodeId, NodeInfo};
 use strandline_replication::{Error, Outcome, ReplicaId, Result, Role};
+use strandline_simulation::driver::DriverEvent;
+use strandline_simulation::driver::node::DIR;
+use strandline_simulation::driver::options::node_list;
+use strandline_simulation::world::network::{Delivery, Network};
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::SECOND;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
-use crate::driver::DriverEvent;
-use crate::driver::node::DIR;
-use crate::driver::options::node_list;
+use crate::simulation::checkers::in_sync::InSyncCheck;
+use crate::simulation::faults::modes::FirstMode;
+use crate::simulation::replicas::{NodeController, ReplicaChecks};
 use crate::simulation::{Event, Simulation};
-use crate::world::network::{Delivery, Network};
-use crate::world::swarm::FaultClass;
-use crate::world::time::SECOND;
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
-impl Simulation {
+#[ext(Controllers)]
+pub(crate) impl Simulation {
     /// Opens or creates a node's controller. A node that has no map and is not a new founder needs
     /// another that admits it.
-    pub(super) fn open_controller(
+    fn open_controller(
         &mut self,
         id: ReplicaId,
         disk: &Arc<dyn Disk>,
@@ -69,7 +74,7 @@ impl Simulation {
     }
 
     /// Gives a replica that has just opened the map from its node's directory.
-    pub(crate) fn start_control(&mut self, id: ReplicaId) -> CheckResult {
+    fn start_control(&mut self, id: ReplicaId) -> CheckResult {
         let Some(map) = self.nodes[&id].controller().map(Controller::map) else { return Ok(()) };
         self.state.maps.adopted(NodeId::hosting(id), map)?;
         self.apply_map(id, map.clone())
@@ -97,7 +102,7 @@ impl Simulation {
     }
 
     /// Passes the changes of role and the wishes of a replica to its controller.
-    pub(super) fn inform_controller(&mut self, id: ReplicaId, effects: Effects) -> CheckResult {
+    fn inform_controller(&mut self, id: ReplicaId, effects: Effects) -> CheckResult {
         for outcome in effects.outcomes {
             if let Outcome::RoleChanged { role, term, .. } = outcome {
                 let term = (role == Role::Leader).then_some(term);
@@ -108,12 +113,12 @@ impl Simulation {
     }
 
     /// Asks a node's controller for a change of the map.
-    pub(crate) fn suggest(&mut self, id: ReplicaId, change: MapChange) -> CheckResult {
+    fn suggest(&mut self, id: ReplicaId, change: MapChange) -> CheckResult {
         self.control(id, ControlInput::Suggest(change))
     }
 
     /// Delivers one input to a node's controller and handles all of its effects.
-    pub(crate) fn control(&mut self, id: ReplicaId, input: ControlInput) -> CheckResult {
+    fn control(&mut self, id: ReplicaId, input: ControlInput) -> CheckResult {
         let Some(node) = self.nodes.get(&id) else { return Ok(()) };
         let steady_us = node.clock.steady_us(self.queue.now());
         let Some(local) = self.local(id) else { return Ok(()) };
@@ -182,14 +187,14 @@ impl Simulation {
 
     /// Whether lost, repeated and reordered datagrams are all that has gone wrong in this run. No
     /// node may then be suspected, and no leader may be replaced.
-    pub(crate) fn has_only_datagram_faults(&self) -> bool {
+    fn has_only_datagram_faults(&self) -> bool {
         let is_fault =
             |class: &FaultClass| !matches!(class, FaultClass::Chain | FaultClass::CommitAll);
         self.has_faults && self.swarm.classes().filter(is_fault).eq([FaultClass::DatagramLoss])
     }
 
     /// Checks that an election is not the result of lost datagrams.
-    pub(crate) fn check_failover(&self, id: ReplicaId) -> CheckResult {
+    fn check_failover(&self, id: ReplicaId) -> CheckResult {
         let is_early = self.stats.elections == 1 || self.queue.now().0 <= 2 * SECOND;
         let is_excused = is_early || !self.has_only_datagram_faults();
         ensure!(is_excused, Suspicion, "replica {id} has replaced a healthy leader");
@@ -198,7 +203,7 @@ impl Simulation {
 
     /// Makes several nodes propose different changes at the same moment. Each replaces the users,
     /// or gives a node a new address for clients, which nothing in the simulation uses.
-    pub(crate) fn propose_competing_changes(&mut self) -> CheckResult {
+    fn propose_competing_changes(&mut self) -> CheckResult {
         for id in self.running() {
             if !self.is_ready(id) || self.random.chance(300) {
                 continue;
@@ -218,7 +223,7 @@ impl Simulation {
     }
 
     /// Acts as the operator who lists each new node in the map, in the order of their ids.
-    pub(crate) fn list_new_nodes(&mut self) -> CheckResult {
+    fn list_new_nodes(&mut self) -> CheckResult {
         let Some(next) = self.state.maps.newest().map(|map| ReplicaId(map.last_node + 1)) else {
             return Ok(());
         };

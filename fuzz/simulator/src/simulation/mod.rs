@@ -30,23 +30,28 @@ use strandline_engine::Index;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{Completion, Effects};
 use strandline_replication::{Options, ReplicaId};
+use strandline_simulation::driver::{Launch, Scenario, World};
+use strandline_simulation::world::network::LinkFaults;
+use strandline_simulation::world::swarm::{FaultClass, Swarm};
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
+use strandline_simulation::world::violation::CheckResult;
 
 use self::checkers::agreement::Oracle;
 use self::checkers::map::Maps;
 use self::checkers::staleness::StaleRead;
-use self::faults::figure8::Figure8;
+use self::control::Controllers;
+use self::faults::figure8::{Figure8, Figure8Script};
 use self::faults::joint_partition::JointPartition;
-use self::faults::stale_leader::StaleLeader;
-use self::replicas::Local;
+use self::faults::nemesis::Nemesis;
+use self::faults::stale_leader::{StaleLeader, StaleLeaderScript};
+use self::replicas::{Local, ReplicaChecks};
+use self::settling::Settling;
 use self::workload::client::{Client, Reply, Request};
+use self::workload::expiry::ExpiryWorkload;
 use self::workload::history::History;
 use self::workload::machine::Catalog;
-use crate::driver::{Launch, Scenario, World};
-use crate::redis::{Server, Serving, Workloads};
-use crate::world::network::LinkFaults;
-use crate::world::swarm::{FaultClass, Swarm};
-use crate::world::time::{MILLISECOND, SECOND, Time};
-use crate::world::violation::CheckResult;
+use self::workload::requests::ClientRequests;
+use crate::redis::{RedisProposals, Server, Serving, Workloads};
 
 type Simulation = World<OneGroup>;
 

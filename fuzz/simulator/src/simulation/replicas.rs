@@ -3,24 +3,30 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_disk::Disk;
 use strandline_engine::{Index, Range, Read};
 use strandline_redis::executor::machine::Shared;
 use strandline_replication::cluster::Controller;
 use strandline_replication::group::Effects;
 use strandline_replication::{Outcome, ReplicaId, Role};
+use strandline_simulation::driver::Launch;
+use strandline_simulation::driver::node::Node;
+use strandline_simulation::hash::Digest;
+use strandline_simulation::world::violation::CheckResult;
 
+use super::checkers::in_sync::InSyncCheck;
+use super::control::Controllers;
+use super::faults::figure8::Figure8Script;
+use super::faults::joint_partition::JointPartitionScript;
+use super::faults::stale_leader::StaleLeaderScript;
 use super::workload::machine::{ApplyEvent, ApplyLog, RecordingMachine, TRACES};
 use super::workload::operation::register_key;
 use super::workload::registers;
-use super::workload::requests::PendingRead;
+use super::workload::requests::{ClientRequests, PendingRead};
 use super::{OneGroup, Simulation};
-use crate::driver::Launch;
-use crate::driver::node::Node;
-use crate::hash::Digest;
 use crate::lock;
 use crate::redis::{Server, news};
-use crate::world::violation::CheckResult;
 
 /// The state of a process beside its Redis server.
 pub(crate) struct Local {
@@ -31,19 +37,17 @@ pub(crate) struct Local {
     apply_log: ApplyLog,
 }
 
-impl Node<OneGroup> {
+#[ext(NodeController)]
+pub(super) impl Node<OneGroup> {
     /// Returns the controller of the running process.
-    pub(super) fn controller(&self) -> Option<&Controller> {
+    fn controller(&self) -> Option<&Controller> {
         Some(&self.process.as_ref()?.program.local.controller)
     }
 }
 
-impl Simulation {
-    pub(super) fn launch(
-        &mut self,
-        id: ReplicaId,
-        disk: &Arc<dyn Disk>,
-    ) -> Launch<Server<OneGroup>> {
+#[ext(ReplicaChecks)]
+pub(super) impl Simulation {
+    fn launch(&mut self, id: ReplicaId, disk: &Arc<dyn Disk>) -> Launch<Server<OneGroup>> {
         let mut redis = Shared::default();
         redis.limits = news::LIMITS;
         redis.cache.set_len_max([0, 1 << 20][self.node(id).random.index(2)]);
@@ -59,12 +63,12 @@ impl Simulation {
         )))
     }
 
-    pub(super) fn local(&mut self, id: ReplicaId) -> Option<&mut Local> {
+    fn local(&mut self, id: ReplicaId) -> Option<&mut Local> {
         Some(&mut self.process_mut(id)?.program.local)
     }
 
     /// Advances the scripted scenarios, and answers the reads that a step has confirmed or refused.
-    pub(super) fn observe_step(&mut self, id: ReplicaId, effects: &Effects) -> CheckResult {
+    fn observe_step(&mut self, id: ReplicaId, effects: &Effects) -> CheckResult {
         self.split_if_changed(id);
         for outcome in &effects.outcomes {
             if let Outcome::RoleChanged { role: Role::Leader, .. } = outcome {
@@ -85,7 +89,7 @@ impl Simulation {
     }
 
     /// Checks the state machine's actions against the oracle.
-    pub(super) fn read_apply_events(&mut self, id: ReplicaId) -> CheckResult {
+    fn read_apply_events(&mut self, id: ReplicaId) -> CheckResult {
         let Some(local) = self.local(id) else { return Ok(()) };
         let events = std::mem::take(&mut *lock(&local.apply_log));
         if events.is_empty() {
@@ -109,7 +113,7 @@ impl Simulation {
     }
 
     /// Compares a replica's whole state with the oracle.
-    pub(super) fn compare(&mut self, id: ReplicaId) -> CheckResult {
+    fn compare(&mut self, id: ReplicaId) -> CheckResult {
         // A witness has no state.
         if !self.nodes[&id].is_up() || self.swarm.is_witness(id) {
             return Ok(());
@@ -128,7 +132,7 @@ impl Simulation {
     }
 
     /// Visits the registers and traces of a replica in key order, and returns its applied index.
-    pub(super) fn visit(
+    fn visit(
         &self,
         id: ReplicaId,
         mut visitor: impl FnMut(Vec<u8>, &[u8]),

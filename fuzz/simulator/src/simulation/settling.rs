@@ -3,19 +3,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use easy_ext::ext;
 use strandline_engine::{Index, KeyspaceId, Range, Read};
 use strandline_replication::{Participation, RecoveryStatus, ReplicaId, Status};
+use strandline_simulation::driver::SETTLES_WITHIN;
+use strandline_simulation::driver::node::{Node, host};
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
-use crate::driver::SETTLES_WITHIN;
-use crate::driver::node::{Node, host};
+use crate::redis::bank::BankWorkload;
 use crate::simulation::checkers::{durability, linearizability, staleness};
+use crate::simulation::control::Controllers;
+use crate::simulation::faults::membership::MembershipFaults;
+use crate::simulation::faults::modes::ModeFaults;
+use crate::simulation::faults::nemesis::Nemesis;
+use crate::simulation::faults::node_loss::NodeLoss;
+use crate::simulation::replicas::ReplicaChecks;
+use crate::simulation::workload::expiry::ExpiryWorkload;
 use crate::simulation::{Event, OneGroup, Simulation};
-use crate::world::time::{MILLISECOND, SECOND};
-use crate::world::violation::{CheckResult, Checker, Violation, ensure};
 
-impl Simulation {
+#[ext(Settling)]
+pub(crate) impl Simulation {
     /// The periodic check that compares replicas with the oracle and advances the phase of the run.
-    pub(crate) fn check_progress(&mut self) -> CheckResult {
+    fn check_progress(&mut self) -> CheckResult {
         self.queue.after(100 * MILLISECOND, Event::CheckProgress);
         self.list_new_nodes()?;
         self.update_plan()?;
@@ -266,7 +276,7 @@ impl Simulation {
     }
 
     /// Runs the checks that need the complete history.
-    pub(crate) fn check_history(&mut self) -> CheckResult {
+    fn check_history(&mut self) -> CheckResult {
         durability::check_oracle(&self.state.history, &self.state.oracle)?;
         linearizability::check(&self.state.history, &mut self.stats)?;
         staleness::check(&self.state.stale, &self.state.oracle)?;

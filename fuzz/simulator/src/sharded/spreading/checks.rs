@@ -12,19 +12,22 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use strandline_engine::{Index, Range, Read};
 use strandline_redis::encoding::head::Head;
 use strandline_redis::encoding::{DATA, key};
 use strandline_redis::slots::{HeldRule, Ledger, Placement, slot_by_rule};
 use strandline_replication::cluster::{Rule, SlotSet};
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use super::HOME;
-use crate::sharded::{Place, Process, World, unreadable};
-use crate::world::violation::{CheckResult, ensure};
+use crate::sharded::clients::RegisterReads;
+use crate::sharded::{Place, Process, ShardedRun, World, unreadable};
 
-impl World {
+#[ext(SpreadChecks)]
+pub(crate) impl World {
     /// Checks a replica that is the first of its group to show a new ledger.
-    pub(in crate::sharded) fn check_rules(&mut self, place: Place) -> CheckResult {
+    fn check_rules(&mut self, place: Place) -> CheckResult {
         let Some(process) = self.process(place).filter(|_| self.is_spreading()) else {
             return Ok(());
         };

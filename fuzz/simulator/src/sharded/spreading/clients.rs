@@ -5,15 +5,17 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use strandline_redis::encoding::key::slot_of_cursor;
 use strandline_replication::cluster::RuleStage;
+use strandline_simulation::world::time::MILLISECOND;
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
-use super::{Event, HOME};
+use super::{Event, HOME, SpreadOperator};
 use crate::redis::commands::Space;
-use crate::sharded::replicas::{Origin, REFUSED};
-use crate::sharded::{self, Place, World, owner_in, slot_in, unreadable};
-use crate::world::time::MILLISECOND;
-use crate::world::violation::{CheckResult, ensure};
+use crate::sharded::clients::RegisterReads;
+use crate::sharded::replicas::{Origin, REFUSED, ShardReplicas};
+use crate::sharded::{self, Place, ShardedRun, World, owner_in, slot_in, unreadable};
 
 /// The length of the value in each parcel. The first is too large for its head.
 const PARCEL_LENS: [usize; 2] = [1500, 10];
@@ -62,9 +64,10 @@ fn lines_of(reply: &[u8]) -> Vec<String> {
     text.lines().filter(|line| !line.starts_with(['*', '$'])).map(str::to_owned).collect()
 }
 
-impl World {
+#[ext(SpreadClients)]
+pub(crate) impl World {
     /// Writes the parcels and the constant keys, before the faults begin.
-    pub(super) fn load(&mut self) -> CheckResult {
+    fn load(&mut self) -> CheckResult {
         let hash = |name: String, len: usize| format!("hset {name} value {}", "x".repeat(len));
         let constants = (0..CONSTANTS).map(|number| match number % LARGE_EVERY {
             0 => hash(constant_name(number), PARCEL_LENS[0]),
@@ -81,7 +84,7 @@ impl World {
     }
 
     /// Renames a parcel with a command, a transaction or a script.
-    pub(super) fn rename(&mut self) -> CheckResult {
+    fn rename(&mut self) -> CheckResult {
         self.schedule_within(30 * MILLISECOND, Event::Rename);
         let parcel = self.random.index(PARCEL_LENS.len());
         let from = self.state.spreading.clients.guesses[parcel];
@@ -110,7 +113,7 @@ impl World {
     }
 
     /// Continues the scan in the group that has the slot of its cursor.
-    pub(super) fn scan(&mut self) -> CheckResult {
+    fn scan(&mut self) -> CheckResult {
         let token = self.next_serial();
         let origin = Origin::Spreading(Call::Scan { token });
         self.state.spreading.clients.awaited = Some(token);
@@ -124,11 +127,7 @@ impl World {
     }
 
     /// Takes a reply, or `None` if the outcome of the call is unknown.
-    pub(in crate::sharded) fn answer_call(
-        &mut self,
-        call: Call,
-        reply: Option<&[u8]>,
-    ) -> CheckResult {
+    fn answer_call(&mut self, call: Call, reply: Option<&[u8]>) -> CheckResult {
         let clients = &mut self.state.spreading.clients;
         let lines = reply.filter(|reply| *reply != REFUSED).map(lines_of).unwrap_or_default();
         match call {
@@ -181,7 +180,7 @@ impl World {
     }
 
     /// Checks that a cluster at rest has all constant keys, and each parcel once and whole.
-    pub(super) fn check_final_keys(&self) -> CheckResult {
+    fn check_final_keys(&self) -> CheckResult {
         for number in 0..CONSTANTS {
             let name = constant_name(number);
             let is_present = match number % LARGE_EVERY {

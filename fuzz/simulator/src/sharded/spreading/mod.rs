@@ -13,12 +13,13 @@
 //! | `clients` | renames collections between the prefixes, and scans all keys |
 //! | `checks` | the invariants of the rules |
 
-mod checks;
-mod clients;
+pub(super) mod checks;
+pub(super) mod clients;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use easy_ext::ext;
 use strandline_engine::{GroupId, Index};
 use strandline_redis::slots::{Ledger, Step};
 use strandline_replication::ReplicaId;
@@ -28,13 +29,17 @@ use strandline_replication::cluster::{
     Rules, SlotSet,
 };
 use strandline_replication::group::NodeId;
+use strandline_simulation::driver::options::node_list;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+use strandline_simulation::world::violation::CheckResult;
 
 pub(crate) use self::clients::Call;
-use self::clients::Clients;
-use super::{FAULTS, Place, Process, World};
-use crate::driver::options::node_list;
-use crate::world::time::{MILLISECOND, SECOND};
-use crate::world::violation::CheckResult;
+use self::clients::{Clients, SpreadClients};
+use super::checks::ShardChecks;
+use super::moves::SlotMoves;
+use super::replicas::ShardReplicas;
+use super::{FAULTS, Place, Process, ShardedRun, World};
+use crate::redis::RedisProposals;
 
 const HOME: GroupId = GroupId::FIRST;
 const PREFIXES: [&str; 3] = ["{", "a:", "b:"];
@@ -69,10 +74,11 @@ pub(super) struct Spreading {
     clients: Clients,
 }
 
-impl World {
+#[ext(SpreadOperator)]
+pub(super) impl World {
     /// Goes through the phases of a run. The state is checked as the operator has left it, and
     /// again when all prefixes have been gathered.
-    pub(super) fn spread_and_gather(&mut self) -> CheckResult {
+    fn spread_and_gather(&mut self) -> CheckResult {
         let map = ClusterMap::founding(&node_list(self.hosts()[0], 3, &self.swarm));
         self.create_groups(&map);
         self.begin_with(map);
@@ -98,7 +104,7 @@ impl World {
         self.check_final_state()
     }
 
-    pub(super) fn handle_spreading(&mut self, event: Event) -> CheckResult {
+    fn handle_spreading(&mut self, event: Event) -> CheckResult {
         match event {
             Event::Planner => self.plan(),
             _ if !self.has_faults => {}
@@ -169,7 +175,7 @@ impl World {
     }
 
     /// Sometimes sends a copy of a request, which arrives after later ones.
-    pub(super) fn repeat_later(&mut self, change: MapChange) {
+    fn repeat_later(&mut self, change: MapChange) {
         if self.has_faults && self.random.chance(200) {
             self.schedule_within(500 * MILLISECOND, Event::Request(change));
         }
@@ -221,12 +227,12 @@ impl World {
         Observations { running, groups, ..Observations::default() }
     }
 
-    pub(super) fn leader_of(&self, group: GroupId) -> Option<(Place, &Process)> {
+    fn leader_of(&self, group: GroupId) -> Option<(Place, &Process)> {
         self.processes_of(group).find(|(_, process)| process.program.local.manager.is_some())
     }
 
     /// Starts the replicas of the groups that are new in `map`.
-    pub(super) fn create_groups(&mut self, map: &ClusterMap) {
+    fn create_groups(&mut self, map: &ClusterMap) {
         for (group, plan) in &map.groups {
             if self.replicas_of(*group).is_empty() {
                 plan.founders.iter().for_each(|host| self.add_node(Place(*group, *host), 0));
@@ -235,7 +241,7 @@ impl World {
     }
 
     /// Ends the replicas on a node whose groups have been deleted in `map`.
-    pub(super) fn delete_replicas(&mut self, node: ReplicaId, map: &ClusterMap) {
+    fn delete_replicas(&mut self, node: ReplicaId, map: &ClusterMap) {
         for (Place(group, host), replica) in &mut self.nodes {
             if *host == node && group.0 <= map.last_group && !map.groups.contains_key(group) {
                 replica.lose();

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 
 use strandline_engine::Index;
 use strandline_replication::ReplicaId;
+use strandline_simulation::hash::{self, Digest};
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
-use crate::hash::{self, Digest};
 use crate::simulation::workload::machine::{ApplyEvent, CommandRecord, Execution, Skipped};
 use crate::simulation::workload::operation::{
     Action, Answer, Operation, read_register, register_key, register_value,
 };
-use crate::world::violation::{CheckResult, ensure};
 
 /// The record of all commands executed by any replica.
 #[derive(Debug, Default)]
@@ -183,7 +183,7 @@ impl Oracle {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::world::violation::Checker;
+    use strandline_simulation::world::violation::Checker;
 
     const ONE: ReplicaId = ReplicaId(1);
     const TWO: ReplicaId = ReplicaId(2);

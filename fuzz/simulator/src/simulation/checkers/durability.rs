@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use strandline_replication::ReplicaId;
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use crate::simulation::checkers::agreement::Oracle;
 use crate::simulation::workload::history::{Call, CallKind, CallResult, History};
 use crate::simulation::workload::operation::{Answer, trace_key};
-use crate::world::violation::{CheckResult, ensure};
 
 /// Checks that every acknowledged write was executed and no rejected write was.
 ///
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
     use crate::simulation::checkers::agreement::tests::oracle_of;
     use crate::simulation::workload::operation::Action;
-    use crate::world::violation::Checker;
+    use strandline_simulation::world::violation::Checker;
 
     #[test]
     fn acknowledged_means_present_and_refused_means_absent() {

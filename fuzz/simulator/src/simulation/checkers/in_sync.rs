@@ -3,14 +3,16 @@
 //! The check runs whenever a command is executed for the first time and whenever a node adopts a
 //! map. It uses the newest map that any node knows. A disk that was corrupted is exempt.
 
+use easy_ext::ext;
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{GroupId, NodeId};
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use crate::simulation::Simulation;
-use crate::world::violation::{CheckResult, ensure};
 
-impl Simulation {
-    pub(crate) fn check_in_sync(&self) -> CheckResult {
+#[ext(InSyncCheck)]
+pub(crate) impl Simulation {
+    fn check_in_sync(&self) -> CheckResult {
         let Some(map) = self.state.maps.newest() else { return Ok(()) };
         let committed = self.state.oracle.last();
         for member in map.groups.get(&GroupId::FIRST).iter().flat_map(|plan| &plan.in_sync) {

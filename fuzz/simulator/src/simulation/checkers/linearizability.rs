@@ -13,10 +13,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use strandline_simulation::world::stats::Stats;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
+
 use crate::simulation::workload::history::{Call, CallKind, CallResult, History};
 use crate::simulation::workload::operation::Action;
-use crate::world::stats::Stats;
-use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// The limit on search states per register, which takes about a second to reach.
 const STATES_MAX: usize = 400_000;

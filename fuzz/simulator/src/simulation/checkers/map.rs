@@ -8,8 +8,7 @@ use std::sync::Arc;
 use strandline_replication::cluster::paxos::Ballot;
 use strandline_replication::cluster::{ClusterMap, Controller, DirectoryId};
 use strandline_replication::group::NodeId;
-
-use crate::world::violation::{CheckResult, Checker, Violation};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 /// Every version that any node has adopted.
 #[derive(Debug, Default)]

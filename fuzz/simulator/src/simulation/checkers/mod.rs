@@ -15,7 +15,7 @@
 
 pub mod agreement;
 pub mod durability;
-mod in_sync;
+pub(super) mod in_sync;
 pub mod linearizability;
 pub mod map;
 pub mod replies;

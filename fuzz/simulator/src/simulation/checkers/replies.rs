@@ -5,10 +5,10 @@
 //! there.
 
 use strandline_replication::group::Completion;
+use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use crate::simulation::checkers::agreement::Oracle;
 use crate::simulation::workload::machine::{CommandRecord, fingerprint};
-use crate::world::violation::{CheckResult, ensure};
 
 /// Checks the completion of a proposal whose first request is the operation with this hash.
 ///

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use strandline_engine::Index;
 use strandline_replication::ReplicaId;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use super::agreement::Oracle;
 use crate::simulation::workload::operation::{Action, Answer};
-use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// A bounded-staleness read and its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

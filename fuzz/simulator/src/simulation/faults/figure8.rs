@@ -10,12 +10,15 @@
 //! Random partitions produce this sequence only once in thousands of seeds. The replicas run real
 //! elections. A stage starts when a leader is elected, before its first message is sent.
 
+use easy_ext::ext;
 use strandline_replication::group::Input;
 use strandline_replication::{Event as ReplicaEvent, ReplicaId};
+use strandline_simulation::world::time::MILLISECOND;
+use strandline_simulation::world::violation::CheckResult;
 
+use crate::simulation::faults::nemesis::Nemesis;
+use crate::simulation::faults::stale_leader::StaleLeaderScript;
 use crate::simulation::{Event, Simulation};
-use crate::world::time::MILLISECOND;
-use crate::world::violation::CheckResult;
 
 /// The current stage of the scenario and the leaders involved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,9 +39,10 @@ pub(crate) enum Figure8 {
 /// The time allowed for each stage: enough for two failed elections at the longest tick.
 const STAGE_MAX: u64 = 1500 * MILLISECOND;
 
-impl Simulation {
+#[ext(Figure8Script)]
+pub(crate) impl Simulation {
     /// Starts the scenario if there is a leader and no other scenario is running.
-    pub(crate) fn start_figure8(&mut self) {
+    fn start_figure8(&mut self) {
         let Some(first) = self.leader().filter(|_| !self.is_scenario_running()) else { return };
         self.state.figure8 = Figure8::Abandoned { first };
         self.isolate_only(&[first]);
@@ -50,7 +54,7 @@ impl Simulation {
         self.queue.after(duration, Event::Figure8TimesOut(self.state.figure8));
     }
 
-    pub(crate) fn on_figure8_timeout(&mut self, figure8: Figure8) {
+    fn on_figure8_timeout(&mut self, figure8: Figure8) {
         if self.state.figure8 == figure8 && figure8 != Figure8::None {
             self.state.figure8 = Figure8::None;
             self.network.heal_all();
@@ -58,7 +62,7 @@ impl Simulation {
     }
 
     /// Advances the scenario after an election, before the new leader's messages are sent.
-    pub(crate) fn figure8_on_elected(&mut self, leader: ReplicaId) {
+    fn figure8_on_elected(&mut self, leader: ReplicaId) {
         match self.state.figure8 {
             Figure8::Abandoned { first } if leader != first => {
                 self.state.figure8 = Figure8::Deposed { first, second: leader };
@@ -77,7 +81,7 @@ impl Simulation {
     }
 
     /// Advances the stages that are driven by time rather than by an election.
-    pub(crate) fn advance_figure8(&mut self) -> CheckResult {
+    fn advance_figure8(&mut self) -> CheckResult {
         if !self.has_faults {
             return Ok(());
         }

@@ -5,13 +5,16 @@
 //! figure 10 of the Raft paper, which joint consensus prevents. Random partitions produce it too
 //! rarely.
 
+use easy_ext::ext;
 use strandline_replication::{Membership, ReplicaId};
+use strandline_simulation::driver::DriverEvent;
+use strandline_simulation::driver::node::host;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::SECOND;
 
-use crate::driver::DriverEvent;
-use crate::driver::node::host;
 use crate::simulation::Simulation;
-use crate::world::swarm::FaultClass;
-use crate::world::time::SECOND;
+use crate::simulation::faults::nemesis::Nemesis;
+use crate::simulation::faults::stale_leader::StaleLeaderScript;
 
 /// A partition that starts when the leader replaces voters.
 #[derive(Debug)]
@@ -21,10 +24,11 @@ pub(crate) struct JointPartition {
     before: Membership,
 }
 
-impl Simulation {
+#[ext(JointPartitionScript)]
+pub(crate) impl Simulation {
     /// Arms the partition for half of the requests that change several members, if partitions are
     /// enabled.
-    pub(crate) fn arm_joint_partition(&mut self, leader: ReplicaId, changes: usize) {
+    fn arm_joint_partition(&mut self, leader: ReplicaId, changes: usize) {
         if changes > 1
             && self.swarm.has(FaultClass::Partitions)
             && self.stream(FaultClass::Partitions).chance(500)
@@ -36,7 +40,7 @@ impl Simulation {
 
     /// Starts the armed partition if this step has both added and removed voters on the leader.
     /// Must be called before the step's messages are sent.
-    pub(crate) fn split_if_changed(&mut self, id: ReplicaId) {
+    fn split_if_changed(&mut self, id: ReplicaId) {
         let armed = self.state.joint_partition.as_mut().filter(|armed| armed.leader == id);
         let Some(armed) = armed else { return };
         let Some(status) = self.nodes[&id].status() else { return };

@@ -7,17 +7,21 @@
 //! The victim and the minority are now a quorum, and must not elect a leader. The writes are lost
 //! only after the log's watermark covers them, because an earlier loss cannot be detected.
 
+use easy_ext::ext;
 use strandline_disk::simulated::Fault;
 use strandline_replication::ReplicaId;
+use strandline_simulation::driver::DriverEvent;
+use strandline_simulation::world::swarm::FaultClass::{LostWrites, Membership};
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
 
-use crate::driver::DriverEvent;
+use crate::simulation::faults::nemesis::Nemesis;
+use crate::simulation::faults::stale_leader::StaleLeaderScript;
 use crate::simulation::{Event, Simulation};
-use crate::world::swarm::FaultClass::{LostWrites, Membership};
-use crate::world::time::{MILLISECOND, SECOND};
 
-impl Simulation {
+#[ext(LostWriteFaults)]
+pub(super) impl Simulation {
     /// Step 1.
-    pub(super) fn start_lost_writes(&mut self, victim: ReplicaId) {
+    fn start_lost_writes(&mut self, victim: ReplicaId) {
         if !self.may_lose_writes(victim) {
             return;
         }
@@ -30,7 +34,7 @@ impl Simulation {
     }
 
     /// Steps 2 and 3.
-    pub(super) fn lose_writes(&mut self, victim: ReplicaId) {
+    fn lose_writes(&mut self, victim: ReplicaId) {
         if !self.may_lose_writes(victim) {
             return;
         }

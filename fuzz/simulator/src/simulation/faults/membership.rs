@@ -4,28 +4,33 @@
 //! the map agrees. The leader then changes Raft's membership. A removed node keeps running. The
 //! cluster keeps at least two data nodes and grows to at most five.
 
+use easy_ext::ext;
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::{GroupPlan, MapChange};
 use strandline_replication::group::{GroupId, NodeId};
+use strandline_simulation::driver::node::host;
+use strandline_simulation::driver::options::NODES_MAX;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+use strandline_simulation::world::violation::CheckResult;
 
-use crate::driver::node::host;
-use crate::driver::options::NODES_MAX;
 use crate::simulation::Simulation;
-use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, SECOND};
-use crate::world::violation::CheckResult;
+use crate::simulation::control::Controllers;
+use crate::simulation::faults::joint_partition::JointPartitionScript;
+use crate::simulation::faults::nemesis::Nemesis;
 
 /// Larger clusters make runs slower without exposing more bugs.
 const MEMBERS_MAX: usize = 5;
 
-impl Simulation {
+#[ext(MembershipFaults)]
+pub(crate) impl Simulation {
     /// Returns the group's plan in the newest map.
-    pub(crate) fn plan(&self) -> Option<&GroupPlan> {
+    fn plan(&self) -> Option<&GroupPlan> {
         self.state.maps.newest()?.groups.get(&GroupId::FIRST)
     }
 
     /// Decides on a random membership change. The previous one need not have finished.
-    pub(crate) fn change_members(&mut self) {
+    fn change_members(&mut self) {
         let Some(leader) = self.leader() else { return };
         let mut data: Vec<ReplicaId> = self.state.wanted.iter().copied().collect();
         data.retain(|id| !self.swarm.is_witness(*id));
@@ -57,7 +62,7 @@ impl Simulation {
     }
 
     /// Asks a random node for the changes that bring the map closer to the operator's wish.
-    pub(crate) fn update_plan(&mut self) -> CheckResult {
+    fn update_plan(&mut self) -> CheckResult {
         let (running, group) = (self.running(), GroupId::FIRST);
         let Some(map) = self.state.maps.newest().filter(|_| !running.is_empty()) else {
             return Ok(());

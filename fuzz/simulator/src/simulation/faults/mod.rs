@@ -3,8 +3,8 @@
 pub(crate) mod figure8;
 pub(crate) mod joint_partition;
 mod lost_writes;
-mod membership;
-mod modes;
-mod nemesis;
-mod node_loss;
+pub(super) mod membership;
+pub(super) mod modes;
+pub(super) mod nemesis;
+pub(super) mod node_loss;
 pub(crate) mod stale_leader;

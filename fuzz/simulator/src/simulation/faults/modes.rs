@@ -1,15 +1,20 @@
 //! Chooses the replication mode of a run, and changes it while the cluster is under load.
 
+use easy_ext::ext;
 use strandline_replication::cluster::{CommitRule, GroupPlan, MapChange, Mode, ModeChange, Route};
+use strandline_simulation::world::swarm::{FaultClass, Swarm};
+use strandline_simulation::world::time::SECOND;
+use strandline_simulation::world::violation::CheckResult;
 
 use crate::simulation::Simulation;
-use crate::world::swarm::{FaultClass, Swarm};
-use crate::world::time::SECOND;
-use crate::world::violation::CheckResult;
+use crate::simulation::control::Controllers;
+use crate::simulation::faults::membership::MembershipFaults;
+use crate::simulation::faults::nemesis::Nemesis;
 
-impl Swarm {
+#[ext(FirstMode)]
+pub(crate) impl Swarm {
     /// Returns the mode with which the cluster is founded.
-    pub fn mode(&self) -> Mode {
+    fn mode(&self) -> Mode {
         let commits_all = self.has(FaultClass::CommitAll);
         let wants_two = self.shape.replicas > 2 && self.stream("min-in-sync").chance(250);
         Mode {
@@ -20,10 +25,11 @@ impl Swarm {
     }
 }
 
-impl Simulation {
+#[ext(ModeFaults)]
+pub(crate) impl Simulation {
     /// Switches the route or the commit rule through one node. Another node may miss the messages
     /// about the map for a while, so that it can be elected without knowing the new mode.
-    pub(crate) fn change_mode(&mut self) -> CheckResult {
+    fn change_mode(&mut self) -> CheckResult {
         let running = self.running();
         let Some(mode) = self.plan().map(GroupPlan::mode).filter(|_| !running.is_empty()) else {
             return Ok(());
@@ -47,7 +53,7 @@ impl Simulation {
     }
 
     /// Acts as the operator who lowers `min-in-sync` after the faults, since machines may be gone.
-    pub(crate) fn lower_min_in_sync(&mut self) -> CheckResult {
+    fn lower_min_in_sync(&mut self) -> CheckResult {
         let is_raised = self.plan().map(GroupPlan::mode).is_some_and(|mode| mode.min_in_sync > 1);
         let Some(leader) = self.leader().filter(|_| is_raised) else { return Ok(()) };
         let change = ModeChange { min_in_sync: Some(1), ..ModeChange::default() };

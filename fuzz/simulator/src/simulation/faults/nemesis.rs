@@ -5,21 +5,28 @@
 
 use std::path::Path;
 
+use easy_ext::ext;
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_replication::group::{GroupId, Input, NodeId};
 use strandline_replication::{
     Event as ReplicaEvent, Participation, RecoveryStatus, ReplicaId, Role, Status,
 };
+use strandline_simulation::driver::node::{COST, Node, host};
+use strandline_simulation::driver::{DriverEvent, SETTLES_WITHIN};
+use strandline_simulation::world::network::Partition;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+use strandline_simulation::world::violation::CheckResult;
 
-use crate::driver::node::{COST, Node, host};
-use crate::driver::{DriverEvent, SETTLES_WITHIN};
-use crate::simulation::faults::figure8::Figure8;
-use crate::simulation::faults::stale_leader::StaleLeader;
+use crate::simulation::control::Controllers;
+use crate::simulation::faults::figure8::{Figure8, Figure8Script};
+use crate::simulation::faults::lost_writes::LostWriteFaults;
+use crate::simulation::faults::membership::MembershipFaults;
+use crate::simulation::faults::modes::ModeFaults;
+use crate::simulation::faults::node_loss::NodeLoss;
+use crate::simulation::faults::stale_leader::{StaleLeader, StaleLeaderScript};
+use crate::simulation::replicas::NodeController;
 use crate::simulation::{Event, Simulation};
-use crate::world::network::Partition;
-use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, SECOND};
-use crate::world::violation::CheckResult;
 
 /// Returns the usual time between two faults of a class that fires as discrete events. The other
 /// classes are conditions that hold for the whole run.
@@ -41,9 +48,10 @@ fn interval(class: FaultClass) -> Option<u64> {
 /// With more simultaneous partitions than this there is rarely a quorum.
 const CUTS_MAX: usize = 2;
 
-impl Simulation {
+#[ext(Nemesis)]
+pub(crate) impl Simulation {
     /// Schedules the first fault of each enabled class.
-    pub(crate) fn schedule_faults(&mut self) {
+    fn schedule_faults(&mut self) {
         for class in FaultClass::ALL {
             self.schedule_next_fault(*class);
         }
@@ -73,23 +81,23 @@ impl Simulation {
     }
 
     /// Returns the running replica that considers itself leader in the highest term.
-    pub(crate) fn leader(&self) -> Option<ReplicaId> {
+    fn leader(&self) -> Option<ReplicaId> {
         self.leader_status().map(|status| host(status.id))
     }
 
-    pub(crate) fn leader_status(&self) -> Option<Status> {
+    fn leader_status(&self) -> Option<Status> {
         let statuses = self.nodes.values().filter_map(Node::status);
         statuses.filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
     }
 
     /// Separates some nodes from all others, and returns the ID of the partition.
-    pub(crate) fn cut_off(&mut self, some: &[ReplicaId]) -> u64 {
+    fn cut_off(&mut self, some: &[ReplicaId]) -> u64 {
         let ids = self.ids();
         self.network.cut_off(some, &ids)
     }
 
     /// Injects one fault of this class and schedules the next.
-    pub(crate) fn inject_fault(&mut self, class: FaultClass) -> CheckResult {
+    fn inject_fault(&mut self, class: FaultClass) -> CheckResult {
         if !self.has_faults {
             return Ok(());
         }
@@ -172,7 +180,7 @@ impl Simulation {
     }
 
     /// Ends a temporary fault.
-    pub(crate) fn end_fault(&mut self, class: FaultClass, id: ReplicaId) {
+    fn end_fault(&mut self, class: FaultClass, id: ReplicaId) {
         self.trace(|| format!("fault {} ends", class.name()));
         match class {
             FaultClass::FullDisks => self.node(id).set_full(false),
@@ -184,7 +192,7 @@ impl Simulation {
         }
     }
 
-    pub(crate) fn step_if_ready(&mut self, id: ReplicaId, input: Input) -> CheckResult {
+    fn step_if_ready(&mut self, id: ReplicaId, input: Input) -> CheckResult {
         if self.is_ready(id) { self.step(id, input) } else { Ok(()) }
     }
 
@@ -234,7 +242,7 @@ impl Simulation {
     }
 
     /// Cuts power to all nodes. Each disk loses a random part of its unsynced data.
-    pub(crate) fn blackout(&mut self) {
+    fn blackout(&mut self) {
         for id in self.ids() {
             self.randomize_survival(id);
             if self.nodes[&id].is_up() {
@@ -281,7 +289,7 @@ impl Simulation {
     }
 
     /// Returns true if corrupting this disk leaves a majority of the disks intact.
-    pub(crate) fn may_corrupt(&self, id: ReplicaId) -> bool {
+    fn may_corrupt(&self, id: ReplicaId) -> bool {
         let corrupt = self.nodes.values().filter(|node| node.health.is_corrupt).count();
         let node = &self.nodes[&id];
         let has_room = node.health.is_corrupt || corrupt + 1 < self.nodes.len().div_ceil(2);
@@ -289,7 +297,7 @@ impl Simulation {
     }
 
     /// Replaces the node's disk with an empty one and restarts the node after a delay.
-    pub(crate) fn replace_disk(&mut self, id: ReplicaId, duration: u64) {
+    fn replace_disk(&mut self, id: ReplicaId, duration: u64) {
         self.stats.wipes += 1;
         self.node(id).wipe();
         self.start_after(id, duration);
@@ -342,7 +350,7 @@ impl Simulation {
 
     /// Marks wiped replicas as healthy once they have recovered and caught up, which allows another
     /// disk to be corrupted.
-    pub(crate) fn mark_recovered_disks(&mut self) {
+    fn mark_recovered_disks(&mut self) {
         let last = self.state.oracle.last();
         let Some(map) = self.state.maps.newest() else { return };
         let plan = &map.groups[&GroupId::FIRST];
@@ -379,7 +387,7 @@ impl Simulation {
     }
 
     /// Ends the faults and the scripted scenarios, and starts the time allowed for settling.
-    pub(crate) fn end_fault_phase(&mut self) {
+    fn end_fault_phase(&mut self) {
         self.end_faults();
         self.state.deadline = self.queue.now().after(SETTLES_WITHIN);
         self.state.figure8 = Figure8::None;

@@ -9,19 +9,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use easy_ext::ext;
 use strandline_disk::simulated::Fault;
 use strandline_replication::cluster::{ControlInput, NodeReport, RecoveryPlan, Survivor};
 use strandline_replication::group::{GroupId, NodeId};
 use strandline_replication::{Membership, Participation, RecoveryStatus, ReplicaId, Status};
+use strandline_simulation::driver::node::{Node, host};
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::violation::CheckResult;
 
-use crate::driver::node::{Node, host};
+use crate::simulation::control::Controllers;
+use crate::simulation::faults::nemesis::Nemesis;
+use crate::simulation::replicas::NodeController;
 use crate::simulation::{OneGroup, Simulation};
-use crate::world::swarm::FaultClass;
-use crate::world::violation::CheckResult;
 
-impl Simulation {
+#[ext(NodeLoss)]
+pub(crate) impl Simulation {
     /// Returns the membership if all members are running, healthy, not recovering, and agree on it.
-    pub(crate) fn agreed_members(&self) -> Option<Membership> {
+    fn agreed_members(&self) -> Option<Membership> {
         let leader = self.leader_status()?;
         let agrees = |status: &Status| {
             status.membership == leader.membership
@@ -48,7 +53,7 @@ impl Simulation {
     }
 
     /// Returns the member whose machine is permanently lost, if any.
-    pub(crate) fn gone_member(&self) -> Option<ReplicaId> {
+    fn gone_member(&self) -> Option<ReplicaId> {
         let newest = self.newest_members()?;
         let mut gone = self.nodes.values().filter(|node| node.is_gone).map(|node| node.id);
         gone.find(|id| {
@@ -57,7 +62,7 @@ impl Simulation {
     }
 
     /// Permanently loses a machine, if the cluster can tolerate it.
-    pub(crate) fn lose_machine(&mut self, victim: ReplicaId) {
+    fn lose_machine(&mut self, victim: ReplicaId) {
         let Some(membership) = self.agreed_members() else { return };
         let mut running = self.running().into_iter();
         let removed = running.find(|id| !self.state.wanted.contains(id));
@@ -76,7 +81,7 @@ impl Simulation {
     /// An acknowledged write is on a majority of the voters. One disk may therefore be lost even
     /// during a membership change, unless the cluster once had a single voter. A second may be lost
     /// while the group has five voters and wants no others.
-    pub(crate) fn forbids_corruption(&self) -> bool {
+    fn forbids_corruption(&self) -> bool {
         if !self.swarm.has(FaultClass::Membership) {
             return self.nodes.values().any(|node| node.is_gone);
         }
@@ -96,7 +101,7 @@ impl Simulation {
 
     /// Recovers the cluster if lost disks or machines have cost it a majority. Every acknowledged
     /// write still has a copy on a running node, so none may be lost.
-    pub(crate) fn recover_lost_majority(&mut self) -> CheckResult {
+    fn recover_lost_majority(&mut self) -> CheckResult {
         let report = |node: &Node<OneGroup>| {
             let (controller, status) = (node.controller()?, node.status()?);
             let survivor = Survivor::of(GroupId::FIRST, &status, self.swarm.is_witness(node.id));

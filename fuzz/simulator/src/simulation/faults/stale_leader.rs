@@ -11,11 +11,13 @@
 //! Stages 3 and 4 last a random time, from less than an election timeout to more than the tail
 //! repair timeout. Stage 4 is skipped half of the time.
 
+use easy_ext::ext;
 use strandline_replication::ReplicaId;
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
 
 use crate::simulation::faults::figure8::Figure8;
+use crate::simulation::faults::nemesis::Nemesis;
 use crate::simulation::{Event, Simulation};
-use crate::world::time::{MILLISECOND, SECOND, Time};
 
 /// The current stage of the scenario and the nodes involved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,9 +38,10 @@ pub(crate) enum StaleLeader {
 /// The time allowed for electing the second leader.
 const SUCCESSION_MAX: u64 = 2 * SECOND;
 
-impl Simulation {
+#[ext(StaleLeaderScript)]
+pub(crate) impl Simulation {
     /// Starts the scenario if there is a leader and no other scenario is running.
-    pub(crate) fn start_stale_leader(&mut self) {
+    fn start_stale_leader(&mut self) {
         let Some(first) = self.leader().filter(|_| !self.is_scenario_running()) else { return };
         if self.nodes.len() < 3 {
             return;
@@ -56,13 +59,13 @@ impl Simulation {
         self.queue.after(duration, Event::StaleLeaderAdvances(stage));
     }
 
-    pub(super) fn isolate_only(&mut self, some: &[ReplicaId]) {
+    fn isolate_only(&mut self, some: &[ReplicaId]) {
         self.network.heal_all();
         self.cut_off(some);
     }
 
     /// Advances the scenario when a second leader is elected.
-    pub(crate) fn stale_leader_on_elected(&mut self, leader: ReplicaId) {
+    fn stale_leader_on_elected(&mut self, leader: ReplicaId) {
         if let StaleLeader::Paused { first } = self.state.stale_leader
             && leader != first
         {
@@ -72,7 +75,7 @@ impl Simulation {
     }
 
     /// Ends `stage`, unless the scenario has already left it.
-    pub(crate) fn advance_stale_leader(&mut self, stage: StaleLeader) {
+    fn advance_stale_leader(&mut self, stage: StaleLeader) {
         if self.state.stale_leader != stage || !self.has_faults {
             return;
         }
@@ -128,7 +131,7 @@ impl Simulation {
     }
 
     /// Returns true while a scripted scenario controls the network.
-    pub(crate) fn is_scenario_running(&self) -> bool {
+    fn is_scenario_running(&self) -> bool {
         self.state.figure8 != Figure8::None || self.state.stale_leader != StaleLeader::None
     }
 }

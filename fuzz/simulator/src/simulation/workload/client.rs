@@ -7,10 +7,10 @@
 
 use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
+use strandline_simulation::world::swarm::{FaultClass, Shape, Swarm};
 
 use crate::simulation::workload::history::{CallId, CallKind, CallResult};
 use crate::simulation::workload::operation::{Action, Operation};
-use crate::world::swarm::{FaultClass, Shape, Swarm};
 
 /// A request from a client to a node.
 #[derive(Clone, Copy, Debug)]

@@ -3,14 +3,17 @@
 //! These keys have no reference model, so the checkers only require that all replicas give the same
 //! replies and reach the same state.
 
+use easy_ext::ext;
 use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::MILLISECOND;
+use strandline_simulation::world::violation::CheckResult;
 
+use crate::redis::RedisProposals;
 use crate::redis::commands::Space;
 use crate::simulation::Simulation;
-use crate::world::swarm::FaultClass;
-use crate::world::time::MILLISECOND;
-use crate::world::violation::CheckResult;
+use crate::simulation::faults::nemesis::Nemesis;
 
 /// The time between two searches for expired keys.
 const INTERVAL: u64 = 100 * MILLISECOND;
@@ -24,9 +27,10 @@ const EXPIRING_KEYS: [&str; 11] = [
     "events",
 ];
 
-impl Simulation {
+#[ext(ExpiryWorkload)]
+pub(crate) impl Simulation {
     /// Extends some proposals to a pipeline that also writes keys that expire.
-    pub(super) fn add_expiring_writes(&mut self, entries: &mut Vec<Vec<u8>>) {
+    fn add_expiring_writes(&mut self, entries: &mut Vec<Vec<u8>>) {
         let chance = self.swarm.chance(FaultClass::Expiry, 300);
         let Some(random) = self.streams.get_mut(&FaultClass::Expiry) else { return };
         if self.has_faults && random.chance(chance) {
@@ -35,7 +39,7 @@ impl Simulation {
     }
 
     /// Lets a leader propose the deletion of expired and flushed keys, if a search is due.
-    pub(crate) fn run_active_expiry(&mut self, id: ReplicaId) -> CheckResult {
+    fn run_active_expiry(&mut self, id: ReplicaId) -> CheckResult {
         let is_leader = self.process(id).is_some_and(|process| process.leader == Some(id));
         let due = self.state.expiry_due.entry(id).or_default();
         if !is_leader || *due > self.queue.now() || !self.swarm.has(FaultClass::Expiry) {
@@ -50,7 +54,7 @@ impl Simulation {
     }
 
     /// Returns true if the leader stores keys that active expiry has yet to delete.
-    pub(crate) fn has_expired_keys(&self) -> bool {
+    fn has_expired_keys(&self) -> bool {
         self.leader().is_some_and(|id| self.has_rows_to_reclaim(id))
     }
 }

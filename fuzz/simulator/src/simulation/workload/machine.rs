@@ -21,8 +21,8 @@ use strandline_redis::state::round::{self, Change};
 use strandline_replication::group::{
     Application, Executor, Listener, NodeId, Progress, ReplyBuffer, Work,
 };
+use strandline_simulation::hash::Hash;
 
-use crate::hash::Hash;
 use crate::lock;
 use crate::simulation::workload::operation::{Answer, Operation};
 use crate::simulation::workload::registers;

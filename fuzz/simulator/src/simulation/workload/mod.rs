@@ -1,7 +1,7 @@
 //! The workload: clients, their operations and history, and the state machine that they use.
 
 pub(crate) mod client;
-mod expiry;
+pub(super) mod expiry;
 pub mod history;
 pub mod machine;
 pub mod operation;

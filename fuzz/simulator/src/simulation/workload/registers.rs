@@ -10,8 +10,9 @@
 
 use strandline_engine::{Error, Result, View};
 use strandline_redis::error::Failure;
+use strandline_simulation::driver::node::Process;
 
-use crate::driver::node::Process;
+use crate::redis::RedisReads;
 use crate::redis::commands::{Space, parse_bulk};
 use crate::simulation::OneGroup;
 use crate::simulation::workload::operation::{

@@ -1,24 +1,31 @@
 //! The request path: clients send requests, nodes serve them, and replies enter the history.
 
+use easy_ext::ext;
 use strandline_client::split_replies;
 use strandline_engine::{ENTRY_HEADER_LEN, Index};
 use strandline_replication::group::{Completion, Failure, Input};
 use strandline_replication::{Error, Event as ReplicaEvent, ReplicaId};
+use strandline_simulation::driver::DriverEvent;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, Time};
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
-use crate::driver::DriverEvent;
 use crate::lock;
-use crate::redis::Purpose;
+use crate::redis::bank::BankWorkload;
+use crate::redis::jobs::JobWorkload;
+use crate::redis::news::NewsWorkload;
+use crate::redis::receipts::ReceiptWorkload;
+use crate::redis::{Purpose, RedisProposals};
 use crate::simulation::checkers::replies;
 use crate::simulation::checkers::staleness::StaleRead;
+use crate::simulation::replicas::ReplicaChecks;
 use crate::simulation::workload::client::{PendingCall, Reply, Request};
+use crate::simulation::workload::expiry::ExpiryWorkload;
 use crate::simulation::workload::history::{CallKind, CallResult};
 use crate::simulation::workload::machine::fingerprint;
 use crate::simulation::workload::operation::{Answer, Operation, read_register};
 use crate::simulation::workload::registers;
 use crate::simulation::{Event, Simulation};
-use crate::world::swarm::FaultClass;
-use crate::world::time::{MILLISECOND, Time};
-use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// A read that a node has yet to answer.
 pub(crate) struct PendingRead {
@@ -27,9 +34,10 @@ pub(crate) struct PendingRead {
     bound: Option<(u64, Index)>,
 }
 
-impl Simulation {
+#[ext(ClientRequests)]
+pub(crate) impl Simulation {
     /// Starts a client's next call or retries its current one.
-    pub(crate) fn on_client_ready(&mut self, at: usize) {
+    fn on_client_ready(&mut self, at: usize) {
         let client = &self.state.clients[at];
         match &client.pending {
             // An attempt is already in flight.
@@ -77,7 +85,7 @@ impl Simulation {
     }
 
     /// Handles a request that arrives at a node.
-    pub(crate) fn on_request(
+    fn on_request(
         &mut self,
         id: ReplicaId,
         client: usize,
@@ -124,7 +132,7 @@ impl Simulation {
     }
 
     /// Checks the completed proposal of a request whose command has this hash, and replies.
-    pub(crate) fn answer(
+    fn answer(
         &mut self,
         id: ReplicaId,
         request: Request,
@@ -192,7 +200,7 @@ impl Simulation {
     }
 
     /// Rejects a read that the replica could not confirm.
-    pub(crate) fn refused(&mut self, id: ReplicaId, token: u64) {
+    fn refused(&mut self, id: ReplicaId, token: u64) {
         if let Some(local) = self.local(id) {
             local.reads.remove(&token);
         }
@@ -200,7 +208,7 @@ impl Simulation {
     }
 
     /// Answers a read that the replica has confirmed.
-    pub(crate) fn readable(&mut self, id: ReplicaId, token: u64) -> CheckResult {
+    fn readable(&mut self, id: ReplicaId, token: u64) -> CheckResult {
         let read = self.local(id).and_then(|local| local.reads.remove(&token));
         let Some(PendingRead { key, bound }) = read else { return Ok(()) };
         let value = match self.register(id, key) {
@@ -271,7 +279,7 @@ impl Simulation {
     }
 
     /// Handles a reply that arrives at a client, and schedules the client's next action.
-    pub(crate) fn on_reply(&mut self, at: usize, token: u64, reply: Reply) {
+    fn on_reply(&mut self, at: usize, token: u64, reply: Reply) {
         let nodes = self.ids();
         let client = &mut self.state.clients[at];
         let Some(mut pending) = client.pending.take_if(|pending| pending.token == token) else {

@@ -27,12 +27,13 @@ const ADMISSION_RETRY: u64 = 50 * MILLISECOND;
 
 impl<S: Scenario> World<S> {
     /// Adds a node with an empty disk, which starts after a delay.
-    pub(crate) fn add_node(&mut self, id: S::Address, delay: u64) {
+    pub fn add_node(&mut self, id: S::Address, delay: u64) {
         self.nodes.insert(id, Node::new(id, &self.swarm));
         self.start_after(id, delay);
     }
 
-    pub(crate) fn start_after(&mut self, id: S::Address, delay: u64) {
+    /// Schedules a start of the node's host.
+    pub fn start_after(&mut self, id: S::Address, delay: u64) {
         self.queue.after(delay, DriverEvent::Start(id.host()));
     }
 
@@ -121,7 +122,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Handles a replica that stops with an error, which is a violation unless a fault explains it.
-    pub(crate) fn stops(&mut self, id: S::Address, error: &Error) -> CheckResult {
+    pub fn stops(&mut self, id: S::Address, error: &Error) -> CheckResult {
         self.trace(|| format!("{id} stops: {error}"));
         self.stats.stops += 1;
         let node = &self.nodes[&id];
@@ -151,7 +152,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Takes a replica with a corrupt disk out of service and schedules a disk replacement.
-    pub(crate) fn lose(&mut self, id: S::Address) {
+    pub fn lose(&mut self, id: S::Address) {
         self.trace(|| format!("{id} is lost"));
         self.node(id).lose();
         self.stats.lost_replicas += 1;
@@ -170,14 +171,14 @@ impl<S: Scenario> World<S> {
     }
 
     /// Handles an injected crash that fired in the middle of a disk operation.
-    pub(crate) fn dies(&mut self, id: S::Address, when: &str) -> CheckResult {
+    pub fn dies(&mut self, id: S::Address, when: &str) -> CheckResult {
         self.trace(|| format!("{id} goes down {when}"));
         self.crash(id.host(), Fault::Kill);
         Ok(())
     }
 
     /// Crashes the processes of a host and schedules their restart.
-    pub(crate) fn crash(&mut self, host: ReplicaId, fault: Fault) {
+    pub fn crash(&mut self, host: ReplicaId, fault: Fault) {
         self.trace(|| format!("{host} crashes: {fault:?}"));
         match fault {
             Fault::PowerCut => self.stats.power_cuts += 1,
@@ -197,7 +198,7 @@ impl<S: Scenario> World<S> {
 
     /// Isolates a host, or crashes it within the next few milliseconds. The short runs aim these
     /// faults themselves.
-    pub(crate) fn strike_at(&mut self, host: ReplicaId) {
+    pub fn strike_at(&mut self, host: ReplicaId) {
         let kills = self.swarm.has(FaultClass::Kills);
         if self.swarm.has(FaultClass::Partitions) && (!kills || self.random.chance(400)) {
             let shapes = [Partition::Split, Partition::Pair, Partition::OneWay, Partition::Bridge];
@@ -231,7 +232,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Ends the fault phase: heals the network, clears disk faults and restarts stopped nodes.
-    pub(crate) fn end_faults(&mut self) {
+    pub fn end_faults(&mut self) {
         self.trace(|| "the fault phase ends".to_owned());
         self.has_faults = false;
         self.network.heal_all();

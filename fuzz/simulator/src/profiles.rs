@@ -1,51 +1,12 @@
-//! Profiles bias the random choice of faults.
+//! The profiles, which bias the random choice of faults.
 //!
 //! In `default`, the seed decides everything. The other profiles force some fault classes on and
 //! others off, because some bugs need a combination that is rarely chosen at random.
 
 use Bias::{Free, Off, On, Strong};
 use FaultClass::*;
-
-use crate::world::swarm::{FaultClass, Shape};
-
-/// How a profile treats a class of faults.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bias {
-    /// The seed decides whether the class is enabled.
-    Free,
-    /// The class is disabled.
-    Off,
-    /// The class is enabled with any strength.
-    On,
-    /// The class is enabled with a strength of at least 700 out of 1000.
-    Strong,
-}
-
-/// A named bias on the faults and the cluster shape.
-#[derive(Debug)]
-pub struct Profile {
-    /// The name used on the command line.
-    pub name: &'static str,
-    /// A one-line description.
-    pub about: &'static str,
-    /// The bias of the classes that are not listed in `biases`.
-    others: Bias,
-    biases: &'static [(Bias, &'static [FaultClass])],
-    shape: fn(&mut Shape),
-}
-
-impl Profile {
-    /// Returns the bias for a class.
-    pub fn bias(&self, class: FaultClass) -> Bias {
-        let found = self.biases.iter().find(|(_, classes)| classes.contains(&class));
-        found.map_or(self.others, |(bias, _)| *bias)
-    }
-
-    /// Adjusts the randomly generated shape.
-    pub fn shape(&self, shape: &mut Shape) {
-        (self.shape)(shape);
-    }
-}
+use strandline_simulation::world::profile::{Bias, Profile, short_run};
+use strandline_simulation::world::swarm::{FaultClass, Shape};
 
 /// Leaves the shape unchanged.
 fn unchanged(_: &mut Shape) {}
@@ -63,20 +24,6 @@ fn many_writes(shape: &mut Shape) {
     shape.replicas = if shape.replicas < 4 { 3 } else { 5 };
     shape.reads = 100;
     shape.think = shape.think.clamp(10_000, 30_000);
-}
-
-/// Runs for a few seconds on this many hosts, with quick elections and restarts.
-fn short_run(shape: &mut Shape, hosts: u64) {
-    shape.replicas = hosts;
-    shape.tick = 20_000;
-    shape.election_ticks = 6;
-    shape.heartbeat_ticks = 2;
-    shape.downtime_min = 0;
-    shape.downtime = 300_000;
-    shape.outage = 300_000;
-    shape.write_latency = (50, 1050);
-    shape.refusals_max = 0;
-    shape.memtable_size = 128 << 10;
 }
 
 /// The name of the profile that simulates a sharded database.

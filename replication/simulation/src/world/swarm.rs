@@ -11,7 +11,7 @@ use strandline_disk::simulated::Random;
 use strandline_replication::ReplicaId;
 
 use crate::hash::Hash;
-use crate::world::profiles::{Bias, Profile};
+use crate::world::profile::{Bias, Profile};
 
 /// The position of a class that no longer exists. Skipping it keeps the meaning of recorded seeds.
 const REMOVED_CLASS: u64 = 35;
@@ -222,7 +222,7 @@ impl Swarm {
             }
         }
         let mut shape = Shape::generate(&mut stream(seed, 1000));
-        profile.shape(&mut shape);
+        (profile.shape)(&mut shape);
         Swarm { seed, profile: profile.name, strengths, shape }
     }
 
@@ -334,11 +334,14 @@ fn stream(seed: u64, number: u64) -> Random {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::profiles;
+
+    fn uniform(others: Bias) -> Profile {
+        Profile { name: "", about: "", others, biases: &[], shape: |_| () }
+    }
 
     #[test]
     fn each_class_is_on_in_about_half_of_the_runs() {
-        let profile = profiles::named("default").unwrap();
+        let profile = &uniform(Bias::Free);
         let mut counts: BTreeMap<FaultClass, u32> = BTreeMap::new();
         for seed in 0..1000 {
             let swarm = Swarm::generate(seed, profile);
@@ -356,7 +359,7 @@ mod tests {
 
     #[test]
     fn switching_a_class_off_leaves_the_others() {
-        let all = Swarm::generate(7, profiles::named("storm").unwrap());
+        let all = Swarm::generate(7, &uniform(Bias::On));
         let fewer = all.without(&BTreeSet::from([FaultClass::Loss, FaultClass::Kills]));
         assert_eq!(fewer.strength(FaultClass::Loss), None);
         assert_eq!(fewer.scaled(FaultClass::Loss, 5, 10), 0);

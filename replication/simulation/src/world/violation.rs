@@ -92,6 +92,7 @@ impl fmt::Display for Violation {
 pub type CheckResult<T = ()> = std::result::Result<T, Violation>;
 
 /// Returns a violation of the named checker, with a formatted reason, unless the condition holds.
+#[macro_export]
 macro_rules! ensure {
     ($holds:expr, $checker:ident, $($reason:tt)+) => {{
         let holds: bool = $holds;
@@ -101,4 +102,4 @@ macro_rules! ensure {
         }
     }};
 }
-pub(crate) use ensure;
+pub use ensure;

@@ -1,12 +1,12 @@
 //! Delivers ticks, messages and proposals to replicas, and handles their effects.
 
+use strandline_disk::sync::lock;
 use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposal, Tag, Waiter};
 use strandline_replication::{Error, Outcome, RaftReplica, ReplicaId, Role};
 
 use super::node::host;
 use super::promises::Promise;
 use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
-use crate::lock;
 use crate::world::network::Delivery;
 use crate::world::swarm::FaultClass;
 use crate::world::time::MILLISECOND;
@@ -100,7 +100,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Counts a message that its receiver has rejected.
-    pub(crate) fn refuse_message(&mut self, id: S::Address, reason: &str) -> CheckResult {
+    pub fn refuse_message(&mut self, id: S::Address, reason: &str) -> CheckResult {
         self.trace(|| format!("{id} refuses a message: {reason}"));
         self.stats.messages_refused += 1;
         Ok(())
@@ -118,12 +118,7 @@ impl<S: Scenario> World<S> {
 
     /// Proposes entries on a replica, which need not be the leader. `token` becomes the sequence
     /// number in the tag of the completion.
-    pub(crate) fn submit(
-        &mut self,
-        id: S::Address,
-        token: u64,
-        entries: Vec<Vec<u8>>,
-    ) -> CheckResult {
+    pub fn submit(&mut self, id: S::Address, token: u64, entries: Vec<Vec<u8>>) -> CheckResult {
         let Some(process) = self.process(id) else { return Ok(()) };
         let tag = Tag { sequence: token, ..Tag::default() };
         let sink = process.completions.clone();
@@ -132,7 +127,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Delivers one input to a replica, if it is running, and handles all of its effects.
-    pub(crate) fn step(&mut self, id: S::Address, input: Input) -> CheckResult {
+    pub fn step(&mut self, id: S::Address, input: Input) -> CheckResult {
         let Some(by_lease) = self.nodes[&id].replica().map(RaftReplica::lease_reads) else {
             return Ok(());
         };

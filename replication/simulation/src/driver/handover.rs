@@ -3,11 +3,11 @@
 //! The replica resigns, is told to stop a moment later, and keeps running until it may close. Unless
 //! it has run out of time, it must then neither lead other members nor leave an outcome unknown.
 
+use strandline_disk::sync::lock;
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Effects, Failure, Input};
 
 use super::{ProcessEvent, Scenario, World};
-use crate::lock;
 use crate::world::time::MILLISECOND;
 use crate::world::violation::{CheckResult, ensure};
 
@@ -16,7 +16,7 @@ const PATIENCE: u64 = 500 * MILLISECOND;
 
 impl<S: Scenario> World<S> {
     /// Begins the planned restart of a running replica.
-    pub(crate) fn restart_with_handover(&mut self, id: S::Address) {
+    pub fn restart_with_handover(&mut self, id: S::Address) {
         // A program can also close a single group, without resigning first.
         if self.random.chance(500) {
             self.schedule_in(id, 0, ProcessEvent::Resign);
@@ -64,7 +64,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Closes a replica at once, and schedules its next start.
-    pub(crate) fn close_and_restart(&mut self, id: S::Address) {
+    pub fn close_and_restart(&mut self, id: S::Address) {
         self.stats.restarts += 1;
         let closed = self.node(id).close();
         self.trace(|| format!("{id} closes: {closed:?}"));

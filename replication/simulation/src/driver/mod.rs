@@ -19,8 +19,8 @@ mod broadcasts;
 mod election;
 mod handover;
 mod lifecycle;
-pub(crate) mod node;
-pub(crate) mod options;
+pub mod node;
+pub mod options;
 mod promises;
 mod replicas;
 mod threads;
@@ -56,12 +56,15 @@ const INBOX_MAX: usize = 1000;
 
 /// The time in which the cluster must recover once the faults have ended. An election takes up to a
 /// second and a client retry up to two. A snapshot or a long log takes several more.
-pub(crate) const SETTLES_WITHIN: u64 = 60 * SECOND;
+pub const SETTLES_WITHIN: u64 = 60 * SECOND;
 
 /// Names a replica by its group and its host. If there is only one group, the host is enough.
-pub(crate) trait Address: Copy + Ord + Display {
+pub trait Address: Copy + Ord + Display {
+    /// Returns the address of the replica of `group` on `host`.
     fn new(group: GroupId, host: ReplicaId) -> Self;
+    /// Returns the replica's group.
     fn group(self) -> GroupId;
+    /// Returns the replica's host.
     fn host(self) -> ReplicaId;
 }
 
@@ -80,11 +83,13 @@ impl Address for ReplicaId {
 }
 
 /// The state machine for a new process and the state beside it, or `None` if it cannot start yet.
-pub(crate) type Launch<P> = strandline_replication::Result<Option<(Box<dyn Application>, P)>>;
+pub type Launch<P> = strandline_replication::Result<Option<(Box<dyn Application>, P)>>;
 
 /// One kind of simulation. The methods with a default tell it what a replica does.
-pub(crate) trait Scenario: Default {
+pub trait Scenario: Sized {
+    /// What the scenario schedules for itself.
     type Event;
+    /// How it names a replica.
     type Address: Address;
     /// The state of a process beside its replica.
     type Program;
@@ -97,6 +102,7 @@ pub(crate) trait Scenario: Default {
     /// Adds the nodes, goes through the phases of a run, and checks its result.
     fn run(world: &mut World<Self>) -> CheckResult;
 
+    /// Handles one of the scenario's own events.
     fn handle(world: &mut World<Self>, event: Self::Event) -> CheckResult;
 
     /// Prepares a new process, before its replica is opened.
@@ -141,7 +147,8 @@ pub(crate) trait Scenario: Default {
 }
 
 /// An event in virtual time. `A` is the address of a replica, and `E` an event of the scenario.
-pub(crate) enum DriverEvent<A, E> {
+#[expect(missing_docs, reason = "each variant explains its fields")]
+pub enum DriverEvent<A, E> {
     /// An event that is handled at once.
     Scenario(E),
     /// An event that waits while the process is busy.
@@ -165,7 +172,8 @@ pub(crate) enum DriverEvent<A, E> {
 }
 
 /// An event within one process.
-pub(crate) enum ProcessEvent<E> {
+pub enum ProcessEvent<E> {
+    /// An event of the scenario.
     Scenario(E),
     /// The timer ticks.
     Tick,
@@ -202,23 +210,29 @@ impl<A, E> From<E> for DriverEvent<A, E> {
 type Queued<S> = DriverEvent<<S as Scenario>::Address, <S as Scenario>::Event>;
 
 /// A run in progress.
-pub(crate) struct World<S: Scenario> {
-    pub(crate) state: S,
-    pub(crate) swarm: Swarm,
-    pub(crate) queue: EventQueue<Queued<S>>,
-    pub(crate) network: Network,
-    pub(crate) nodes: BTreeMap<S::Address, Node<S>>,
+pub struct World<S: Scenario> {
+    /// The scenario's own state.
+    pub state: S,
+    /// The faults and the shape of this run.
+    pub swarm: Swarm,
+    /// The virtual time and the future events.
+    pub queue: EventQueue<Queued<S>>,
+    /// The links between the hosts.
+    pub network: Network,
+    /// Every node that was ever added.
+    pub nodes: BTreeMap<S::Address, Node<S>>,
     /// True until the fault phase ends.
-    pub(crate) has_faults: bool,
+    pub has_faults: bool,
     /// The random stream of each enabled fault class.
-    pub(crate) streams: BTreeMap<FaultClass, Random>,
+    pub streams: BTreeMap<FaultClass, Random>,
     /// The random stream for everything else.
-    pub(crate) random: Random,
+    pub random: Random,
     /// The last of the numbers that serve as tokens, ids and values.
-    pub(crate) serial: u64,
-    pub(crate) stats: Stats,
+    pub serial: u64,
+    /// The counters of this run.
+    pub stats: Stats,
     /// The hash of all events so far.
-    pub(crate) hash: Hash,
+    pub hash: Hash,
     leaders: BTreeMap<GroupId, Leaders>,
     promises: BTreeMap<GroupId, Promises>,
     broadcasts: Outstanding<S::Address>,
@@ -226,9 +240,9 @@ pub(crate) struct World<S: Scenario> {
 }
 
 /// Runs one seed, and prints its events if `is_traced` is set.
-pub(crate) fn run<S: Scenario>(swarm: &Swarm, is_traced: bool) -> RunResult {
+pub fn run<S: Scenario>(state: S, swarm: &Swarm, is_traced: bool) -> RunResult {
     let mut world = World {
-        state: S::default(),
+        state,
         swarm: swarm.clone(),
         queue: EventQueue::default(),
         network: Network::new(LinkFaults::NONE, swarm.stream("network")),
@@ -257,7 +271,7 @@ pub(crate) fn run<S: Scenario>(swarm: &Swarm, is_traced: bool) -> RunResult {
 
 impl<S: Scenario> World<S> {
     /// Handles events for as long as the condition holds.
-    pub(crate) fn run_while(&mut self, condition: impl Fn(&Self) -> bool) -> CheckResult {
+    pub fn run_while(&mut self, condition: impl Fn(&Self) -> bool) -> CheckResult {
         while condition(self) {
             let event = self.queue.take_next().expect("a node runs, or a start or a fault is due");
             self.stats.events += 1;
@@ -268,12 +282,13 @@ impl<S: Scenario> World<S> {
         Ok(())
     }
 
-    pub(crate) fn run_until(&mut self, end: Time) -> CheckResult {
+    /// Handles events until the time `end`.
+    pub fn run_until(&mut self, end: Time) -> CheckResult {
         self.run_while(|world| world.queue.now() < end)
     }
 
     /// Ends the faults, and runs until `unsettled` gives no further reason to wait.
-    pub(crate) fn settle(&mut self, unsettled: impl Fn(&Self) -> Option<String>) -> CheckResult {
+    pub fn settle(&mut self, unsettled: impl Fn(&Self) -> Option<String>) -> CheckResult {
         self.end_faults();
         // Short runs have short logs and timeouts.
         let deadline = self.queue.now().after(SETTLES_WITHIN / 2);
@@ -356,12 +371,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Schedules an event for the current process of a replica.
-    pub(crate) fn schedule_in(
-        &mut self,
-        id: S::Address,
-        delay: u64,
-        event: ProcessEvent<S::Event>,
-    ) {
+    pub fn schedule_in(&mut self, id: S::Address, delay: u64, event: ProcessEvent<S::Event>) {
         let lifetime = self.nodes[&id].lifetime;
         self.queue.after(delay, DriverEvent::Process { id, lifetime, event });
     }
@@ -375,7 +385,7 @@ impl<S: Scenario> World<S> {
     }
 
     /// Resumes a paused process early.
-    pub(crate) fn wake_at(&mut self, id: S::Address, at: Time) {
+    pub fn wake_at(&mut self, id: S::Address, at: Time) {
         let node = self.node(id);
         node.ready_at = at;
         node.has_wake = false;
@@ -398,12 +408,12 @@ impl<S: Scenario> World<S> {
     }
 
     /// Returns false while a process is busy or paused.
-    pub(crate) fn is_ready(&self, id: S::Address) -> bool {
+    pub fn is_ready(&self, id: S::Address) -> bool {
         self.nodes[&id].ready_at <= self.queue.now()
     }
 
     /// Sends a message that becomes `event` if it arrives.
-    pub(crate) fn transmit(&mut self, from: ReplicaId, to: ReplicaId, event: S::Event) {
+    pub fn transmit(&mut self, from: ReplicaId, to: ReplicaId, event: S::Event) {
         let deliveries = self.network.send_intact(self.queue.now(), from, to, Vec::new());
         if let Some(delivery) = deliveries.last() {
             self.queue.at(delivery.at, event);
@@ -411,25 +421,27 @@ impl<S: Scenario> World<S> {
     }
 
     /// Returns a node, which must exist.
-    pub(crate) fn node(&mut self, id: S::Address) -> &mut Node<S> {
+    pub fn node(&mut self, id: S::Address) -> &mut Node<S> {
         self.nodes.get_mut(&id).expect("nodes are never removed from the map")
     }
 
     /// Returns the process of a replica, if it is running.
-    pub(crate) fn process(&self, id: S::Address) -> Option<&Process<S>> {
+    pub fn process(&self, id: S::Address) -> Option<&Process<S>> {
         self.nodes[&id].process.as_ref()
     }
 
-    pub(crate) fn process_mut(&mut self, id: S::Address) -> Option<&mut Process<S>> {
+    /// Like [`process`](Self::process), for changing it.
+    pub fn process_mut(&mut self, id: S::Address) -> Option<&mut Process<S>> {
         self.node(id).process.as_mut()
     }
 
-    pub(crate) fn ids(&self) -> Vec<S::Address> {
+    /// Returns all nodes.
+    pub fn ids(&self) -> Vec<S::Address> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns the nodes whose process is running.
-    pub(crate) fn running(&self) -> Vec<S::Address> {
+    pub fn running(&self) -> Vec<S::Address> {
         self.nodes.keys().copied().filter(|id| self.nodes[id].is_up()).collect()
     }
 
@@ -437,25 +449,29 @@ impl<S: Scenario> World<S> {
         self.nodes.keys().copied().filter(|id| id.host() == host).collect()
     }
 
-    pub(crate) fn replicas_of(&self, group: GroupId) -> Vec<S::Address> {
+    /// Returns the nodes of one group.
+    pub fn replicas_of(&self, group: GroupId) -> Vec<S::Address> {
         self.nodes.keys().copied().filter(|id| id.group() == group).collect()
     }
 
-    pub(crate) fn stream(&mut self, class: FaultClass) -> &mut Random {
+    /// Returns the random stream of a fault class, which must be enabled.
+    pub fn stream(&mut self, class: FaultClass) -> &mut Random {
         self.streams.get_mut(&class).expect("every enabled class has a random stream")
     }
 
-    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    /// Returns one of `choices` at random.
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.random.index(choices.len())]
     }
 
-    pub(crate) fn next_serial(&mut self) -> u64 {
+    /// Returns a number that is new in this run.
+    pub fn next_serial(&mut self) -> u64 {
         self.serial += 1;
         self.serial
     }
 
     /// Prints a line of the trace, if tracing is enabled.
-    pub(crate) fn trace(&self, text: impl FnOnce() -> String) {
+    pub fn trace(&self, text: impl FnOnce() -> String) {
         if self.is_traced {
             println!("{} {}", self.queue.now(), text());
         }

@@ -8,12 +8,12 @@ use super::{Address, Scenario, World};
 use crate::world::swarm::{FaultClass, Swarm};
 
 /// The limit on nodes created in one run, including removed ones.
-pub(crate) const NODES_MAX: usize = 10;
+pub const NODES_MAX: usize = 10;
 
 impl<S: Scenario> World<S> {
     /// Adapts the options to a run of a few seconds without controllers. All replicas of the group
     /// are voters for ever, and even a short outage can force a snapshot.
-    pub(crate) fn adapt_to_short_run(&self, id: S::Address, options: &mut Options) {
+    pub fn adapt_to_short_run(&self, id: S::Address, options: &mut Options) {
         let voter = |id: S::Address| Member { id: id.host(), role: MemberRole::Voter };
         options.members = self.replicas_of(id.group()).into_iter().map(voter).collect();
         options.starts_dormant = false;
@@ -32,7 +32,7 @@ pub(super) fn group_config(id: ReplicaId, swarm: &Swarm) -> GroupConfig {
 }
 
 /// Returns the list of the first `count` nodes, as node `id` knows it.
-pub(crate) fn node_list(id: ReplicaId, count: u64, swarm: &Swarm) -> NodeList {
+pub fn node_list(id: ReplicaId, count: u64, swarm: &Swarm) -> NodeList {
     let describe = |number| {
         let role = if swarm.is_witness(ReplicaId(number)) { "+witness" } else { "" };
         format!("{number}=localhost:{number}{role}")

@@ -2,7 +2,7 @@
 //! violations and statistics of a run.
 
 pub mod network;
-pub mod profiles;
+pub mod profile;
 pub mod stats;
 pub mod swarm;
 pub mod time;

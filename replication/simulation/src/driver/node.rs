@@ -25,23 +25,23 @@ use crate::world::swarm::Swarm;
 use crate::world::time::{Clock, Time};
 
 /// The replica's directory on its disk.
-pub(crate) const DIR: &str = "/replica";
+pub const DIR: &str = "/replica";
 
 /// The processing time per event on a healthy node, in microseconds.
-pub(crate) const COST: u64 = 20;
+pub const COST: u64 = 20;
 
 /// Returns the id under which the simulation knows the node of `replica`: that of generation 0.
-pub(crate) fn host(replica: ReplicaId) -> ReplicaId {
+pub fn host(replica: ReplicaId) -> ReplicaId {
     ReplicaId::new(NodeId::hosting(replica), 0)
 }
 
 /// The faults that have affected a node's disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Health {
+pub struct Health {
     /// The disk had bit rot, a misdirected write or a wipe, so the replica may refuse its contents.
-    pub(crate) is_corrupt: bool,
+    pub is_corrupt: bool,
     /// A wipe is the only corruption of this disk.
-    pub(crate) is_blank: bool,
+    pub is_blank: bool,
     /// The disk's fault count when the process started.
     pub(super) faults_before: u64,
     /// The disk is full now.
@@ -49,65 +49,67 @@ pub(crate) struct Health {
     /// The disk has been full at some time since the process started.
     pub(super) was_full: bool,
     /// The number of times that the process stopped with an error.
-    pub(crate) stops: u32,
+    pub stops: u32,
     /// The number of consecutive unexplained failures to open.
     pub(super) refusals: u32,
 }
 
 impl Health {
     /// Records that data on the disk was corrupted.
-    pub(crate) fn corrupt(&mut self) {
+    pub fn corrupt(&mut self) {
         self.is_corrupt = true;
         self.is_blank = false;
     }
 }
 
 /// A machine with a disk and possibly a running replica.
-pub(crate) struct Node<S: Scenario> {
+pub struct Node<S: Scenario> {
     /// The node's ID. Its replica gets IDs of later generations when the disk is replaced.
-    pub(crate) id: ReplicaId,
+    pub id: ReplicaId,
     /// The machine's disk.
-    pub(crate) disk: Arc<SimulatedDisk>,
+    pub disk: Arc<SimulatedDisk>,
     /// The faults that have affected the disk.
-    pub(crate) health: Health,
+    pub health: Health,
     /// The replica process.
-    pub(crate) process: Option<Process<S>>,
+    pub process: Option<Process<S>>,
     /// The number of the current process lifetime, starting at 1.
-    pub(crate) lifetime: u64,
+    pub lifetime: u64,
     /// The chance, in thousandths, that the store is scrubbed on a tick.
     scrub_chance: u32,
     /// True if the replica has been opened before, so an empty directory means data loss.
-    pub(crate) has_existed: bool,
+    pub has_existed: bool,
     /// True if the process stays down until the disk is replaced.
-    pub(crate) is_lost: bool,
+    pub is_lost: bool,
     /// True if the machine is permanently lost.
-    pub(crate) is_gone: bool,
+    pub is_gone: bool,
     /// The node's clock.
-    pub(crate) clock: Clock,
+    pub clock: Clock,
     /// The time at which the process can handle its next event.
-    pub(crate) ready_at: Time,
+    pub ready_at: Time,
     /// True if an event is scheduled to process the inbox.
     pub(super) has_wake: bool,
     /// The processing time per event, in microseconds.
-    pub(crate) cost: u64,
+    pub cost: u64,
     /// The minimum and maximum latency of a durable write, in microseconds.
-    pub(crate) latency: (u64, u64),
+    pub latency: (u64, u64),
     /// An extra delay for the next durable write, in microseconds.
-    pub(crate) hang: u64,
+    pub hang: u64,
     /// The replica on the disk, and its last durable entry, after the latest step.
-    pub(crate) on_disk: (ReplicaId, Index),
+    pub on_disk: (ReplicaId, Index),
     /// The source of this node's latencies and seeds.
-    pub(crate) random: Random,
+    pub random: Random,
 }
 
 /// The part of a node that a crash destroys.
-pub(crate) struct Process<S: Scenario> {
-    pub(crate) group: GroupMember,
-    pub(crate) program: S::Program,
+pub struct Process<S: Scenario> {
+    /// The replica.
+    pub group: GroupMember,
+    /// The scenario's state in this process.
+    pub program: S::Program,
     /// The leader that the process knows.
-    pub(crate) leader: Option<ReplicaId>,
+    pub leader: Option<ReplicaId>,
     /// True if the process has inputs that wait for the end of the pass.
-    pub(crate) needs_flush: bool,
+    pub needs_flush: bool,
     /// True if an event is scheduled for the time at which the replica wants a flush.
     pub(super) has_timer: bool,
     /// When the replica was told to stop, on the node's steady clock.
@@ -144,7 +146,8 @@ impl<S: Scenario> Process<S> {
         }
     }
 
-    pub(crate) fn db(&self) -> &Db {
+    /// Returns the replica's engine.
+    pub fn db(&self) -> &Db {
         self.group.replica().db()
     }
 
@@ -183,7 +186,7 @@ impl<S: Scenario> Node<S> {
     }
 
     /// Reads the clocks of the process.
-    pub(crate) fn now(&self, time: Time) -> Now {
+    pub fn now(&self, time: Time) -> Now {
         let wall_ms = self.clock.wall_ms(time);
         let is_buggy = canary::is_on(canary::LEASE_BY_WALL_CLOCK);
         let steady_us = if is_buggy { wall_ms * 1000 } else { self.clock.steady_us(time) };
@@ -244,35 +247,35 @@ impl<S: Scenario> Node<S> {
     }
 
     /// Returns the replica if it is running.
-    pub(crate) fn replica(&self) -> Option<&RaftReplica> {
+    pub fn replica(&self) -> Option<&RaftReplica> {
         Some(self.process.as_ref()?.group.replica())
     }
 
     /// Returns the status of the replica if it is running.
-    pub(crate) fn status(&self) -> Option<Status> {
+    pub fn status(&self) -> Option<Status> {
         self.replica().map(RaftReplica::status)
     }
 
     /// Returns true if the process is running.
-    pub(crate) fn is_up(&self) -> bool {
+    pub fn is_up(&self) -> bool {
         self.process.is_some()
     }
 
     /// Returns true if the replica has detected injected corruption in its state.
-    pub(crate) fn has_corrupt_state(&self) -> bool {
+    pub fn has_corrupt_state(&self) -> bool {
         let knows = self.replica().is_some_and(|replica| replica.db().corruption().is_some());
         knows && self.health.is_corrupt && !self.disk.is_down()
     }
 
     /// Fills the disk, or frees it again.
-    pub(crate) fn set_full(&mut self, is_full: bool) {
+    pub fn set_full(&mut self, is_full: bool) {
         self.disk.set_full(is_full);
         self.health.is_full = is_full;
         self.health.was_full |= is_full;
     }
 
     /// Ends the process, if any, and applies a power cut or a kill to the disk.
-    pub(crate) fn crash(&mut self, fault: Fault) {
+    pub fn crash(&mut self, fault: Fault) {
         if self.disk.restart().is_none() {
             match fault {
                 Fault::PowerCut => self.disk.power_cut(),
@@ -287,7 +290,7 @@ impl<S: Scenario> Node<S> {
     /// # Errors
     ///
     /// Returns the replica's error. The process has ended either way.
-    pub(crate) fn close(&mut self) -> Result<()> {
+    pub fn close(&mut self) -> Result<()> {
         let Some(process) = self.process.take() else { return Ok(()) };
         drop(process.apply_thread);
         let closed = process.group.close();
@@ -303,7 +306,7 @@ impl<S: Scenario> Node<S> {
     }
 
     /// Cuts the power and swaps in an empty disk.
-    pub(crate) fn wipe(&mut self) {
+    pub fn wipe(&mut self) {
         self.crash(Fault::PowerCut);
         self.disk = new_disk(self.random.next_u64());
         self.health.is_corrupt = true;
@@ -311,7 +314,7 @@ impl<S: Scenario> Node<S> {
     }
 
     /// Stops the node until its disk is replaced.
-    pub(crate) fn lose(&mut self) {
+    pub fn lose(&mut self) {
         self.forget();
         self.is_lost = true;
     }
