@@ -48,19 +48,17 @@ fn run_node(own: &str, peers: &str, dir: &str) -> Result<()> {
     let db = Db::options().replicated(NodeOptions::new(own, peers)).open(format!("{dir}/{own}"))?;
     let ledger = db.register(open_ledger(&db)?)?;
 
-    let mut balance = 0;
+    let mut total = 0;
     for number in 0..200 {
         let id = format!("{own}/{number}");
-        balance =
-            ledger.execute(&Payment { id, from: "bank".into(), to: own.into(), amount: 5 })?;
-
+        total = ledger.execute(&Payment { id, from: "bank".into(), to: own.into(), amount: 5 })?;
         let leads = db.leadership().next().ok_or("closed")??.is_leader;
         if leads && number >= 50 && db.compare_and_swap("has died", None, Some(b""))? {
             std::process::exit(1); // The store is not closed, as after SIGKILL.
         }
     }
 
-    println!("{balance}");
+    println!("{total}");
     Ok(stdin().read_line(&mut String::new()).map(drop)?)
 }
 
@@ -96,3 +94,6 @@ fn main() -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod ledger_test;

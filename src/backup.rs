@@ -61,9 +61,11 @@ impl Db {
         if let Some(replica) = writer.replica() {
             use strandline_node::backup::archiver;
 
-            let node = replica.node();
+            let host =
+                replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
+            let node = host.node();
             check_default_store(node)?;
-            return archiver(Some(node), replica.group(), node.dir(), REPLICATED, target);
+            return archiver(Some(node), host.group(), node.dir(), REPLICATED, target);
         }
 
         let (disk, dir) = self.store().location();

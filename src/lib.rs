@@ -61,6 +61,7 @@
 //! | take incremental backups | the module `backup`, behind the feature of that name |
 //! | follow writes | [`Db::changes`], [`Keyspace::changes`] |
 //! | test your own code, also against crashes | [`Db::temporary`], [`testing::crash_test`] |
+//! | test it against failovers | `testing::cluster_test`, behind the feature `simulation` |
 //! | use less disk space | the feature `zstd`; it needs a C compiler, and builds without it cannot open the store |
 //! | replicate a store with Raft | `Options::replicated`, behind the feature `replicated` |
 //!

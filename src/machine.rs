@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
 use crate::store::Store;
+#[cfg(feature = "simulation")]
+use crate::store::raft::format::encode_failure;
 use crate::store::write::command::{Command, Context, Effect, Run};
 use crate::store::write::{Action, Write};
 use crate::{AsValue, CommandError, Db, Error, Result, Transaction, VALUE_LEN_MAX};
@@ -216,12 +218,22 @@ fn apply<M: Machine>(
     context: Context,
 ) -> Result<Effect, CommandError> {
     let failed = |error: Error| CommandError::Failed(message(error));
-    let command = decode_command(command)?;
+    let encode = |reply| Ok(<M::Reply as AsValue<M::Reply>>::to_value(&reply)?.into_owned());
+    let decoded = decode_command(command)?;
 
     let mut tx = Transaction::of_command(store, context);
-    let reply =
-        machine.apply(&mut tx, command).map_err(|error| CommandError::Failed(message(error)))?;
-    let reply = <M::Reply as AsValue<M::Reply>>::to_value(&reply).map_err(failed)?.into_owned();
+    let reply = match machine.apply(&mut tx, decoded) {
+        Ok(reply) => encode(reply).map_err(failed),
+        Err(error) => Err(CommandError::Failed(message(error))),
+    };
+
+    #[cfg(feature = "simulation")]
+    if let Some(replica) = store.replica().filter(|_| store.is_in_cluster_test()) {
+        let detail = reply.clone().unwrap_or_else(|error| encode_failure(&error));
+        replica.host().observe_run(command, detail, tx.prove_reads().map_err(failed)?);
+    }
+
+    let reply = reply?;
     check_len("its reply has", reply.len(), REPLY_LEN_MAX)?;
 
     let batch = tx.into_command_batch().map_err(failed)?;

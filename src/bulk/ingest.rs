@@ -358,7 +358,7 @@ fn commit_staged(
     writer.room().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
-        crate::store::raft::room::require(replica, staging.id(), batches)?;
+        crate::store::raft::room::require(replica.real_host()?, staging.id(), batches)?;
     }
 
     let source = IngestSource::Staged(staging.id());
@@ -415,7 +415,7 @@ mod tests {
     fn applying_an_ingestion_extends_the_timeouts_of_other_requests() {
         let dir = tempfile::tempdir().unwrap();
         let db = open_replicated(dir.path());
-        let group = db.store().replica().unwrap().group();
+        let group = db.store().replica().unwrap().host();
         assert_eq!(group.since_busy(), None);
 
         // The replica notices an ingestion only if one of its ticks meets it.

@@ -12,7 +12,7 @@ use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
 use crate::store::write::history::{Footprint, ReadSet};
 use crate::store::write::turns::{Claim, TURN_MIN};
-use crate::store::write::{Write, closure};
+use crate::store::write::{Write, closure, waiting};
 use crate::store::writer::{Appended, Turn, Writer};
 use crate::{Error, Result, StorageError};
 
@@ -104,6 +104,11 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
         outcome => return outcome.map(|_| output).map_err(E::from),
     }
 
+    #[cfg(feature = "simulation")]
+    if store.is_in_cluster_test() {
+        return retry(store, attempts, write, body);
+    }
+
     // Other writers wait for a turn to end, so it must not depend on when a future is polled.
     let permit = store.retry_permit().await;
     let (reply, outcome) = async_channel::bounded(1);
@@ -139,12 +144,12 @@ fn first_attempt<T, E: From<Error>>(
     mut transaction: Transaction,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(T, OpenSnapshot, Arc<Write>, Attempts), E> {
-    let began = Instant::now();
+    let began = waiting::now();
     transaction.open()?;
     let output = closure::run(|| body(&mut transaction))?;
 
     let (open, write) = transaction.into_write(true)?;
-    let turn_length = TURN_MIN.max(2 * began.elapsed());
+    let turn_length = TURN_MIN.max(2 * waiting::since(began));
     let attempts = Attempts { began, turn_length, claim: Claim::default(), strays: 0 };
     Ok((output, open, Arc::new(write), attempts))
 }
@@ -161,7 +166,7 @@ fn retry<T, E: From<Error>>(
     let mut overruns = 0;
     let mut expiries = 0;
     for count in 1..ATTEMPTS_MAX {
-        let is_late = count >= 2 && attempts.began.elapsed() >= ESCALATE_AFTER;
+        let is_late = count >= 2 && waiting::since(attempts.began) >= ESCALATE_AFTER;
         let is_escalated = is_late || count >= ESCALATE_AFTER_ATTEMPTS;
         attempts.learn(&last, is_escalated);
         drop(last);
@@ -171,14 +176,15 @@ fn retry<T, E: From<Error>>(
         let turn = turn.unwrap_or_else(|| writer.turn(is_shared));
         let granted = turn.take(&attempts.claim, attempts.turn_length)?;
 
-        let began = Instant::now();
+        let began = waiting::now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
-        overruns += usize::from(attempts.adapt_turn(began.elapsed(), granted, writer.has_turn()));
+        overruns +=
+            usize::from(attempts.adapt_turn(waiting::since(began), granted, writer.has_turn()));
 
         // The next turn may share this one's fsync. A shared turn stays, because a write of another
         // node can still come first.
         kept = Some(turn).filter(|_| is_shared || matches!(appended, Appended::Conflict(_)));
-        let proposed = Instant::now();
+        let proposed = waiting::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,
             Err(error) => return Err(error.into()),
@@ -194,7 +200,7 @@ fn retry<T, E: From<Error>>(
 
         // Other writers wait for a turn that was kept, so that one goes on at once.
         if kept.is_none() {
-            std::thread::sleep(PAUSE_MAX.min(2 * proposed.elapsed()));
+            waiting::sleep(PAUSE_MAX.min(2 * waiting::since(proposed)));
         }
 
         expiries += usize::from(writer.has_expired(&last));

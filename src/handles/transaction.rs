@@ -109,6 +109,11 @@ struct Workspace {
 }
 
 impl Workspace {
+    fn reads(&self) -> ReadSet {
+        let keys = self.keys_read.iter().map(|(id, key)| (*id, Bounds::of_key(key)));
+        ReadSet::new(keys.chain(self.ranges_read.iter().cloned()))
+    }
+
     fn record_live(&mut self, keyspace: KeyspaceId, row_key: &[u8], deadline: Deadline) {
         if deadline < self.deadline.unwrap_or(Deadline::NEVER)
             && !self.own_deadlines.contains(&(keyspace, deadline, row_key.to_vec()))
@@ -178,6 +183,11 @@ impl Transaction {
     /// a leader's task can thus refuse to act for a deposed leader. Elsewhere this returns `None`.
     pub fn term(&self) -> Option<u64> {
         self.term
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn prove_reads(&self) -> Result<Vec<u8>> {
+        Ok(proof::prove(&lock(&self.workspace).reads(), &self.open()?.snapshot)?)
     }
 
     pub(super) fn open(&self) -> Result<&OpenSnapshot> {
@@ -382,8 +392,7 @@ impl Transaction {
         let mut write = self.batch.into_write();
 
         let workspace = lock(&self.workspace);
-        let keys = workspace.keys_read.iter().map(|(id, key)| (*id, Bounds::of_key(key)));
-        let set = ReadSet::new(keys.chain(workspace.ranges_read.iter().cloned()));
+        let set = workspace.reads();
         let deadline = workspace.deadline.filter(|_| has_writes).unwrap_or(Deadline::NEVER);
         drop(workspace);
 

@@ -7,6 +7,7 @@ use strandline_node::{MemberRole, NodeId};
 
 use crate::store::Store;
 use crate::store::raft::ReplicatedLog;
+use crate::store::raft::host::Host;
 use crate::store::write::waiting::block_on;
 use crate::{Db, Position, Result, Snapshot};
 
@@ -65,8 +66,8 @@ impl Group {
 
     /// Returns the leader, the members and this node's progress.
     pub fn status(&self) -> Result<Status> {
-        let replica = self.replica()?;
-        let status = replica.group().status();
+        let host = self.replica()?.real_host()?;
+        let status = host.group().status();
         let raft = status.cluster.expect("the group is replicated").replica;
         let members = |are_learners: bool| {
             let members = raft.membership.members.iter();
@@ -79,16 +80,16 @@ impl Group {
 
         let peers = raft.peers.iter();
         Ok(Status {
-            id: replica.group().id().0,
-            node: replica.node().id().0,
+            id: host.group().id().0,
+            node: host.node().id().0,
             leader: status.leader.map(|leader| leader.0),
             term: raft.term.0,
             voters: members(false),
             learners: members(true),
             applied: Position(status.applied.0),
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
-            cluster_version: replica.node().map().map(|map| map.formats.active.0),
-            failure: replica.proposer().failure().map(|error| error.to_string()),
+            cluster_version: host.node().map().map(|map| map.formats.active.0),
+            failure: host.failure().map(|error| error.to_string()),
         })
     }
 
@@ -109,12 +110,12 @@ impl Group {
     /// After [`Unknown`](crate::Error::Unknown) the cluster may still finish the work; call again to
     /// keep waiting.
     pub fn remove_node(&self, id: u64) -> Result<()> {
-        Ok(self.replica()?.group().remove_node(NodeId(id), false)?)
+        Ok(self.replica()?.real_host()?.group().remove_node(NodeId(id), false)?)
     }
 
     /// Like [`remove_node`](Self::remove_node), but refuses only to remove the last copy.
     pub fn force_remove_node(&self, id: u64) -> Result<()> {
-        Ok(self.replica()?.group().remove_node(NodeId(id), true)?)
+        Ok(self.replica()?.real_host()?.group().remove_node(NodeId(id), true)?)
     }
 
     /// Ends a rolling upgrade: lets all stores of the cluster use the formats of the release that its
@@ -126,7 +127,8 @@ impl Group {
     /// release than another. After [`Unknown`](crate::Error::Unknown), call again.
     pub fn raise_cluster_version(&self) -> Result<u32> {
         // The node has its own timeouts.
-        let raised = block_on(Duration::MAX, self.replica()?.node().raise_cluster_version());
+        let raised =
+            block_on(Duration::MAX, self.replica()?.real_host()?.node().raise_cluster_version());
         Ok(raised.ok_or(crate::Error::Unknown)??.0)
     }
 
@@ -136,6 +138,6 @@ impl Group {
     ///
     /// On another node, [`Error::Unavailable`](crate::Error::Unavailable) names the leader.
     pub fn transfer_leadership(&self, to: u64) -> Result<()> {
-        Ok(self.replica()?.group().transfer_leadership(NodeId(to))?)
+        Ok(self.replica()?.real_host()?.group().transfer_leadership(NodeId(to))?)
     }
 }

@@ -32,8 +32,6 @@ mod group;
 mod local_data;
 mod node;
 mod options;
-#[doc(hidden)]
-pub mod protocol;
 mod restore;
 
 pub use group::{Group, Status};

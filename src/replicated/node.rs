@@ -14,6 +14,7 @@ use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
 use crate::store::raft::ReplicatedLog;
 use crate::store::raft::applier::RequestApplier;
+use crate::store::raft::host::RealHost;
 use crate::store::raft::proposer::Proposer;
 use crate::store::raft::room::RoomService;
 use crate::store::write::lock;
@@ -159,8 +160,8 @@ impl Node {
         }?;
         let id = group.id();
         let engine = group.db().clone();
-        let proposer = Proposer::new(group, node.dir(), timeout);
-        let replica = ReplicatedLog::start(proposer, shared, node.clone(), owns_node)?;
+        let host = Arc::new(RealHost::new(node.clone(), group, owns_node));
+        let replica = ReplicatedLog::start(Proposer::new(host, timeout), shared)?;
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);

@@ -22,7 +22,6 @@ pub(crate) mod write;
 pub(crate) mod writer;
 
 use std::borrow::Cow;
-use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -37,7 +36,7 @@ use self::fork::NotInherited;
 use self::journal::{Journal, PageCache};
 use self::queue::Queue;
 use self::tail::{Descriptors, Progress, Tail};
-use self::write::{Action, Write, closure, lock};
+use self::write::{Action, Write, closure, lock, waiting};
 use self::writer::{Log, Writer};
 use crate::{Durability, Error, Options, Position, Result, Value};
 
@@ -148,6 +147,12 @@ impl Store {
         }
     }
 
+    /// Such a store does on the caller's thread what others leave to the queue or to a new thread.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn is_in_cluster_test(&self) -> bool {
+        self.replica().is_some_and(|replica| replica.host().real().is_none())
+    }
+
     /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
     pub(crate) fn engine(&self) -> Result<Cow<'_, engine::Db>> {
         Ok(match self.writer()? {
@@ -254,7 +259,7 @@ impl Store {
     /// Returns a number that no other call for this store returns, on any node or after a restart.
     pub(crate) fn new_token(&self) -> u64 {
         if !self.is_simulated {
-            return RandomState::new().hash_one(0);
+            return waiting::random();
         }
 
         // A crash test must write the same bytes in every run. Its clock outlives the store.
@@ -340,6 +345,14 @@ impl Store {
         self.writer()?.machine().check_outside_command()?;
 
         match &self.access {
+            #[cfg(feature = "simulation")]
+            Access::Writing { writer, .. } if self.is_in_cluster_test() => {
+                let appended = writer.append(write)?;
+                if let writer::Appended::Proposed(ticket) = &appended {
+                    ticket.finished().await;
+                }
+                writer.finish(appended)
+            }
             Access::Writing { queue, .. } if !self.is_simulated && !has_turn => {
                 queue.submit(write)?.outcome().await
             }
@@ -406,9 +419,9 @@ impl Drop for Store {
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.replica() {
-        let address = replica.node().local_address();
-        return NotInherited::new(replica.group().id().log_dir(dir), Some(address));
+    if let Some(host) = writer.replica().and_then(|replica| replica.host().real()) {
+        let address = host.node().local_address();
+        return NotInherited::new(host.group().id().log_dir(dir), Some(address));
     }
     NotInherited::new(engine::log_dir(dir), None)
 }

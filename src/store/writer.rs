@@ -59,6 +59,8 @@ use crate::store::write::command::{Command, Context, Effect, MachineSlot, Pendin
 use crate::store::write::history::{Footprint, History, ReadSet, Watch};
 use crate::store::write::room::Room;
 use crate::store::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
+#[cfg(feature = "replicated")]
+use crate::store::write::waiting;
 use crate::store::write::waiting::PeriodicSync;
 use crate::store::write::{Action, Reads, Write, command_of, lock};
 use crate::{Durability, Error, Leadership, Options, Position, Result};
@@ -186,7 +188,7 @@ impl Writer {
     pub(crate) fn is_leader(&self) -> bool {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return replica.group().status().leader == Some(replica.node().id());
+            return replica.host().leadership().is_ok_and(|now| now.is_leader);
         }
         true
     }
@@ -194,7 +196,7 @@ impl Writer {
     pub(crate) fn leadership(&self) -> Result<Leadership> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return replica.leadership();
+            return replica.host().leadership();
         }
         Ok(Leadership { is_leader: self.is_local(), leader: None, term: 0 })
     }
@@ -204,7 +206,7 @@ impl Writer {
     pub(crate) fn listen_to_leadership(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return Box::pin(replica.group().role_change());
+            return replica.host().role_change();
         }
 
         // A reader replaces its writer when it catches up, and then notifies only these listeners.
@@ -218,7 +220,7 @@ impl Writer {
         }
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return replica.group().now_ms();
+            return replica.host().now_ms();
         }
         SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
     }
@@ -730,7 +732,7 @@ impl Writer {
     pub(crate) fn committed(&self) -> Result<Index> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return replica.committed();
+            return replica.host().committed();
         }
         self.engine.check_running()?;
         Ok(self.engine.applied())
@@ -741,7 +743,7 @@ impl Writer {
     pub(crate) fn listen(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
-            return Box::pin(replica.group().progress());
+            return replica.host().progress();
         }
         self.has_listeners.store(true, Ordering::SeqCst);
         Box::pin(self.committed.listen())
@@ -788,9 +790,9 @@ impl Turn<'_> {
     fn announce(&self, claim: &Claim, length: Duration) -> Result<Duration> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.writer.replica().filter(|_| self.is_shared) {
-            let began = std::time::Instant::now();
+            let began = waiting::now();
             replica.announce(self.id, claim, length)?.wait()?;
-            return Ok(began.elapsed());
+            return Ok(waiting::since(began));
         }
         Ok(Duration::ZERO)
     }

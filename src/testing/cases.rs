@@ -15,7 +15,10 @@ use super::TestDisk;
 use super::threads::Scope;
 
 /// The environment variable that names a case, as `FAULT/OPERATION/OUTCOME`.
-const REPLAY: &str = "STRANDLINE_REPLAY";
+pub(super) const REPLAY: &str = "STRANDLINE_REPLAY";
+
+/// A case of a cluster test is this prefix and a seed.
+pub(super) const CLUSTER_CASE: &str = "cluster/";
 
 /// Follows the operation in the name of a run whose failed writes reach the disk.
 const KEPT: &str = "-kept";
@@ -121,7 +124,8 @@ pub fn run<'a>(faults: &[Fault], workload: Call<'a>, check: Call<'a>) -> Result<
     };
 
     // The variable also reaches other tests, and may stay set. It must not make any of them pass.
-    if let Some(case) = std::env::var(REPLAY).ok().filter(|case| !case.is_empty()) {
+    let is_own = |case: &String| !case.is_empty() && !case.starts_with(CLUSTER_CASE);
+    if let Some(case) = std::env::var(REPLAY).ok().filter(is_own) {
         let malformed = || Failure(format!("{REPLAY}={case} is not of the form that it prints"));
         let (run, outcome) = Run::parse(&case).ok_or_else(malformed)?;
         if faults.contains(&run.fault) {
@@ -423,7 +427,11 @@ impl Display for Outcome {
 }
 
 fn report(problem: &str, case: &str) -> Failure {
-    Failure(format!("{problem}\nreplay it with: {REPLAY}={case} {}", command()))
+    Failure(format!("{problem}\n{}", replay_line(case)))
+}
+
+pub(super) fn replay_line(case: &str) -> String {
+    format!("replay it with: {REPLAY}={case} {}", command())
 }
 
 /// Returns a shell command that runs the current test again.

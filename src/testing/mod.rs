@@ -5,6 +5,8 @@
 //! This finds updates that should have been one batch or transaction, and writes that were
 //! acknowledged before they were durable. [`crash_test_with`] injects other [faults](Fault).
 //!
+//! `cluster_test`, behind the feature `simulation`, tests a replicated store through failovers.
+//!
 //! # What runs on the simulated disk
 //!
 //! The code under test needs no change. During the workload and the check, [`Db::open`] and
@@ -18,6 +20,8 @@
 //! or if no call of the check opens a store that exists.
 
 mod cases;
+#[cfg(feature = "simulation")]
+mod cluster;
 mod threads;
 
 use std::cell::RefCell;
@@ -40,6 +44,11 @@ use crate::{Db, Options, Result, read_only};
 pub use cases::Fault;
 #[doc(hidden)]
 pub use cases::{Failure, Stop, run};
+#[cfg(feature = "simulation")]
+pub use cluster::{Client, cluster_test};
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use cluster::{Program, Speculation, simulate};
 pub(crate) use threads::disk_for;
 #[doc(hidden)]
 pub use threads::is_running;
@@ -201,7 +210,9 @@ impl TestDisk {
 
 #[cfg(feature = "replicated")]
 pub(crate) fn replication_refused() -> crate::Error {
-    crate::Error::InvalidArgument("a crash test cannot open a replicated store".into())
+    let reason = "a crash test cannot open a replicated store; use `testing::cluster_test`, which \
+                  needs the feature `simulation`";
+    crate::Error::InvalidArgument(reason.into())
 }
 
 /// Returns the one name of a directory on a simulated disk, which has no working directory and no

@@ -5,6 +5,7 @@
 mod basics;
 mod changes;
 mod cluster;
+mod cluster_test;
 mod commands;
 mod crash_test;
 mod directory;

@@ -14,7 +14,7 @@
 //! | `redis` | the Redis server around a replica, with transactions, scripts and messages |
 //! | [`simulation`] | one group under all kinds of faults, with its clients and checkers |
 //! | [`sharded`] | several groups that move slots, and prefixes that are spread over them |
-//! | [`library`] | transactions in the library's replicated store |
+//! | [`library`] | commands and transactions in the library's replicated store |
 //! | [`forming`] | founding and joining a cluster |
 //! | [`full_log`] | a follower whose log is full |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |

@@ -85,10 +85,17 @@ pub const ALL: &[Profile] = &[
     },
     Profile {
         name: LIBRARY,
-        about: "the library's replicated store runs transactions while its leaders are killed",
+        about: "the library's replicated store runs commands and transactions through failovers",
         others: Off,
-        biases: &[(On, &[Kills]), (Free, SHORT_RUN_FAULTS)],
-        shape: |shape| short_run(shape, 3),
+        biases: &[
+            (On, &[Kills, LostReplies]),
+            (Free, SHORT_RUN_FAULTS),
+            (Free, &[Blackouts, SlowApply]),
+        ],
+        shape: |shape| {
+            short_run(shape, 3);
+            shape.fault_phase = 3_000_000;
+        },
     },
     Profile {
         name: FULL_LOG,

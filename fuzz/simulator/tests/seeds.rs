@@ -68,7 +68,7 @@ fn prefixes_are_spread_and_gathered_without_loss() {
 fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
     let stats = run("library", 1..4);
     assert!(stats.kills > 0 && stats.acknowledged > 0 && stats.refused > 0, "{stats:?}");
-    assert!(stats.retries > 0 && stats.unknown > 0, "{stats:?}");
+    assert!(stats.retries > 0 && stats.unknown > 0 && stats.executed > 0, "{stats:?}");
 }
 
 #[test]

@@ -69,7 +69,7 @@ pub(crate) fn discard(writer: &Writer) -> Result<()> {
     if let Some(replica) = writer.replica() {
         let proposed = &writer.temporaries().proposed;
         let is_settled = replica.proposer().settled() >= proposed.load(Ordering::Relaxed);
-        if is_settled && replica.group().status().leader.is_some() {
+        if is_settled && replica.host().leadership().is_ok_and(|now| now.leader.is_some()) {
             for write in next_writes(writer)? {
                 replica.propose(write, |sequence| proposed.store(sequence, Ordering::Relaxed))?;
             }
@@ -121,7 +121,7 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
 pub(crate) fn own_node(writer: &Writer) -> u64 {
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
-        return replica.node().id().0;
+        return replica.host().id().0;
     }
     0
 }
@@ -131,11 +131,12 @@ pub(crate) fn own_node(writer: &Writer) -> u64 {
 fn has_left(writer: &Writer, node: u64) -> bool {
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
+        let Some(host) = replica.host().real() else { return false };
         let node = strandline_node::NodeId(node);
-        let status = replica.group().status();
+        let status = host.group().status();
         return status.is_leader
             && status.cluster.is_some_and(|own| own.replica.membership.on_node(node).is_none())
-            && replica.node().map().is_some_and(|map| !map.hosts(replica.group().id(), node));
+            && host.node().map().is_some_and(|map| !map.hosts(host.group().id(), node));
     }
     true
 }

@@ -131,7 +131,7 @@ pub(crate) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Bo
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The request has taken effect. The detail is the reply, if it is a command.
     Done = 0,
     /// The proof of a transaction no longer holds, or a renaming is no longer possible.
@@ -180,7 +180,7 @@ pub(crate) fn decode_failure(detail: &[u8]) -> CommandError {
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply {
+pub(crate) struct Reply {
     /// How the request ended.
     pub outcome: Outcome,
     /// The entry that decided the outcome. After a retry, that is the first attempt.

@@ -5,6 +5,7 @@
 pub(crate) mod applier;
 mod executor;
 pub(crate) mod format;
+pub(crate) mod host;
 pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
@@ -16,7 +17,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::{Entry, Index};
+use strandline_engine::Entry;
 use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
@@ -26,44 +27,45 @@ use self::format::{
     Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
     skipped_key,
 };
+use self::host::{Host, RealHost};
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
 use crate::keys::overlay::Layered;
 use crate::store::write::turns::{Claim, PlaceId};
+use crate::store::write::waiting::block_on;
 use crate::store::write::{Action, Write, lock};
-use crate::{Error, Leadership, Position, Result, StorageError};
+use crate::{Error, Position, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.
 pub(crate) struct ReplicatedLog {
     proposer: Arc<Proposer>,
     applier: Arc<ApplierState>,
-    /// `None` once the replica is closed.
+    /// The proposer's thread. It is `None` once the replica is closed, and in a cluster test.
     thread: Mutex<Option<JoinHandle<()>>>,
-    node: node::Node,
-    /// Whether the node was opened for this store alone, and closes with it.
-    owns_node: bool,
 }
 
 impl ReplicatedLog {
-    pub(crate) fn start(
-        proposer: Proposer,
-        applier: Arc<ApplierState>,
-        node: node::Node,
-        owns_node: bool,
-    ) -> Result<Self> {
-        let proposer = Arc::new(proposer);
-        let own = Arc::clone(&proposer);
+    /// The caller must [run](Proposer::run) the proposer.
+    pub(crate) fn new(proposer: Arc<Proposer>, applier: Arc<ApplierState>) -> Self {
+        Self { proposer, applier, thread: Mutex::default() }
+    }
+
+    pub(crate) fn start(proposer: Arc<Proposer>, applier: Arc<ApplierState>) -> Result<Self> {
+        let log = Self::new(Arc::clone(&proposer), applier);
         let thread = std::thread::Builder::new().name("strandline-propose".into());
-        let thread = thread.spawn(move || own.run()).map_err(node::Error::System)?;
-        Ok(Self { proposer, applier, thread: Mutex::new(Some(thread)), node, owns_node })
+        let thread = thread.spawn(move || proposer.run()).map_err(node::Error::System)?;
+        *lock(&log.thread) = Some(thread);
+        Ok(log)
     }
 
-    pub(crate) fn node(&self) -> &node::Node {
-        &self.node
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.proposer.host
     }
 
-    pub(crate) fn group(&self) -> &node::GroupHandle {
-        &self.proposer.group
+    pub(crate) fn real_host(&self) -> Result<&RealHost> {
+        let reason =
+            "a cluster test does not simulate backups, ingestions or a group's administration";
+        self.host().real().ok_or_else(|| Error::InvalidArgument(reason.into()))
     }
 
     pub(crate) fn proposer(&self) -> &Proposer {
@@ -91,25 +93,6 @@ impl ReplicatedLog {
         &self.applier
     }
 
-    pub(crate) fn leadership(&self) -> Result<Leadership> {
-        if let Some(failure) = self.proposer.failure() {
-            return Err(failure);
-        }
-
-        let status = self.group().status();
-        let cluster = status.cluster.expect("the group is replicated");
-        if cluster.has_stopped {
-            return Err(node::Error::from(Refusal::Stopped).into());
-        }
-
-        // A witness leads only until a node with data has caught up, and serves nothing.
-        Ok(Leadership {
-            is_leader: status.is_leader && !self.group().is_witness(),
-            leader: status.leader.map(|leader| leader.0),
-            term: cluster.replica.term.0,
-        })
-    }
-
     /// Returns whether the replicas would apply `write` if they had this state.
     pub(crate) fn is_valid(&self, write: &Write, state: &Layered) -> bool {
         let Some(reads) = &write.reads else { return true };
@@ -134,21 +117,13 @@ impl ReplicatedLog {
 
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     pub(crate) fn catch_up(&self, max_age: Duration) -> Result<()> {
-        self.group().catch_up(max_age).map_err(|error| self.proposer.explain(error))
+        // The host has its own timeout.
+        block_on(Duration::MAX, self.host().catch_up(max_age)).ok_or(Error::Closed)?
     }
 
     /// Waits until this node has every acknowledged write, without blocking.
     pub(crate) async fn catch_up_async(&self) -> Result<()> {
-        let read = self.group().catch_up_async(Duration::ZERO).await;
-        read.map_err(|error| self.proposer.explain(error))
-    }
-
-    /// Returns the index up to which this node's log is committed and applied.
-    pub(crate) fn committed(&self) -> Result<Index> {
-        if self.group().is_witness() {
-            return Err(node::Error::from(Refusal::Witness).into());
-        }
-        self.proposer.failure().map_or_else(|| Ok(self.group().committed_in_log()), Err)
+        self.host().catch_up(Duration::ZERO).await
     }
 
     /// Returns the request in an applied entry that follows `position`, if it had an effect.
@@ -160,7 +135,7 @@ impl ReplicatedLog {
         if !matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST) {
             return Ok(None);
         }
-        let slot = self.group().db().get(INTERNAL, &skipped_key(entry.index))?;
+        let slot = self.host().db().get(INTERNAL, &skipped_key(entry.index))?;
         let skipped =
             slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes);
         if skipped > entry.index.0 {
@@ -177,10 +152,10 @@ impl ReplicatedLog {
         let Some(running) = thread.take() else { return Ok(()) };
         self.proposer.stop();
 
-        let closed = if self.owns_node { self.node.close() } else { self.group().close() };
+        let closed = self.real_host().and_then(RealHost::close);
         // A panic of the thread has been printed, and must not keep the store open.
         let _ = running.join();
-        Ok(closed?)
+        closed
     }
 }
 

@@ -11,22 +11,21 @@
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use event_listener::Event;
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId};
-use strandline_node as node;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 
 use super::format::{Body, Outcome, Reply, decode_failure};
+use super::host::Host;
 use super::session::{Session, Setback};
 use crate::keys::layout::Layout;
-use crate::store::write::waiting::block_on;
+use crate::store::write::waiting::{self, block_on};
 use crate::store::write::{Action, Write, lock};
 use crate::{CommandError, Error, Position, Result};
 
@@ -49,9 +48,7 @@ const SLOW_COMMAND_WAIT: Duration = Duration::from_secs(60);
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Proposer {
-    pub group: node::GroupHandle,
-    /// The directory of the group's files.
-    dir: PathBuf,
+    pub host: Arc<dyn Host>,
     timeout: Duration,
     queue: Arc<Queue>,
     /// The token of the last attempt. Its lock makes attempts reach the group in order.
@@ -64,8 +61,8 @@ pub(crate) struct Proposer {
 struct Queue {
     state: Mutex<State>,
     /// Wakes the proposer's thread.
-    has_work: Condvar,
-    has_finished: Condvar,
+    has_work: Event,
+    has_finished: Event,
 }
 
 struct State {
@@ -89,22 +86,30 @@ struct Job {
     write: Arc<Write>,
     submitted: Instant,
     /// Receives the outcome, and an index that covers this write and all earlier ones.
-    reply: mpsc::SyncSender<(Result<Reply>, Index)>,
+    reply: async_channel::Sender<(Result<Reply>, Index)>,
 }
 
 /// A write that has its place in the order. It may not be proposed until this is waited for or dropped.
 pub(crate) struct Ticket {
     proposer: Arc<Proposer>,
     sequence: u64,
-    outcome: mpsc::Receiver<(Result<Reply>, Index)>,
+    outcome: async_channel::Receiver<(Result<Reply>, Index)>,
     /// Transactions read the write until it has settled.
     write: Arc<Write>,
 }
 
 impl Ticket {
+    /// Completes once the write has an outcome.
+    #[cfg(feature = "simulation")]
+    pub(crate) async fn finished(&self) {
+        self.proposer.finished(self.sequence).await;
+    }
+
     pub(crate) fn wait(self) -> Result<Position> {
         self.proposer.send();
-        let (reply, index) = self.outcome.recv().map_err(|_| Error::Unknown)?;
+        let outcome = block_on(Duration::MAX, self.outcome.recv());
+        let (reply, index) = outcome.and_then(Result::ok).ok_or(Error::Unknown)?;
+        self.proposer.host.observe_outcome(self.sequence, &reply);
         self.proposer.settle(self.sequence, index);
 
         let mut reply = reply?;
@@ -121,29 +126,34 @@ impl Drop for Ticket {
         if self.proposer.settled() < self.sequence {
             let mut state = lock(&self.proposer.queue.state);
             state.last_unawaited = state.last_unawaited.max(self.sequence);
-            self.proposer.queue.has_work.notify_one();
+            self.proposer.queue.has_work.notify(1);
         }
     }
 }
 
 impl Proposer {
-    pub(crate) fn new(group: node::GroupHandle, node_dir: &Path, timeout: Duration) -> Self {
+    pub(crate) fn new(host: Arc<dyn Host>, timeout: Duration) -> Arc<Self> {
         let state = State {
             jobs: VecDeque::new(),
             finished: Vec::new(),
-            session: Session::new(RandomState::new().hash_one(0) as u32),
+            session: Session::new(waiting::random() as u32),
             last_sequence: 0,
             last_unawaited: 0,
             last_index: Index(0),
-            last_reply: Instant::now(),
+            last_reply: waiting::now(),
             singles: 0,
             is_stopped: false,
         };
         let queue =
-            Queue { state: state.into(), has_work: Condvar::new(), has_finished: Condvar::new() };
+            Queue { state: state.into(), has_work: Event::new(), has_finished: Event::new() };
 
-        let dir = group.id().dir(node_dir);
-        Self { group, dir, timeout, queue: queue.into(), last_token: 0.into(), settled: 0.into() }
+        Arc::new(Self {
+            host,
+            timeout,
+            queue: queue.into(),
+            last_token: 0.into(),
+            settled: 0.into(),
+        })
     }
 
     /// Queues a write, and calls `then` with its sequence number before any other is queued.
@@ -160,15 +170,15 @@ impl Proposer {
         let sequence = state.last_sequence;
         then(sequence);
 
-        let (reply, outcome) = mpsc::sync_channel(1);
-        state.jobs.push_back(Job { write: Arc::clone(&write), submitted: Instant::now(), reply });
+        let (reply, outcome) = async_channel::bounded(1);
+        state.jobs.push_back(Job { write: Arc::clone(&write), submitted: waiting::now(), reply });
         Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, write })
     }
 
     /// Proposes the queued writes for which the session has room.
     pub(crate) fn send(&self) {
         while self.submit_attempt() {
-            self.group.flush();
+            self.host.flush();
         }
     }
 
@@ -182,6 +192,7 @@ impl Proposer {
         }
 
         *token += 1;
+        let first = state.last_finished() + 1 + positions.start as u64;
         let (mut entries, writes) = match state.session.begin_opening(*token) {
             Some(entry) => (vec![entry], Vec::new()),
             None => (
@@ -193,11 +204,10 @@ impl Proposer {
         // The group's threads need the state, so it is not locked while large writes are copied.
         drop(state);
         entries.iter_mut().zip(writes).for_each(|(entry, write)| encode_into(entry, &write));
-        let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
 
         let tag = Tag { sequence: *token, ..Tag::default() };
         let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.queue.clone() };
-        let _needs_driving = self.group.submit(&entries, waiter);
+        self.host.submit(first, entries, waiter);
         true
     }
 
@@ -206,12 +216,25 @@ impl Proposer {
     }
 
     pub(crate) fn wait_until_settled(&self, sequence: u64) {
+        if let Some(index) = block_on(Duration::MAX, self.finished(sequence)) {
+            self.settle(sequence, index);
+        }
+    }
+
+    /// Waits until the writes up to `sequence` have outcomes, and returns an index that covers them.
+    async fn finished(&self, sequence: u64) -> Index {
         // The owner of that write may not have begun to wait for it.
         self.send();
-        let is_pending = |state: &mut State| state.last_finished() < sequence;
-        let state = self.queue.has_finished.wait_while(lock(&self.queue.state), is_pending);
-        let index = state.unwrap_or_else(PoisonError::into_inner).last_index;
-        self.settle(sequence, index);
+        loop {
+            let has_finished = {
+                let state = lock(&self.queue.state);
+                if state.last_finished() >= sequence {
+                    return state.last_index;
+                }
+                self.queue.has_finished.listen()
+            };
+            has_finished.await;
+        }
     }
 
     /// Settles the finished writes up to `sequence`, whose entries end at `index`.
@@ -224,8 +247,8 @@ impl Proposer {
         // caller find its write in the change feed, and the next transaction in its snapshot.
         block_on(APPLY_WAIT, async {
             loop {
-                let progress = self.group.progress();
-                if self.group.db().applied() >= index || self.failure().is_some() {
+                let progress = self.host.progress();
+                if self.host.db().applied() >= index || self.host.failure().is_some() {
                     return;
                 }
                 progress.await;
@@ -240,7 +263,7 @@ impl Proposer {
             Outcome::Conflict => Error::Conflict,
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
-                let name = id.and_then(|id| self.group.db().keyspace_name(id));
+                let name = id.and_then(|id| self.host.db().keyspace_name(id));
                 Error::KeyspaceDropped {
                     name: Layout::decode(&name.unwrap_or_default()).name().into(),
                 }
@@ -255,7 +278,7 @@ impl Proposer {
     /// Makes the thread end once the queue is empty.
     pub(crate) fn stop(&self) {
         lock(&self.queue.state).is_stopped = true;
-        self.queue.has_work.notify_one();
+        self.queue.has_work.notify(1);
     }
 
     /// The body of the thread.
@@ -280,7 +303,7 @@ impl Proposer {
                 self.recover(setback);
             } else if self.is_late(&state) {
                 drop(state);
-                let error = self.explain(self.group.explain(Refusal::NoQuorum));
+                let error = self.host.explain(Refusal::NoQuorum);
                 state = lock(&self.queue.state);
                 if self.is_late(&state) {
                     self.give_up(state, &error);
@@ -288,7 +311,9 @@ impl Proposer {
             } else if state.next_attempt().is_empty() {
                 // A new write need not wake this thread, because its deadline is later than this.
                 let left = self.timeout.saturating_sub(self.waited(&state)).max(RETRY_PAUSE);
-                drop(self.queue.has_work.wait_timeout(state, left));
+                let has_work = self.queue.has_work.listen();
+                drop(state);
+                block_on(left, has_work);
             }
         }
     }
@@ -309,7 +334,7 @@ impl Proposer {
         if waited >= self.timeout + SLOW_COMMAND_WAIT && state.jobs.iter().any(is_command) {
             return waited;
         }
-        self.group.since_busy().map_or(waited, |since_busy| waited.min(since_busy))
+        self.host.since_busy().map_or(waited, |since_busy| waited.min(since_busy))
     }
 
     /// Prepares the next attempt after a setback, or fails the writes that cannot succeed in time.
@@ -320,12 +345,12 @@ impl Proposer {
         };
 
         // A stopped or removed replica will never learn of a leader.
-        let has_stopped = self.group.status().cluster.is_some_and(|cluster| cluster.has_stopped);
+        let has_stopped = self.host.has_stopped();
         let refusal = if has_stopped { Refusal::Stopped } else { refusal };
         let waited = lock(&self.queue.state).waited();
         let lacks_machine = setback == Setback::NoMachine && !has_stopped;
         let is_lasting = match refusal {
-            _ if self.group.is_removed() => true,
+            _ if self.host.is_removed() => true,
             // A leader that has just started registers its machine soon. The writes behind the
             // command keep the other half of their time.
             _ if lacks_machine => waited >= self.timeout / 2,
@@ -333,13 +358,13 @@ impl Proposer {
             _ => !refusal.is_transient(),
         };
         if !is_lasting && matches!(setback, Setback::Failed(_) | Setback::NoMachine) {
-            std::thread::sleep(RETRY_PAUSE);
+            waiting::sleep(RETRY_PAUSE);
         }
 
         let error = if lacks_machine {
-            self.failure().unwrap_or(CommandError::NoMachine.into())
+            self.host.failure().unwrap_or(CommandError::NoMachine.into())
         } else {
-            self.explain(self.group.explain(refusal))
+            self.host.explain(refusal)
         };
 
         let mut state = lock(&self.queue.state);
@@ -367,25 +392,6 @@ impl Proposer {
             state.finish_first(Err(error.clone()));
         }
     }
-
-    /// Returns the reason why this replica serves no more requests, if there is one.
-    pub(crate) fn failure(&self) -> Option<Error> {
-        if let Some(cause) = self.group.fenced() {
-            return Some(node::Error::Fenced(cause.to_owned()).into());
-        }
-        if self.group.is_closed() {
-            return Some(Error::Closed);
-        }
-        if self.group.is_removed() {
-            return Some(Error::Removed { dir: self.dir.clone() });
-        }
-        let stopped = |reason: &str| engine::Error::Stopped { reason: reason.into() }.into();
-        self.group.failure().map(stopped)
-    }
-
-    pub(crate) fn explain(&self, error: node::Error) -> Error {
-        self.failure().unwrap_or_else(|| error.into())
-    }
 }
 
 impl State {
@@ -405,7 +411,7 @@ impl State {
     /// Returns for how long the first job has waited without any reply from the group.
     fn waited(&self) -> Duration {
         let since = self.jobs.front().map(|job| job.submitted.max(self.last_reply));
-        since.map_or(Duration::ZERO, |since| since.elapsed())
+        since.map_or(Duration::ZERO, waiting::since)
     }
 
     /// Returns the sequence number up to which every write has an outcome.
@@ -418,7 +424,7 @@ impl State {
         self.singles = self.singles.saturating_sub(1);
         if let Ok(reply) = &outcome {
             self.last_index = self.last_index.max(reply.index);
-            self.last_reply = Instant::now();
+            self.last_reply = waiting::now();
         }
         self.finished.push((job, outcome));
     }
@@ -427,7 +433,7 @@ impl State {
 impl Queue {
     /// Wakes the writers. The state must not be locked, because they need it next.
     fn deliver(&self, finished: Vec<(Job, Result<Reply>)>, last_index: Index) {
-        self.has_finished.notify_all();
+        self.has_finished.notify(usize::MAX);
         for (job, outcome) in finished {
             // Nobody waits for the end of a turn.
             let _ = job.reply.try_send((outcome, last_index));
@@ -460,7 +466,7 @@ impl CompletionSink for Queue {
     }
 
     fn wake(&self) {
-        self.has_work.notify_one();
+        self.has_work.notify(1);
     }
 }
 

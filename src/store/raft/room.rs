@@ -10,8 +10,8 @@ use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId};
 use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
-use super::ReplicatedLog;
 use super::format::Input;
+use super::host::RealHost;
 use crate::store::write::lock;
 use crate::store::write::room::{Offer, Room, Staged};
 use crate::store::write::waiting::block_on;
@@ -47,17 +47,17 @@ impl RoomService {
 }
 
 /// Fails with [`Error::DiskFull`] if another replica has no room for the ingestion.
-pub(crate) fn require(replica: &ReplicatedLog, staging: KeyspaceId, staged: &Staged) -> Result<()> {
-    let request = encode_claim(replica.group().id(), staging, staged.tables_len());
-    let status = replica.group().status().cluster.expect("the group is replicated").replica;
+pub(crate) fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<()> {
+    let request = encode_claim(host.group().id(), staging, staged.tables_len());
+    let status = host.group().status().cluster.expect("the group is replicated").replica;
     for member in status.membership.members.iter() {
         let node = NodeId::hosting(member.id);
-        if node == replica.node().id() || member.role == MemberRole::Witness {
+        if node == host.node().id() || member.role == MemberRole::Witness {
             continue;
         }
 
         // The request has its own timeout.
-        let response = replica.node().request(node, service::INGESTION, request.clone());
+        let response = host.node().request(node, service::INGESTION, request.clone());
         let Some(Ok(response)) = block_on(Duration::MAX, response) else { continue };
         let len = staged.shortage(decode_offer(&response)?);
         if len > 0 {

@@ -11,7 +11,7 @@
 //! If requests are given up, their proposals may still be on their way. The session then skips a
 //! whole window of numbers, so that the first later request to be executed makes the old ones expire.
 //!
-//! This module does no I/O. The [proposer](super::proposer) and the simulator drive it. They keep the
+//! This module does no I/O. The [proposer](super::proposer) drives it, and keeps the
 //! unfinished requests, whose *positions* count from 0.
 
 use std::collections::VecDeque;
@@ -30,7 +30,7 @@ const OVERLAP_MAX: usize = 4;
 
 /// The numbering of one process's requests.
 #[derive(Debug)]
-pub struct Session {
+pub(crate) struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
     owner: u32,
@@ -53,7 +53,7 @@ struct Attempt {
 
 /// The reason why requests have to be proposed again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Setback {
+pub(crate) enum Setback {
     /// An attempt has failed.
     Failed(Failure),
     /// A request has reached the log before the one that it follows, or was postponed.
@@ -67,12 +67,12 @@ pub enum Setback {
 
 impl Session {
     /// Creates a session that is not open yet. `owner` must be random.
-    pub fn new(owner: u32) -> Self {
+    pub(crate) fn new(owner: u32) -> Self {
         Self { next: None, owner, attempts: VecDeque::new(), sent: 0, uncertain: 0, setback: None }
     }
 
     /// Returns the positions that the next attempt may cover, from their start.
-    pub fn room(&self) -> Range<usize> {
+    pub(crate) fn room(&self) -> Range<usize> {
         let is_opening = self.next.is_none() && !self.attempts.is_empty();
         if is_opening || self.setback.is_some() || self.sent >= OVERLAP_MAX {
             return 0..0;
@@ -85,7 +85,7 @@ impl Session {
 
     /// Starts an attempt with the entry that opens the session, unless that is open. `token` must be
     /// new, and is the sequence number in the tag of the proposal.
-    pub fn begin_opening(&mut self, token: u64) -> Option<Vec<u8>> {
+    pub(crate) fn begin_opening(&mut self, token: u64) -> Option<Vec<u8>> {
         if self.next.is_some() {
             return None;
         }
@@ -96,7 +96,7 @@ impl Session {
 
     /// Starts an attempt with the first `count` requests of the [room](Self::room). Returns the start
     /// of each entry, to which the caller appends the request's body.
-    pub fn begin_attempt(&mut self, token: u64, count: usize) -> Vec<Vec<u8>> {
+    pub(crate) fn begin_attempt(&mut self, token: u64, count: usize) -> Vec<Vec<u8>> {
         assert!((1..=self.room().len()).contains(&count), "the attempt has room");
         let next = self.next.expect("the session is open");
         let positions = self.sent..self.sent + count;
@@ -113,7 +113,7 @@ impl Session {
 
     /// Takes the outcome of an attempt, unless that has ended before. Returns the final replies to
     /// the first requests, which the caller removes.
-    pub fn finish_attempt(&mut self, done: Completion) -> Vec<Reply> {
+    pub(crate) fn finish_attempt(&mut self, done: Completion) -> Vec<Reply> {
         let token = done.tag.sequence;
         if let Some(attempt) = self.attempts.iter_mut().find(|attempt| attempt.token == token) {
             attempt.done.get_or_insert(done);
@@ -171,18 +171,18 @@ impl Session {
 
     /// Returns the setback, once no attempt is in flight. The caller must then
     /// [resume](Self::resume) or [give up](Self::give_up).
-    pub fn setback(&self) -> Option<&Setback> {
+    pub(crate) fn setback(&self) -> Option<&Setback> {
         self.setback.as_ref().filter(|_| self.attempts.is_empty())
     }
 
     /// Returns how many of the first requests may have been executed by attempts that have ended.
-    pub fn uncertain(&self) -> usize {
+    pub(crate) fn uncertain(&self) -> usize {
         self.uncertain
     }
 
     /// Makes the next attempt start with the first unfinished request. If no request is uncertain,
     /// the caller may remove any of them before that.
-    pub fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         assert!(self.attempts.is_empty(), "no attempt can still use the numbers");
         if self.setback.take() == Some(Setback::Forgotten) {
             assert_eq!(
@@ -200,7 +200,7 @@ impl Session {
 
     /// Abandons all attempts. Returns how many of the first requests may take effect, which the
     /// caller must remove. The others have had no effect, and can be removed or proposed again.
-    pub fn give_up(&mut self) -> usize {
+    pub(crate) fn give_up(&mut self) -> usize {
         let in_flight = if self.attempts.is_empty() { 0 } else { self.sent };
         let unknown = std::mem::take(&mut self.uncertain).max(in_flight);
         if unknown > 0 {

@@ -11,14 +11,13 @@
 //! it may be on a node that has died. A turn therefore ends by itself, and safety must never depend
 //! on it.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use super::history::{Footprint, ReadSet};
-use super::lock;
+use super::{lock, waiting};
 
 /// The shortest time limit of a turn. It is far more than a short transaction or a write needs.
 pub(crate) const TURN_MIN: Duration = Duration::from_millis(100);
@@ -86,7 +85,7 @@ impl Place {
 
 impl Turns {
     pub(crate) fn new() -> Self {
-        let origin = RandomState::new().hash_one(0);
+        let origin = waiting::random();
         Self { origin, last_ticket: 0.into(), line: Mutex::default(), len: 0.into() }
     }
 
@@ -105,11 +104,11 @@ impl Turns {
         while line.iter().any(is_waiting) {
             // Nobody is woken when a turn runs out. One that begins later lasts at least `TURN_MIN`.
             let ends = line.iter().filter_map(|place| place.until);
-            let left = ends.map(|end| end.saturating_duration_since(Instant::now()));
+            let left = ends.map(|end| end.saturating_duration_since(waiting::now()));
             let pause = left.fold(TURN_MIN, Duration::min);
 
             drop(line);
-            std::thread::park_timeout(pause);
+            waiting::park_timeout(pause);
             line = self.update(|_| ());
         }
     }
@@ -172,7 +171,7 @@ impl Turns {
     /// Ends the turns that have run out, changes the line, and begins the turns that are due.
     fn update(&self, change: impl FnOnce(&mut Vec<Place>)) -> MutexGuard<'_, Vec<Place>> {
         let mut line = lock(&self.line);
-        let now = Instant::now();
+        let now = waiting::now();
         while let Some(late) = line.iter().find(|place| place.until.is_some_and(|end| end <= now)) {
             // Another node has probably died. Its other places would run out one after another.
             let late = late.id;

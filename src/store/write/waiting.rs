@@ -1,6 +1,8 @@
-//! The periodic sync, and waiting for a future without a runtime.
+//! The periodic sync, and the waits, the clock and the random numbers of the write path. In a cluster
+//! test, those come from the simulation.
 
-use std::pin::pin;
+use std::hash::{BuildHasher, RandomState};
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
@@ -9,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use event_listener::Event;
 use strandline_disk::pool::{Job, Lane, Next};
+#[cfg(feature = "simulation")]
+use strandline_simulation::scheduler::Scheduler;
 use strandline_wal::Wal;
 
 use crate::Result;
@@ -63,6 +67,40 @@ impl PeriodicSync {
     }
 }
 
+pub(crate) fn now() -> Instant {
+    #[cfg(feature = "simulation")]
+    if let Some(scheduler) = Scheduler::current() {
+        return scheduler.now();
+    }
+    Instant::now()
+}
+
+pub(crate) fn since(earlier: Instant) -> Duration {
+    now().saturating_duration_since(earlier)
+}
+
+pub(crate) fn random() -> u64 {
+    #[cfg(feature = "simulation")]
+    if let Some(scheduler) = Scheduler::current() {
+        return scheduler.random(u64::MAX);
+    }
+    RandomState::new().hash_one(0)
+}
+
+pub(crate) fn sleep(duration: Duration) {
+    block_on(duration, std::future::pending::<()>());
+}
+
+/// Like [`std::thread::park_timeout`], and so it may return early.
+pub(crate) fn park_timeout(timeout: Duration) {
+    // A simulated thread does not notice that it is unparked.
+    #[cfg(feature = "simulation")]
+    if Scheduler::current().is_some() {
+        return sleep(Duration::from_millis(2));
+    }
+    std::thread::park_timeout(timeout);
+}
+
 /// Runs `future` on this thread until it finishes or `timeout` passes.
 pub(crate) fn block_on<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     struct Unpark(Thread);
@@ -73,7 +111,12 @@ pub(crate) fn block_on<T>(timeout: Duration, future: impl Future<Output = T>) ->
         }
     }
 
-    let mut future = pin!(future);
+    let mut future: Pin<&mut dyn Future<Output = T>> = pin!(future);
+    #[cfg(feature = "simulation")]
+    if let Some(scheduler) = Scheduler::current() {
+        return scheduler.block_on(timeout, future);
+    }
+
     let began = Instant::now();
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     loop {

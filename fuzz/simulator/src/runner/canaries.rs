@@ -281,6 +281,15 @@ pub const CANARIES: &[Canary] = &[
     canary(224, "a stopping leader does not wait for a successor")
         .within(50, "planned")
         .by(&[Handover]),
+    canary(227, "a command runs before a request with an unknown effect is applied")
+        .within(200, "library")
+        .by(&[Transactions]),
+    canary(228, "a command sees the writes of a repeated request")
+        .within(400, "library")
+        .by(&[Transactions]),
+    canary(229, "a command sees the writes of a transaction that will be refused")
+        .within(100, "library")
+        .by(&[Transactions]),
     canary(230, "a follower with a full log keeps its stalled entries")
         .within(20, "full-log")
         .by(&[Liveness]),
@@ -310,9 +319,15 @@ pub const CANARIES: &[Canary] = &[
     canary(240, "any answer confirms a caller").within(20, "forming").by(&[Fencing]),
     canary(241, "a copied list fences a node").within(20, "forming").by(&[Fencing]),
     canary(242, "a stranger fences a cluster").within(20, "forming").by(&[Fencing]),
+    canary(243, "a command does not see the uncommitted writes before it")
+        .within(100, "library")
+        .by(&[Transactions]),
     canary(244, "a replica does not notice that its log has become shorter")
         .within(50, "lost-writes")
         .by(&[Agreement, Durability, Linearizability]),
+    canary(254, "the first command of a term runs before the earlier writes are applied")
+        .within(200, "library")
+        .by(&[Transactions]),
 ];
 
 /// The result of searching for one canary.

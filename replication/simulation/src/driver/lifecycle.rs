@@ -180,6 +180,9 @@ impl<S: Scenario> World<S> {
     /// Crashes the processes of a host and schedules their restart.
     pub fn crash(&mut self, host: ReplicaId, fault: Fault) {
         self.trace(|| format!("{host} crashes: {fault:?}"));
+        let verb = if matches!(fault, Fault::PowerCut) { "loses power" } else { "is killed" };
+        S::struck(self, format_args!("node {host} {verb}"));
+
         match fault {
             Fault::PowerCut => self.stats.power_cuts += 1,
             _ => self.stats.kills += 1,
@@ -206,7 +209,11 @@ impl<S: Scenario> World<S> {
             let hosts: Vec<_> = (1..=self.swarm.shape.replicas).map(ReplicaId).collect();
             let cut = self.network.cut(shape, &hosts, Some(host));
             self.trace(|| format!("a partition begins at {host}: {shape:?}"));
-            self.queue.after(self.random.below(500 * MILLISECOND), DriverEvent::Heal(cut));
+
+            let duration = self.random.below(500 * MILLISECOND);
+            self.queue.after(duration, DriverEvent::Heal(cut));
+            let ms = duration / MILLISECOND;
+            S::struck(self, format_args!("the network is partitioned at node {host} for {ms} ms"));
         } else if kills {
             self.queue.after(self.random.below(3 * MILLISECOND), DriverEvent::Crash(host));
         }

@@ -26,7 +26,7 @@ mod replicas;
 mod threads;
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use strandline_disk::Disk;
@@ -87,7 +87,7 @@ pub type Launch<P> = strandline_replication::Result<Option<(Box<dyn Application>
 
 /// One kind of simulation. The methods with a default tell it what a replica does.
 pub trait Scenario: Sized {
-    /// What the scenario schedules for itself.
+    /// The events that the scenario schedules for itself.
     type Event;
     /// How it names a replica.
     type Address: Address;
@@ -119,6 +119,9 @@ pub trait Scenario: Sized {
     fn started(_: &mut World<Self>, _: Self::Address) -> CheckResult {
         Ok(())
     }
+
+    /// A host has crashed, or a partition that [`World::strike_at`] has chosen begins.
+    fn struck(_: &mut World<Self>, _description: fmt::Arguments<'_>) {}
 
     /// The replica has handled a tick.
     fn ticked(_: &mut World<Self>, _: Self::Address) -> CheckResult {
@@ -270,14 +273,19 @@ pub fn run<S: Scenario>(state: S, swarm: &Swarm, is_traced: bool) -> RunResult {
 }
 
 impl<S: Scenario> World<S> {
+    /// Handles the next event.
+    pub fn run_event(&mut self) -> CheckResult {
+        let event = self.queue.take_next().expect("a node runs, or a start or a fault is due");
+        self.stats.events += 1;
+        ensure!(self.stats.events <= EVENTS_MAX, Liveness, "the run takes too many events");
+        self.hash = self.hash.word(self.queue.now().0);
+        self.dispatch(event)
+    }
+
     /// Handles events for as long as the condition holds.
     pub fn run_while(&mut self, condition: impl Fn(&Self) -> bool) -> CheckResult {
         while condition(self) {
-            let event = self.queue.take_next().expect("a node runs, or a start or a fault is due");
-            self.stats.events += 1;
-            ensure!(self.stats.events <= EVENTS_MAX, Liveness, "the run takes too many events");
-            self.hash = self.hash.word(self.queue.now().0);
-            self.dispatch(event)?;
+            self.run_event()?;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ impl Promise {
             _ => (None, &[][..]),
         };
         let own = relayed.iter().filter(|ack| ack.hops == 1).map(|ack| &ack.envelope);
-        direct.into_iter().chain(own).filter_map(|it| Some((it.from, Promise::of(it)?)))
+        direct.into_iter().chain(own).filter_map(|sent| Some((sent.from, Promise::of(sent)?)))
     }
 
     /// Returns the promise that a message makes, if any.
@@ -131,6 +131,7 @@ impl Promises {
             promised.lifetime = lifetime;
             promised.had = promised.has;
         }
+
         let reason = match promise {
             Promise::HasEntries(term) | Promise::ConfirmsLeader(term) | Promise::Votes(term, _)
                 if term < promised.had =>

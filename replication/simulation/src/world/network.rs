@@ -225,6 +225,7 @@ impl Network {
         if replicas.len() < 2 {
             return 0;
         }
+
         let mut order = replicas.to_vec();
         for at in (1..order.len()).rev() {
             order.swap(at, self.random.index(at + 1));
@@ -234,6 +235,7 @@ impl Network {
         {
             order.swap(0, at);
         }
+
         match cut {
             Partition::Split => {
                 let (left, right) = order.split_at(1 + self.random.index(order.len() - 1));
@@ -242,9 +244,8 @@ impl Network {
             Partition::Pair => self.cut_between(&order[..1], &order[1..2]),
             Partition::OneWay => {
                 let outward = self.random.chance(500);
-                let link = |other: &ReplicaId| match outward {
-                    true => (order[0], *other),
-                    false => (*other, order[0]),
+                let link = |other: &ReplicaId| {
+                    if outward { (order[0], *other) } else { (*other, order[0]) }
                 };
                 self.cut_links(order[1..].iter().map(link).collect())
             }

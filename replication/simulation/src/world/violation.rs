@@ -49,6 +49,8 @@ pub enum Checker {
     Split,
     /// Only a node that is wrong is fenced.
     Fencing,
+    /// The check of the program under test passes.
+    Invariant,
     /// No assertion in the code under test fails.
     Panic,
     /// The same seed produces the same run.

@@ -1,0 +1,263 @@
+//! Runs code that blocks or awaits in virtual time.
+//!
+//! A simulated [`Thread`] is a real one that runs only while the event loop waits for it, until it
+//! blocks in [`Scheduler::block_on`]. One thread runs at a time, in an order that the event loop
+//! chooses, so a run is repeatable. A thread must not block while it holds a lock that another needs.
+
+use std::any::Any;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::panic::resume_unwind;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use strandline_disk::simulated::Random;
+use strandline_disk::sync::lock;
+
+use crate::world::time::Time;
+
+/// A thread that runs for this long in real time waits for something outside the simulation.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+thread_local! {
+    static CURRENT: RefCell<Option<Scheduler>> = const { RefCell::new(None) };
+    static LINK: OnceCell<Link> = const { OnceCell::new() };
+}
+
+/// The clock, the timers and the random numbers of one run.
+#[derive(Clone)]
+pub struct Scheduler(Arc<Mutex<State>>);
+
+struct State {
+    /// The instant that stands for the start of the run.
+    began: Instant,
+    now: Time,
+    timers: BTreeMap<(Time, u64), Waker>,
+    last_timer: u64,
+    random: Random,
+}
+
+/// Keeps a scheduler [current](Scheduler::current) on this thread until it is dropped.
+pub struct Entered(Option<Scheduler>);
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        CURRENT.set(self.0.take());
+    }
+}
+
+/// Cancels a timer when it is dropped.
+struct Timer<'a>(&'a Scheduler, (Time, u64));
+
+impl Drop for Timer<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.0).timers.remove(&self.1);
+    }
+}
+
+impl Scheduler {
+    /// Starts at time 0.
+    pub fn new(random: Random) -> Self {
+        let timers = BTreeMap::new();
+        let state = State { began: Instant::now(), now: Time(0), timers, last_timer: 0, random };
+        Self(Arc::new(state.into()))
+    }
+
+    /// Returns the scheduler of a simulated thread, or of an event loop that has entered it.
+    pub fn current() -> Option<Self> {
+        CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+    }
+
+    /// Makes this the current scheduler.
+    pub fn enter(&self) -> Entered {
+        Entered(CURRENT.replace(Some(self.clone())))
+    }
+
+    /// Returns the virtual time.
+    pub fn time(&self) -> Time {
+        lock(&self.0).now
+    }
+
+    /// Returns the virtual time as an instant. Only the differences between them are repeatable.
+    pub fn now(&self) -> Instant {
+        let state = lock(&self.0);
+        state.began + Duration::from_micros(state.now.0)
+    }
+
+    /// Returns a number in `0..bound`, which must not be empty.
+    pub fn random(&self, bound: u64) -> u64 {
+        lock(&self.0).random.below(bound)
+    }
+
+    /// Returns the time at which the next timer is due.
+    pub fn next_timer(&self) -> Option<Time> {
+        lock(&self.0).timers.first_key_value().map(|((due, _), _)| *due)
+    }
+
+    /// Sets the time, and wakes those who have waited for it.
+    pub fn advance(&self, now: Time) {
+        let mut state = lock(&self.0);
+        state.now = now;
+        while let Some(timer) = state.timers.first_entry().filter(|timer| timer.key().0 <= now) {
+            timer.remove().wake();
+        }
+    }
+
+    /// Runs `future` until it finishes or `limit` has passed.
+    pub async fn timeout<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+        let limit = u64::try_from(limit.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX);
+        let due = Time(self.time().0.saturating_add(limit));
+        let timer = {
+            let mut state = lock(&self.0);
+            state.last_timer += 1;
+            Timer(self, (due, state.last_timer))
+        };
+
+        let mut future = pin!(future);
+        poll_fn(|context| match future.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending if self.time() >= due => Poll::Ready(None),
+            Poll::Pending => {
+                lock(&self.0).timers.insert(timer.1, context.waker().clone());
+                Poll::Pending
+            }
+        })
+        .await
+    }
+
+    /// Waits until `duration` has passed.
+    pub async fn sleep(&self, duration: Duration) {
+        self.timeout(duration, std::future::pending::<()>()).await;
+    }
+
+    /// Blocks this simulated thread until `future` finishes or `limit` has passed. Calls can nest.
+    ///
+    /// # Panics
+    ///
+    /// On any other thread. The call also unwinds, silently, if the [`Thread`] is dropped.
+    pub fn block_on<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+        LINK.with(|link| {
+            let link = link.get().expect("the event loop of a simulation cannot wait");
+
+            // Each call has its own flag, so that an inner one cannot use up the wake of an outer.
+            let woken = Arc::new(Woken(AtomicBool::new(false)));
+            let waker = Waker::from(Arc::clone(&woken));
+            let mut context = Context::from_waker(&waker);
+            let mut future = pin!(self.timeout(limit, future));
+            loop {
+                if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
+                    return output;
+                }
+
+                let is_killed =
+                    link.blocked.send(Arc::clone(&woken)).is_err() || link.resume.recv().is_err();
+                if is_killed && std::thread::panicking() {
+                    return None;
+                } else if is_killed {
+                    resume_unwind(Box::new("the simulated process has ended"));
+                }
+            }
+        })
+    }
+
+    /// Creates a thread, which begins in its first [`run`](Thread::run).
+    pub fn spawn(&self, body: impl FnOnce() + Send + 'static) -> Thread {
+        let (resume, resumed) = sync_channel(1);
+        let (block, blocked) = sync_channel(1);
+        let scheduler = self.clone();
+        let handle = std::thread::spawn(move || {
+            let _entered = scheduler.enter();
+            let wait = |link: &OnceCell<Link>| {
+                link.get_or_init(|| Link { resume: resumed, blocked: block }).resume.recv()
+            };
+            if LINK.with(wait).is_ok() {
+                body();
+            }
+        });
+
+        let woken = Arc::new(Woken(AtomicBool::new(true)));
+        Thread { running: Some((resume, handle)), blocked, woken }
+    }
+}
+
+/// A simulated thread's connection to the event loop. It closes when the thread ends.
+struct Link {
+    resume: Receiver<()>,
+    blocked: SyncSender<Arc<Woken>>,
+}
+
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A simulated thread. Dropping this kills it.
+pub struct Thread {
+    running: Option<(SyncSender<()>, JoinHandle<()>)>,
+    blocked: Receiver<Arc<Woken>>,
+    woken: Arc<Woken>,
+}
+
+impl Thread {
+    /// Returns whether the thread can continue.
+    pub fn is_woken(&self) -> bool {
+        self.running.is_some() && self.woken.0.load(Ordering::Relaxed)
+    }
+
+    /// Lets a woken thread run until it blocks or ends.
+    ///
+    /// # Errors
+    ///
+    /// The payload of its panic, or a message if it is stuck.
+    pub fn run(&mut self) -> Result<(), Box<dyn Any + Send>> {
+        if !self.is_woken() {
+            return Ok(());
+        }
+
+        let (resume, handle) = self.running.take().expect("a woken thread has not ended");
+        self.woken.0.store(false, Ordering::Relaxed);
+        resume.send(()).expect("the thread waits");
+
+        match self.blocked.recv_timeout(STUCK_AFTER) {
+            Ok(woken) => {
+                self.woken = woken;
+                self.running = Some((resume, handle));
+                Ok(())
+            }
+            Err(RecvTimeoutError::Disconnected) => handle.join(),
+            Err(RecvTimeoutError::Timeout) => Err(Box::new(
+                "it has run for a minute, so it loops, or it waits for a lock, a thread or an async \
+                 runtime that is not simulated",
+            )),
+        }
+    }
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        // The thread unwinds once its channel closes. Its destructors must not overlap the next event.
+        if self.running.take().is_some() {
+            let began = Instant::now();
+            while began.elapsed() < STUCK_AFTER && self.blocked.recv_timeout(STUCK_AFTER).is_ok() {}
+        }
+    }
+}
+
+/// Runs `futures` concurrently, and polls them in their order.
+pub async fn join_all(futures: impl IntoIterator<Item = impl Future<Output = ()>>) {
+    let mut futures: Vec<_> = futures.into_iter().map(Box::pin).collect();
+    poll_fn(|context| {
+        futures.retain_mut(|future| future.as_mut().poll(context).is_pending());
+        if futures.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}

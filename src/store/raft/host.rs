@@ -1,0 +1,174 @@
+//! The interface from a store to the node that runs its replica, which is real or simulated.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use strandline_engine as engine;
+use strandline_engine::Index;
+use strandline_node as node;
+use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
+
+use super::format::Reply;
+use crate::{Error, Leadership, Result};
+
+pub(crate) type Wait<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The methods without a comment are those of [`GroupHandle`].
+pub(crate) trait Host: Send + Sync {
+    /// Returns the node and its group, unless they are simulated.
+    fn real(&self) -> Option<&RealHost>;
+    /// Returns the id of the node.
+    fn id(&self) -> NodeId;
+    fn db(&self) -> &engine::Db;
+    fn now_ms(&self) -> u64;
+
+    /// Proposes the writes from the sequence number `first` on, or else the opening of a session.
+    fn submit(&self, first: u64, entries: Vec<Vec<u8>>, waiter: Waiter);
+    fn flush(&self);
+    fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>>;
+
+    fn progress(&self) -> Wait<'_>;
+    fn role_change(&self) -> Wait<'_>;
+    /// Returns the index up to which this node's log is committed and applied.
+    fn committed(&self) -> Result<Index>;
+    /// Returns the leader, unless the replica has failed.
+    fn leadership(&self) -> Result<Leadership>;
+
+    fn since_busy(&self) -> Option<Duration>;
+    /// Returns whether an error has stopped the replica.
+    fn has_stopped(&self) -> bool;
+    fn is_removed(&self) -> bool;
+    /// Returns the reason why this replica serves no more requests, if there is one.
+    fn failure(&self) -> Option<Error>;
+    fn explain(&self, refusal: Refusal) -> Error;
+
+    /// Shows a cluster test the outcome that the caller of a write gets.
+    fn observe_outcome(&self, _sequence: u64, _outcome: &Result<Reply>) {}
+
+    /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
+    #[cfg(feature = "simulation")]
+    fn observe_run(&self, _command: &[u8], _detail: Vec<u8>, _proof: Vec<u8>) {}
+}
+
+pub(crate) struct RealHost {
+    group: GroupHandle,
+    node: Node,
+    /// Whether the node was opened for this store alone, and closes with it.
+    owns_node: bool,
+}
+
+impl RealHost {
+    pub(crate) fn new(node: Node, group: GroupHandle, owns_node: bool) -> Self {
+        Self { group, node, owns_node }
+    }
+
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    pub(crate) fn group(&self) -> &GroupHandle {
+        &self.group
+    }
+
+    pub(super) fn close(&self) -> Result<()> {
+        Ok(if self.owns_node { self.node.close() } else { self.group.close() }?)
+    }
+}
+
+impl Host for RealHost {
+    fn real(&self) -> Option<&RealHost> {
+        Some(self)
+    }
+
+    fn id(&self) -> NodeId {
+        self.node.id()
+    }
+
+    fn db(&self) -> &engine::Db {
+        self.group.db()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.group.now_ms()
+    }
+
+    fn submit(&self, _: u64, entries: Vec<Vec<u8>>, waiter: Waiter) {
+        let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
+        let _needs_flush = self.group.submit(&entries, waiter);
+    }
+
+    fn flush(&self) {
+        self.group.flush();
+    }
+
+    fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>> {
+        Box::pin(async move {
+            let read = self.group.catch_up_async(max_age).await;
+            read.map_err(|error| self.failure().unwrap_or_else(|| error.into()))
+        })
+    }
+
+    fn progress(&self) -> Wait<'_> {
+        Box::pin(self.group.progress())
+    }
+
+    fn role_change(&self) -> Wait<'_> {
+        Box::pin(self.group.role_change())
+    }
+
+    fn committed(&self) -> Result<Index> {
+        if self.group.is_witness() {
+            return Err(node::Error::from(Refusal::Witness).into());
+        }
+        self.failure().map_or_else(|| Ok(self.group.committed_in_log()), Err)
+    }
+
+    fn leadership(&self) -> Result<Leadership> {
+        if let Some(failure) = self.failure() {
+            return Err(failure);
+        }
+
+        let status = self.group.status();
+        let cluster = status.cluster.expect("the group is replicated");
+        if cluster.has_stopped {
+            return Err(node::Error::from(Refusal::Stopped).into());
+        }
+
+        // A witness leads only until a node with data has caught up, and serves nothing.
+        Ok(Leadership {
+            is_leader: status.is_leader && !self.group.is_witness(),
+            leader: status.leader.map(|leader| leader.0),
+            term: cluster.replica.term.0,
+        })
+    }
+
+    fn since_busy(&self) -> Option<Duration> {
+        self.group.since_busy()
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.group.status().cluster.is_some_and(|cluster| cluster.has_stopped)
+    }
+
+    fn is_removed(&self) -> bool {
+        self.group.is_removed()
+    }
+
+    fn failure(&self) -> Option<Error> {
+        if let Some(cause) = self.group.fenced() {
+            return Some(node::Error::Fenced(cause.to_owned()).into());
+        }
+        if self.group.is_closed() {
+            return Some(Error::Closed);
+        }
+        if self.group.is_removed() {
+            return Some(Error::Removed { dir: self.group.id().dir(self.node.dir()) });
+        }
+        let stopped = |reason: &str| engine::Error::Stopped { reason: reason.into() }.into();
+        self.group.failure().map(stopped)
+    }
+
+    fn explain(&self, refusal: Refusal) -> Error {
+        self.failure().unwrap_or_else(|| self.group.explain(refusal).into())
+    }
+}
