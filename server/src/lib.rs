@@ -23,6 +23,8 @@
 //!
 //! The command line and the tests start a server with [`runtime::start::start`].
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 const _: () = assert!(
     cfg!(any(debug_assertions, feature = "canary")) || !strandline_disk::canary::COMPILED,
     "a release build of the server has no canaries unless its feature `canary` asks for them"

@@ -37,6 +37,8 @@
 //! A group borrows its threads from the process's pool, and returns them after a few seconds
 //! without work. All idle groups send and answer their heartbeats on one thread.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod backup;
 #[doc(hidden)]
 pub mod breaker;

@@ -20,12 +20,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::{Archiver, EMBEDDED, Restore, format_time};
-use strandline_disk::RealDisk;
 use strandline_engine::{Db, DbOptions, GroupId, Index, StateMachine};
 use strandline_node::backup::{
     Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, Share,
     replaying,
 };
+use strandline_node::platform::disk;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::executor::run_without_rows;
 use strandline_redis::feed::{Feed, FeedError};
@@ -119,7 +119,7 @@ pub fn run_keeping(
     let is_kept = |group| kept.includes(&parts, group);
     check_count(parts.keys().filter(|id| is_kept(GroupId(**id))).count())?;
 
-    let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
+    let restore = Restore::begin(disk::open(dir, None)?, dir)?;
     let attempt = restore_groups(&restore, &wanted, &is_kept, layout.as_ref(), point, progress)?;
     let Attempt { mut groups, states, absence: later_absence } = attempt;
     let Some(mut layout) = layout else {
@@ -271,7 +271,7 @@ pub fn open_feeds(
     dir: &Path,
     database: &DatabaseLayout,
 ) -> std::result::Result<Vec<Feed>, FeedError> {
-    let disk = Arc::new(RealDisk::open(dir, None).map_err(strandline_engine::Error::from)?);
+    let disk = disk::open(dir, None).map_err(strandline_engine::Error::from)?;
     let open = |(id, slots): (&u64, &SlotSet)| {
         let group = GroupId(*id);
         let (machine, shared) = machine(group, Some(database));

@@ -4,6 +4,8 @@
 //! without sections, and its names may use `_` in place of `-`. In redis.conf, a quoted value is
 //! unescaped as Redis does it.
 
+#![allow(clippy::disallowed_methods, reason = "it reads the files of the operator")]
+
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;

@@ -6,6 +6,8 @@
 //! Any thread may log, and none may hang with a frozen disk or a full pipe. A separate thread
 //! therefore writes the messages, and the others wait for it only briefly.
 
+#![allow(clippy::disallowed_methods, reason = "the log belongs to the real process")]
+
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;

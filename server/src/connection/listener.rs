@@ -153,6 +153,7 @@ fn is_skipped(error: &io::Error, is_optional: bool) -> bool {
     }
 }
 
+#[allow(clippy::disallowed_methods, reason = "Unix sockets are not simulated")]
 fn bind_unix(path: &Path, mode: u32, backlog: i32) -> io::Result<Socket> {
     // Replace the socket of a crashed server, but never that of a running one or another file.
     let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());

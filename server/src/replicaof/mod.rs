@@ -29,6 +29,8 @@
 //! | [`store`] | the role, the history and the list of replicas |
 //! | `commands` | `FOLLOW`, and the forms of `ROLE` and `INFO` that a standalone server has |
 
+#![allow(clippy::disallowed_methods, reason = "standalone servers are not simulated")]
+
 pub(crate) mod commands;
 mod feature;
 pub mod follower;

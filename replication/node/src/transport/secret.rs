@@ -4,6 +4,8 @@
 //! never sent. Anyone who has it can impersonate a node and change the log, which is why its file
 //! must be private.
 
+#![allow(clippy::disallowed_methods, reason = "it reads the files of the operator")]
+
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};

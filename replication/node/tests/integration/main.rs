@@ -1,5 +1,6 @@
 //! Integration tests that run nodes over real sockets and disks.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 #![allow(clippy::unwrap_used)]
 
 mod cluster;

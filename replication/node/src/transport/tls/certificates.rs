@@ -5,6 +5,8 @@
 //!
 //! `rcgen` encodes the certificates. Its own signing needs C code, so `graviola` signs them.
 
+#![allow(clippy::disallowed_methods, reason = "it writes the files of the operator")]
+
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
