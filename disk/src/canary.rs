@@ -242,6 +242,24 @@ pub const WIPED_ACCEPTOR_ANSWERS: u8 = 76;
 pub const USERS_ACKNOWLEDGED_EARLY: u8 = 184;
 /// One acceptor is enough to renew the lease on the users.
 pub const USERS_LEASE_WITHOUT_MAJORITY: u8 = 185;
+/// A proxy keeps repeating a blocked command that has been recalled.
+pub const RECALLED_COMMAND_REPEATED: u8 = 50;
+/// `CLUSTER SETSLOT` answers from a map that lacks the last move.
+pub const SETSLOT_TRUSTS_OLD_MAP: u8 = 51;
+/// The time behind slow work counts against the retries of a write.
+pub const SLOW_WORK_USES_UP_RETRIES: u8 = 52;
+/// A blocked `XREAD` fails when its group has been retired.
+pub const READER_FAILS_WITH_GROUP: u8 = 63;
+/// A node that is starting serves clients before it knows the cluster's users.
+pub const NEW_NODE_TRUSTS_ITS_USERS: u8 = 64;
+/// A server acknowledges a change of the users without waiting for the other nodes.
+pub const USERS_NOT_AWAITED: u8 = 65;
+/// A leader with a full disk refuses writes that its successor could store.
+pub const FULL_LEADER_REFUSES_AT_ONCE: u8 = 66;
+/// The error for a full disk advises deletions that no majority could store.
+pub const FULL_DISK_ADVICE_IGNORES_MAJORITY: u8 = 70;
+/// A response is lost if its node has not dialed the caller yet.
+pub const EARLY_RESPONSE_DROPPED: u8 = 71;
 /// A cluster is founded although a listed node has not answered.
 pub const FOUNDED_WITHOUT_ALL_NODES: u8 = 150;
 /// `cluster init` founds a cluster although a listed node belongs to one.

@@ -6,9 +6,10 @@
 use std::fmt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_disk::sync::lock;
+use strandline_node::platform::clock::Instant;
 
 /// A number that is written only once in a run, so that a read shows which write it has seen.
 pub(super) type Value = u32;

@@ -3,7 +3,7 @@
 /// The number of hash tags, each of which is a slot.
 pub(crate) const TAGS: u32 = 6;
 /// The prefixes of the keys. Each has two hash tags, and is relocated when it is first spread.
-pub(crate) const PREFIXES: [&str; 3] = ["a:", "b:", "c:"];
+pub const PREFIXES: [&str; 3] = ["a:", "b:", "c:"];
 
 /// Returns the name of a key of the list, bank, queue or lock with this number.
 pub(crate) fn key_name(number: u32, name: &str) -> String {

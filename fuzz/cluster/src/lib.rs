@@ -25,6 +25,7 @@ mod nemesis;
 mod nodes;
 mod report;
 pub mod soak;
+pub mod workload;
 
 use std::collections::BTreeSet;
 use std::fs::File;

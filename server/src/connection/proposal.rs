@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_engine::{EntryHeader, EntryKind, Pause};
 use strandline_node::platform::clock::Instant;
 use strandline_node::{Completion, Failure, Refusal};
@@ -616,6 +617,7 @@ impl Connection {
             // The time behind a large write or a script must not be missing for the election.
             if is_transient
                 && extensions < EXTENSIONS_MAX
+                && !canary::is_on(canary::SLOW_WORK_USES_UP_RETRIES)
                 && group.since_busy().is_some_and(|since| since < began.elapsed())
             {
                 extensions += 1;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_node::{GroupId, NodeId};
 use strandline_redis::acl::User;
@@ -324,7 +325,8 @@ impl Forwarder {
             // that of the requests which have been answered.
             let is_blocking = first.request.is_blocking;
             let open = Call::count_open(&calls);
-            let is_recalled = cluster.is_recalled.get();
+            let is_recalled =
+                cluster.is_recalled.get() && !canary::is_on(canary::RECALLED_COMMAND_REPEATED);
             let has_waited = is_blocking && !is_recalled && began.elapsed() > core.write_timeout();
             if has_waited || open.0 < open_before.0 {
                 retry = None;

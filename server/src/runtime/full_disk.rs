@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_node::MemberRole;
 use strandline_node::platform::clock::Instant;
 use strandline_redis::error::DISK_FULL;
@@ -53,10 +54,15 @@ impl FullDisk {
         now: Instant,
         patience: Duration,
     ) -> Option<&'static str> {
-        if outlook.steps_aside && now < self.postponed_since(outlook.term, now) + patience {
+        let steps_aside =
+            outlook.steps_aside && !canary::is_on(canary::FULL_LEADER_REFUSES_AT_ONCE);
+        if steps_aside && now < self.postponed_since(outlook.term, now) + patience {
             return None;
         }
-        Some(if outlook.has_missing_voter { FULL_AND_DOWN } else { DISK_FULL })
+
+        let lacks_majority =
+            outlook.has_missing_voter && !canary::is_on(canary::FULL_DISK_ADVICE_IGNORES_MAJORITY);
+        Some(if lacks_majority { FULL_AND_DOWN } else { DISK_FULL })
     }
 
     fn postponed_since(&self, term: u64, now: Instant) -> Instant {

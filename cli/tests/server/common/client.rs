@@ -1,9 +1,10 @@
 //! A client that sends inline commands and shows their replies as text.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use super::process::{PATIENCE, await_answer};
+use super::replies;
 
 /// Encodes a command as an array of bulk strings, which can be longer than an inline command.
 pub(crate) fn encode(line: &str) -> String {
@@ -32,8 +33,7 @@ impl Client {
         Some(Self(BufReader::new(stream)))
     }
 
-    /// Sends a command and returns the reply as text. Array items are joined with spaces,
-    /// errors keep their leading `-`, and the pushes of RESP3 begin with `(push)`.
+    /// Sends a command and returns the reply as [text](replies).
     pub(crate) fn ask(&mut self, line: &str) -> String {
         self.send(line);
         self.reply()
@@ -41,13 +41,12 @@ impl Client {
 
     /// Reads the next reply, or describes why there is none.
     pub(crate) fn reply(&mut self) -> String {
-        self.take().unwrap_or_else(|error| format!("(no answer: {error})"))
+        replies::describe(&mut self.0)
     }
 
     /// Sends a command without waiting for the reply.
     pub(crate) fn send(&mut self, line: &str) {
-        // If the server is down, reading the reply reports it.
-        let _ = self.0.get_mut().write_all(format!("{line}\r\n").as_bytes());
+        replies::send(self.0.get_mut(), line);
     }
 
     /// Sends exactly these bytes, all of which the server must accept.
@@ -57,32 +56,7 @@ impl Client {
 
     /// Reads the next reply.
     pub(crate) fn take(&mut self) -> io::Result<String> {
-        let mut line = String::new();
-        if self.0.read_line(&mut line)? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-
-        let line = line.trim_end();
-        let (kind, rest) = line.split_at(1);
-        match kind {
-            "$" | "*" if rest == "-1" => Ok("(nil)".into()),
-            "$" => {
-                let mut bytes = vec![0; rest.parse::<usize>().unwrap() + 2];
-                self.0.read_exact(&mut bytes)?;
-                bytes.truncate(bytes.len() - 2);
-                Ok(String::from_utf8_lossy(&bytes).into_owned())
-            }
-            "*" => self.take_items(rest.parse().unwrap()),
-            "%" => self.take_items(2 * rest.parse::<usize>().unwrap()),
-            ">" => Ok(format!("(push) {}", self.take_items(rest.parse().unwrap())?)),
-            ":" | "+" => Ok(rest.to_owned()),
-            _ => Ok(line.to_owned()),
-        }
-    }
-
-    fn take_items(&mut self, count: usize) -> io::Result<String> {
-        let items: io::Result<Vec<String>> = (0..count).map(|_| self.take()).collect();
-        Ok(items?.join(" "))
+        replies::take(&mut self.0)
     }
 
     /// Reads until the server closes the connection.

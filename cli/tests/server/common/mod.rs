@@ -8,3 +8,5 @@ pub(crate) mod node;
 pub(crate) mod process;
 #[path = "../../../../replication/node/tests/integration/relay.rs"]
 pub(crate) mod relay;
+mod replies;
+pub(crate) mod scenario;

@@ -10,13 +10,16 @@
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use strandline_client::{Cause, Connection, Failure, Options, Reply};
+use super::{Servers, Wire};
+use strandline_client::{Cause, Failure, Reply};
 use strandline_disk::simulated::Random;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::thread;
 
 use crate::history::{History, Outcome};
-use crate::nodes::{Balancer, Endpoints};
+use crate::nodes::Balancer;
 
 /// The pause between attempts, after as many as there can be nodes.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -28,30 +31,29 @@ const REFUSALS: [&str; 4] = ["EXECABORT", "READONLY", "UNBLOCKED", "BUSY"];
 pub(super) type Answer<T> = Result<T, Outcome>;
 
 pub(super) struct Client<'a> {
-    endpoints: &'a Endpoints,
+    servers: &'a dyn Servers,
     balancer: Option<&'a Balancer<'a>>,
     history: &'a History,
-    options: Options,
+    timeout: Duration,
     random: Random,
     /// The node that gets the requests for each hash tag.
     routes: HashMap<u32, SocketAddr>,
-    connections: HashMap<SocketAddr, Connection>,
+    connections: HashMap<SocketAddr, Box<dyn Wire>>,
 }
 
 impl<'a> Client<'a> {
     pub(super) fn new(
-        endpoints: &'a Endpoints,
+        servers: &'a dyn Servers,
         balancer: Option<&'a Balancer<'a>>,
         history: &'a History,
         timeout: Duration,
         random: Random,
     ) -> Self {
-        let options = Options { connect_timeout: timeout, timeout, ..Options::default() };
         Client {
-            endpoints,
+            servers,
             balancer,
             history,
-            options,
+            timeout,
             random,
             routes: HashMap::new(),
             connections: HashMap::new(),
@@ -75,22 +77,22 @@ impl<'a> Client<'a> {
     pub(super) fn call(
         &mut self,
         tag: u32,
-        mut request: impl FnMut(&mut Connection) -> Answer<()>,
+        mut request: impl FnMut(&mut dyn Wire) -> Answer<()>,
     ) -> (u64, Outcome) {
         let began = Instant::now();
         let mut attempts = 0;
         loop {
             let Some(address) = self.route(tag) else {
-                if began.elapsed() > self.options.timeout {
+                if began.elapsed() > self.timeout {
                     return (0, Outcome::Refused("cannot connect: no node is ready".into()));
                 }
-                std::thread::sleep(RETRY_PAUSE);
+                thread::sleep(RETRY_PAUSE);
                 continue;
             };
 
             let (outcome, is_redirected) = match self.take_connection(address) {
                 Ok(mut connection) => {
-                    let outcome = request(&mut connection).err().unwrap_or(Outcome::Done);
+                    let outcome = request(&mut *connection).err().unwrap_or(Outcome::Done);
                     let moved_to = moved_to(&outcome);
                     // After an error, it may have outstanding replies or watched keys.
                     if outcome.error().is_none() {
@@ -101,18 +103,18 @@ impl<'a> Client<'a> {
                         self.routes.insert(tag, moved_to.unwrap_or(address));
                     }
 
-                    let is_leaving = self.history.is_leaving(self.endpoints.id_of(address));
+                    let is_leaving = self.history.is_leaving(self.servers.id_of(address));
                     (outcome, moved_to.is_some() || is_closed && is_leaving)
                 }
                 Err(reason) => (Outcome::Refused(format!("cannot connect: {reason}")), true),
             };
 
-            if !is_redirected || began.elapsed() > self.options.timeout {
-                return (self.endpoints.id_of(address), outcome);
+            if !is_redirected || began.elapsed() > self.timeout {
+                return (self.servers.id_of(address), outcome);
             }
             attempts += 1;
             if attempts >= ATTEMPTS_WITHOUT_PAUSE {
-                std::thread::sleep(RETRY_PAUSE);
+                thread::sleep(RETRY_PAUSE);
             }
         }
     }
@@ -121,27 +123,19 @@ impl<'a> Client<'a> {
     fn route(&mut self, tag: u32) -> Option<SocketAddr> {
         let route = self.routes.remove(&tag);
         let Some(balancer) = self.balancer else {
-            return Some(route.unwrap_or_else(|| self.endpoints.pick(&mut self.random)));
+            return Some(route.unwrap_or_else(|| self.servers.pick(&mut self.random)));
         };
 
-        self.connections.retain(|_, connection| is_open(connection));
+        self.connections.retain(|_, connection| connection.is_open());
         self.connections.keys().next().copied().or_else(|| balancer.pick())
     }
 
-    fn take_connection(&mut self, address: SocketAddr) -> Result<Connection, String> {
-        match self.connections.remove(&address).filter(is_open) {
+    fn take_connection(&mut self, address: SocketAddr) -> std::io::Result<Box<dyn Wire>> {
+        match self.connections.remove(&address).filter(|connection| connection.is_open()) {
             Some(connection) => Ok(connection),
-            None => Connection::connect(&address.to_string(), &self.options)
-                .map_err(|error| error.to_string()),
+            None => self.servers.connect(address, self.timeout),
         }
     }
-}
-
-/// An idle connection is readable only if the server has closed it.
-fn is_open(connection: &Connection) -> bool {
-    let mut ready = Vec::new();
-    let polled = strandline_client::wait([connection].into_iter(), Duration::ZERO, &mut ready);
-    polled.is_ok() && ready == [false]
 }
 
 fn moved_to(outcome: &Outcome) -> Option<SocketAddr> {
@@ -151,20 +145,20 @@ fn moved_to(outcome: &Outcome) -> Option<SocketAddr> {
 }
 
 /// Sends a command whose words are separated by spaces.
-pub(super) fn ask(connection: &mut Connection, command: &str) -> Answer<Reply> {
+pub(super) fn ask(connection: &mut dyn Wire, command: &str) -> Answer<Reply> {
     queue(connection, command);
     successful(exchange(connection, 1)?.remove(0))
 }
 
 /// Sends a command whose words may contain any bytes.
-pub(super) fn ask_words(connection: &mut Connection, words: &[&[u8]]) -> Answer<Reply> {
+pub(super) fn ask_words(connection: &mut dyn Wire, words: &[&[u8]]) -> Answer<Reply> {
     connection.queue(words);
     successful(exchange(connection, 1)?.remove(0))
 }
 
 /// Runs a script. The scripts return no errors of their own, so errors mean what they usually do.
 pub(super) fn eval(
-    connection: &mut Connection,
+    connection: &mut dyn Wire,
     script: &str,
     keys: &[String],
     arguments: &[String],
@@ -175,7 +169,7 @@ pub(super) fn eval(
 }
 
 /// Sends commands between `MULTI` and `EXEC`, and returns their results.
-pub(super) fn transact(connection: &mut Connection, commands: &[String]) -> Answer<Vec<Reply>> {
+pub(super) fn transact(connection: &mut dyn Wire, commands: &[String]) -> Answer<Vec<Reply>> {
     queue(connection, "MULTI");
     commands.iter().for_each(|command| queue(connection, command));
     queue(connection, "EXEC");
@@ -201,11 +195,11 @@ pub(super) fn unexpected(reply: &Reply) -> Outcome {
     Outcome::Unexpected(format!("{reply:?}"))
 }
 
-fn queue(connection: &mut Connection, command: &str) {
+fn queue(connection: &mut dyn Wire, command: &str) {
     connection.queue(&command.split(' ').map(str::as_bytes).collect::<Vec<_>>());
 }
 
-fn exchange(connection: &mut Connection, count: usize) -> Answer<Vec<Reply>> {
+fn exchange(connection: &mut dyn Wire, count: usize) -> Answer<Vec<Reply>> {
     let replies = connection.send().and_then(|()| (0..count).map(|_| connection.reply()).collect());
     replies.map_err(|error| match error.kind() {
         ErrorKind::InvalidData => Outcome::Unexpected(error.to_string()),

@@ -5,7 +5,8 @@
 
 use std::str::FromStr;
 
-use strandline_client::{Connection, Reply};
+use super::Wire;
+use strandline_client::Reply;
 
 use super::client::{Answer, ask, eval, transact, unexpected};
 use super::{ACCOUNTS, LEASE, OVERDRAFT_MAX, records};
@@ -59,7 +60,7 @@ pub(crate) fn tag_of(action: &Action) -> u32 {
 }
 
 /// Executes an action and fills in its result. `by_script` selects Lua where there is a choice.
-pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool) -> Answer<()> {
+pub(super) fn execute(to: &mut dyn Wire, action: &mut Action, by_script: bool) -> Answer<()> {
     match action {
         Action::Lists { steps } => run_steps(to, steps, by_script)?,
         Action::Transfer { bank, id, from, to: payee, amount } => {
@@ -125,7 +126,7 @@ pub(super) fn execute(to: &mut Connection, action: &mut Action, by_script: bool)
     Ok(())
 }
 
-fn run_steps(to: &mut Connection, steps: &mut [Step], by_script: bool) -> Answer<()> {
+fn run_steps(to: &mut dyn Wire, steps: &mut [Step], by_script: bool) -> Answer<()> {
     let command = |step: &Step| match step {
         Step::Append { key, value } => format!("RPUSH {} {value}", key_name(*key, "list")),
         Step::Read { key, .. } => read_list(*key, "list"),
@@ -156,7 +157,7 @@ fn run_steps(to: &mut Connection, steps: &mut [Step], by_script: bool) -> Answer
 }
 
 /// Computes the new balances in the client, so that they are right only if `WATCH` works.
-fn transfer_by_watch(to: &mut Connection, keys: &[String; 3], amount: i64, id: &str) -> Answer<()> {
+fn transfer_by_watch(to: &mut dyn Wire, keys: &[String; 3], amount: i64, id: &str) -> Answer<()> {
     let [payer, payee, journal] = keys;
     ask(to, &format!("WATCH {payer} {payee}"))?;
     let balances = read_balances(&ask(to, &format!("MGET {payer} {payee}"))?, 2)?;

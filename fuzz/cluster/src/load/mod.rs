@@ -6,22 +6,26 @@
 mod client;
 mod commands;
 mod records;
+mod wire;
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use strandline_disk::simulated::Random;
 use strandline_disk::sync::lock;
+use strandline_node::platform::clock::Instant;
+use strandline_node::platform::thread;
 use strandline_toolkit::error::Result;
 use strandline_toolkit::interrupt;
 
 use super::history::{Action, History, Outcome, Record, Step, Value};
 use super::keys::TAGS;
-use super::nodes::{Balancer, Endpoints};
+use super::nodes::Balancer;
 use client::Client;
 pub(super) use commands::tag_of;
 pub(super) use records::{RECORD_LEN, TIME_TO_LIVE};
+pub use wire::{Servers, Wire};
 
 /// The number of clients that use a session.
 const SESSIONS: u32 = 3;
@@ -94,7 +98,7 @@ const RECORD_ROLES: [Role; 6] = {
 /// The state that the clients share.
 pub(super) struct Load<'a> {
     history: &'a History,
-    endpoints: &'a Endpoints,
+    servers: &'a dyn Servers,
     pause_max_ms: u64,
     /// The number of records that do not expire.
     records: u32,
@@ -110,7 +114,7 @@ pub(super) struct Load<'a> {
 impl<'a> Load<'a> {
     pub(super) fn new(
         history: &'a History,
-        endpoints: &'a Endpoints,
+        servers: &'a dyn Servers,
         pause_max_ms: u64,
         records: u32,
         is_sharded: bool,
@@ -122,7 +126,7 @@ impl<'a> Load<'a> {
         let (expiring_keys, last_value, appends, is_stopped) = Default::default();
         Load {
             history,
-            endpoints,
+            servers,
             pause_max_ms,
             records,
             expiring_keys,
@@ -160,8 +164,7 @@ impl<'a> Load<'a> {
         let is_direct = role == Role::Reader || number.is_multiple_of(DIRECT_SHARE);
         let balancer = balancer.filter(|_| !is_direct);
         let timeout = if role == Role::Reader { READER_TIMEOUT } else { TIMEOUT };
-        let mut client =
-            Client::new(self.endpoints, balancer, self.history, timeout, random.split());
+        let mut client = Client::new(self.servers, balancer, self.history, timeout, random.split());
 
         while !self.is_stopped.load(Ordering::Relaxed) {
             if role == Role::Reader || random.chance(20) {
@@ -169,7 +172,7 @@ impl<'a> Load<'a> {
             }
             let action = self.next_action(role, &mut random);
             let result = self.perform(&mut client, role, action, random.chance(400));
-            std::thread::sleep(Duration::from_millis(random.below(self.pause_max_ms)));
+            thread::sleep(Duration::from_millis(random.below(self.pause_max_ms)));
 
             // A few leases are left to expire.
             if let Some(Action::Acquire { lock, owner, .. }) = result
@@ -217,7 +220,7 @@ impl<'a> Load<'a> {
         mut random: Random,
     ) -> Result<bool> {
         let perform_share = |first: usize, random: Random| -> Result<bool> {
-            let mut client = Client::new(self.endpoints, None, self.history, TIMEOUT, random);
+            let mut client = Client::new(self.servers, None, self.history, TIMEOUT, random);
             for action in actions.iter().skip(first).step_by(BULK_CLIENTS) {
                 let began = Instant::now();
                 loop {
@@ -228,21 +231,15 @@ impl<'a> Load<'a> {
                         return Ok(false);
                     }
                     client.forget_route(commands::tag_of(action));
-                    std::thread::sleep(RETRY_PAUSE);
+                    thread::sleep(RETRY_PAUSE);
                 }
             }
             Ok(true)
         };
 
-        std::thread::scope(|scope| {
-            let shares = (0..BULK_CLIENTS).map(|first| (first, random.split()));
-            let threads: Vec<_> = shares
-                .map(|(first, random)| scope.spawn(move || perform_share(first, random)))
-                .collect();
-            threads.into_iter().try_fold(true, |is_complete, thread| {
-                Ok(thread.join().expect("clients do not panic")? && is_complete)
-            })
-        })
+        let seeds: Vec<_> = (0..BULK_CLIENTS).map(|_| random.split()).collect();
+        let shares = on_threads(BULK_CLIENTS, &|first| perform_share(first, seeds[first].clone()));
+        shares.into_iter().try_fold(true, |is_complete, share| Ok(share? && is_complete))
     }
 
     /// Executes and records an action. Returns it with its result if it was acknowledged.
@@ -339,6 +336,14 @@ impl<'a> Load<'a> {
     fn next_value(&self) -> Value {
         self.last_value.fetch_add(1, Ordering::Relaxed) + 1
     }
+}
+
+/// Calls `run` with each number below `count`, on a thread for each.
+pub(super) fn on_threads<T: Send>(count: usize, run: &(dyn Fn(usize) -> T + Sync)) -> Vec<T> {
+    let Some(last) = count.checked_sub(1) else { return Vec::new() };
+    let (result, mut results) = thread::beside("client", || run(last), || on_threads(last, run));
+    results.push(result.expect("clients do not panic"));
+    results
 }
 
 pub(super) fn below(random: &mut Random, bound: u32) -> u32 {

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use strandline_client::{Connection, Reply};
+use super::Wire;
+use strandline_client::Reply;
 use strandline_disk::simulated::Random;
 
 use super::client::{Answer, ask_words, unexpected};
@@ -37,7 +38,7 @@ pub(super) fn tag_of(record: Record) -> u32 {
     }
 }
 
-pub(super) fn store(to: &mut Connection, record: Record, version: Value) -> Answer<()> {
+pub(super) fn store(to: &mut dyn Wire, record: Record, version: Value) -> Answer<()> {
     let names = names(record);
     let bytes = bytes(record, version);
     let hash = hash(record);
@@ -57,7 +58,7 @@ pub(super) fn store(to: &mut Connection, record: Record, version: Value) -> Answ
 }
 
 /// Returns the version of a record, after checking that all of its bytes belong to that version.
-pub(super) fn fetch(to: &mut Connection, record: Record) -> Answer<Option<Value>> {
+pub(super) fn fetch(to: &mut dyn Wire, record: Record) -> Answer<Option<Value>> {
     let names = names(record);
     let hash = hash(record);
     let mut words: Vec<&[u8]> = match record {

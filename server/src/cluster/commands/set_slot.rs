@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_node::platform::clock::Instant;
 use strandline_node::{Error, GroupId, Node, NodeId};
 use strandline_redis::resp::Args;
@@ -108,7 +109,9 @@ impl Assignment<'_> {
             if !is_assigned {
                 self.move_now(node).await?;
             }
-        } else if self.promised_group(&map).is_none() {
+        } else if self.promised_group(&map).is_none()
+            && !canary::is_on(canary::SETSLOT_TRUSTS_OLD_MAP)
+        {
             // This node's map may still lack a move that has taken the slot away.
             self.move_now(node).await?;
         }

@@ -11,6 +11,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::task;
 use strandline_node::{Failure, GroupHandle, LogId};
@@ -441,6 +442,12 @@ async fn await_entries(
             connection.sit_out_pause().await;
         }
         connection.server.users.await_confirmation().await;
+        if canary::is_on(canary::READER_FAILS_WITH_GROUP)
+            && connection.state.route.store().group().is_closed()
+        {
+            return Err(Miss::denied(CLOSED));
+        }
+
         let end = reason_to_end(connection, ticket, command, deadline);
         if let Some(End::Error(text)) = end {
             return Err(Miss::denied(text));

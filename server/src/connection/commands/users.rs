@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_node::platform::clock::Instant;
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Args;
@@ -85,6 +86,7 @@ fn needs_no_confirmation(connection: &Connection, command: &Command) -> bool {
         command.name == "shutdown" && server.users.were_confirmed() && !server.needs_password();
 
     !state.login.is_authenticated()
+        || canary::is_on(canary::NEW_NODE_TRUSTS_ITS_USERS) && !server.users.were_confirmed()
         || state.login.is_reliable(server) && !is_kept
         || state.is_sentinel && command.has(Trait::Subscribes)
         || stops_open_node
@@ -169,6 +171,7 @@ pub(in crate::connection) async fn change_users(
     let server = &connection.server;
     if !reply.starts_with(b"-") {
         if let Some(node) = server.node()
+            && !canary::is_on(canary::USERS_NOT_AWAITED)
             && node.await_users().await.is_err()
         {
             reply = encode_error(NOT_EVERYWHERE);

@@ -12,10 +12,11 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_replication::group::{GroupId, NodeId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-use crate::platform::clock::{Delay, Randomness};
+use crate::platform::clock::{Delay, Instant, Randomness};
 use crate::platform::task;
 use crate::sync::{RuntimeThread, lock, until};
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
@@ -44,6 +45,11 @@ pub const REQUEST_LEN_MAX: usize = 96 << 20;
 
 /// How long a caller waits for a response, and how long a handler may take.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a response waits for the connection to its caller. This covers the longest pause before
+/// redialing, and a handshake with a distant node.
+const LINK_WAIT_MAX: Duration = Duration::from_secs(3);
+const LINK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most requests of this node that wait for a response.
 const PENDING_MAX: usize = 4096;
@@ -149,10 +155,14 @@ impl Exchange {
             return true;
         }
 
-        let cost = u32::try_from(body.len() + REQUEST_COST).unwrap_or(u32::MAX);
-        let permit = self.serving_bytes.clone().try_acquire_many_owned(cost).ok();
-        let body = permit.map(|permit| (body, permit));
+        let body = self.reserve(&body).map(|permit| (body, permit));
         self.received.try_send(Received { from, number, service: code, body }).is_ok()
+    }
+
+    /// Takes the share of [`SERVING_BYTES_MAX`] for a body, if that much is left.
+    fn reserve(&self, body: &[u8]) -> Option<OwnedSemaphorePermit> {
+        let cost = u32::try_from(body.len() + REQUEST_COST).unwrap_or(u32::MAX);
+        self.serving_bytes.clone().try_acquire_many_owned(cost).ok()
     }
 
     fn answer_caller(&self, from: NodeId, body: Vec<u8>, number: u64, status: u8) {
@@ -213,13 +223,35 @@ impl Endpoint {
         if to == self.own { self.exchange.receive(to, frame) } else { self.peers.send(to, frame) }
     }
 
+    /// Sends a response. Each direction has its own connection, so a request can arrive before this
+    /// node has dialed its sender. The response then waits, if there is room for it. The caller of a
+    /// lost response would wait for the whole [`REQUEST_TIMEOUT`].
+    fn respond(self: Arc<Self>, to: NodeId, body: Vec<u8>, number: u64, status: u8) {
+        if to == self.own
+            || self.peers.is_connected(to)
+            || canary::is_on(canary::EARLY_RESPONSE_DROPPED)
+        {
+            self.send(to, FrameKind::Response, body, number, status);
+            return;
+        }
+
+        let Some(permit) = self.exchange.reserve(&body) else { return };
+        task::spawn(async move {
+            let began = Instant::now();
+            while !self.peers.is_connected(to) && began.elapsed() < LINK_WAIT_MAX {
+                tokio::time::sleep(LINK_POLL_INTERVAL).await;
+            }
+            self.send(to, FrameKind::Response, body, number, status);
+            drop(permit);
+        });
+    }
+
     /// Calls the handler of a request, and responds when its future has finished.
     fn serve(self: Arc<Self>, Received { from, number, service, body }: Received) {
         let handler = lock(&self.handlers).get(&service).cloned();
         let respond = move |body, status| {
             if number != NOTIFICATION {
-                // The caller of a lost response times out.
-                let _ = self.send(from, FrameKind::Response, body, number, status);
+                self.respond(from, body, number, status);
             }
         };
         let Some((body, permit)) = body else { return respond(Vec::new(), OVERLOADED) };

@@ -1,0 +1,265 @@
+//! Servers on simulated machines, and what an operator or an accident can do to them.
+//!
+//! They have the default settings, except for their addresses and the flags that a test gives them.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+
+use serde_json::Value;
+use strandline_disk::simulated::SimulatedDisk;
+use strandline_node::platform::thread::block_on;
+use strandline_server::config::{Config, Origin};
+use strandline_server::connection::Server;
+use strandline_server::runtime::start::start;
+
+use crate::client::{Client, PATIENCE, await_answer};
+use crate::world::network::{self, Link, address_of};
+use crate::world::process::{Process, State};
+use crate::world::{self, CLIENTS};
+
+pub(crate) const PORT: u16 = 6379;
+pub(crate) const FORWARD_PORT: u16 = 6380;
+
+/// The capacity of a disk that a test can fill. A larger one would have a larger reserve in memory.
+const SMALL_DISK_LEN: u64 = 256 << 20;
+
+pub(crate) struct Machine {
+    number: u8,
+    config: Config,
+    disk: Arc<SimulatedDisk>,
+    capacity: Option<u64>,
+    process: Option<Rc<Process>>,
+    server: Rc<RefCell<Weak<Server>>>,
+}
+
+impl Machine {
+    /// Kills the server if it runs, starts it, and waits until it listens.
+    pub(crate) fn restart(&mut self) {
+        self.kill();
+        self.free_disk();
+        let process = self.process.insert(Process::new(self.number, self.disk.mount())).clone();
+        let (config, server, number) = (self.config.clone(), self.server.clone(), self.number);
+        let (started, listening) = tokio::sync::oneshot::channel();
+
+        process.clone().spawn("main", move || {
+            let mut running = start(config).unwrap();
+            started.send(()).unwrap();
+            loop {
+                server.replace(Arc::downgrade(running.server()));
+                block_on(running.server().shutdown.asked());
+                if !running.server().shutdown.is_restart() {
+                    break;
+                }
+                running = running.restart().unwrap();
+            }
+
+            running.finish().unwrap();
+            process.set_state(State::Ended);
+            network::close_all(number);
+        });
+        block_on(listening).unwrap();
+    }
+
+    pub(crate) fn kill(&mut self) {
+        if let Some(process) = self.process.take() {
+            process.set_state(State::Ended);
+            network::close_all(self.number);
+            self.disk.kill();
+        }
+    }
+
+    /// Kills the server, and loses some of what it has not synced.
+    pub(crate) fn cut_power(&mut self) {
+        self.kill();
+        self.disk.power_cut();
+    }
+
+    /// Restarts the server with an empty disk.
+    pub(crate) fn wipe(&mut self) {
+        self.kill();
+        self.disk = SimulatedDisk::new(world::below(u64::MAX));
+        self.restart();
+    }
+
+    /// Does what SIGTERM does, without waiting for the server to stop.
+    pub(crate) fn terminate(&self) {
+        if let Some(server) = self.server.borrow().upgrade() {
+            self.process().spawn("signals", move || server.stop());
+        }
+    }
+
+    pub(crate) fn await_exit(&self) {
+        await_answer("the exit", || (self.state() == State::Ended).then(String::new), |_| true);
+    }
+
+    pub(crate) fn process(&self) -> &Rc<Process> {
+        self.process.as_ref().expect("the server is down")
+    }
+
+    pub(crate) fn state(&self) -> State {
+        self.process.as_ref().map_or(State::Ended, |process| process.state())
+    }
+
+    /// Lets another program take all free space.
+    pub(crate) fn fill_disk(&self) {
+        assert!(self.capacity.is_some(), "only a small disk can be filled");
+        self.disk.set_capacity(Some(self.disk.used()));
+    }
+
+    pub(crate) fn free_disk(&self) {
+        self.disk.set_capacity(self.capacity);
+    }
+}
+
+/// The servers, which are known by the numbers of their machines.
+#[derive(Default)]
+pub(crate) struct Cluster {
+    machines: Vec<Machine>,
+    /// The value of the setting `join`.
+    founders: String,
+    /// The password with which the operator logs in, if it is not empty.
+    pub(crate) password: String,
+    /// Whether the following machines get disks that can be filled.
+    pub(crate) has_small_disks: bool,
+}
+
+impl Cluster {
+    /// Starts a server on a new machine. `flags` has the form `--name value --name value`.
+    pub(crate) fn start(&mut self, flags: &str) -> u8 {
+        let number = self.machines.len() as u8 + 1;
+        let host = address_of(number, PORT).ip();
+        let flags = format!("dir /data --bind {host} --forward-port {FORWARD_PORT} {flags}");
+
+        let mut config = Config::default();
+        for flag in flags.split(" --") {
+            let (name, value) = flag.split_once(' ').unwrap();
+            config.set(name, value.trim(), Origin::Command).unwrap();
+        }
+
+        self.machines.push(Machine {
+            number,
+            config,
+            disk: SimulatedDisk::new(world::below(u64::MAX)),
+            capacity: self.has_small_disks.then_some(SMALL_DISK_LEN),
+            process: None,
+            server: Rc::default(),
+        });
+        self.machine(number).restart();
+        number
+    }
+
+    /// Starts the first servers with the same `join` setting, and waits until all is well.
+    pub(crate) fn found(&mut self, count: u8, flags: &str) {
+        assert!(self.machines.is_empty(), "the founders come first");
+        let addresses = (1..=count).map(|number| address_of(number, PORT).to_string());
+        self.founders = addresses.collect::<Vec<_>>().join(",");
+
+        for _ in 0..count {
+            self.join(flags);
+        }
+        self.await_well();
+    }
+
+    /// Starts a server that joins the founders.
+    pub(crate) fn join(&mut self, flags: &str) -> u8 {
+        self.start(&format!("--join {} {flags}", self.founders))
+    }
+
+    pub(crate) fn machine(&mut self, number: u8) -> &mut Machine {
+        &mut self.machines[usize::from(number) - 1]
+    }
+
+    pub(crate) fn all(&self) -> Vec<u8> {
+        self.machines.iter().map(|machine| machine.number).collect()
+    }
+
+    pub(crate) fn running(&self) -> Vec<u8> {
+        let running = self.machines.iter().filter(|machine| machine.state() == State::Running);
+        running.map(|machine| machine.number).collect()
+    }
+
+    /// Changes the links in both directions between two sets of machines.
+    pub(crate) fn change_links(ones: &[u8], others: &[u8], change: impl Fn(&mut Link)) {
+        for &one in ones {
+            for &other in others.iter().filter(|other| **other != one) {
+                network::change_link(one, other, &change);
+                network::change_link(other, one, &change);
+            }
+        }
+    }
+
+    /// Ends all cuts.
+    pub(crate) fn heal(&self) {
+        let all = [self.all(), vec![CLIENTS]].concat();
+        Cluster::change_links(&all, &all, |link| link.is_cut = false);
+    }
+
+    /// Sends one command on a new connection.
+    pub(crate) fn ask(&self, number: u8, line: &str) -> Option<String> {
+        Some(Client::connect(address_of(number, PORT), PATIENCE, &self.password)?.ask(line))
+    }
+
+    /// Repeats a command until its reply contains `word`.
+    #[track_caller]
+    pub(crate) fn await_word(&self, number: u8, line: &str, word: &str) -> String {
+        let what = format!("{word} in the reply of machine {number} to {line}");
+        await_answer(&what, || self.ask(number, line), |reply| reply.contains(word))
+    }
+
+    pub(crate) fn status(&self, number: u8) -> Value {
+        serde_json::from_str(&self.ask(number, "status").unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Waits until each running server says that all is well.
+    pub(crate) fn await_well(&self) {
+        for number in self.running() {
+            let summary = || Some(self.status(number)["summary"].as_str()?.to_lowercase());
+            let what = format!("machine {number} to be well");
+            await_answer(&what, summary, |text| {
+                text.starts_with("all is well") && !text.contains("for now")
+            });
+        }
+    }
+
+    /// Waits until exactly one of these servers leads the first group, and returns it.
+    pub(crate) fn leader(&self, among: &[u8]) -> u8 {
+        let leads = |number: &&u8| {
+            self.ask(**number, "info replication").is_some_and(|info| info.contains("role:master"))
+        };
+        let leaders = || Some(among.iter().filter(leads).map(|one| format!("{one} ")).collect());
+        let leader = await_answer("a leader", leaders, |all| all.matches(' ').count() == 1);
+        leader.trim().parse().unwrap()
+    }
+
+    /// Takes the steps of `strandline cluster spread`, until the slots of `prefix` begin to move.
+    pub(crate) fn spread(&self, number: u8, prefix: &str) {
+        let order = |step| self.ask(number, &format!("database spread default {prefix} {step}"));
+        await_answer("a trial", || order("try"), |reply| reply == "OK");
+
+        let advance = || {
+            let rule = self.rule(number, prefix)?;
+            if rule["is_known_everywhere"] == true {
+                let is_relocated = rule["stage"] == "relocating" && rule["home"]["percent"] == 100;
+                order(if is_relocated { "release" } else { "relocate" });
+            }
+            Some(rule["home"].to_string())
+        };
+        await_answer("a spread", advance, |home| home.contains("apart"));
+    }
+
+    /// Returns the status of a prefix, if it has a rule.
+    pub(crate) fn rule(&self, number: u8, prefix: &str) -> Option<Value> {
+        let status = self.status(number);
+        status["prefixes"].as_array()?.iter().find(|rule| rule["prefix"] == prefix).cloned()
+    }
+
+    /// Waits until no replica or slot has to move.
+    pub(crate) fn await_balance(&self) {
+        for number in self.running() {
+            let line = format!("member progress {}", self.status(number)["node_id"]);
+            let is_done = |reply: &str| !reply.starts_with('-') && !reply.contains("; ");
+            await_answer("the planner", || self.ask(number, &line), is_done);
+        }
+    }
+}

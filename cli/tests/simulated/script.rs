@@ -1,0 +1,223 @@
+//! The keywords of the transcripts in `scripts/`, in addition to those of [`crate::scenario`].
+//!
+//! | line | meaning |
+//! |---|---|
+//! | `cluster NAMES [FLAGS]` | Founds a cluster. The first name goes to the leader, unless it is sharded. |
+//! | `join NAME [FLAGS]` | Starts a server that joins this cluster. |
+//! | `shard NAME [FLAGS]` | Starts a node with `cluster-enabled yes` that has no cluster yet. |
+//! | `three-shards A B C` | Forms a cluster of such nodes, which own the keys `b`, `c` and `a`. |
+//! | `elected NAMES` | Waits until one of these leads, and swaps names so that it has the first. |
+//! | `well` | Waits until all is well, and nothing has to move. |
+//! | `spread PREFIX` | Spreads a prefix, and waits until its slots have moved. |
+//! | `password WORD` | Sets the password with which these keywords log in. |
+//! | `kill`, `power-cut`, `restart`, `wipe`, `terminate`, `exited`, `stall`, `resume NAMES` | Acts on servers. |
+//! | `small-disks` | Gives the following servers disks that can be filled. |
+//! | `fill-disk`, `free-disk`, `hang-disk NAMES`; `sync-time NAME MS` | Acts on their disks. |
+//! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
+//! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
+//! | `reset A B` | Breaks the connections between `A` and `B`. |
+//! | `break-at TEXT` | Breaks the next connection between servers that carries this text. One must. |
+//! | `sleep MS` | Lets virtual time pass. |
+//! | `timer`, `took MIN MAX` | Checks the virtual milliseconds between these two lines. |
+//!
+//! `A` and `B` can also be `*` for all servers, or `clients`. A link between servers and a sync take
+//! 1 ms at first, and the links of clients no time. `NAME.forward` is a server's forward port. Its
+//! variables are `NAME.id` after `cluster`, and `NAME.meet` and `NAME.name` after `shard`.
+
+use std::io::BufReader;
+use std::time::Duration;
+
+use strandline_node::platform::thread::sleep;
+use strandline_test_script::Test;
+
+use crate::client::{self, PATIENCE, Socket};
+use crate::cluster::{Cluster, FORWARD_PORT, Machine, PORT};
+use crate::scenario::{Names, Scenario, Servers};
+use crate::world::network::{self, address_of, machine_of};
+use crate::world::process::State;
+use crate::world::{self, CLIENTS};
+
+pub(crate) fn play(test: &Test) {
+    Scenario::new(Simulated::default(), Names::default()).play(&test.steps);
+    assert_eq!(network::break_at(None), None, "no connection has carried this text");
+}
+
+#[derive(Default)]
+struct Simulated {
+    cluster: Cluster,
+    timer: Duration,
+}
+
+impl Servers for Simulated {
+    type Socket = Socket;
+
+    fn connect(address: std::net::SocketAddr) -> Option<BufReader<Socket>> {
+        Socket::connect(address, PATIENCE).ok().map(BufReader::new)
+    }
+
+    fn await_answer(
+        what: &str,
+        ask: impl FnMut() -> Option<String>,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> String {
+        client::await_answer(what, ask, is_wanted)
+    }
+
+    fn begin_line(&mut self, number: usize) {
+        tracing::info!("line {number}");
+    }
+
+    fn direct(&mut self, names: &mut Names, keyword: &str, rest: &str) {
+        let (words, flags) = rest.split_at(rest.find("--").unwrap_or(rest.len()));
+        let words: Vec<&str> = words.split_whitespace().collect();
+
+        match (keyword, &words[..]) {
+            ("cluster", _) => self.found(names, &words, flags),
+            ("join", [name]) => add_server(names, name, self.cluster.join(flags)),
+            ("shard", [name]) => _ = self.shard(names, name, flags),
+            ("three-shards", [_, _, _]) => self.three_shards(names, &words, flags),
+            ("elected", _) => self.name_leader(names, &words),
+            ("well", []) => {
+                self.cluster.await_well();
+                self.cluster.await_balance();
+            }
+            ("spread", [prefix]) => {
+                self.cluster.spread(self.cluster.running()[0], prefix);
+                self.cluster.await_balance();
+            }
+            ("password", [word]) => self.cluster.password = (*word).into(),
+            ("small-disks", []) => self.cluster.has_small_disks = true,
+            ("sleep", [time]) => sleep(milliseconds(time)),
+            ("timer", []) => self.timer = world::now(),
+            ("took", [min, max]) => {
+                let took = world::now() - self.timer;
+                assert!((milliseconds(min)..=milliseconds(max)).contains(&took), "took {took:?}");
+            }
+            _ => self.disturb(names, keyword, &words),
+        }
+    }
+}
+
+impl Simulated {
+    fn disturb(&mut self, names: &Names, keyword: &str, words: &[&str]) {
+        let all = self.cluster.all();
+        let machines = |name: &&str| match *name {
+            "*" => all.clone(),
+            "clients" => vec![CLIENTS],
+            _ => vec![machine(names, name)],
+        };
+        let named = || words.iter().flat_map(machines).collect::<Vec<_>>();
+
+        match (keyword, words) {
+            ("link", [one, other, delay, rate @ ..]) => {
+                Cluster::change_links(&machines(one), &machines(other), |link| {
+                    link.delay_ms = delay.parse().unwrap();
+                    link.bytes_per_second = rate.first().map(|rate| rate.parse().unwrap());
+                });
+            }
+            ("cut" | "reset", [one, other]) => {
+                for from in machines(one) {
+                    for to in machines(other).into_iter().filter(|to| *to != from) {
+                        match keyword {
+                            "cut" => network::change_link(from, to, |link| link.is_cut = true),
+                            _ => network::reset(from, to),
+                        }
+                    }
+                }
+            }
+            ("isolate", _) => Cluster::change_links(&named(), &all, |link| link.is_cut = true),
+            ("heal", []) => self.cluster.heal(),
+            ("break-at", [text]) => assert_eq!(network::break_at(Some((*text).into())), None),
+            ("sync-time", [name, time]) => {
+                for number in machines(name) {
+                    self.cluster.machine(number).process().set_sync_time(Some(milliseconds(time)));
+                }
+            }
+            (_, []) => panic!("{keyword} is unknown, or needs names"),
+            _ => {
+                for number in named() {
+                    act(self.cluster.machine(number), keyword);
+                }
+            }
+        }
+    }
+
+    fn found(&mut self, names: &mut Names, words: &[&str], flags: &str) {
+        self.cluster.found(words.len() as u8, flags);
+        for (name, number) in words.iter().zip(1..) {
+            add_server(names, name, number);
+        }
+        if !flags.contains("cluster-enabled") {
+            self.name_leader(names, words);
+        }
+    }
+
+    fn name_leader(&self, names: &mut Names, words: &[&str]) {
+        let mut numbers: Vec<u8> = words.iter().map(|name| machine(names, name)).collect();
+        let leader = self.cluster.leader(&numbers);
+        let at = numbers.iter().position(|number| *number == leader).unwrap();
+        numbers.swap(0, at);
+
+        for (name, number) in words.iter().zip(numbers) {
+            add_server(names, name, number);
+        }
+    }
+
+    fn shard(&mut self, names: &mut Names, name: &str, flags: &str) -> u8 {
+        let number = self.cluster.start(&format!("--cluster-enabled yes {flags}"));
+        add_server(names, name, number);
+        names.define(&format!("{name}.name"), self.cluster.ask(number, "cluster myid").unwrap());
+        number
+    }
+
+    fn three_shards(&mut self, names: &mut Names, words: &[&str], flags: &str) {
+        let numbers: Vec<u8> = words.iter().map(|name| self.shard(names, name, flags)).collect();
+        let cluster = &self.cluster;
+        let run =
+            |number: &u8, line: String| assert_eq!(cluster.ask(*number, &line).unwrap(), "OK");
+
+        for (number, slots) in numbers.iter().zip(["0 5460", "5461 10922", "10923 16383"]) {
+            run(number, format!("cluster addslotsrange {slots}"));
+        }
+        for number in &numbers[1..] {
+            run(number, format!("cluster meet {} {PORT}", address_of(numbers[0], PORT).ip()));
+        }
+        cluster.await_well();
+        cluster.await_balance();
+    }
+}
+
+fn act(machine: &mut Machine, keyword: &str) {
+    match keyword {
+        "kill" => machine.kill(),
+        "power-cut" => machine.cut_power(),
+        "restart" => machine.restart(),
+        "wipe" => machine.wipe(),
+        "terminate" => machine.terminate(),
+        "exited" => machine.await_exit(),
+        "stall" => machine.process().set_state(State::Stalled),
+        "resume" => machine.process().set_state(State::Running),
+        "fill-disk" => machine.fill_disk(),
+        "free-disk" => machine.free_disk(),
+        "hang-disk" => machine.process().set_sync_time(None),
+        _ => panic!("unknown keyword {keyword}"),
+    }
+}
+
+fn add_server(names: &mut Names, name: &str, number: u8) {
+    let address = address_of(number, PORT);
+    names.add_server(name, address);
+    names.add_server(&format!("{name}.forward"), address_of(number, FORWARD_PORT));
+    names.define(&format!("{name}.meet"), format!("{} {PORT}", address.ip()));
+
+    // The founders get their ids in the order of the list.
+    names.define(&format!("{name}.id"), number);
+}
+
+fn machine(names: &Names, name: &str) -> u8 {
+    machine_of(names.address(name).unwrap_or_else(|| panic!("{name} is not a server")))
+}
+
+fn milliseconds(text: &str) -> Duration {
+    Duration::from_millis(text.parse().unwrap())
+}
