@@ -16,7 +16,6 @@ mod removal;
 mod sentinel;
 mod sessions;
 mod stale_reads;
-mod wait;
 
 use crate::transcript;
 

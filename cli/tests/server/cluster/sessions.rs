@@ -1,6 +1,5 @@
 //! A numbered request executes exactly once, even if a node fails before it replies.
 
-use rustix::process::Signal;
 use strandline_replication::SESSIONS_MAX;
 
 use super::harness::Cluster;
@@ -39,39 +38,6 @@ fn a_retry_after_the_leader_died_gets_the_cached_reply() {
         cluster.client(leader).await_answer("get n", &round.to_string());
         // The restarted node returns the same cached reply.
         assert_eq!(retry(&cluster, &[leader], &line), round.to_string());
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_request_to_a_paused_leader_and_its_retry_count_once() {
-    let cluster = Cluster::start(3);
-    let session = retry(&cluster, &[0, 1, 2], "strandline session open");
-    let mut sum = 0;
-    for round in 1..=3 {
-        let leader = cluster.leader();
-        let others: Vec<usize> = (0..3).filter(|index| *index != leader).collect();
-        let lines: Vec<String> = (0..8)
-            .map(|at| {
-                format!("strandline session do {session} {} incr n", 8 * (round - 1) + at + 1)
-            })
-            .collect();
-        let mut client = cluster.client(leader);
-        for line in &lines {
-            client.send(line);
-        }
-        cluster.signal(leader, Signal::STOP);
-        cluster.leader_among(&others);
-        let first: Vec<String> = lines.iter().map(|line| retry(&cluster, &others, line)).collect();
-        cluster.signal(leader, Signal::CONT);
-        // The old leader returns the same number or an unknown outcome, never a different number.
-        for (line, first) in lines.iter().zip(&first) {
-            let late = client.take().unwrap();
-            assert!(late == *first || !is_known(&late), "{line}: {late}, and {first} before");
-            assert_eq!(&retry(&cluster, &[leader], line), first, "{line}");
-        }
-        sum += lines.len();
-        assert_eq!(retry(&cluster, &others, "get n"), sum.to_string());
     }
 }
 

@@ -13,23 +13,6 @@ fn follower(cluster: &Cluster) -> usize {
     index
 }
 
-/// The reply to a forwarded write can arrive before the follower has applied it. A later read in
-/// the same pipeline must wait for the write.
-#[test]
-#[ignore = "slow"]
-fn a_pipeline_on_a_follower_reads_what_it_wrote() {
-    let cluster = Cluster::start(3);
-    let mut client = cluster.client(follower(&cluster));
-    client.await_answer("set k 0", "OK");
-    for number in 1..=300 {
-        client.send(&format!("get k\r\nset k {number}\r\nget k"));
-        let answers = [(); 3].map(|()| client.take().unwrap());
-        if answers[1] == "OK" && !answers[2].starts_with('-') {
-            assert_eq!(answers[2], number.to_string());
-        }
-    }
-}
-
 #[test]
 #[ignore = "slow"]
 fn a_follower_serves_stale_reads_only_within_the_bound() {

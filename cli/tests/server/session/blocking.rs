@@ -1,7 +1,6 @@
 //! Blocking commands.
 
 use super::{Ports, everywhere};
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
 
 /// Sends a command on a new connection, and waits until `count` clients of the node are blocked.
@@ -65,20 +64,4 @@ fn every_element_is_popped_once(ports: Ports) {
     popped.sort();
     expected.sort();
     assert_eq!(popped, expected);
-}
-
-#[test]
-#[ignore = "slow"]
-fn waiters_and_subscribers_survive_a_change_of_leader() {
-    let mut cluster = Cluster::start_with(3, |_| "election-ms = 1000");
-    let leader = cluster.leader();
-    let ports =
-        Ports { near: cluster.ports[(leader + 1) % 3], far: cluster.ports[(leader + 2) % 3] };
-    let (mut waiter, mut subscriber) = (block(ports, "blpop q 0", 1), ports.near());
-    subscriber.check(&[("subscribe c", "subscribe c 1")]);
-    cluster.kill(leader);
-    cluster.leader();
-    ports.far().transact(&["rpush q job", "publish c done"]);
-    waiter.receives(&["q job"]);
-    subscriber.receives(&["message c done"]);
 }

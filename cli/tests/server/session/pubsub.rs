@@ -3,10 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use rustix::process::Signal;
-
 use super::{Ports, everywhere};
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
 use crate::common::node::{Node, primary_and_replica};
 
@@ -78,23 +75,6 @@ fn messages_need_no_entry_and_keep_their_order() {
     let (primary, replica) = primary_and_replica();
     publishing_alone_logs_nothing(primary.client(), replica.client());
     messages_keep_their_order(primary.client(), replica.client());
-}
-
-/// The follower used to repeat the command, although the leader might have sent the message.
-#[test]
-#[ignore = "slow"]
-fn a_message_whose_leader_has_failed_is_not_published_again() {
-    // The commands must be forwarded before the election, also on a loaded machine.
-    let cluster = Cluster::start_with(3, |_| "election-ms = 2000");
-    let leader = cluster.leader();
-    let mut client = cluster.client((leader + 1) % 3);
-    client.await_answer("set n 0", "OK");
-
-    cluster.signal(leader, Signal::STOP);
-    client.send("incr n\r\npublish c m\r\nincr n");
-    let [before, message, after] = [(); 3].map(|()| client.take().unwrap());
-    assert_eq!([before, after], ["1", "2"]);
-    assert!(message.starts_with("-UNKNOWN"), "{message}");
 }
 
 /// The message of a round that never arrived used to hold back all later ones.

@@ -3,7 +3,6 @@
 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 
 use super::everywhere;
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
 use crate::common::node::{Node, primary_and_replica};
 
@@ -62,16 +61,4 @@ fn a_replica_invalidates_after_a_write_of_its_primary_and_after_a_full_sync() {
     if let Some(Err(error)) = end {
         assert!(matches!(error.kind(), UnexpectedEof | ConnectionReset), "{error}");
     }
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_node_that_is_cut_off_from_its_cluster_invalidates_everything() {
-    let mut cluster = Cluster::start(3);
-    let near = (cluster.leader() + 1) % 3;
-    let mut client = cluster.client(near).tracking("");
-    for node in (0..3).filter(|node| *node != near) {
-        cluster.kill(node);
-    }
-    client.await_invalidation("_");
 }

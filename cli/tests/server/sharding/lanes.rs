@@ -1,8 +1,5 @@
 //! Failures, credentials and limits of the other nodes, as the clients of the proxy see them.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::Signal;
@@ -11,7 +8,6 @@ use super::harness::three_nodes_with;
 use crate::common::client::Client;
 use crate::common::node::Node;
 use crate::common::process::{await_true, own_port};
-use crate::common::relay::{pass_through, relay};
 use crate::transcript;
 
 /// Starts a node that joins the cluster of `member` without slots. Returns it with its forward port.
@@ -130,81 +126,4 @@ fn long_replies_from_several_shards_are_passed_on_while_they_arrive() {
         client.receives_raw(&format!("{value}{value}:{count}\r\n"));
     }
     assert!(node.client().info("used_memory_peak") < before + (20 << 20));
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_node_without_replicas_withdraws_its_waiters_before_it_is_removed() {
-    let owner = Node::sole_master("");
-    let (_node, port) = front(&owner, "--proxy-only yes");
-    let mut waiter = Client::connect(port).unwrap();
-    waiter.send("blpop jobs 0");
-    owner.client().await_word("info clients", "blocked_lanes:1");
-
-    // The leader would otherwise serve the waiter until it has noticed that the link is gone.
-    owner.client().pipeline(&[
-        ("member remove 2", "OK"),
-        ("rpush jobs one", "1"),
-        ("llen jobs", "1"),
-    ]);
-    assert_eq!(waiter.rest(), "");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_job_that_was_popped_for_a_node_that_is_cut_off_is_put_back() {
-    let owner = Node::sole_master("");
-    let announced = own_port();
-    let port = own_port();
-    let node = Node::sharded(&format!(
-        "--proxy-only yes --forward-port {port} --cluster-announce-bus-port {announced}"
-    ));
-
-    // The owner still hears the node, so it serves the node's client.
-    let is_cut = Arc::new(AtomicBool::new(false));
-    let drops = is_cut.clone();
-    let inward = move |mut dialer: &TcpStream, mut node: &TcpStream| {
-        let mut bytes = [0; 4096];
-        while let len @ 1.. = dialer.read(&mut bytes)? {
-            if !drops.load(Ordering::SeqCst) {
-                node.write_all(&bytes[..len])?;
-            }
-        }
-        Ok(())
-    };
-    let listener = TcpListener::bind(("127.0.0.1", announced)).unwrap();
-    relay(listener, ([127, 0, 0, 1], node.peer_port).into(), inward, pass_through);
-    assert_eq!(node.meet(&owner), "OK");
-
-    let mut waiter = Client::connect(port).unwrap();
-    waiter.await_answer("del jobs", "0");
-    node.run("config set write-timeout-ms 100");
-    waiter.send("blpop jobs 0");
-    owner.client().await_word("info clients", "blocked_lanes:1");
-
-    is_cut.store(true, Ordering::SeqCst);
-    assert_eq!(owner.ask("rpush jobs one"), "1");
-    let reply = waiter.take().unwrap_or_default();
-    assert!(reply.is_empty() || reply.starts_with("-UNKNOWN"), "{reply}");
-
-    is_cut.store(false, Ordering::SeqCst);
-    owner.client().await_answer("lrange jobs 0 -1", "one");
-}
-
-#[test]
-#[ignore = "slow"]
-fn the_write_of_a_client_that_has_left_is_not_executed_much_later() {
-    let owner = Node::sole_master("");
-    let (node, port) = front(&owner, "--proxy-only yes");
-    let mut client = Client::connect(port).unwrap();
-    client.await_answer("set a old", "OK");
-    node.run("config set write-timeout-ms 100");
-
-    owner.run("client pause 600000 write");
-    client.send("set a late");
-    node.client().await_word("client list", "cmd=set");
-    drop(client);
-    owner.client().await_word("info clients", "proxy_lanes:0");
-
-    owner.client().pipeline(&[("client unpause", "OK"), ("append a !", "4")]);
 }

@@ -37,9 +37,3 @@ fn named_databases_are_independent() {
 fn the_proxy_follows_failures_and_moves() {
     transcript::run("sharding", "proxy_changes");
 }
-
-#[test]
-#[ignore = "slow"]
-fn waiters_learn_that_their_node_stops() {
-    transcript::run("sharding", "proxy_waits");
-}

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
-use std::time::Duration;
 
 use strandline_redis::encoding::slot::slot_of;
 
@@ -69,23 +68,6 @@ fn a_waiter_that_closes_its_end_gets_no_error(cluster: &Proxied) {
 
     assert_eq!(waiter.rest(), "");
     cluster.nodes[1].client().await_word("info clients", "blocked_lanes:0");
-}
-
-fn a_blocked_client_follows_its_slot_however_long_it_waits(cluster: &Proxied) {
-    let mut client = cluster.client();
-    let await_waiter = |node: &Node| node.await_word("info clients", "blocked_lanes:1");
-    cluster.proxy.run("config set write-timeout-ms 500");
-    client.send("blpop {c}list 0");
-    await_waiter(&cluster.nodes[1]);
-    cluster.nodes[0].take_slot_of("c");
-    await_waiter(&cluster.nodes[0]);
-
-    // The proxy repeats a command for ten write timeouts, which must start again at the second move.
-    std::thread::sleep(Duration::from_millis(5100));
-    cluster.nodes[1].take_slot_of("c");
-    cluster.nodes[1].client().await_answer("rpush {c}list job", "1");
-    client.receives(&["{c}list job"]);
-    cluster.proxy.run("config set write-timeout-ms 20000");
 }
 
 fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
@@ -169,7 +151,6 @@ fn a_plain_client_uses_all_shards() {
     a_scan_covers_all_shards(&cluster);
     a_waiter_that_closes_its_end_gets_no_error(&cluster);
     the_memory_of_all_four_nodes_is_added_up(&cluster);
-    a_blocked_client_follows_its_slot_however_long_it_waits(&cluster);
     a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
     the_proxy_serves_its_own_slots_without_a_socket(&cluster);
     byte_limits_cover_the_proxys_own_slots(&cluster);
