@@ -5,7 +5,7 @@
 //! selects one script. Code takes no time and threads switch only where they wait, so this finds no
 //! races between cores and no slow commands. Standalone servers and backups need the real machine.
 
-#![cfg(target_os = "linux")]
+#![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 #![allow(clippy::unwrap_used)]
 
 #[cfg(debug_assertions)]

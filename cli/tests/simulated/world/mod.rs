@@ -10,6 +10,7 @@ mod threads;
 use std::cell::RefCell;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::rc::Rc;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use rustix::time::ClockId;
 use strandline_disk::Disk;
 use strandline_disk::random::Random;
 use strandline_disk::simulated::SimulatedDisk;
@@ -106,6 +108,22 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, _flags: u32) -> isiz
 #[unsafe(no_mangle)]
 extern "C" fn getpid() -> i32 {
     1
+}
+
+/// Replaces the wall clock of the C library too. The cache of scripts is below the platform module,
+/// and sends its times to other nodes. `time` gets the seconds and the nanoseconds.
+#[allow(unsafe_code)]
+#[unsafe(no_mangle)]
+extern "C" fn clock_gettime(clock: i32, time: &mut MaybeUninit<[i64; 2]>) -> i32 {
+    if clock == ClockId::Realtime as i32 {
+        let now_us = World.now_us().cast_signed();
+        time.write([now_us / 1_000_000, now_us % 1_000_000 * 1000]);
+    } else {
+        // This asks the kernel without the C library.
+        let now = rustix::time::clock_gettime(ClockId::Monotonic);
+        time.write([now.tv_sec, now.tv_nsec]);
+    }
+    0
 }
 
 struct World;
