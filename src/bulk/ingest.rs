@@ -421,7 +421,9 @@ mod tests {
         // The replica notices an ingestion only if one of its ticks meets it.
         wait_until(|| {
             let mut ingestion = db.ingest();
-            (0..500).for_each(|key| ingestion.put(&db, key.to_string(), [7; 500]).unwrap());
+            for key in 0..500 {
+                ingestion.put(&db, key.to_string(), [7; 500]).unwrap();
+            }
             ingestion.commit().unwrap();
             group.since_busy().is_some()
         });

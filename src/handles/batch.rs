@@ -85,8 +85,12 @@ impl Batch {
             let added = || rows.iter().map(|&(key, kind)| Op { keyspace, key, kind });
 
             // An index row without its data row would replace that of the key's current deadline.
-            added().try_for_each(|op| ops.push(op)).inspect_err(|_| ops.truncate(len, size))?;
-            added().for_each(|op| then(&op));
+            for op in added() {
+                ops.push(op).inspect_err(|_| ops.truncate(len, size))?;
+            }
+            for op in added() {
+                then(&op);
+            }
             Ok(())
         };
 

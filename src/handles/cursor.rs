@@ -30,7 +30,9 @@ use crate::{AsKey, Bytes, Error, KeyType, Result, ValueType};
 /// ```
 /// # let db = strandline::Db::temporary()?;
 /// let levels = db.typed_keyspace::<u32, f64>("levels")?;
-/// [(6, 0.8), (12, 6.1), (18, 0.9)].iter().try_for_each(|(hour, m)| levels.put(hour, m))?;
+/// for (hour, metres) in &[(6, 0.8), (12, 6.1), (18, 0.9)] {
+///     levels.put(hour, metres)?;
+/// }
 ///
 /// let mut cursor = levels.cursor(..);
 /// assert_eq!(cursor.seek(7)?, Some((12, 6.1)));

@@ -272,7 +272,9 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
-    /// ["io", "europa", "io"].iter().try_for_each(|moon| db.put(moon, ""))?;
+    /// for moon in ["io", "europa", "io"] {
+    ///     db.put(moon, "")?;
+    /// }
     /// assert_eq!(db.estimate_count(..)?, 2);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```

@@ -325,7 +325,9 @@ mod tests {
         let options = engine::DbOptions { background: false, ..Default::default() };
         let db = engine::Db::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options).unwrap();
         let keyspace = KeyspaceId::DEFAULT;
-        (0..50).try_for_each(|key| db.put(keyspace, &[key], b"").map(drop)).unwrap();
+        for key in 0..50 {
+            db.put(keyspace, &[key], b"").unwrap();
+        }
 
         for direction in [Direction::Forward, Direction::Backward] {
             let mut source = Layered { view: Arc::new(db.view()), overlay: Overlay::default() };
@@ -333,11 +335,15 @@ mod tests {
             for _ in 0..50 {
                 let mut merge = Merge::new(source.clone(), keyspace, Bounds::default());
                 let (key, _) = merge.step(direction).unwrap().unwrap();
-                merge.take_skipped().into_iter().for_each(|gap| source.overlay.skip(keyspace, gap));
+                if let Some(gap) = merge.take_skipped() {
+                    source.overlay.skip(keyspace, gap);
+                }
 
                 batch.clear();
                 batch.delete(keyspace, &key).unwrap();
-                batch.ops().for_each(|op| source.overlay.apply(&op));
+                for op in batch.ops() {
+                    source.overlay.apply(&op);
+                }
                 assert_eq!(source.overlay.skipped.0.size(), 1);
             }
             assert!(source.range(keyspace, Range::all()).next().is_none());

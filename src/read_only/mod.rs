@@ -127,5 +127,8 @@ fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
         .collect();
 
     by_time.sort_unstable();
-    Ok(by_time.iter().rev().take(2).try_for_each(|(_, path)| disk.freeze(path))?)
+    for (_, path) in by_time.iter().rev().take(2) {
+        disk.freeze(path)?;
+    }
+    Ok(())
 }

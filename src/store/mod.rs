@@ -380,7 +380,9 @@ impl Store {
             return self.writer_unchecked().close();
         };
 
-        purger.iter().for_each(|purger| purger.stop());
+        if let Some(purger) = &purger {
+            purger.stop();
+        }
         let found = if was_open { self.check_directory() } else { Ok(()) };
         let closed = writer.close();
         queue.stop();
@@ -407,7 +409,9 @@ impl Drop for Store {
                 std::mem::forget((Arc::clone(queue), Arc::clone(writer), purger.clone()));
             }
             Access::Writing { queue, purger, .. } => {
-                purger.iter().for_each(|purger| purger.stop());
+                if let Some(purger) = &purger {
+                    purger.stop();
+                }
                 queue.stop();
             }
             Access::Reading { writer, .. } if is_forked => std::mem::forget(Arc::clone(writer)),

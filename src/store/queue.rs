@@ -249,7 +249,9 @@ mod tests {
         // The history cannot hold these keys.
         let mut batch = db.batch();
         batch.put(&db, "read", "").unwrap();
-        (0..=128).for_each(|_| batch.delete(&db, vec![0; crate::KEY_LEN_MAX]).unwrap());
+        for _ in 0..=128 {
+            batch.delete(&db, vec![0; crate::KEY_LEN_MAX]).unwrap();
+        }
         batch.commit().unwrap();
 
         let outcome = block_on(poll_once(tx.commit_async()));

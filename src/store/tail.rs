@@ -94,7 +94,9 @@ impl Tail {
 
         if !entries.is_empty() {
             room = room.checked_sub(entries.iter().map(Vec::len).sum::<usize>() + PADDING_LEN)?;
-            entries.iter().try_for_each(|entry| engine.log().append(entry).map(drop)).ok()?;
+            for entry in &entries {
+                engine.log().append(entry).ok()?;
+            }
             engine.wait(end).ok()?;
         }
         Some(Self { manifest, log, journal, waiting, room })

@@ -342,7 +342,9 @@ impl Writer {
     ) -> Result<Appended> {
         match &write.action {
             Action::Batch(batch) => {
-                batch.ops().try_for_each(|op| self.check_keyspace(op.keyspace))?;
+                for op in batch.ops() {
+                    self.check_keyspace(op.keyspace)?;
+                }
             }
             Action::DropKeyspace(keyspace) => self.check_keyspace(*keyspace)?,
             // A racing creation must not appear twice in the change feed.
@@ -383,7 +385,10 @@ impl Writer {
         let find = |name: &str| self.engine.keyspace(name);
         match command {
             KeyspaceCommand::Ingest(ingest) => {
-                ingest.keyspaces().try_for_each(|id| self.check_keyspace(id))
+                for id in ingest.keyspaces() {
+                    self.check_keyspace(id)?;
+                }
+                Ok(())
             }
             KeyspaceCommand::Rename(renaming) if !renaming.is_possible(find) => {
                 Err(Error::Conflict)
@@ -653,7 +658,9 @@ impl Writer {
                 continue;
             }
             if let Action::Batch(batch) = &write.action {
-                batch.ops().for_each(|op| snapshot.overlay.apply(&op));
+                for op in batch.ops() {
+                    snapshot.overlay.apply(&op);
+                }
             }
         }
         Ok((snapshot, last))
@@ -801,7 +808,9 @@ impl Turn<'_> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         #[cfg(feature = "replicated")]
-        if let Some(replica) = self.writer.replica().filter(|_| self.is_shared) {
+        if let Some(replica) = self.writer.replica()
+            && self.is_shared
+        {
             // If this fails, the turn runs out by itself.
             let _ = replica.announce(self.id, &Claim::default(), Duration::ZERO);
         }

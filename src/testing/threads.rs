@@ -71,7 +71,9 @@ impl Scope {
 impl Drop for Scope {
     fn drop(&mut self) {
         MARK.set(self.outer_mark);
-        self.outer_slack.into_iter().for_each(slack::set);
+        if let Some(outer) = self.outer_slack {
+            slack::set(outer);
+        }
         lock(&TESTS).remove(&self.mark);
     }
 }

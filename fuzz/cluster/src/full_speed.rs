@@ -185,7 +185,9 @@ fn write(
     let mut has_written = false;
     while !is_stopped.load(Ordering::Relaxed) {
         let mut connection = Connection::open(address, TIMEOUT).ok();
-        while let Some(open) = connection.as_mut().filter(|_| !is_stopped.load(Ordering::Relaxed)) {
+        while let Some(open) = connection.as_mut()
+            && !is_stopped.load(Ordering::Relaxed)
+        {
             let count = workload.queue(open, tag, &mut random);
             match exchange(open, count) {
                 Ok(()) => has_written = true,
@@ -242,7 +244,9 @@ impl Workload {
             }
             // The trim is large enough to leave its rows to the background.
             Workload::Queue => {
-                (0..4).for_each(|_| push(connection, &key(0)));
+                for _ in 0..4 {
+                    push(connection, &key(0));
+                }
                 connection.queue(&[b"LPOP", &key(0), b"100"]);
                 connection.queue(&[b"LTRIM", &key(0), b"-100", b"-1"]);
                 6
@@ -275,7 +279,9 @@ mod tests {
         ];
         for (number, (bound, curve, is_level)) in cases.into_iter().enumerate() {
             let mut curves = Curves::default();
-            (0..120).for_each(|time| curves.push(String::new(), bound, curve(time)));
+            for time in 0..120 {
+                curves.push(String::new(), bound, curve(time));
+            }
             assert_eq!(curves.judge(FILL_TIME).is_none(), is_level, "case {number}");
         }
     }

@@ -21,7 +21,9 @@ const FAILURES_MAX: u32 = 5;
 /// use strandline_node::breaker::CircuitBreaker;
 ///
 /// let mut breaker = CircuitBreaker::new(Duration::from_secs(1));
-/// (0..5).for_each(|_| breaker.record(false, 0));
+/// for _ in 0..5 {
+///     breaker.record(false, 0);
+/// }
 /// assert_eq!(breaker.check(250_000), Err(Duration::from_millis(750)));
 /// assert_eq!(breaker.check(1_000_000), Ok(()));
 /// breaker.record(true, 1_000_100);
@@ -89,7 +91,9 @@ mod tests {
     #[test]
     fn an_open_breaker_allows_one_probe_per_cooldown_even_if_a_probe_is_lost() {
         let mut breaker = CircuitBreaker::new(Duration::from_micros(100));
-        (0..FAILURES_MAX).for_each(|_| breaker.record(false, 0));
+        for _ in 0..FAILURES_MAX {
+            breaker.record(false, 0);
+        }
         let allowed = [100, 101, 199, 200].map(|now_us| breaker.check(now_us).is_ok());
         assert_eq!(allowed, [true, false, false, true]);
         breaker.record(false, 250);

@@ -194,7 +194,9 @@ impl Node {
     pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
         let warned = departure::announce(self, &change).await;
         let changed = self.inner.network.control.change(change).await;
-        if let Some(warned) = warned.filter(|_| matches!(changed, Err(ChangeError::Refused(_)))) {
+        if let Some(warned) = warned
+            && matches!(changed, Err(ChangeError::Refused(_)))
+        {
             departure::call_off(self, warned);
         }
         Ok(changed?)
@@ -507,7 +509,9 @@ impl Node {
     pub fn hand_over(&self, timeout: std::time::Duration) -> bool {
         self.inner.is_stopping.store(true, Ordering::Relaxed);
         let groups = self.groups();
-        groups.values().for_each(GroupHandle::resign);
+        for group in groups.values() {
+            group.resign();
+        }
 
         let began = Instant::now();
         let mut pending: Vec<&GroupHandle> = groups.values().collect();
@@ -570,7 +574,9 @@ impl Node {
         *storage = Storage { disk: None, is_closed: true };
         let groups = self.inner.groups.send_replace(Groups::default());
         // All transfers start now, so that their waiting times overlap.
-        groups.values().for_each(GroupHandle::begin_close);
+        for group in groups.values() {
+            group.begin_close();
+        }
         let closed: Vec<Result<()>> = groups.values().map(GroupHandle::close).collect();
         drop(storage);
         closed.into_iter().chain(host).collect()

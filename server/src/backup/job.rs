@@ -55,7 +55,9 @@ pub(crate) fn start(backups: &Arc<Backups>, url: String) -> Result<u64, String> 
     let backups = backups.clone();
     let thread = thread::spawn("backup-job", move || {
         let error = run(&backups, id, &url).err();
-        error.iter().for_each(|error| tracing::warn!(url, error, "a requested backup has failed"));
+        if let Some(error) = &error {
+            tracing::warn!(url, error, "a requested backup has failed");
+        }
         update(&backups, id, |job| {
             job.is_finished = true;
             job.error = error;
@@ -228,8 +230,8 @@ impl Task {
             let error = running.run(&backups, &scheduled.clone().unwrap_or_default(), group, url);
             let error = error.err();
             // The schedule may not run into the same problem. It ends the alert when it succeeds.
-            if let Some(error @ Error::Target { .. }) =
-                error.as_ref().filter(|_| scheduled.is_some())
+            if let Some(error @ Error::Target { .. }) = error.as_ref()
+                && scheduled.is_some()
             {
                 let reason = error.to_string();
                 backups.core.events.emit(Event::BackupFailed { group: group.0, reason });

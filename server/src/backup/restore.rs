@@ -232,7 +232,10 @@ fn restart(
 ) -> Result<()> {
     // A home remembers those even after its last rule has been removed.
     let has_history = *state.published.ledger() != Ledger::of_home();
-    let Some(database) = database_of(layout, group).filter(|_| has_history) else { return Ok(()) };
+    let Some(database) = database_of(layout, group) else { return Ok(()) };
+    if !has_history {
+        return Ok(());
+    }
 
     let step = Step::Restart(database.groups[&group.0].clone());
     let mut entry = round_entry(time_ms);
@@ -388,10 +391,11 @@ fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> Owners {
 /// Gives the databases of `layout` the slots and the rules that the logs have. Fails with the slots
 /// on which those disagree.
 fn settle(layout: &mut Layout, owners: &Owners) -> std::result::Result<(), SlotSet> {
-    layout.databases.values_mut().try_for_each(|database| {
+    for database in layout.databases.values_mut() {
         settle_slots(database, owners)?;
-        settle_rules(database, owners)
-    })
+        settle_rules(database, owners)?;
+    }
+    Ok(())
 }
 
 /// Gives each slot to the group that has it open, or else to the one that has sealed it. There must

@@ -134,7 +134,9 @@ fn announce_backup(backups: &Backups, group: GroupId, worker: &mut Worker) {
 
 /// Stops all workers and jobs. A worker that hangs on its target is left behind.
 pub(crate) fn stop(backups: &Backups) {
-    lock(&backups.tasks).values().for_each(|task| task.progress.cancel());
+    for task in lock(&backups.tasks).values() {
+        task.progress.cancel();
+    }
     let workers = std::mem::take(&mut *lock(&backups.workers)).into_values();
     let threads: Vec<_> = workers.filter_map(|mut worker| worker.thread.take()).collect();
     let started = Instant::now();
@@ -203,7 +205,9 @@ fn check_stalled(backups: &Backups, group: GroupId, worker: &mut Worker) {
 /// once, because a node that stands in for this one may still have the entries.
 fn check_gap(backups: &Backups, store: &Store, worker: &mut Worker) {
     let gap = worker.archiver.gaps.get().and_then(|gaps| gaps.gap(store.db()));
-    if let Some(index) = gap.filter(|_| gap != worker.gap) {
+    if let Some(index) = gap
+        && gap != worker.gap
+    {
         backups.core.events.emit(Event::BackupGap { group: store.id().0, after_index: index.0 });
     }
     worker.gap = gap;

@@ -218,7 +218,9 @@ impl Context<'_> {
     /// Returns the connection to the state of a new one, for `RESET`.
     pub(crate) fn log_out(&mut self) {
         self.state.login.set(self.core.users.anonymous(), self.client);
-        self.state.proxy.iter_mut().for_each(|proxy| **proxy = Default::default());
+        if let Some(proxy) = &mut self.state.proxy {
+            **proxy = Default::default();
+        }
     }
 }
 

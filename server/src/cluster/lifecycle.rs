@@ -92,5 +92,7 @@ async fn await_removal(cluster: Weak<ClusterState>, node: Node) {
 
     let Some(cluster) = cluster.upgrade() else { return };
     cluster.core.shutdown.note_removal();
-    cluster.core.brokers().iter().for_each(|(_, broker)| broker.cut_off());
+    for (_, broker) in &cluster.core.brokers() {
+        broker.cut_off();
+    }
 }

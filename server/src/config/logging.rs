@@ -181,7 +181,9 @@ mod tests {
         let output = Output::start(move |message| _ = sender.send(message.to_vec())).unwrap();
         let messages = (0..2 * QUEUED_MAX).map(|number| number.to_string().into_bytes());
 
-        messages.clone().for_each(|message| (&output).write_all(&message).unwrap());
+        for message in messages.clone() {
+            (&output).write_all(&message).unwrap();
+        }
         assert!(output.backlog.dropped.load(Ordering::Relaxed) > 0);
         assert!(written.iter().take(QUEUED_MAX).eq(messages.take(QUEUED_MAX)));
     }

@@ -283,7 +283,11 @@ impl Batch {
     /// Removes the first `count` requests, and appends their `replies` to `output` together with
     /// the replies that were held back for them.
     pub(super) fn answer(&mut self, count: usize, replies: &[u8], output: &mut Vec<u8>) {
-        let Some(first) = self.items.front().filter(|_| count > 0) else { return };
+        let Some(first) = self.items.front() else { return };
+        if count == 0 {
+            return;
+        }
+
         let is_plain = |item: &Item| {
             item.output_len == first.output_len
                 && !item.is_muted

@@ -133,7 +133,9 @@ fn listen_on_tcp(config: &Config, tls: Option<&ClientTls>) -> Result<Vec<Listene
             Err(source) => return Err(Error::Listen { address, source }),
         };
         let mut tls = tls.filter(|_| endpoint.has_tls).cloned();
-        tls.iter_mut().for_each(|tls| tls.is_optional = endpoint.has_plain);
+        if let Some(tls) = &mut tls {
+            tls.is_optional = endpoint.has_plain;
+        }
         let listener = Listener::Tcp(port, tls);
         if is_any_port {
             free_port = listener.local_addr().map_err(Error::System)?.port();

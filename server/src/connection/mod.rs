@@ -1152,7 +1152,9 @@ impl Connection {
 
         let text = &miss.text;
         self.server.stats.count_error(text);
-        self.state.proxy.iter_mut().for_each(|proxy| proxy.abort_transaction());
+        if let Some(proxy) = &mut self.state.proxy {
+            proxy.abort_transaction();
+        }
         let args = self.input.args();
         let replaced = self.state.session.abort(args, text, &self.client);
         self.respond(|reply| reply.error(replaced.as_deref().unwrap_or(text)))

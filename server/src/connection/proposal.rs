@@ -242,7 +242,9 @@ impl Connection {
                 self.pause_for_writes(written, started).await;
             }
             (stop, wait, None) => {
-                wait.into_iter().for_each(Wait::forget);
+                if let Some(wait) = wait {
+                    wait.forget();
+                }
 
                 // The turn lasts through the pause, which bounds the bytes that are not paid for.
                 self.pause_for_writes(written, started).await;
@@ -273,11 +275,12 @@ impl Connection {
                     // The flag stands in the place of the name.
                     return user.check(CommandId::of(b"watch").command(), args.rest(1), database);
                 }
-                executor::commands(opcode, args).try_for_each(|args| {
+                for args in executor::commands(opcode, args) {
                     let command = CommandId::of(args.at(0)).command();
                     database = selected_by(command, args).unwrap_or(database);
-                    user.check(command, args, database)
-                })
+                    user.check(command, args, database)?;
+                }
+                Ok(())
             },
         );
         true
@@ -451,11 +454,15 @@ impl Connection {
         let command = self.batch.first_command();
         let database = self.batch.first_header().database;
         let (reads, long) = self.read_or_stream(&[(database.into(), command.args())], false).await;
-        if let Some(closed) = reads.closed.filter(|_| !self.state.route.is_sharded()) {
+        if let Some(closed) = reads.closed
+            && !self.state.route.is_sharded()
+        {
             drop(long);
             return Box::pin(self.resolve_closed(closed)).await;
         }
-        if let Some(long) = long.filter(|_| !self.batch.is_first_muted()) {
+        if let Some(long) = long
+            && !self.batch.is_first_muted()
+        {
             long.send(self).await;
         }
         self.batch.answer(1, &reads.replies, &mut self.output);
@@ -494,7 +501,9 @@ impl Connection {
                 (_, Failure::Unknown) => self.fail_as_unknown(),
             }
         }
-        delivery.into_iter().for_each(|delivery| blocking::accept_delivery(self, &delivery, 0));
+        if let Some(delivery) = delivery {
+            blocking::accept_delivery(self, &delivery, 0);
+        }
     }
 
     /// Returns whether the whole batch was refused because this node is losing its replica.
@@ -633,7 +642,9 @@ impl Connection {
             if !is_repeated {
                 return (completion, wait);
             }
-            wait.into_iter().for_each(Wait::forget);
+            if let Some(wait) = wait {
+                wait.forget();
+            }
 
             // Without a leader, the batches behind this one would otherwise time out one by one.
             *turn = None;

@@ -157,7 +157,9 @@ impl Client {
     pub fn kill(&self) {
         let mut ending = lock(&self.abort);
         ending.is_wanted = true;
-        ending.handle.iter().for_each(AbortHandle::abort);
+        if let Some(handle) = &ending.handle {
+            handle.abort();
+        }
     }
 
     /// Formats the client's line of `CLIENT LIST`. For the calling client, `asking` supplies the

@@ -602,7 +602,9 @@ impl Core {
         if sender == Sender::Script {
             return None;
         }
-        error.inspect(|error| self.stats.count_error(&error.to_string()));
+        if let Some(error) = error {
+            self.stats.count_error(&error.to_string());
+        }
         let weight = load::sample_weight(before_ns, elapsed.as_nanos() as u64);
 
         let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);

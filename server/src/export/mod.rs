@@ -185,7 +185,9 @@ impl Exporter<'_> {
         };
 
         self.socket.core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
-        sources.iter().for_each(|source| source.store.watch_export(&self.progressed_us));
+        for source in &sources {
+            source.store.watch_export(&self.progressed_us);
+        }
 
         // The size is not known in advance, so a random marker ends the file.
         let marker = format!("{:040x}", random_id());

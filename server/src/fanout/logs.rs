@@ -57,7 +57,9 @@ pub(crate) async fn slow_commands(core: &Core) -> VecDeque<SlowCommand> {
     all.extend(core.stats.slow().entries.iter().cloned());
 
     // Each node counts from 0, but tools tell the new entries by their greater ids.
-    all.iter_mut().for_each(|command| command.id = command.time_us);
+    for command in &mut all {
+        command.id = command.time_us;
+    }
     all.sort_by_key(|command| Reverse(command.id));
     all.truncate(core.config().slowlog_max_len);
     all.into()
@@ -67,7 +69,9 @@ pub(crate) async fn slow_commands(core: &Core) -> VecDeque<SlowCommand> {
 pub(crate) async fn latencies(core: &Core) -> Latencies {
     let others = read_all(core, &GetLatencies {}).await;
     let mut all = core.stats.latencies();
-    others.into_iter().for_each(|other| all.add(other));
+    for other in others {
+        all.add(other);
+    }
     all
 }
 

@@ -154,7 +154,9 @@ mod tests {
     #[test]
     fn a_forwarded_command_counts_only_on_the_node_of_its_client() {
         let core = crate::fixture::core("");
-        (0..3).for_each(|_| core.stats.count_call(0));
+        for _ in 0..3 {
+            core.stats.count_call(0);
+        }
         core.stats.count_forwarded(0);
         assert_eq!(Totals::of(&core, &Overload::default()).commands, 2);
     }

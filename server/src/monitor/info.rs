@@ -305,7 +305,10 @@ fn commandstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::f
 
 fn errorstats(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let errors = figures::errors(audience.core, audience.others);
-    errors.iter().try_for_each(|(field, count)| write!(out, "{field}:count={count}\r\n"))
+    for (field, count) in &errors {
+        write!(out, "{field}:count={count}\r\n")?;
+    }
+    Ok(())
 }
 
 /// Writes the fields that have no Redis equivalent.

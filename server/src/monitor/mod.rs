@@ -138,7 +138,9 @@ async fn watch(monitor: &Arc<Monitor>) {
     for tick in 0_u64.. {
         interval.tick().await;
         // A server can become a cluster node at any time.
-        if let Some(node) = monitor.core.node().filter(|_| !is_serving) {
+        if let Some(node) = monitor.core.node()
+            && !is_serving
+        {
             monitor.core.events.set_reporter(node.id().0);
             exchange::serve(monitor, node);
             readiness::serve(monitor, node);
@@ -172,7 +174,9 @@ async fn watch(monitor: &Arc<Monitor>) {
         if std::mem::replace(&mut reachable, answering) < answering || !due.is_empty() {
             exchange::fetch_events(monitor).await;
         }
-        due.into_iter().for_each(|event| monitor.core.events.emit_change(event));
+        for event in due {
+            monitor.core.events.emit_change(event);
+        }
     }
 }
 

@@ -240,7 +240,9 @@ impl Forwarder {
 
     /// Forgets the watched keys. `is_consumed` says that a transaction has been sent to them.
     pub(super) fn unwatch(&mut self, is_consumed: bool) {
-        if let Some(Watch::At(group)) = self.watch.take().filter(|_| !is_consumed) {
+        if let Some(Watch::At(group)) = self.watch.take()
+            && !is_consumed
+        {
             self.close(group);
         }
     }

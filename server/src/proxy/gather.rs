@@ -173,7 +173,9 @@ impl Visitor<'_> {
         });
         let (reply, slots) = visited.ok_or(reply)?;
 
-        self.countdown.iter_mut().for_each(|countdown| countdown.note(&reply));
+        if let Some(countdown) = &mut self.countdown {
+            countdown.note(&reply);
+        }
         Ok((reply, slots))
     }
 

@@ -233,7 +233,9 @@ impl<'a> Merger<'a> {
 
     /// Sends the pieces on. This waits while the client does not read.
     pub(super) async fn flush(&mut self) {
-        if let Some(sender) = self.sender.filter(|_| !self.pieces.is_empty()) {
+        if let Some(sender) = self.sender
+            && !self.pieces.is_empty()
+        {
             self.pieces_len = 0;
             let sent = sender.send(std::mem::take(&mut self.pieces)).await;
             assert!(sent.is_ok(), "the receiver outlives the batch");

@@ -330,7 +330,9 @@ impl Proxy {
         assert_eq!(self.division.version(), scope.division.version(), "a batch has one division");
 
         let is_request = !matches!(command.name, "multi" | "unwatch");
-        if let Some(is_write) = self.writes(command, args).filter(|_| is_request) {
+        if let Some(is_write) = self.writes(command, args)
+            && is_request
+        {
             let slots = self.slots_of(scope, command, args);
             self.used = self.used.and(slots);
             if is_write {

@@ -23,7 +23,9 @@ pub(super) fn encode<'a>(words: impl IntoIterator<Item = &'a [u8], IntoIter: Clo
     let words = words.into_iter();
     written(|request| {
         request.array(words.clone().count());
-        words.for_each(|word| request.bulk(word));
+        for word in words {
+            request.bulk(word);
+        }
     })
 }
 
@@ -59,7 +61,9 @@ pub(super) fn array<'a>(elements: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8>
     let elements = Vec::from_iter(elements);
     written(|reply| {
         reply.array(elements.len());
-        elements.into_iter().for_each(|element| reply.raw(element));
+        for element in elements {
+            reply.raw(element);
+        }
     })
 }
 

@@ -421,7 +421,9 @@ impl Attempt<'_> {
                 let path: Vec<String> = path.split(',').map(str::to_owned).collect();
                 let refusal = cycle(&path, &core.run_id, &assignment.target);
                 replication.set_path(assignment.epoch, path);
-                refusal.map_or(Ok(()), |text| Err(Ended::Refused(text)))?;
+                if let Some(text) = refusal {
+                    return Err(Ended::Refused(text));
+                }
             }
             _ => return Err(malformed("an unexpected frame")),
         }

@@ -118,7 +118,9 @@ fn checksum(frame: &[u8]) -> u32 {
 /// Appends a frame whose body consists of `parts`.
 fn append(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
     let start = begin(out, kind);
-    parts.iter().for_each(|part| out.extend_from_slice(part));
+    for part in parts {
+        out.extend_from_slice(part);
+    }
     finish(out, start);
 }
 

@@ -123,7 +123,9 @@ impl Host for ServerHost {
     }
 
     fn count_error(&self, text: &str) {
-        self.server.upgrade().inspect(|server| server.stats.count_error(text));
+        if let Some(server) = self.server.upgrade() {
+            server.stats.count_error(text);
+        }
     }
 
     fn note_conflict(&self, block: u16, args: Args<'_>, sender: Sender) {

@@ -108,7 +108,9 @@ fn log_witness_lag(peers: &[PeerStatus], kept_max: u64, has_warned: &mut bool) {
     let lags = |peer: &&PeerStatus| peer.role == MemberRole::Voter && peer.lag_bytes > kept_max;
     let lagging = peers.iter().find(lags).filter(|_| has_witness);
 
-    if let Some(peer) = lagging.filter(|_| !*has_warned) {
+    if let Some(peer) = lagging
+        && !*has_warned
+    {
         tracing::warn!(
             node = %peer.id,
             "this node lags by more log than a witness retains (retention-bytes-max): until it \

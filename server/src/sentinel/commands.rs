@@ -124,7 +124,9 @@ pub(crate) fn role(core: &Core, reply: &mut Reply<'_>) {
     reply.array(2);
     reply.bulk(b"sentinel");
     reply.array(masters.len());
-    masters.iter().for_each(|master| reply.bulk(master.name.as_bytes()));
+    for master in &masters {
+        reply.bulk(master.name.as_bytes());
+    }
 }
 
 /// Returns whether the client's port has the section of `INFO` with this title.
@@ -154,7 +156,9 @@ pub(crate) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result
 fn list(reply: &mut Reply<'_>, instances: impl Iterator<Item = Fields>) {
     let instances: Vec<Fields> = instances.collect();
     reply.array(instances.len());
-    instances.iter().for_each(|fields| write_fields(reply, fields));
+    for fields in &instances {
+        write_fields(reply, fields);
+    }
 }
 
 fn write_fields(reply: &mut Reply<'_>, fields: &Fields) {

@@ -198,7 +198,9 @@ impl ser::Serializer for &mut Encoder {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
         refuse_hash_table::<I>()?;
-        elements.into_iter().try_for_each(|element| self.element(&element))?;
+        for element in elements {
+            self.element(&element)?;
+        }
         self.finish()
     }
 

@@ -158,7 +158,9 @@ pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     if is_opaque && !expects_tags {
         remember(opaque);
     } else if !findings.depends_on_data.get() && (!is_opaque || run_trial::<V>(value, root)) {
-        findings.new_paths.take().into_iter().for_each(remember);
+        for paths in findings.new_paths.take() {
+            remember(paths);
+        }
     }
     Ok(bytes)
 }
@@ -219,7 +221,9 @@ fn read_back<V: Serialize + DeserializeOwned>(
 fn has_same_bytes(left: &[u8], right: &[u8]) -> bool {
     let tally = |bytes: &[u8]| {
         let mut counts = [0_usize; 256];
-        bytes.iter().for_each(|&byte| counts[usize::from(byte)] += 1);
+        for &byte in bytes {
+            counts[usize::from(byte)] += 1;
+        }
         counts
     };
     left == right || tally(left) == tally(right)

@@ -136,7 +136,9 @@ impl Journal {
         if !found.is_empty() {
             replay(&*disk, &found, engine)?;
             Written::read(&*disk, dir, cache)?.check(engine)?;
-            found.iter().try_for_each(|path| disk.remove(path))?;
+            for path in &found {
+                disk.remove(path)?;
+            }
         }
         // This is needed without any files too: a recovery may have been killed after the removal.
         disk.sync_dir(dir)?;
@@ -601,7 +603,9 @@ mod tests {
         // With small segments, the WAL would sync whenever it needs another.
         options.engine.wal.segment_size_min = 32 << 20;
         let db = Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
-        (0..24).for_each(|key| db.put([key], vec![key; 1 << 20]).unwrap());
+        for key in 0..24 {
+            db.put([key], vec![key; 1 << 20]).unwrap();
+        }
 
         let names = disk.list("/db".as_ref()).unwrap();
         for name in names.iter().filter(|name| name.starts_with(PREFIX)) {

@@ -126,20 +126,22 @@ impl Proof {
     /// Returns whether `state` has the pairs from which the proof was made. `written` tells for each
     /// range whether it was written since the proof's index, if that is known.
     pub(crate) fn holds(&self, state: &dyn Read, written: Option<&[bool]>) -> engine::Result<bool> {
-        for part in self.parts.iter().filter(|_| !canary::is_on(canary::PROOF_NOT_CHECKED)) {
-            let is_committed = !part.is_pending || canary::is_on(canary::PENDING_READS_TRUSTED);
-            if is_committed && written.is_some_and(|written| !part.is_among(written)) {
-                continue;
-            }
-
-            let mut found = PartBuilder::default();
-            for (keyspace, bounds) in &self.reads.ranges()[part.ranges.clone()] {
-                for pair in pairs(state, *keyspace, bounds) {
-                    found.add(*keyspace, &pair?);
+        if !canary::is_on(canary::PROOF_NOT_CHECKED) {
+            for part in &self.parts {
+                let is_committed = !part.is_pending || canary::is_on(canary::PENDING_READS_TRUSTED);
+                if is_committed && written.is_some_and(|written| !part.is_among(written)) {
+                    continue;
                 }
-            }
-            if found.hash.finalize()[..] != part.hash {
-                return Ok(false);
+
+                let mut found = PartBuilder::default();
+                for (keyspace, bounds) in &self.reads.ranges()[part.ranges.clone()] {
+                    for pair in pairs(state, *keyspace, bounds) {
+                        found.add(*keyspace, &pair?);
+                    }
+                }
+                if found.hash.finalize()[..] != part.hash {
+                    return Ok(false);
+                }
             }
         }
         Ok(true)

@@ -203,7 +203,9 @@ impl Proposer {
 
         // The group's threads need the state, so it is not locked while large writes are copied.
         drop(state);
-        entries.iter_mut().zip(writes).for_each(|(entry, write)| encode_into(entry, &write));
+        for (entry, write) in entries.iter_mut().zip(writes) {
+            encode_into(entry, &write);
+        }
 
         let tag = Tag { sequence: *token, ..Tag::default() };
         let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.queue.clone() };

@@ -254,7 +254,9 @@ mod tests {
             let mut session = Session::new(7);
             session.begin_opening(9).unwrap();
             session.finish_attempt(completion(9, &Ok(Done)));
-            (0..3).for_each(|token| drop(session.begin_attempt(token, 1)));
+            for token in 0..3 {
+                session.begin_attempt(token, 1);
+            }
 
             let mut finish = |at: usize| session.finish_attempt(completion(at as u64, &ends[at]));
             assert_eq!([2, 1, 0].map(|at| finish(at).len()), [0, 0, finished], "{ends:?}");

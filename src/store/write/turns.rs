@@ -188,7 +188,11 @@ impl Turns {
             let conflicts = |other: &Place| other.claim.conflicts_with(&place.claim);
             if place.until.is_none() && !earlier.iter().rev().any(conflicts) {
                 place.until = Some(now + place.length);
-                place.thread.iter().filter(|_| !place.is_of_this_thread()).for_each(Thread::unpark);
+                if !place.is_of_this_thread()
+                    && let Some(thread) = &place.thread
+                {
+                    thread.unpark();
+                }
             }
         }
         self.len.store(line.len(), Ordering::Release);

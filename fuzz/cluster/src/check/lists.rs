@@ -36,7 +36,9 @@ pub(super) fn check(operations: &[Operation], findings: &mut Findings) {
     let mut graph = Graph::in_real_time(operations, &committed);
     for (key, list) in &checker.lists {
         let is_complete = checker.check_visibility(*key, list, findings);
-        if let Some(order) = checker.order(*key, list, findings).filter(|_| is_complete) {
+        if let Some(order) = checker.order(*key, list, findings)
+            && is_complete
+        {
             checker.add_dependencies(list, order, &mut graph);
         }
     }
@@ -101,7 +103,8 @@ impl<'a> Checker<'a> {
             for (writer, value) in &list.appends {
                 let seen_by = list.reads.iter().filter(|(_, values)| values.contains(value));
                 let seen_at = seen_by.map(|(reader, _)| operations[*reader].end).min();
-                if let Some(time) = seen_at.filter(|_| !operations[*writer].outcome.has_no_effect())
+                if let Some(time) = seen_at
+                    && !operations[*writer].outcome.has_no_effect()
                 {
                     known_at
                         .entry(*writer)

@@ -88,7 +88,9 @@ impl Queue<'_> {
         let is_due = |push: &Operation| push.is_done() && push.end < reader.begin;
         let lost = self.pushes.iter().filter(|(job, push)| is_due(push) && !known.contains(job));
         let lost: BTreeMap<_, _> = lost.collect();
-        if let Some(first) = lost.values().next().filter(|_| lost.len() > self.unknown_takes) {
+        if let Some(first) = lost.values().next()
+            && lost.len() > self.unknown_takes
+        {
             let text = format!(
                 "{name} has lost {} jobs, but only {} attempts to take one had an unknown outcome",
                 lost.len(),

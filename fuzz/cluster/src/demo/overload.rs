@@ -144,7 +144,9 @@ impl Writer {
     /// Returns the numbers of keys that lack their last acknowledged write, and that hold a
     /// rejected one.
     fn verify(&self, connection: &mut Connection) -> io::Result<(u64, u64)> {
-        (0..KEYS).for_each(|key| connection.queue(&[b"GET", self.key(key).as_bytes()]));
+        for key in 0..KEYS {
+            connection.queue(&[b"GET", self.key(key).as_bytes()]);
+        }
         connection.send()?;
         let mut lost = 0;
         let mut wrong = 0;

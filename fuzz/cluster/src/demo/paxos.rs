@@ -141,7 +141,9 @@ fn kill_acceptors(
     victims.sort_by_key(|victim| *victim != leader);
     victims.truncate(map.acceptors.len() / 2);
     let killed = load.kill();
-    victims.iter().try_for_each(|victim| nodes.kill(*victim))?;
+    for victim in &victims {
+        nodes.kill(*victim)?;
+    }
     let before = contest.changes();
     let resumed = wait_for_writes(load)?;
     wait_for("the map did not change", || {
@@ -150,7 +152,9 @@ fn kill_acceptors(
     let while_down = contest.changes() - before;
 
     bar.set_message("restarting the acceptors");
-    victims.iter().try_for_each(|victim| nodes.start(*victim))?;
+    for victim in &victims {
+        nodes.start(*victim)?;
+    }
     Ok(Report {
         writes_per_s,
         ready_after: killed.elapsed(),

@@ -75,7 +75,9 @@ impl Report {
             "ready_after_ms": milliseconds(self.ready_after),
             "writes_resumed_after_ms": milliseconds(self.resumed_after),
         });
-        self.details.iter().for_each(|(name, value)| object[*name] = value.as_str().into());
+        for (name, value) in &self.details {
+            object[*name] = value.as_str().into();
+        }
         object
     }
 

@@ -171,7 +171,9 @@ pub(super) fn eval(
 /// Sends commands between `MULTI` and `EXEC`, and returns their results.
 pub(super) fn transact(connection: &mut dyn Wire, commands: &[String]) -> Answer<Vec<Reply>> {
     queue(connection, "MULTI");
-    commands.iter().for_each(|command| queue(connection, command));
+    for command in commands {
+        queue(connection, command);
+    }
     queue(connection, "EXEC");
     let mut replies = exchange(connection, commands.len() + 2)?;
 

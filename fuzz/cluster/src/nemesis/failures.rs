@@ -39,9 +39,14 @@ impl Nemesis<'_> {
         let counts = [1, 1, 1, ids.len() / 2 + 1, ids.len()];
         let ids = &ids[..counts[self.random.index(counts.len())]];
         self.record(Fault::Kill, format!("kill {}", name(ids)), Impact::on(ids), |this| {
-            ids.iter().try_for_each(|id| this.nodes.kill(*id))?;
+            for id in ids {
+                this.nodes.kill(*id)?;
+            }
             this.sleep(time)?;
-            Ok(ids.iter().try_for_each(|id| this.nodes.start(*id))?)
+            for id in ids {
+                this.nodes.start(*id)?;
+            }
+            Ok(())
         })
     }
 

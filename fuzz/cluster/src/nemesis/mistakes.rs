@@ -67,7 +67,9 @@ impl Nemesis<'_> {
 
     /// Tries to remove node `id`, without which the running nodes would be no majority.
     fn remove_needed(&mut self, down: &[u64], id: u64, through: u64) -> Step {
-        down.iter().try_for_each(|id| self.nodes.kill(*id))?;
+        for id in down {
+            self.nodes.kill(*id)?;
+        }
         self.wait(Anomaly::NotHealed, |nodes| {
             let snapshot = nodes.snapshot(through)?;
             match snapshot.nodes.iter().find(|node| node.is_up && down.contains(&node.id)) {
@@ -85,7 +87,10 @@ impl Nemesis<'_> {
             return Err(Stop::Found(Anomaly::MistakeAccepted, text));
         }
 
-        Ok(down.iter().try_for_each(|id| self.nodes.start(*id))?)
+        for id in down {
+            self.nodes.start(*id)?;
+        }
+        Ok(())
     }
 
     fn roll_back(&mut self, id: u64) -> Step {

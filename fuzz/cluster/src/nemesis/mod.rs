@@ -249,7 +249,10 @@ impl Nemesis<'_> {
             self.wait(Anomaly::NotHealed, |nodes| nodes.check_health())?;
         }
         self.wait(Anomaly::WrongReadiness, |nodes| {
-            nodes.data_ids().into_iter().try_for_each(|id| nodes.check_ready(id))
+            for id in nodes.data_ids() {
+                nodes.check_ready(id)?;
+            }
+            Ok(())
         })?;
 
         let now = self.history.now();

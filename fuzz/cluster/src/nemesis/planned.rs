@@ -57,9 +57,10 @@ impl Nemesis<'_> {
         let errors = self.errors_since(begin)?;
         self.history.begin_period();
         self.events[index].planned_errors = Some(errors.len());
-        let Some(first) = errors.first().filter(|_| self.stalls.count() == stalls) else {
+        let Some(first) = errors.first() else { return Ok(()) };
+        if self.stalls.count() != stalls {
             return Ok(());
-        };
+        }
 
         let work = &self.events[index].description;
         let text = format!("clients got {} errors during `{work}`\n  {first}", errors.len());

@@ -125,9 +125,14 @@ impl Nemesis<'_> {
         self.nodes.network().heal(false);
         self.wait(Anomaly::NotHealed, |nodes| nodes.check_health())?;
 
-        except(follower).into_iter().try_for_each(|id| self.nodes.kill(id))?;
+        for id in except(follower) {
+            self.nodes.kill(id)?;
+        }
         self.expect_refusals(follower)?;
-        Ok(ids.iter().try_for_each(|id| self.nodes.start(*id))?)
+        for id in &ids {
+            self.nodes.start(*id)?;
+        }
+        Ok(())
     }
 
     /// Checks a node that must not serve. The write comes first, and outlasts any lease.

@@ -43,8 +43,12 @@ impl Nodes<'_> {
     /// Returns its id.
     pub(crate) fn restore(&mut self) -> Result<(u64, Administration), Error> {
         let ids = self.ids();
-        ids.iter().try_for_each(|id| self.kill(*id))?;
-        ids[1..].iter().try_for_each(|id| self.discard(*id))?;
+        for id in &ids {
+            self.kill(*id)?;
+        }
+        for id in &ids[1..] {
+            self.discard(*id)?;
+        }
 
         let id = ids[0];
         self.wipe(id)?;

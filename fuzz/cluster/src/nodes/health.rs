@@ -23,15 +23,17 @@ impl Nodes<'_> {
 
     /// Checks that every node sees all replicas at work, and that it accepts writes.
     pub(crate) fn check_health(&self) -> Result<(), String> {
-        for id in self.ids().into_iter().filter(|_| self.topology != Topology::Single) {
-            let groups = self.groups_on(id)?;
-            if groups.is_empty() {
-                return Err(format!("node {id} knows no groups"));
-            }
-            for group in groups {
-                self.check_group(&group).map_err(|problem| {
-                    format!("node {id} says that group {} {problem}", group.id)
-                })?;
+        if self.topology != Topology::Single {
+            for id in self.ids() {
+                let groups = self.groups_on(id)?;
+                if groups.is_empty() {
+                    return Err(format!("node {id} knows no groups"));
+                }
+                for group in groups {
+                    self.check_group(&group).map_err(|problem| {
+                        format!("node {id} says that group {} {problem}", group.id)
+                    })?;
+                }
             }
         }
 
@@ -97,11 +99,13 @@ impl Nodes<'_> {
     /// Checks that all nodes have the same data, unless they are meant to have different slots.
     pub(crate) fn check_digests(&self) -> Result<(), String> {
         let mut digests = BTreeSet::new();
-        for id in self.data_ids().into_iter().filter(|_| !self.topology.is_sharded()) {
-            match self.ask(id, "DEBUG DIGEST")? {
-                Reply::Status(digest) => digests.insert(digest),
-                reply => return Err(format!("node {id} answers DEBUG DIGEST with {reply:?}")),
-            };
+        if !self.topology.is_sharded() {
+            for id in self.data_ids() {
+                match self.ask(id, "DEBUG DIGEST")? {
+                    Reply::Status(digest) => digests.insert(digest),
+                    reply => return Err(format!("node {id} answers DEBUG DIGEST with {reply:?}")),
+                };
+            }
         }
         if digests.len() > 1 { Err("the nodes have different data".into()) } else { Ok(()) }
     }

@@ -162,7 +162,9 @@ impl<'a> Nodes<'a> {
             nodes.create(has_witness && id == preset.node_count)?;
         }
 
-        nodes.ids().into_iter().try_for_each(|id| nodes.start(id))?;
+        for id in nodes.ids() {
+            nodes.start(id)?;
+        }
         nodes.announce(None);
         Ok(nodes)
     }
@@ -248,7 +250,9 @@ impl<'a> Nodes<'a> {
     }
 
     pub(super) fn signal(&mut self, id: u64, signal: Signal) {
-        self.node(id).process.iter_mut().for_each(|process| process.signal(signal));
+        if let Some(process) = &mut self.node(id).process {
+            process.signal(signal);
+        }
     }
 
     /// Returns how a node has exited, if it has. From then on it counts as down.

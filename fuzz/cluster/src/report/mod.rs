@@ -235,7 +235,9 @@ impl Report {
 
     fn fault_table(&self) -> Vec<Vec<String>> {
         let mut kinds = BTreeMap::<Fault, Vec<&Event>>::new();
-        self.events.iter().for_each(|event| kinds.entry(event.fault).or_default().push(event));
+        for event in &self.events {
+            kinds.entry(event.fault).or_default().push(event);
+        }
 
         let header = ["count", "not ready after", "healed within", "errors"];
         let mut rows = vec![row("fault", header.map(str::to_owned))];

@@ -63,7 +63,10 @@ pub(super) impl World {
     fn close_links(&mut self, host: Host) -> CheckResult {
         let ends =
             self.state.links.keys().copied().filter(|(from, to)| *from == host || *to == host);
-        ends.collect::<Vec<_>>().into_iter().try_for_each(|ends| self.close_link(ends))
+        for ends in ends.collect::<Vec<_>>() {
+            self.close_link(ends)?;
+        }
+        Ok(())
     }
 
     fn close_link(&mut self, (from, to): (Host, Host)) -> CheckResult {

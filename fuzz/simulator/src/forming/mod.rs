@@ -122,7 +122,9 @@ impl Scenario for Forming {
 
         world.end_faults();
         for _ in 0..REPAIRS_MAX {
-            HOSTS.into_iter().try_for_each(|host| world.start(host))?;
+            for host in HOSTS {
+                world.start(host)?;
+            }
             world.state.audit.begin_calm(world.queue.now());
             world.run_until(world.queue.now().after(REPAIR_INTERVAL))?;
 

@@ -138,7 +138,9 @@ pub(super) impl World {
                 Ok(())
             }
             Mistake::Abandon => {
-                others[1..].iter().try_for_each(|other| self.wipe(*other))?;
+                for other in &others[1..] {
+                    self.wipe(*other)?;
+                }
                 self.init(others[0])
             }
         }

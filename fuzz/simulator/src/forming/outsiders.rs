@@ -38,7 +38,9 @@ pub(super) impl World {
     /// Exposes every running member to each mistake.
     fn meet_outsiders(&mut self) -> CheckResult {
         for host in HOSTS {
-            MISTAKES.into_iter().try_for_each(|mistake| self.meet_outsider(host, mistake))?;
+            for mistake in MISTAKES {
+                self.meet_outsider(host, mistake)?;
+            }
         }
         Ok(())
     }

@@ -68,7 +68,9 @@ impl Space {
     pub(crate) fn transaction(self, ticket: u64, lines: &[String]) -> Vec<u8> {
         let lines: Vec<_> = lines.iter().map(|line| self.expand(line)).collect();
         let mut transaction = Transaction::default();
-        lines.iter().for_each(|line| transaction.push(line.split(' ').map(str::as_bytes)));
+        for line in &lines {
+            transaction.push(line.split(' ').map(str::as_bytes));
+        }
 
         let arguments: Vec<_> = [&b""[..]].into_iter().chain(transaction.arguments()).collect();
         self.request(OPCODE_TRANSACTION, ticket, &arguments)

@@ -214,8 +214,11 @@ impl Scenario for Sharded {
     }
 
     fn stepped(world: &mut World, place: Place, effects: &Effects) -> CheckResult {
-        let mut reads = effects.results.iter();
-        reads.try_for_each(|(token, result)| world.finish_read(place, *token, result.is_ok()))
+        let reads = effects.results.iter();
+        for (token, result) in reads {
+            world.finish_read(place, *token, result.is_ok())?;
+        }
+        Ok(())
     }
 }
 

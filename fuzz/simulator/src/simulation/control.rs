@@ -109,7 +109,10 @@ pub(crate) impl Simulation {
                 self.control(id, ControlInput::Leading(GroupId::FIRST, term))?;
             }
         }
-        effects.map_changes.into_iter().try_for_each(|change| self.suggest(id, change))
+        for change in effects.map_changes {
+            self.suggest(id, change)?;
+        }
+        Ok(())
     }
 
     /// Asks a node's controller for a change of the map.

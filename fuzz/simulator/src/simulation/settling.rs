@@ -77,7 +77,9 @@ pub(crate) impl Simulation {
     /// fenced, and recovers a cluster that has lost a majority.
     fn intervene_as_operator(&mut self) -> CheckResult {
         let gone = self.state.wanted.iter().copied().find(|id| self.nodes[id].is_gone);
-        if let Some(gone) = gone.filter(|_| self.leader().is_some()) {
+        if let Some(gone) = gone
+            && self.leader().is_some()
+        {
             self.state.wanted.remove(&gone);
         }
         // Each intervention is given time to take effect.

@@ -321,7 +321,9 @@ impl Driver {
         if log.last() > log.durable() || self.mailbox.has_stopped.load(Ordering::Acquire) {
             self.is_committing = true;
             self.busy_at = Instant::now();
-            self.helpers.commit.iter().for_each(Worker::wake);
+            for worker in &self.helpers.commit {
+                worker.wake();
+            }
         }
     }
 

@@ -106,7 +106,9 @@ impl Health {
         }
         self.logged_no_room = status.lacks_room;
 
-        if let Some(reason) = status.unusable_snapshot.as_ref().filter(|_| !self.logged_unusable) {
+        if let Some(reason) = &status.unusable_snapshot
+            && !self.logged_unusable
+        {
             tracing::error!(
                 reason,
                 "the leader's snapshot cannot be installed and will be requested again; if its \

@@ -230,7 +230,9 @@ impl Local {
     }
 
     pub(super) fn drive(&self) {
-        self.shared.execution().inspect(|execution| execution.wake());
+        if let Some(execution) = self.shared.execution() {
+            execution.wake();
+        }
         self.helper.target.fetch_max(self.db.log().last().0, Ordering::Release);
         self.wake_helper();
     }

@@ -171,9 +171,9 @@ impl Replicated {
     fn send_proposals(&self, mut proposals: MutexGuard<'_, Vec<Proposal>>, may_step: bool) {
         // A fenced node closes its groups on another thread, and must accept nothing meanwhile.
         if self.is_closed() || self.control.fenced().is_some() {
-            proposals
-                .drain(..)
-                .for_each(|late| late.waiter.fail(Failure::Refused(Refusal::Closed)));
+            for late in proposals.drain(..) {
+                late.waiter.fail(Failure::Refused(Refusal::Closed));
+            }
         }
         if proposals.is_empty() {
             return;
@@ -187,7 +187,9 @@ impl Replicated {
         let must_execute = turn.run(|driver| driver.brief_proposal(input)) == Some(true);
         drop(turn);
 
-        if let Some(execution) = self.execution.as_ref().filter(|_| must_execute) {
+        if let Some(execution) = &self.execution
+            && must_execute
+        {
             run_round(execution, &self.db, true, |round| emit(&self.mailbox, execution, round));
         }
     }

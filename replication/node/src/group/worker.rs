@@ -129,7 +129,9 @@ pub(super) fn run_round(
 ) -> bool {
     let now = || Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
     execution.run(db, &now, is_brief, |round, loads: Vec<Load>| {
-        loads.into_iter().for_each(|load| disk::spawn_read(|| load.run()));
+        for load in loads {
+            disk::spawn_read(|| load.run());
+        }
         emit(round);
     })
 }

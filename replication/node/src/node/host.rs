@@ -138,7 +138,9 @@ impl Host {
             log_errors(self.review(&node));
         }
         let open = self.replicas.into_values().filter_map(|replica| replica.on_change);
-        open.for_each(|mut on_change| on_change(None));
+        for mut on_change in open {
+            on_change(None);
+        }
     }
 
     /// Brings the replicas in line with the map. Returns the errors of those that did not open.
@@ -264,8 +266,11 @@ fn finish_deletions(dir: &Path) -> io::Result<()> {
     let groups = GroupId::parent_dir(dir);
     let names = disk::open_plain(dir).and_then(|disk| disk.list(&groups)).unwrap_or_default();
     let paths = names.iter().map(|name| groups.join(name));
-    let mut deleted = paths.filter(|path| path.extension().is_some_and(|end| end == DELETED));
-    deleted.try_for_each(|path| disk::remove_dir_all(&path))
+    let deleted = paths.filter(|path| path.extension().is_some_and(|end| end == DELETED));
+    for path in deleted {
+        disk::remove_dir_all(&path)?;
+    }
+    Ok(())
 }
 
 fn log_errors(errors: Vec<(GroupId, Error)>) {

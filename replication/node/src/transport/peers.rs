@@ -268,7 +268,9 @@ impl Peers {
     /// Makes sure that the queued frames of all stripes are sent.
     pub(crate) fn flush(&self) {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
-        queues.values().for_each(|outgoing| outgoing.flush());
+        for outgoing in queues.values() {
+            outgoing.flush();
+        }
     }
 
     /// Sends a datagram without blocking, if there is a connection to the peer. It may be lost or
@@ -357,7 +359,9 @@ struct Closing(Arc<Transport>);
 impl Drop for Closing {
     fn drop(&mut self) {
         self.0.threads.stop();
-        self.0.queues().values().for_each(|outgoing| outgoing.close());
+        for outgoing in self.0.queues().values() {
+            outgoing.close();
+        }
         self.0.datagrams.close();
     }
 }

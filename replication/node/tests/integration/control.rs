@@ -53,7 +53,9 @@ fn a_removed_node_learns_of_its_removal() {
 #[test]
 fn a_node_moves_to_the_address_of_a_node_that_is_down() {
     let (cluster, nodes) = start(3);
-    nodes[1..].iter().for_each(|node| node.close().unwrap());
+    for node in &nodes[1..] {
+        node.close().unwrap();
+    }
 
     let moved = open_node(cluster.dir(3), cluster.nodes[1].clone()).unwrap();
     wait_for(|| {

@@ -16,7 +16,9 @@ const ECHO: u8 = 128;
 fn open_group(cluster: &Cluster, nodes: &[Node], name: &str) -> Vec<GroupHandle> {
     let open = |node: &Node| node.named_group(name, cluster.options.clone(), Counter).unwrap();
     let groups: Vec<GroupHandle> = nodes.iter().map(open).collect();
-    groups.iter().for_each(|group| drop(get(group, "key")));
+    for group in &groups {
+        get(group, "key");
+    }
     groups
 }
 
@@ -37,7 +39,9 @@ fn groups_on_the_same_nodes_are_independent() {
 
     // The second group loses its majority.
     let before = term(&first[0]);
-    second[..2].iter().for_each(|group| group.close().unwrap());
+    for group in &second[..2] {
+        group.close().unwrap();
+    }
     assert_eq!(get(&first[0], "key"), Some(b"first".to_vec()));
     assert_eq!(term(&first[0]), before);
     let reopened = open_group(&cluster, &nodes[..1], "second");
@@ -55,7 +59,9 @@ fn named_groups_have_their_own_directories_and_reopen_without_a_majority() {
     users[1].put("key", b"user").unwrap();
     assert_eq!(get(&orders[1], "key"), Some(b"order".to_vec()));
     assert!(matches!(named(&nodes[0], "no spaces"), Err(Error::Map(_))));
-    nodes.iter().for_each(|node| node.close().unwrap());
+    for node in &nodes {
+        node.close().unwrap();
+    }
 
     let groups = cluster.dir(1).join("groups");
     assert!(["log", "state", "hard-state"].iter().all(|name| groups.join("2").join(name).exists()));
@@ -99,7 +105,9 @@ fn requests_are_answered_and_notifications_arrive_in_order() {
         }
     });
     assert!((0..100).all(|len| nodes[0].notify(peer, ECHO, vec![0; len])));
-    (0..100).for_each(|len| assert_eq!(seen.recv_timeout(PATIENCE), Ok((NodeId(1), len))));
+    for len in 0..100 {
+        assert_eq!(seen.recv_timeout(PATIENCE), Ok((NodeId(1), len)));
+    }
     assert_eq!(ask(&vec![7; 1 << 20]), Ok(vec![7; 1 << 20]));
     assert_eq!(ask(b"fail"), Err(RequestError::Failed("no".into())));
     assert_eq!(seen.try_iter().count(), 2);

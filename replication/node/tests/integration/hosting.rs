@@ -41,7 +41,9 @@ fn wait_for_voters(group: &GroupHandle, absent: NodeId) -> Vec<NodeId> {
 #[ignore = "slow"]
 fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     let mut cluster = Cluster::new(4);
-    cluster.nodes.iter_mut().for_each(|node| node.settings.balancing.rebuild_after_ms = 1000);
+    for node in &mut cluster.nodes {
+        node.settings.balancing.rebuild_after_ms = 1000;
+    }
     let mut nodes: Vec<_> =
         cluster.open_nodes().into_iter().map(|node| host(&cluster, node)).collect();
     let id = create_database(&nodes[0], "orders", 3);
@@ -68,7 +70,9 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     wait_for_voters(&group, NodeId(4));
     assert_eq!(get(&wait_for(|| nodes[0].hosted(id)), "key"), Some(b"value".to_vec()));
     assert!(id.dir(nodes[3].dir()).exists());
-    nodes.iter().for_each(|node| node.close().unwrap());
+    for node in &nodes {
+        node.close().unwrap();
+    }
 }
 
 /// Fails on every command: with a panic if the command says so, and otherwise with an error.

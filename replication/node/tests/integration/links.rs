@@ -161,7 +161,9 @@ fn frames_arrive_once_and_in_order_on_every_link() {
             places::<3>().map(|place| place.start_with(security.clone(), |_| ()).unwrap());
         for (from, sender) in ids.into_iter().zip(&cluster) {
             for to in others(from) {
-                frames(from, to).for_each(|frame| sender.send(to, &frame));
+                for frame in frames(from, to) {
+                    sender.send(to, &frame);
+                }
                 assert!(sender.peers.is_connected(to));
             }
             assert!(!sender.peers.send(from, message("to itself")));
@@ -297,8 +299,12 @@ fn a_blocked_thread_does_not_hold_up_the_groups_of_other_stripes() {
     let on_stripe = |number| one.peers.on_stripe(Stripe::new(number, 4).unwrap());
     let stripes = [one.peers.clone(), on_stripe(1), on_stripe(2), on_stripe(3)];
     for text in ["hello", "block"] {
-        stripes.iter().for_each(|peers| wait_until(|| peers.send(TWO, message(text))));
-        stripes.iter().for_each(|_| assert_eq!(two.next(), (ONE, message(text))));
+        for peers in &stripes {
+            wait_until(|| peers.send(TWO, message(text)));
+        }
+        for _ in &stripes {
+            assert_eq!(two.next(), (ONE, message(text)));
+        }
     }
 
     two.stop();
@@ -378,5 +384,7 @@ fn a_new_node_is_admitted_and_a_removed_node_is_disconnected() {
     assert!(!one.peers.send(TWO, message("to who is gone")));
     wait_until(|| !two.peers.is_connected(ONE));
     one.assert_delivers(&three, "we are left");
-    [one, two, three].into_iter().for_each(|node| drop(node.stop()));
+    for node in [one, two, three] {
+        node.stop();
+    }
 }

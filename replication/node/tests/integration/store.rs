@@ -18,7 +18,9 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     let mode = Mode { route: Route::Chain, commit: CommitRule::All, min_in_sync: 3 };
     let mut cluster = Cluster::new(3);
     let set_mode = |cluster: &mut Cluster, mode| {
-        cluster.nodes.iter_mut().for_each(|node| node.settings.mode = mode);
+        for node in &mut cluster.nodes {
+            node.settings.mode = mode;
+        }
     };
     set_mode(&mut cluster, Mode { min_in_sync: 4, ..mode });
     let too_many = cluster.start_joining();
@@ -50,7 +52,9 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
         }
     }
     assert_eq!(cluster.groups[0].execute(b"count").unwrap(), [1]);
-    cluster.groups.iter().for_each(|group| group.db().flush().unwrap());
+    for group in &cluster.groups {
+        group.db().flush().unwrap();
+    }
     cluster.start_all();
     assert_eq!(get(&cluster.groups[0], "key"), Some(vec![2]));
     assert_eq!(cluster.groups[1].execute(b"count").unwrap(), [2]);
@@ -60,7 +64,9 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
 #[ignore = "slow"]
 fn a_command_that_outlasts_the_election_timeout_causes_no_election() {
     let cluster = Cluster::start(3);
-    cluster.groups.iter().for_each(|group| drop(group.execute(b"count").unwrap()));
+    for group in &cluster.groups {
+        group.execute(b"count").unwrap();
+    }
     let before: Vec<u64> = cluster.groups.iter().map(term).collect();
     for group in &cluster.groups[..2] {
         group.execute(b"slow").unwrap();
@@ -125,7 +131,9 @@ fn a_node_joins_takes_over_leadership_and_removes_another() {
 #[test]
 fn nodes_replicate_over_tls() {
     let mut cluster = Cluster::new(3);
-    cluster.nodes.iter_mut().for_each(|node| node.security.tls = Some(crate::cluster::tls()));
+    for node in &mut cluster.nodes {
+        node.security.tls = Some(crate::cluster::tls());
+    }
     cluster.start_all();
     cluster.groups[0].put("key", b"value").unwrap();
     assert_eq!(get(&cluster.groups[2], "key"), Some(b"value".to_vec()));

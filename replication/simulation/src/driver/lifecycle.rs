@@ -235,7 +235,10 @@ impl<S: Scenario> World<S> {
         self.crash(host, Fault::Kill);
         let peers: Vec<_> = lost.iter().flat_map(|id| self.replicas_of(id.group())).collect();
         let disconnected = || Input::Disconnected(NodeId::hosting(host));
-        peers.into_iter().try_for_each(|peer| self.step(peer, disconnected()))
+        for peer in peers {
+            self.step(peer, disconnected())?;
+        }
+        Ok(())
     }
 
     /// Ends the fault phase: heals the network, clears disk faults and restarts stopped nodes.

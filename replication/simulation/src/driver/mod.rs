@@ -350,7 +350,9 @@ impl<S: Scenario> World<S> {
             }
             DriverEvent::Wake(id) => self.on_wake(id)?,
             DriverEvent::Start(host) => {
-                self.replicas_on(host).into_iter().try_for_each(|id| self.start_replica(id))?;
+                for id in self.replicas_on(host) {
+                    self.start_replica(id)?;
+                }
             }
             DriverEvent::Crash(host) => self.crash_host(host)?,
             DriverEvent::ReplaceDisk(id) => self.restart_on_empty_disk(id),

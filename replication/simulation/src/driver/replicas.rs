@@ -162,7 +162,9 @@ impl<S: Scenario> World<S> {
         if let Some(task) = effects.apply.take() {
             self.queue_apply(id, task);
         }
-        effects.outcomes.iter().try_for_each(|outcome| self.note_outcome(id, outcome))?;
+        for outcome in &effects.outcomes {
+            self.note_outcome(id, outcome)?;
+        }
         S::stepped(self, id, &effects)?;
 
         let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };

@@ -110,7 +110,9 @@ impl<S: Scenario> World<S> {
         let Some(execution) = group.execution() else { return };
         let mut emit = |round, loads: Vec<Load>| {
             rounds.push_back(round);
-            loads.into_iter().for_each(Load::run);
+            for load in loads {
+                load.run();
+            }
         };
         while execution.run(group.replica().db(), &|| now, false, &mut emit) {}
     }

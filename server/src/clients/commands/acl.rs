@@ -114,7 +114,9 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
 
 fn strings(reply: &mut Reply<'_>, items: impl ExactSizeIterator<Item = impl AsRef<str>>) {
     reply.array(items.len());
-    items.for_each(|item| reply.bulk(item.as_ref().as_bytes()));
+    for item in items {
+        reply.bulk(item.as_ref().as_bytes());
+    }
 }
 
 /// Validates the name of a user that a command is about to change.
@@ -131,7 +133,9 @@ fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
 fn set_user(users: &Users, args: Args<'_>) -> Result {
     let name = changeable(users, args.at(2))?;
     let mut rules = acl::normalize_rules(args.from(3)).map_err(error)?;
-    if let Some(requirepass) = users.requirepass_rule().filter(|_| name == DEFAULT_USER) {
+    if let Some(requirepass) = users.requirepass_rule()
+        && name == DEFAULT_USER
+    {
         if rules.iter().any(|rule| rule.eq_ignore_ascii_case("nopass")) {
             return Err(error("requirepass would still apply: clear that setting first"));
         }
@@ -160,7 +164,9 @@ fn describe(user: &User, reply: &mut Reply<'_>) {
     reply.map(3 + permissions(user).len());
     reply.bulk(b"flags");
     reply.set(flags.len());
-    flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
+    for flag in &flags {
+        reply.bulk(flag.as_bytes());
+    }
     reply.bulk(b"passwords");
     strings(reply, user.passwords().unwrap_or_default().iter());
     describe_permissions(user, reply);
@@ -238,7 +244,9 @@ fn load(core: &Core) -> Result<()> {
 async fn await_blocked_clients(core: Arc<Core>) -> Result<(), String> {
     let version = core.users.version();
     let deadline = Instant::now() + core.job_timeout();
-    core.stores().iter().for_each(|store| store.redis().waiters.wake_all());
+    for store in &core.stores() {
+        store.redis().waiters.wake_all();
+    }
 
     let is_unchecked = |client: &Arc<Client>| {
         let activity = client.activity();

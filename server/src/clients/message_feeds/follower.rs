@@ -379,7 +379,9 @@ impl Follower {
 
     /// Notes that a feed has ended. Only that of a home can have the mark of a handover.
     fn abandon_mark(&self) {
-        if let Some(feeds) = self.owner.upgrade().filter(|_| !self.is_spread) {
+        if let Some(feeds) = self.owner.upgrade()
+            && !self.is_spread
+        {
             feeds.broker.abandon_mark();
         }
     }

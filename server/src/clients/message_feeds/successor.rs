@@ -105,7 +105,9 @@ pub(super) async fn prepare(
             return std::future::pending().await;
         }
     };
-    if let Some(core) = core.upgrade().filter(|_| source == node.id()) {
+    if let Some(core) = core.upgrade()
+        && source == node.id()
+    {
         take_subscribers(&core, group);
     }
 

@@ -180,7 +180,9 @@ impl Gate {
                 format!("THROTTLED retry_in_ms={ms} reason=limit; the command was not executed");
             return Verdict::Reject(text.into());
         }
-        limits.iter().for_each(|limit| limit.spend(1, len, now_us));
+        for limit in limits {
+            limit.spend(1, len, now_us);
+        }
         self.admit();
         if wait_us == 0 {
             return Verdict::Admit;
@@ -239,7 +241,9 @@ impl Gate {
 
         let len = len - prepaid;
         if self.round.commands > 0 || !self.round.has_rejected {
-            self.cached.limits.iter().for_each(|limit| limit.spend(0, len, self.round.began_us));
+            for limit in &self.cached.limits {
+                limit.spend(0, len, self.round.began_us);
+            }
         }
     }
 
@@ -387,7 +391,9 @@ mod tests {
             gate.finish_request(10);
             gate.check(account, 10, 1_000_000)
         };
-        (0..3).for_each(|_| assert_eq!(verdict(APP), Verdict::Admit));
+        for _ in 0..3 {
+            assert_eq!(verdict(APP), Verdict::Admit);
+        }
         assert_eq!(verdict(APP), Verdict::Delay(Duration::from_millis(20)));
         let text = "THROTTLED retry_in_ms=60 reason=limit; the command was not executed";
         assert_eq!(verdict(APP), Verdict::Reject(text.into()));

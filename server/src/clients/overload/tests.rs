@@ -51,7 +51,9 @@ impl Model {
         let mut connections: Vec<_> = (0..self.connections).map(connection).collect();
         let mut ready: BinaryHeap<_> =
             (0..self.connections).map(|id| Reverse((due_us(id, 0), id))).collect();
-        while let Some(Reverse((ready_us, id))) = ready.pop().filter(|_| now_us < end_us) {
+        while let Some(Reverse((ready_us, id))) = ready.pop()
+            && now_us < end_us
+        {
             now_us = ready_us.max(now_us);
             let (gate, read, round) = &mut connections[usize::try_from(id).unwrap()];
             let next_us = if let Some(executed) = round.take() {
@@ -112,7 +114,9 @@ fn at_twice_its_capacity_a_node_keeps_most_of_it_and_then_recovers() {
         let overload = Arc::default();
         let outcome = model.run(&overload, 10);
         assert!(outcome.in_time_percent >= 70, "{model:?}: {outcome:?}");
-        (40..80).for_each(|tick| overload.tick(tick * SECOND_US / 4, None));
+        for tick in 40..80 {
+            overload.tick(tick * SECOND_US / 4, None);
+        }
         assert!(!overload.is_shedding(), "{model:?}");
     }
 }

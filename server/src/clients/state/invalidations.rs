@@ -41,7 +41,9 @@ fn write_invalidation(reply: &mut Reply<'_>, message: &Invalidation) {
     match message {
         Invalidation::Keys(keys) => {
             reply.array(keys.len());
-            keys.iter().for_each(|key| reply.bulk(key));
+            for key in keys {
+                reply.bulk(key);
+            }
         }
         Invalidation::All => reply.null(),
     }
@@ -169,11 +171,15 @@ impl ClientState {
         let is_resp3 = self.protocol == Protocol::Resp3;
         let reply = &mut Reply::new(output, self.protocol);
         if is_resp3 || is_listening {
-            redirected.iter().for_each(|message| write_invalidation(reply, message));
+            for message in &redirected {
+                write_invalidation(reply, message);
+            }
         }
-        let Some(tracker) = self.session.tracker.as_mut().filter(|_| !own.is_empty()) else {
+        let Some(tracker) = &mut self.session.tracker else { return };
+        if own.is_empty() {
             return;
-        };
+        }
+
         tracker.has_sent = true;
 
         self.login.refresh(&core.users, client);
@@ -181,10 +187,12 @@ impl ClientState {
         tracker.hide_forbidden_keys(user, &client.inbox, &mut own);
 
         let Some(id) = tracker.options.redirect else {
-            return own
-                .iter()
-                .filter(|_| is_resp3)
-                .for_each(|message| write_invalidation(reply, message));
+            if is_resp3 {
+                for message in &own {
+                    write_invalidation(reply, message);
+                }
+            }
+            return;
         };
         let is_delivered = match &tracker.remote_target {
             Some(target) => target.user == user.name() && target.inbox.redirect(own),

@@ -42,7 +42,9 @@ impl Context<'_> {
     fn check_subscriptions(&self, topic: Topic, args: Args<'_>) -> Result<()> {
         let broker = self.state.route.broker(self.core);
         if topic == Topic::Pattern {
-            args.from(1).try_for_each(check_channel)?;
+            for channel in args.from(1) {
+                check_channel(channel)?;
+            }
             broker.check_patterns(args.from(1))?;
         }
 

@@ -134,7 +134,9 @@ pub(crate) fn tracking(
 ) -> Result {
     let (options, prefixes) = parse(context, args, remote_target.as_ref())?;
     if args.is(2, "off") {
-        context.state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(None));
+        if let Some(proxy) = &mut context.state.proxy {
+            proxy.set_tracking(None);
+        }
         context.state.session.tracker = None;
         context.state.session.report(context.client);
         reply.ok();
@@ -187,7 +189,9 @@ pub(crate) fn tracking(
     tracker.prefixes_len += prefixes.iter().map(Vec::len).sum::<usize>();
     tracker.prefixes.extend(prefixes);
     let token = tracker.token_for_proxy();
-    state.proxy.iter_mut().for_each(|proxy| proxy.set_tracking(token));
+    if let Some(proxy) = &mut state.proxy {
+        proxy.set_tracking(token);
+    }
     let feeds = tracker.feeds.clone();
     state.session.report(context.client);
     if is_new {
@@ -352,10 +356,14 @@ pub(crate) fn describe(context: &Context<'_>, reply: &mut Reply<'_>) {
     reply.map(3);
     reply.bulk(b"flags");
     reply.set(flags.clone().count());
-    flags.for_each(|(_, name)| reply.bulk(name.as_bytes()));
+    for (_, name) in flags {
+        reply.bulk(name.as_bytes());
+    }
     reply.bulk(b"redirect");
     reply.integer(redirection(tracker.map(|tracker| tracker.options)));
     reply.bulk(b"prefixes");
     reply.array(prefixes.clone().count());
-    prefixes.for_each(|prefix| reply.bulk(prefix));
+    for prefix in prefixes {
+        reply.bulk(prefix);
+    }
 }

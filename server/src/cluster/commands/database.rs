@@ -55,7 +55,9 @@ pub(super) async fn execute(
     let change = match (text(args, 1).to_ascii_lowercase().as_str(), args.len()) {
         ("list", 2) => {
             reply.array(map.databases.len());
-            map.databases.iter().for_each(|(name, one)| describe(&map, name, one, reply));
+            for (name, database) in &map.databases {
+                describe(&map, name, database, reply);
+            }
             return Ok(());
         }
         ("create", 3..) => {
@@ -181,6 +183,8 @@ fn describe(map: &ClusterMap, name: &str, database: &Database, reply: &mut Reply
     for (field, ids) in [("groups", groups), ("nodes", nodes)] {
         reply.bulk(field.as_bytes());
         reply.array(ids.len());
-        ids.into_iter().for_each(|id| reply.unsigned(id));
+        for id in ids {
+            reply.unsigned(id);
+        }
     }
 }

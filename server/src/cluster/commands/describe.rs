@@ -160,7 +160,9 @@ impl Topology {
             return Err(error("The specified node is not a master"));
         }
         reply.array(self.replicas_of(master).count());
-        self.replicas_of(master).for_each(|node| reply.bulk(node.line().as_bytes()));
+        for node in self.replicas_of(master) {
+            reply.bulk(node.line().as_bytes());
+        }
         Ok(())
     }
 
@@ -196,11 +198,15 @@ impl Topology {
             reply.bulk(b"slots");
             reply.array(2 * master.slots.ranges().count());
             let bounds = master.slots.ranges().flat_map(|range| [*range.start(), *range.end()]);
-            bounds.for_each(|slot| reply.count(slot.into()));
+            for slot in bounds {
+                reply.count(slot.into());
+            }
             reply.bulk(b"nodes");
             reply.array(1 + self.replicas_of(master).count());
             master.fields(reply);
-            self.replicas_of(master).for_each(|node| node.fields(reply));
+            for node in self.replicas_of(master) {
+                node.fields(reply);
+            }
         }
     }
 }
@@ -314,6 +320,8 @@ pub(super) async fn keys(
     };
 
     reply.array(keys.len());
-    keys.iter().for_each(|key| reply.bulk(key));
+    for key in &keys {
+        reply.bulk(key);
+    }
     Ok(())
 }

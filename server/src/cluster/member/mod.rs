@@ -42,7 +42,9 @@ pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
         return Ok(Next::Cluster(strandline_redis::clients::OwnedArgs::new(args.from(0))));
     }
 
-    if let Some(absence) = core.absence().filter(|_| core.routing().map().is_none()) {
+    if let Some(absence) = core.absence()
+        && core.routing().map().is_none()
+    {
         return Err(coded_error(format!("CLUSTERDOWN {absence}")));
     }
 
@@ -62,7 +64,9 @@ pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
         let fit = |node: &NodeInfo| route.address(core, node.id, &node.address);
         let lines = lines(&cluster.nodes, &cluster.replica, fit);
         reply.array(lines.len());
-        lines.iter().for_each(|line| reply.bulk(line.as_bytes()));
+        for line in &lines {
+            reply.bulk(line.as_bytes());
+        }
         return Ok(Next::Continue);
     }
 

@@ -23,7 +23,9 @@ pub(crate) fn mode(node: &Node, args: Args<'_>, reply: &mut Reply<'_>) -> Result
     }
     let map = node.map().ok_or(CommandError::other("CLUSTERDOWN this node is fenced"))?;
     reply.array(map.groups.len());
-    map.groups.iter().for_each(|(id, plan)| reply.bulk(line(*id, plan).as_bytes()));
+    for (id, plan) in &map.groups {
+        reply.bulk(line(*id, plan).as_bytes());
+    }
     Ok(Next::Continue)
 }
 

@@ -101,7 +101,9 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         });
         let Ok((returned, action)) = stepped.await else { break };
         manager = returned;
-        weak.upgrade().inspect(|cluster| cluster.report_move(store.id(), manager.progress()));
+        if let Some(cluster) = weak.upgrade() {
+            cluster.report_move(store.id(), manager.progress());
+        }
 
         // The manager repeats a proposal that has no answer, unless the map has changed its plans.
         let Some(cluster) = weak.upgrade() else { break };

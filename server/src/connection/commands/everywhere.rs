@@ -226,7 +226,9 @@ fn with_slots(connection: &Connection, slots: &SlotSet, result: &[u8]) -> Vec<u8
         reply.array(2);
         reply.array(2 * slots.ranges().count());
         let bounds = slots.ranges().flat_map(|range| [*range.start(), *range.end()]);
-        bounds.for_each(|slot| reply.integer(slot.into()));
+        for slot in bounds {
+            reply.integer(slot.into());
+        }
         reply.raw(result);
     })
 }

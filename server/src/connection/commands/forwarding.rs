@@ -326,7 +326,9 @@ fn with_ready_replies(connection: &Connection, reply: &[u8], ready: &ReadyReplie
 
     connection.encode_reply(|reply| {
         reply.array(elements.len());
-        elements.iter().for_each(|element| reply.raw(element));
+        for element in &elements {
+            reply.raw(element);
+        }
     })
 }
 

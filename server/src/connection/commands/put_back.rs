@@ -136,7 +136,12 @@ fn inverse<'a>(command: Args<'_>, reply: &'a [u8]) -> Option<Vec<&'a [u8]>> {
 /// Collects the strings and the numbers of a reply. Returns `None` if it has anything else.
 fn flatten<'a>(reply: &'a [u8], strings: &mut Vec<&'a [u8]>) -> Option<()> {
     let start = match reply.first()? {
-        b'*' => return split_array(reply)?.into_iter().try_for_each(|one| flatten(one, strings)),
+        b'*' => {
+            for element in split_array(reply)? {
+                flatten(element, strings)?;
+            }
+            return Some(());
+        }
         b'$' => reply.iter().position(|byte| *byte == b'\n')? + 1,
         b',' => 1,
         _ => return None,

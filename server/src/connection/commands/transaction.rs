@@ -309,7 +309,9 @@ pub(in crate::connection) async fn execute_transaction(connection: &mut Connecti
     let (queue, watches) = connection.state.session.end_transaction(&connection.client);
     let refusal = check_transaction(connection, &queue, &watches);
     if refusal.is_none() {
-        queue.commands().for_each(|(command, args)| connection.audit(command, args));
+        for (command, args) in queue.commands() {
+            connection.audit(command, args);
+        }
     }
 
     let (replies, is_from_executor) = match refusal {

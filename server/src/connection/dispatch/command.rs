@@ -74,7 +74,9 @@ fn describe(command: &Command, subcommand: Option<&str>, reply: &mut Reply<'_>) 
     let movable = command.keys.movable.map(|_| "movablekeys");
     let flags = command.flags.iter().copied().filter(applies).chain(movable);
     reply.set(flags.clone().count());
-    flags.for_each(|flag| reply.simple(flag));
+    for flag in flags {
+        reply.simple(flag);
+    }
 
     let (first, last, step) = command.keys.fixed;
     for number in [first, last, step] {
@@ -91,7 +93,9 @@ fn describe(command: &Command, subcommand: Option<&str>, reply: &mut Reply<'_>) 
 
     let names: Vec<_> = categories::subcommands(command).filter(|_| subcommand.is_none()).collect();
     reply.array(names.len());
-    names.into_iter().for_each(|name| describe(command, Some(name), reply));
+    for name in names {
+        describe(command, Some(name), reply);
+    }
 }
 
 /// Finds a command, or a subcommand in the form `config|get`.
@@ -107,7 +111,9 @@ fn find(name: &[u8]) -> Option<(&'static Command, Option<&'static str>)> {
 fn info(args: Args<'_>, reply: &mut Reply<'_>) {
     if args.len() <= 2 {
         reply.array(enabled().count());
-        enabled().for_each(|command| describe(command, None, reply));
+        for command in enabled() {
+            describe(command, None, reply);
+        }
         return;
     }
     reply.array(args.len() - 2);
@@ -157,7 +163,9 @@ fn get_keys(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         reply.array(2);
         reply.bulk(args.at(place + 2));
         reply.set(flags.clone().count());
-        flags.for_each(|flag| reply.simple(flag));
+        for flag in flags {
+            reply.simple(flag);
+        }
     }
     Ok(())
 }
@@ -236,13 +244,17 @@ fn list(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
             let category = CATEGORIES.into_iter().find(|category| args.is(4, category));
             let names = category.map(categories::names_in_category).unwrap_or_default();
             reply.array(names.len());
-            names.iter().for_each(|name| reply.bulk(name.as_bytes()));
+            for name in &names {
+                reply.bulk(name.as_bytes());
+            }
             return Ok(());
         }
         Some(b"module") => commands.clear(),
         Some(_) => return Err(CommandError::Syntax.into()),
     }
     reply.array(commands.len());
-    commands.iter().for_each(|command| reply.bulk(command.name.as_bytes()));
+    for command in &commands {
+        reply.bulk(command.name.as_bytes());
+    }
     Ok(())
 }

@@ -65,7 +65,9 @@ pub(super) fn use_slow_log(
                     reply.unsigned(number);
                 }
                 reply.array(command.arguments.len());
-                command.arguments.iter().for_each(|argument| reply.bulk(argument));
+                for argument in &command.arguments {
+                    reply.bulk(argument);
+                }
                 reply.bulk(command.address.as_bytes());
                 reply.bulk(command.name.as_bytes());
             }
@@ -243,11 +245,15 @@ fn protocol(args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         b"verbatim" => reply.verbatim("This is a verbatim\nstring"),
         b"array" => {
             reply.array(3);
-            (0..3).for_each(|number| reply.integer(number));
+            for number in 0..3 {
+                reply.integer(number);
+            }
         }
         b"set" => {
             reply.set(3);
-            (0..3).for_each(|number| reply.integer(number));
+            for number in 0..3 {
+                reply.integer(number);
+            }
         }
         b"map" => {
             reply.map(3);

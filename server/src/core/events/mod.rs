@@ -158,7 +158,9 @@ impl Events {
     /// Adds the events of other nodes to the history. Known events are ignored.
     pub fn merge(&self, records: impl IntoIterator<Item = Record>) {
         let mut state = lock(&self.state);
-        records.into_iter().for_each(|record| state.insert(record));
+        for record in records {
+            state.insert(record);
+        }
     }
 
     /// Returns everything that another node should [merge](Self::merge).
@@ -186,7 +188,8 @@ impl Events {
 
 impl EventLog {
     fn insert(&mut self, record: Record) {
-        if let Some(name) = record.condition.as_ref().filter(|_| record.is_alert())
+        if let Some(name) = &record.condition
+            && record.is_alert()
             && self.conditions.get(name).is_none_or(|last| last.time_ms < record.time_ms)
         {
             self.conditions.insert(name.clone(), record.clone());
@@ -239,7 +242,9 @@ mod tests {
     fn an_open_condition_outlives_the_history() {
         let events = Events::default();
         events.emit(down());
-        (0..2 * RECENT_MAX).for_each(|_| events.emit(Event::Test));
+        for _ in 0..2 * RECENT_MAX {
+            events.emit(Event::Test);
+        }
         assert_eq!(events.recent().len(), RECENT_MAX);
         assert_eq!(events.known()[0].event, down());
     }
@@ -248,7 +253,9 @@ mod tests {
     fn changes_of_leader_do_not_displace_other_events() {
         let events = Events::default();
         events.emit(down());
-        (0..100).for_each(|term| events.emit(Event::LeaderChanged { group: 1, node: 1, term }));
+        for term in 0..100 {
+            events.emit(Event::LeaderChanged { group: 1, node: 1, term });
+        }
         assert_eq!(events.recent().len(), LEADER_CHANGES_MAX + 1);
     }
 

@@ -106,7 +106,9 @@ impl Stores {
         let unflushed: Vec<_> = unflushed.cloned().collect();
         drop(stores);
 
-        unflushed.iter().for_each(|store| store.group().flush());
+        for store in &unflushed {
+            store.group().flush();
+        }
     }
 
     /// Delivers the finished writes of a log that the connection threads drive. Returns whether they

@@ -419,6 +419,8 @@ mod tests {
             drop(resume);
         });
         drop(checkpoint);
-        [source, store].iter().for_each(|store| store.close().unwrap());
+        for store in &[source, store] {
+            store.close().unwrap();
+        }
     }
 }

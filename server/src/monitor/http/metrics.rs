@@ -58,7 +58,9 @@ pub(super) fn render(monitor: &Monitor, snapshot: &Snapshot) -> String {
     metrics.add_replicas(snapshot);
     metrics.add_backlogs(snapshot);
     metrics.add_load(snapshot);
-    monitor.core.stores().iter().for_each(|store| metrics.add_storage(store));
+    for store in &monitor.core.stores() {
+        metrics.add_storage(store);
+    }
     let mut registry = Registry::with_prefix("strandline");
     let mut text = String::new();
     registry.register_collector(Box::new(metrics));

@@ -116,14 +116,18 @@ pub(super) async fn serve(monitor: Arc<Monitor>, listener: TcpListener, tls: Opt
         if connections.len() >= CONNECTIONS_MAX {
             let stranger =
                 connections.iter().position(|(_, one)| !one.is_known.load(Ordering::Relaxed));
-            connections.remove(stranger.unwrap_or(0)).inspect(|(task, _)| task.abort());
+            if let Some((task, _)) = connections.remove(stranger.unwrap_or(0)) {
+                task.abort();
+            }
         }
 
         let visitor = Arc::new(Visitor { address: remote.ip(), is_known: false.into() });
         let service = TowerToHyperService::new(router.clone().layer(Extension(visitor.clone())));
         let mut tls = tls.clone();
         let allows_plain = !is_tls_only || !net::is_public(remote.ip());
-        tls.iter_mut().for_each(|tls| tls.is_optional = allows_plain);
+        if let Some(tls) = &mut tls {
+            tls.is_optional = allows_plain;
+        }
         let connection = async move {
             let stream = match tls {
                 Some(tls) => tls.accept(stream).await.ok()?,

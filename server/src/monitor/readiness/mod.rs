@@ -119,7 +119,9 @@ impl Judge {
         passed: Duration,
         is_probe_hung: bool,
     ) -> Service {
-        self.replicas.values_mut().for_each(|replica| replica.watch_log(passed));
+        for replica in self.replicas.values_mut() {
+            replica.watch_log(passed);
+        }
         let is_hung =
             is_probe_hung || self.replicas.values().any(|replica| replica.stuck() >= HUNG_AFTER);
 

@@ -40,7 +40,9 @@ pub(super) fn find(snapshot: &Snapshot) -> Vec<Event> {
         for replica in &report.replicas {
             let percent = replica.load.executor_percent;
             let group = snapshot.groups.iter().find(|group| group.id == replica.group);
-            if let Some(group) = group.filter(|_| percent >= EXECUTOR_PERCENT_MAX) {
+            if let Some(group) = group
+                && percent >= EXECUTOR_PERCENT_MAX
+            {
                 let step = step_for_load(snapshot, group, report);
                 events.push(Event::ExecutorBusy { group: group.id, node, percent, step });
             }

@@ -240,7 +240,9 @@ impl Snapshot {
         let is_rule = |usage: &PrefixUsage| rules.iter().any(|rule| rule.prefix == usage.prefix);
         let hide = |usages: &mut Vec<PrefixUsage>| {
             usages.retain(is_rule);
-            usages.iter_mut().for_each(|usage| usage.longer.clear());
+            for usage in usages.iter_mut() {
+                usage.longer.clear();
+            }
         };
         hide(&mut self.largest_prefixes);
 
@@ -248,12 +250,18 @@ impl Snapshot {
             report.findings.clear();
             for replica in &mut report.replicas {
                 hide(&mut replica.prefixes);
-                replica.blocks.iter_mut().for_each(BlockReport::hide_key);
+                for block in &mut replica.blocks {
+                    block.hide_key();
+                }
             }
         }
         for status in &mut self.prefixes {
-            status.example.iter_mut().for_each(|example| *example = HIDDEN.into());
-            status.home.iter_mut().for_each(BlockReport::hide_key);
+            if let Some(example) = &mut status.example {
+                *example = HIDDEN.into();
+            }
+            if let Some(block) = &mut status.home {
+                block.hide_key();
+            }
         }
 
         for record in &mut self.events {

@@ -107,7 +107,9 @@ impl BlockReport {
 
     /// Removes the name of the key at which the relocation has stopped.
     pub(super) fn hide_key(&mut self) {
-        self.obstacle.iter_mut().for_each(|(key, _)| *key = super::HIDDEN.into());
+        if let Some((key, _)) = &mut self.obstacle {
+            *key = super::HIDDEN.into();
+        }
     }
 
     /// Fills in `unchanged_s`. `known` keeps a hash of each rule's progress between the calls.

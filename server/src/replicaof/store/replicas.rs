@@ -402,7 +402,9 @@ mod tests {
             at: start + Duration::from_secs(last),
         };
         begin(&replicas, 1, 100, 15);
-        [0, 10, 20, 30].into_iter().for_each(|last| replicas.sample(end(last)));
+        for last in [0, 10, 20, 30] {
+            replicas.sample(end(last));
+        }
         let expected = Lag { entries: 20, bytes: 2000, time: Duration::from_secs(15) };
         assert_eq!(replicas.lag(Index(15), end(35)), expected);
         assert_eq!(replicas.lag(Index(35), end(35)), Lag::default());

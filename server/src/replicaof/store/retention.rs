@@ -193,7 +193,9 @@ mod tests {
         let mut throttled_writes = 0;
         for tick in 0..1000 {
             if !retention.tick(&store, 512 << 10) {
-                (0..4).for_each(|_| _ = write(db).unwrap());
+                for _ in 0..4 {
+                    write(db).unwrap();
+                }
                 db.flush().unwrap();
                 throttled_writes += usize::from(retention.throttle.is_some());
             }

@@ -235,7 +235,9 @@ pub(super) impl World {
     fn create_groups(&mut self, map: &ClusterMap) {
         for (group, plan) in &map.groups {
             if self.replicas_of(*group).is_empty() {
-                plan.founders.iter().for_each(|host| self.add_node(Place(*group, *host), 0));
+                for host in &plan.founders {
+                    self.add_node(Place(*group, *host), 0);
+                }
             }
         }
     }

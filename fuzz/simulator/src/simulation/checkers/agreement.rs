@@ -215,7 +215,10 @@ pub(super) mod tests {
     }
 
     fn all(oracle: &mut Oracle, who: ReplicaId, apply_events: &[ApplyEvent]) -> CheckResult {
-        apply_events.iter().try_for_each(|note| oracle.note(who, note))
+        for note in apply_events {
+            oracle.note(who, note)?;
+        }
+        Ok(())
     }
 
     #[test]
@@ -234,7 +237,9 @@ pub(super) mod tests {
         assert_eq!(oracle.index_of(1, 2), Some(Index(9)));
         let digest = |skipped| {
             let mut digest = Digest::default();
-            oracle.model().iter().skip(skipped).for_each(|(key, value)| digest.add(key, value));
+            for (key, value) in oracle.model().iter().skip(skipped) {
+                digest.add(key, value);
+            }
             digest
         };
         assert_eq!(digest(0).pairs, 3, "three traces, and the register is deleted");

@@ -131,7 +131,9 @@ impl<'a> Search<'a> {
         let mut moments = Vec::with_capacity(calls.len() * 2);
         for (at, call) in calls.iter().enumerate() {
             moments.push((call.began, at, true));
-            if let Some(ended) = call.ended.filter(|_| call.result != CallResult::Unknown) {
+            if let Some(ended) = call.ended
+                && call.result != CallResult::Unknown
+            {
                 moments.push((ended, at, false));
             }
         }

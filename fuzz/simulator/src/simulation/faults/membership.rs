@@ -64,9 +64,11 @@ pub(crate) impl Simulation {
     /// Asks a random node for the changes that bring the map closer to the operator's wish.
     fn update_plan(&mut self) -> CheckResult {
         let (running, group) = (self.running(), GroupId::FIRST);
-        let Some(map) = self.state.maps.newest().filter(|_| !running.is_empty()) else {
+        let Some(map) = self.state.maps.newest() else { return Ok(()) };
+        if running.is_empty() {
             return Ok(());
-        };
+        }
+
         let plan = &map.groups[&group];
         let wanted = self.state.wanted.iter().map(|id| NodeId::hosting(*id));
         let missing = wanted.filter(|node| plan.placement_on(*node).is_none());

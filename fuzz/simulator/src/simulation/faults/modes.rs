@@ -31,9 +31,11 @@ pub(crate) impl Simulation {
     /// about the map for a while, so that it can be elected without knowing the new mode.
     fn change_mode(&mut self) -> CheckResult {
         let running = self.running();
-        let Some(mode) = self.plan().map(GroupPlan::mode).filter(|_| !running.is_empty()) else {
+        let Some(mode) = self.plan().map(GroupPlan::mode) else { return Ok(()) };
+        if running.is_empty() {
             return Ok(());
-        };
+        }
+
         let now = self.queue.now();
         let random = self.stream(FaultClass::ModeChanges);
         let mut change = ModeChange::default();
@@ -55,7 +57,11 @@ pub(crate) impl Simulation {
     /// Acts as the operator who lowers `min-in-sync` after the faults, since machines may be gone.
     fn lower_min_in_sync(&mut self) -> CheckResult {
         let is_raised = self.plan().map(GroupPlan::mode).is_some_and(|mode| mode.min_in_sync > 1);
-        let Some(leader) = self.leader().filter(|_| is_raised) else { return Ok(()) };
+        let Some(leader) = self.leader() else { return Ok(()) };
+        if !is_raised {
+            return Ok(());
+        }
+
         let change = ModeChange { min_in_sync: Some(1), ..ModeChange::default() };
         self.suggest(leader, MapChange::SetMode(change))
     }

@@ -438,7 +438,11 @@ fn rot_state(disk: &SimulatedDisk, random: &mut Random) -> bool {
         let at = random.below(file.len);
         match random.below(4) {
             0 => disk.fail_reads(&file.path, at, 1 + u32::from(random.chance(500))),
-            1 => (0..file.len).step_by(512).for_each(|at| disk.make_unreadable(&file.path, at)),
+            1 => {
+                for at in (0..file.len).step_by(512) {
+                    disk.make_unreadable(&file.path, at);
+                }
+            }
             _ => disk.make_unreadable(&file.path, at),
         }
         return true;

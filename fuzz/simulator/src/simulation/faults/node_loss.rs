@@ -131,6 +131,9 @@ pub(crate) impl Simulation {
             let map = Box::new(forced.expect("the plan was made for this map"));
             return self.control(via, ControlInput::Force { token: 0, map });
         }
-        recovery.changes().try_for_each(|change| self.suggest(via, change))
+        for change in recovery.changes() {
+            self.suggest(via, change)?;
+        }
+        Ok(())
     }
 }

@@ -98,7 +98,9 @@ pub(crate) impl Simulation {
             return Ok(());
         };
         let leader = process.leader.filter(|leader| self.nodes.contains_key(leader));
-        if let Some(leader) = leader.filter(|_| self.state.clients[client].prefers_leader) {
+        if let Some(leader) = leader
+            && self.state.clients[client].prefers_leader
+        {
             self.state.clients[client].target = leader;
         }
 

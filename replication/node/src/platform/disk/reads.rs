@@ -34,9 +34,16 @@ pub fn spawn_read(job: impl FnOnce() + Send + 'static) {
     let grow = |threads| (threads < wanted).then_some(threads + 1);
     if THREADS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok() {
         let builder = std::thread::Builder::new().name("disk-read".into());
-        if builder.spawn(|| QUEUE.1.iter().for_each(run)).is_err() {
+        let serve = || {
+            for read in &QUEUE.1 {
+                run(read);
+            }
+        };
+        if builder.spawn(serve).is_err() {
             THREADS.fetch_sub(1, Ordering::Relaxed);
-            QUEUE.1.try_iter().for_each(run);
+            for read in QUEUE.1.try_iter() {
+                run(read);
+            }
         }
     }
 }

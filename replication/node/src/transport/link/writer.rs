@@ -43,7 +43,9 @@ impl Writer {
     /// link's task must send the rest, and it also finds the error if there was one.
     pub(crate) fn write_now(&mut self, frames: impl Iterator<Item = Frame>) -> bool {
         assert_eq!(self.leaving, 0, "earlier frames have left");
-        frames.for_each(|frame| self.add(&frame));
+        for frame in frames {
+            self.add(&frame);
+        }
 
         let mut context = Context::from_waker(Waker::noop());
         let mut stream = Pin::new(&mut self.stream);
@@ -162,7 +164,9 @@ impl Writer {
     }
 
     fn add_urgent(&mut self, outgoing: &Outgoing) {
-        outgoing.take_urgent().iter().for_each(|frame| self.add(frame));
+        for frame in &outgoing.take_urgent() {
+            self.add(frame);
+        }
     }
 
     /// Writes the buffer and then `body`, in one system call if possible.

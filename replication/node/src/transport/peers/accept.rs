@@ -264,7 +264,9 @@ mod tests {
     async fn a_flood_does_not_evict_the_handshake_from_another_address() {
         let incoming = Incoming::default();
         let (number, _) = connect_from(&incoming, 2);
-        (0..2 * UNAUTHENTICATED_MAX).for_each(|_| drop(connect(&incoming)));
+        for _ in 0..2 * UNAUTHENTICATED_MAX {
+            connect(&incoming);
+        }
         assert_eq!(lock(&incoming.0).unauthenticated.len(), UNAUTHENTICATED_MAX);
         assert!(lock(&incoming.0).unauthenticated.contains_key(&number));
     }

@@ -71,7 +71,10 @@ impl Queue {
         // A higher cost includes frames that are being sent, which must not be overtaken.
         let is_next = self.cost <= DIRECT_COST_MAX
             && self.cost == self.frames.iter().map(Frame::cost).sum::<usize>();
-        let Some(writer) = self.writer.as_mut().filter(|_| is_next) else { return false };
+        let Some(writer) = &mut self.writer else { return false };
+        if !is_next {
+            return false;
+        }
 
         let has_left = writer.write_now(self.frames.drain(..));
         if has_left {

@@ -106,7 +106,9 @@ pub(super) fn read_certificates(
 
 pub(super) fn read_authorities(path: &Path) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();
-    read_certificates("authority", path)?.into_iter().try_for_each(|one| roots.add(one))?;
+    for certificate in read_certificates("authority", path)? {
+        roots.add(certificate)?;
+    }
     Ok(Arc::new(roots))
 }
 
