@@ -110,27 +110,30 @@ impl DeadRanges {
     /// `direction`: its exclusive end or its inclusive start.
     pub(crate) fn skip(&self, key: &[u8], at: Index, direction: Direction) -> Option<Vec<u8>> {
         let mut inner = self.lock();
-        let (start, span) = inner.containing(key).filter(|(_, span)| span.since <= at)?;
-        let mut start = start.clone();
-        let mut end = span.end.clone();
-        loop {
-            let next = match direction {
-                Direction::Forward => inner.spans.get_key_value(&end),
-                Direction::Backward => inner.before(&start).filter(|(_, span)| span.end == start),
-            };
-            let Some((next, _)) = next.filter(|(_, span)| span.since <= at) else { break };
-            let next = next.clone();
-            start = match direction {
-                Direction::Forward if inner.try_merge(&start, &next) => start,
-                Direction::Forward => next,
-                Direction::Backward => {
-                    inner.try_merge(&next, &start);
-                    next
-                }
-            };
-            end.clone_from(&inner.spans[&start].end);
+        let is_forward = direction == Direction::Forward;
+        let mut last = inner.containing(key).filter(|(_, span)| span.since <= at)?;
+        let beyond =
+            if is_forward { (Excluded(last.0), Unbounded) } else { (Unbounded, Excluded(last.0)) };
+
+        // A busy queue has hundreds of spans that are too young to merge, so each costs only a step.
+        let mut spans = inner.spans.range::<Vec<u8>, _>(beyond);
+        let mut seams = Vec::new();
+        while let Some(next) = if is_forward { spans.next() } else { spans.next_back() } {
+            let ((_, lower), (seam, upper)) = if is_forward { (last, next) } else { (next, last) };
+            if lower.end != *seam || next.1.since > at {
+                break;
+            }
+            if inner.may_merge(lower, upper) {
+                seams.push(seam.clone());
+            }
+            last = next;
         }
-        Some(if direction == Direction::Forward { end } else { start })
+
+        let bound = if is_forward { last.1.end.clone() } else { last.0.clone() };
+        for seam in seams {
+            inner.merge_at(&seam);
+        }
+        Some(bound)
     }
 }
 
@@ -185,17 +188,18 @@ impl Inner {
         self.insert(successor(key), end, since);
     }
 
-    /// Merges two adjacent spans unless that would hide one from recent readers.
-    fn try_merge(&mut self, lower: &[u8], upper: &[u8]) -> bool {
-        let a = self.spans[lower].since;
-        let b = self.spans[upper].since;
-        if a != b && self.latest.0.saturating_sub(a.max(b).0) < MERGE_AGE {
-            return false;
-        }
-        self.remove(lower);
-        let end = self.remove(upper).end;
-        self.insert(lower.to_vec(), end, a.max(b));
-        true
+    /// Whether merging two spans would hide neither from recent readers.
+    fn may_merge(&self, a: &Span, b: &Span) -> bool {
+        a.since == b.since || self.latest.0.saturating_sub(a.since.max(b.since).0) >= MERGE_AGE
+    }
+
+    /// Merges the span that ends at `seam` with the one that starts there.
+    fn merge_at(&mut self, seam: &[u8]) {
+        let start = self.before(seam).expect("a span ends here").0.clone();
+        let lower = self.remove(&start);
+        let upper = self.remove(seam);
+        assert_eq!(lower.end, seam, "only adjacent spans are merged");
+        self.insert(start, upper.end, lower.since.max(upper.since));
     }
 
     fn add_put(&mut self, index: Index, key: Vec<u8>) {
