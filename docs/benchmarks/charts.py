@@ -443,6 +443,19 @@ def scaling(steps):
     return table(["Work", "Threads", "Keys per second", "Speedup", "Busy cores", "Limit"], lines)
 
 
+def ledgers(rows):
+    lines = [
+        [
+            f"{row['concurrency']} on {'the leader' if row['workload'] == 'ledger' else 'all nodes'}",
+            f"{row['ours_ops_per_s']:,.0f} ({duration(row['ours_p99_us'])})",
+            f"{row['peer']}: {row['peer_ops_per_s']:,.0f} ({duration(row['peer_p99_us'])})",
+            f"{short(row['ratio_median'])}× ({short(row['ratio_min'])} to {short(row['ratio_max'])})",
+        ]
+        for row in rows
+    ]
+    return table(["Clients", "Payments per second (p99)", "Peer", "Ratio"], lines)
+
+
 def overview(rows):
     """Returns a table of Strandline's best and worst result against each peer."""
     by_peer = {}
@@ -481,7 +494,7 @@ def main():
         row | {"suite": part["command"].split()[1]}
         for name, part in setup.items()
         for row in load(name)
-        if "ratio_median" in row
+        if "ratio_median" in row and name != "machine"
     ]
     # The long parts come later, so they replace the same rows of the short ones.
     rows = list({(key_of(row), row["peer"]): row for row in rows}.values())
@@ -490,6 +503,7 @@ def main():
 
     blocks = {"overview": overview(peaks), "space": draw_space(rows), "bench": draw_bench(bench)}
     blocks["method"] = method(setup, bench)
+    blocks["machine"] = ledgers(load("machine"))
     if "scaling" in bench:
         blocks["scaling"] = scaling(bench["scaling"])
     blocks |= {name: sustained_stores(name, load(name)) for name in SUSTAINED_TITLES if name in setup}

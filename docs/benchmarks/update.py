@@ -26,6 +26,7 @@ COMMANDS = {
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
     "cluster": "compare cluster --concurrency 1,64 --peer floor,valkey-server,etcd --rounds 3 --seconds 1",
+    "machine": "compare machine --rounds 5 --seconds 4",
     # The rows of the README's chart, in rounds that are long enough for flushes and compactions.
     "long-engine": "compare engine --workload read,range,ycsb-a --peer fjall,rocksdb --rounds 3 --seconds 10",
     "long-server": "compare server --workload set,get --concurrency 64 --pipeline 1 --peer valkey-server,kvrocks "
@@ -47,16 +48,16 @@ PEERS_OF_STORES = ("rocksdb", "fjall", "kvrocks")
 
 
 def version_of(peer):
-    """Returns the version of a peer, or nothing for the floor."""
-    if peer == "floor":
+    """Returns the version of a peer, or nothing for the floor and our own puts."""
+    if peer in ("floor", "puts"):
         return ""
 
     if peer == "rocksdb" and "ROCKSDB_LIB_DIR" in os.environ:
         words = Path(os.environ["ROCKSDB_LIB_DIR"], "librocksdb.so").resolve().name
     elif peer == "rocksdb":
         words = re.search(r'name = "librocksdb-sys"\nversion = ".*\+(.*)"', (ROOT / "Cargo.lock").read_text())[1]
-    elif peer == "fjall":
-        words = re.search(r'name = "fjall"\nversion = "(.*)"', (ROOT / "Cargo.lock").read_text())[1]
+    elif peer in ("fjall", "openraft"):
+        words = re.search(rf'name = "{peer}"\nversion = "(.*)"', (ROOT / "Cargo.lock").read_text())[1]
     else:
         words = subprocess.run([peer, "--version"], capture_output=True, text=True, check=True).stdout
     return re.search(r"\d+\.\d+\.\d+", words)[0]

@@ -3,6 +3,7 @@
 //! Each adapter configures its store for the best speed at which an acknowledged write is still
 //! durable. `docs/benchmarks/README.md` lists the settings.
 
+pub(crate) mod ledgers;
 pub mod logs;
 pub mod servers;
 pub mod stores;

@@ -1,6 +1,7 @@
 //! The comparisons: which workloads run, at which concurrency, and against which peers.
 
 mod engine;
+mod machine;
 mod servers;
 mod sustained;
 mod wal;
@@ -33,6 +34,8 @@ enum Suite {
     Server,
     /// Compare three nodes with the floor, Valkey with replicas, etcd and a single node.
     Cluster,
+    /// Compare a replicated state machine with the same on openraft, and with plain puts.
+    Machine,
     /// Compare the write-ahead log with raft-engine and the raw disk.
     Wal,
     /// Compare the automatically chosen sync method with each fixed one.
@@ -93,6 +96,7 @@ impl Plan {
             Suite::Wal => wal::run(self, rows),
             Suite::SyncMethods => wal::sync_methods(self, rows),
             Suite::Engine => engine::run(self, rows),
+            Suite::Machine => machine::run(self, rows),
             Suite::Server => servers::single_node(self, rows),
             Suite::Cluster => servers::cluster(self, rows),
             Suite::Sustained(args) => sustained::embedded(self, args, output),
