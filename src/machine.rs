@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
+use crate::keys::typed::fields::lost_field;
 use crate::store::Store;
 #[cfg(feature = "simulation")]
 use crate::store::raft::format::encode_failure;
@@ -69,7 +70,7 @@ const MESSAGE_LEN_MAX: usize = 4096;
 /// ```
 pub trait Machine: Send + Sync + 'static {
     /// A request, usually an enum, of up to 32 MiB as MessagePack. A leader refuses a command with
-    /// a variant or a field that its version of this type lacks.
+    /// a variant or a field that its version of this type lacks, unless the field is `None`.
     type Command: Serialize + DeserializeOwned + 'static;
     /// The answer to a command, of up to 1 MiB as MessagePack.
     type Reply: Serialize + DeserializeOwned + 'static;
@@ -80,10 +81,11 @@ pub trait Machine: Send + Sync + 'static {
     /// Executes one command, which can write up to 126 MiB.
     ///
     /// Keep all state in the store, and have no effects outside of `tx`. If the result is not
-    /// committed, as when the leader fails, it is discarded and the command runs again. Using the
-    /// store other than through `tx` fails with [`Error::NestedTransaction`].
+    /// committed, as when the leader fails, it is discarded and the command runs again. Reads and
+    /// writes of the store that bypass `tx` fail with [`Error::NestedTransaction`].
     ///
-    /// All other writes wait for this call. Reads and heartbeats do not.
+    /// All other writes wait for this call, and so does closing the store. Reads and heartbeats do
+    /// not. Keys expire by the time at which it began.
     ///
     /// # Errors
     ///
@@ -179,6 +181,7 @@ impl<M: Machine> MachineHandle<M> {
 
     fn encode(command: &M::Command) -> Result<(Arc<Command>, Write)> {
         refuse_nesting()?;
+        Command::check_none_is_running()?;
         let bytes = <M::Command as AsValue<M::Command>>::to_value(command)?.into_owned();
         check_len("it has", bytes.len(), COMMAND_LEN_MAX)?;
 
@@ -243,15 +246,14 @@ fn apply<M: Machine>(
 
 /// Unlike a stored value, a command must not lose a field that a newer version has added. The caller
 /// would be told that something was done which was not.
-fn decode_command<C: DeserializeOwned>(bytes: &[u8]) -> Result<C, CommandError> {
-    let mut unknown = None;
-    let mut input = rmp_serde::Deserializer::from_read_ref(bytes);
-    let decoded = serde_ignored::deserialize(&mut input, |path| unknown = Some(message(path)));
+fn decode_command<C: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<C, CommandError> {
+    let unrecognized = |reason: &dyn Display| CommandError::Unrecognized(message(reason));
+    let command = rmp_serde::from_slice(bytes).map_err(|error| unrecognized(&error))?;
+    let kept = rmp_serde::to_vec_named(&command).map_err(|error| unrecognized(&error))?;
 
-    match (decoded, unknown) {
-        (Ok(command), None) => Ok(command),
-        (Ok(_), Some(field)) => Err(CommandError::Unrecognized(format!("unknown field `{field}`"))),
-        (Err(error), _) => Err(CommandError::Unrecognized(message(error))),
+    match lost_field(bytes, &kept).map_err(|error| unrecognized(&error))? {
+        Some(name) => Err(unrecognized(&format!("unknown field `{name}`"))),
+        None => Ok(command),
     }
 }
 
@@ -267,4 +269,25 @@ fn check_len(subject: &str, len: usize, limit: usize) -> Result<(), CommandError
 fn message(text: impl Display) -> String {
     // The alternate form of `anyhow` and similar errors includes their causes.
     format!("{text:#}").chars().take(MESSAGE_LEN_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_tagged_command_is_refused_only_if_it_would_lose_a_value() {
+        #[derive(Serialize, serde::Deserialize)]
+        #[serde(tag = "op")]
+        enum Old {
+            Pay { to: String },
+        }
+
+        for (memo, is_known) in [(None, true), (Some("dry run"), false)] {
+            let new = BTreeMap::from([("op", Some("Pay")), ("to", Some("ada")), ("memo", memo)]);
+            assert_eq!(decode_command::<Old>(&rmp_serde::to_vec(&new).unwrap()).is_ok(), is_known);
+        }
+    }
 }

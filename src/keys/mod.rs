@@ -4,5 +4,5 @@ pub(crate) mod layout;
 pub(crate) mod overlay;
 pub(crate) mod range;
 #[cfg(feature = "typed")]
-mod typed;
+pub(crate) mod typed;
 pub(crate) mod types;

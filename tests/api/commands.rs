@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_lite::future::{block_on, poll_once};
+use futures_lite::future::{block_on, poll_once, zip};
 use serde::{Deserialize, Serialize};
 use strandline::{CommandError, Db, Error, Keyspace, Machine, MachineHandle, Transaction};
 
@@ -198,7 +198,14 @@ fn a_leader_without_the_machine_or_with_another_version_says_so() {
 
     let counts = Counter::open(&nodes[0]).counts;
     let newer = witness.register(Newer).unwrap();
-    let early = newer.execute(&NewerOp::Add);
+    let (early, put) = block_on(zip(
+        newer.execute_async(&NewerOp::Add),
+        witness.put_async("large", vec![1; 1 << 20]),
+    ));
+    put.unwrap();
+
+    // Regression: each attempt logged the write behind the command in full.
+    assert!(nodes[0].statistics().unwrap().wal_written_bytes < 20 << 20);
     assert!(matches!(early, Err(Error::Command(CommandError::NoMachine))), "{early:?}");
 
     // A command waits for a leader that is just starting.
@@ -211,4 +218,27 @@ fn a_leader_without_the_machine_or_with_another_version_says_so() {
         assert!(matches!(newer.execute(&op), Err(Error::Command(CommandError::Unrecognized(_)))));
     }
     assert_eq!(counts.get(0).unwrap(), Some(1));
+}
+
+/// Regression: refusing the leader's own write behind the command deadlocked its proposer.
+#[test]
+#[ignore = "slow"]
+fn a_write_behind_a_stuck_command_is_refused_and_later_ones_succeed() {
+    let cluster = Cluster::new(2);
+    let open =
+        |id| cluster.open_with(id, cluster.options(id).request_timeout(Duration::from_secs(10)));
+    let nodes = [1, 2].map(|id| open(id).unwrap());
+    let counters = nodes.each_ref().map(register);
+    let (leader, _) = leader(&nodes);
+
+    let gate = Gate::new();
+    let wait = Op::Wait(gate.path());
+    let mut stuck = Box::pin(counters[1 - leader].execute_async(&wait));
+    assert!(block_on(poll_once(&mut stuck)).is_none());
+    gate.wait_for_command();
+    assert!(matches!(nodes[leader].put("key", ""), Err(Error::Unavailable(_))));
+
+    gate.open();
+    assert_eq!(block_on(stuck).unwrap().0, 1);
+    nodes[leader].put("key", "").unwrap();
 }

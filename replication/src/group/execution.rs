@@ -151,7 +151,8 @@ pub trait Executor: Send {
     }
 
     /// Returns the bytes of entries and replies that may wait for their commit before no further
-    /// round starts. It is asked after each round, and can only lower the group's own limit.
+    /// round starts. It is asked after each round, and can only lower the group's own limit. With
+    /// 1, the next round starts only once all earlier ones are settled.
     fn held_len_max(&self) -> usize {
         usize::MAX
     }
@@ -688,8 +689,7 @@ impl Execution {
             || pipeline.held_len > 0
     }
 
-    /// Checks how long the current round has run, and returns whether the executor is busy. Queued
-    /// proposals are refused if it has been for too long.
+    /// Checks how long the current round has run, and returns whether the executor is busy.
     pub fn check_busy(&self, now_us: u64) -> bool {
         let mut pipeline = lock(&self.pipeline);
         let elapsed_us = pipeline.running_since_us.map_or(0, |since| now_us.saturating_sub(since));
@@ -706,14 +706,20 @@ impl Execution {
                 && now_us.saturating_sub(self.busy_us()) < BUSY_AFTER_US;
         }
         self.note_busy(now_us);
-        if elapsed_us >= REFUSE_AFTER_US {
+        true
+    }
+
+    /// Refuses the queued proposals if the current round has run for too long. That calls their
+    /// sinks, so the caller must hold no lock that those need.
+    pub fn refuse_if_stuck(&self, now_us: u64) {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.running_since_us.is_some_and(|since| now_us >= since + REFUSE_AFTER_US) {
             let stays = |queued: &Queued| self.is_patient(&queued.proposal);
             let (kept, refused) = std::mem::take(&mut pipeline.queue).into_iter().partition(stays);
             pipeline.queue = kept;
             drop(pipeline);
             refuse(refused, &Refusal::Busy);
         }
-        true
     }
 
     /// Whether all requests of a proposal pass [`Executor::patience_check`].

@@ -766,6 +766,7 @@ impl GroupMember {
 
         if let Some(execution) = self.execution() {
             execution.set_quorum_full(self.replica.is_quorum_full());
+            execution.refuse_if_stuck(steady_us);
         }
         self.report_busy(effects);
         self.refuse_stuck_fragmented();

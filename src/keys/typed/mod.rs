@@ -1,6 +1,7 @@
 //! Encodes Rust types through `serde`: keys so that they keep their order, and values as
 //! MessagePack.
 
+pub(crate) mod fields;
 mod key_decoder;
 mod key_encoder;
 mod probe;

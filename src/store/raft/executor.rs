@@ -3,10 +3,10 @@
 //! From the first command of a term on, all requests pass through here, one proposal in each round.
 //! Every request stays one log entry, so it keeps its own position, and the [applier](super::applier)
 //! still decides its outcome. A command must read the state that the applier will have at its entry.
-//! The executor therefore *follows* the requests that it hands on: it takes the applier's decisions
+//! The executor therefore *predicts* the requests that it hands on: it takes the applier's decisions
 //! in advance, with the same code, on a copy of the sessions and on top of the pending writes.
 //!
-//! It does not follow the opening of a session, a change of keyspaces or a large batch. The next
+//! It does not predict the opening of a session, a change of keyspaces or a large batch. The next
 //! round then waits until everything is applied, and starts from the applier's state. A command
 //! that comes earlier is *postponed*: it is logged without using its number, and is proposed again.
 
@@ -27,7 +27,7 @@ use crate::store::write::command::{Context, Effect, PendingWrites};
 use crate::store::write::lock;
 
 /// For a larger batch, waiting for the commit takes less time than copying it into the overlay.
-const FOLLOWED_LEN_MAX: usize = 1 << 20;
+const PREDICTED_LEN_MAX: usize = 1 << 20;
 
 /// A round postpones its remaining commands after this many bytes or milliseconds, so that its
 /// replies leave and the other nodes have their turn.
@@ -40,12 +40,12 @@ const PENDING_LEN_MAX: usize = 16 << 20;
 /// An idle executor keeps pending writes of up to this many bytes, which saves waking its thread.
 const IDLE_LEN_MAX: usize = 64 << 10;
 
-/// The thread that proposes a plain write of up to this many bytes may follow it itself.
+/// The thread that proposes a plain write of up to this many bytes may predict it itself.
 const BRIEF_LEN_MAX: usize = 4 << 10;
 
 pub(super) struct CommandExecutor {
     applier: Arc<ApplierState>,
-    /// The sessions after all pending requests, or `None` if one of those was not followed.
+    /// The sessions after all pending requests, or `None` if one of those was not predicted.
     sessions: Option<ReplyCache>,
     pending: PendingWrites,
     term: u64,
@@ -60,6 +60,7 @@ struct Round {
     began_ms: u64,
     time_ms: u64,
     len: usize,
+    has_postponed: bool,
 }
 
 impl CommandExecutor {
@@ -80,7 +81,7 @@ impl CommandExecutor {
         match header.kind {
             REQUEST | FOLLOWING_REQUEST => {}
             OPEN_SESSION => {
-                self.stop_following();
+                self.stop_predicting();
                 return Ok(bytes.to_vec());
             }
             kind => return Err(malformed(format!("a request has the unknown kind {}", kind.0))),
@@ -94,15 +95,27 @@ impl CommandExecutor {
             is_new && !is_early(sessions, header.kind, request)
         });
 
-        let (entry, uses_number) = if let Body::Command(command) = body {
-            let mut entry = request_prefix(header, request, owner);
-            let outcome = self.run(command, is_due, round, &mut entry);
-            (entry, outcome.is_final())
-        } else {
-            if is_due {
-                self.follow(&body, round);
+        // Such a request, and one behind a postponed command, need not take space in the log.
+        let is_skipped = !is_due && (self.sessions.is_some() || round.has_postponed);
+        let mut entry = request_prefix(header, request, owner);
+        let uses_number = match body {
+            Body::Command(command) => {
+                let has_run = self.run(command, is_due, round, &mut entry).is_final();
+                round.has_postponed |= !has_run;
+                has_run
             }
-            (bytes.to_vec(), is_due)
+            _ if is_skipped => {
+                Body::Result { outcome: Outcome::Early, detail: &[], batch: &[] }
+                    .encode_into(&mut entry);
+                false
+            }
+            _ => {
+                if is_due {
+                    self.predict(&body, round);
+                }
+                body.encode_into(&mut entry);
+                is_due
+            }
         };
 
         if uses_number && let Some(sessions) = &mut self.sessions {
@@ -137,7 +150,7 @@ impl CommandExecutor {
         match run.result {
             Ok(Effect { write, reply }) => {
                 let batch = write.batch().expect("a command writes a batch").encoded();
-                self.follow_write(&[], batch, round);
+                self.predict_write(&[], batch, round);
                 log(Outcome::Done, &reply, batch)
             }
             Err(error) => log(Outcome::Failed, &encode_failure(&error), &[]),
@@ -145,18 +158,18 @@ impl CommandExecutor {
     }
 
     /// Anticipates the effect of a request that the applier will execute.
-    fn follow(&mut self, body: &Body<'_>, round: &Round) {
+    fn predict(&mut self, body: &Body<'_>, round: &Round) {
         match body {
             Body::Write { .. } if canary::is_on(canary::COMMAND_MISSES_PENDING_WRITES) => {}
-            Body::Write { proof, batch } => self.follow_write(proof, batch, round),
+            Body::Write { proof, batch } => self.predict_write(proof, batch, round),
             Body::Claim { .. } => {}
-            Body::Keyspace(_) | Body::Command(_) | Body::Result { .. } => self.stop_following(),
+            Body::Keyspace(_) | Body::Command(_) | Body::Result { .. } => self.stop_predicting(),
         }
     }
 
-    fn follow_write(&mut self, proof: &[u8], batch: &[u8], round: &Round) {
-        if batch.len() > FOLLOWED_LEN_MAX {
-            return self.stop_following();
+    fn predict_write(&mut self, proof: &[u8], batch: &[u8], round: &Round) {
+        if batch.len() > PREDICTED_LEN_MAX {
+            return self.stop_predicting();
         }
 
         let state = self.state(round);
@@ -171,11 +184,11 @@ impl CommandExecutor {
             }
             Ok(_) => {}
             // The applier meets the same error, and has the means to deal with it.
-            Err(_) => self.stop_following(),
+            Err(_) => self.stop_predicting(),
         }
     }
 
-    fn stop_following(&mut self) {
+    fn stop_predicting(&mut self) {
         self.sessions = None;
         self.pending = PendingWrites::default();
     }
@@ -191,7 +204,7 @@ impl Executor for CommandExecutor {
     }
 
     fn restart(&mut self, _: Option<u64>) {
-        self.stop_following();
+        self.stop_predicting();
     }
 
     fn set_progress(&mut self, term: u64, installed: u64) {
@@ -217,7 +230,13 @@ impl Executor for CommandExecutor {
         _: ReplyBuffer<'_>,
     ) -> engine::Result<Progress> {
         let view = Arc::new(self.view.take().expect("a round has one proposal"));
-        let mut round = Round { view, began_ms: work.time_ms, time_ms: work.time_ms, len: 0 };
+        let mut round = Round {
+            view,
+            began_ms: work.time_ms,
+            time_ms: work.time_ms,
+            len: 0,
+            has_postponed: false,
+        };
 
         let mut entries = Vec::with_capacity(work.requests.len());
         for request in work.requests {

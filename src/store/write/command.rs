@@ -27,6 +27,11 @@ impl Command {
         Self { bytes, reply: OnceLock::new(), written_len: AtomicUsize::new(0) }
     }
 
+    /// Fails inside a command of any store. Two machines that call each other would deadlock.
+    pub(crate) fn check_none_is_running() -> Result<()> {
+        if RUNNING.get().is_null() { Ok(()) } else { Err(Error::NestedTransaction) }
+    }
+
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }

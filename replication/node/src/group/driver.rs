@@ -93,7 +93,7 @@ pub(super) struct Driver {
     busy_at: Instant,
     /// Whether [`Request::Stop`] has arrived.
     must_stop: bool,
-    /// The first index of the log and the replica's participation at the last tick.
+    /// At the last tick: the log's first index, the participation, and whether it had stopped.
     announced: Option<(Index, Participation, bool)>,
     next_tick: Instant,
     last_token: u64,

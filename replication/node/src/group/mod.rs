@@ -174,8 +174,8 @@ impl GroupHandle {
         }
     }
 
-    /// Passes the submitted proposals to the disk and the peers, and executes brief ones. The caller's event
-    /// loop must watch [`completion_fd`](Self::completion_fd).
+    /// Passes the submitted proposals to the disk and the peers, and executes brief ones. In a local
+    /// group, the caller's event loop must watch [`completion_fd`](Self::completion_fd).
     pub fn flush(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.flush(),
@@ -234,6 +234,11 @@ impl GroupHandle {
         let now_us = clock::steady_us();
         if let Some(execution) = shared.execution() {
             execution.check_busy(now_us);
+
+            // A replica does this in its ticks. Its proposer may hold the lock of its sink here.
+            if self.local().is_some() {
+                execution.refuse_if_stuck(now_us);
+            }
         }
 
         let busy_us = Some(shared.busy_us()).filter(|busy_us| *busy_us > 0)?;
