@@ -349,7 +349,10 @@ impl Proposer {
         // A stopped or removed replica will never learn of a leader.
         let has_stopped = self.host.has_stopped();
         let refusal = if has_stopped { Refusal::Stopped } else { refusal };
-        let waited = lock(&self.queue.state).waited();
+
+        // Replies to earlier writes do not restart this time, or the waits of a queue would add up.
+        let submitted = lock(&self.queue.state).jobs.front().map(|job| job.submitted);
+        let waited = submitted.map_or(Duration::ZERO, waiting::since);
         let lacks_machine = setback == Setback::NoMachine && !has_stopped;
         let is_lasting = match refusal {
             _ if self.host.is_removed() => true,
