@@ -26,7 +26,7 @@ COMMANDS = {
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
     "cluster": "compare cluster --concurrency 1,64 --peer floor,valkey-server,etcd --rounds 3 --seconds 1",
-    "machine": "compare machine --rounds 5 --seconds 4",
+    "machine": "compare machine --rounds 3 --seconds 3",
     # The rows of the README's chart, in rounds that are long enough for flushes and compactions.
     "long-engine": "compare engine --workload read,range,ycsb-a --peer fjall,rocksdb --rounds 3 --seconds 10",
     "long-server": "compare server --workload set,get --concurrency 64 --pipeline 1 --peer valkey-server,kvrocks "
