@@ -312,6 +312,7 @@ impl Connection {
     async fn sit_out_throttle(&mut self, mut pause: Pause, started: Instant) {
         // The requests that queue up meanwhile are backpressure, and no reason to shed load.
         self.gate.skip_timing();
+        self.place.end_writing();
 
         while let Some(sleep) = pause.next_sleep() {
             if self.server.shutdown.is_asked() {

@@ -41,7 +41,8 @@ pub(crate) trait Purpose: Serialize + DeserializeOwned + 'static {
     const SERVICE: Service;
     /// [`Stream::send`] returns once at most this many bytes have not been consumed.
     const WINDOW_LEN: u64 = 0;
-    /// Whether the stream continues on a new connection, if no message was lost with the old one.
+    /// Whether the stream continues on a new connection. It must have no window, because it repeats
+    /// its one unconfirmed message in place of an empty frame.
     const OUTLASTS_LINK: bool = false;
 }
 
@@ -76,6 +77,8 @@ struct Flow {
     sent: u64,
     /// The part of `sent` that the other end has consumed.
     confirmed: u64,
+    /// A copy of the message after `confirmed`, if the stream outlasts its link.
+    unconfirmed: Option<Vec<u8>>,
     received: u64,
     /// The messages between `taken` and `received`.
     queue: VecDeque<Vec<u8>>,
@@ -100,7 +103,13 @@ impl Flow {
     }
 
     /// Takes a frame. The stream ends if an earlier one was lost, or if it breaks the protocol.
-    fn receive(&mut self, frame: Frame) {
+    fn receive(&mut self, mut frame: Frame) {
+        // A repetition of the last message counts as an empty frame.
+        let last_len = self.received.checked_sub(frame.offset);
+        if frame.message.take_if(|message| Some(cost_of(&message.0)) == last_len).is_some() {
+            frame.offset = self.received;
+        }
+
         let fits = frame.message.is_none() || self.received - self.reported <= self.window_len;
         let is_possible = (self.confirmed..=self.sent).contains(&frame.consumed);
         self.has_ended |= frame.offset != self.received || !fits || !is_possible;
@@ -109,6 +118,10 @@ impl Flow {
         }
 
         self.confirmed = frame.consumed;
+        if self.confirmed == self.sent {
+            self.unconfirmed = None;
+        }
+
         self.silent_ticks = 0;
         if let Some(Bytes(message)) = frame.message {
             self.received += cost_of(&message);
@@ -194,8 +207,15 @@ impl Streams {
     }
 
     fn register<P: Purpose>(self: &Arc<Self>, node: &Node, peer: NodeId, id: u64) -> Stream {
+        const { assert!(!P::OUTLASTS_LINK || P::WINDOW_LEN == 0) };
         let flow = Watched::new(Flow { window_len: P::WINDOW_LEN, ..Flow::default() });
-        let endpoint = Arc::new(Endpoint { node: node.clone(), peer, id, flow });
+        let endpoint = Arc::new(Endpoint {
+            node: node.clone(),
+            peer,
+            id,
+            outlasts_link: P::OUTLASTS_LINK,
+            flow,
+        });
         lock(&self.0).insert((peer, id), Arc::downgrade(&endpoint));
 
         node.spawn(supervise(Arc::downgrade(&endpoint), node.interruption(peer), P::OUTLASTS_LINK));
@@ -233,6 +253,7 @@ struct Endpoint {
     node: Node,
     peer: NodeId,
     id: u64,
+    outlasts_link: bool,
     flow: Watched<Flow>,
 }
 
@@ -240,12 +261,21 @@ impl Endpoint {
     /// Sends a frame, and gives its message back if the link does not take it. The lock on `flow`
     /// keeps the frames in order.
     fn transmit(&self, flow: &mut Flow, message: Option<Bytes>) -> Option<Bytes> {
-        let frame = Frame { id: self.id ^ 1, offset: flow.sent, consumed: flow.consumed, message };
+        let is_new = message.is_some();
+        let (offset, message) = match &flow.unconfirmed {
+            Some(copy) if !is_new => (flow.confirmed, Some(Bytes(copy.clone()))),
+            _ => (flow.sent, message),
+        };
+
+        let frame = Frame { id: self.id ^ 1, offset, consumed: flow.consumed, message };
         if flow.has_ended || !notify(&self.node, self.peer, &frame) {
             return frame.message;
         }
 
-        flow.sent += frame.message.map_or(0, |message| cost_of(&message.0));
+        if is_new && let Some(Bytes(message)) = frame.message {
+            flow.sent += cost_of(&message);
+            flow.unconfirmed = self.outlasts_link.then_some(message);
+        }
         flow.reported = flow.consumed;
         flow.quiet_ticks = 0;
         None
@@ -363,6 +393,7 @@ mod tests {
         for (case, window_len, second, has_ended, queued) in [
             ("the next message", 74, frame(74, 0, Some(1)), false, 2),
             ("a keepalive in a full window", 0, frame(74, 0, None), false, 1),
+            ("the same message again", 0, frame(0, 0, Some(10)), false, 1),
             ("a message in a full window", 73, frame(74, 0, Some(0)), true, 1),
             ("a message after a gap", 999, frame(138, 0, Some(1)), true, 1),
             ("a keepalive after a gap", 999, frame(138, 0, None), true, 1),

@@ -496,6 +496,7 @@ async fn forward_blocking(
     let ticket = Arc::<Waiters>::default().register(1);
     connection.client.activity().waiter = Some(ticket.waiter().clone());
     connection.gate.skip_timing();
+    connection.place.end_writing();
     connection.prepare_to_wait();
 
     // A client that has closed its end may still read the reply of `WAIT`.

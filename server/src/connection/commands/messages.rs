@@ -91,13 +91,11 @@ pub(in crate::connection) async fn begin_series(connection: &mut Connection) {
     let _announcement = take(Pending::Announcement);
 
     // A node that cannot catch up continues with the messages that it has.
-    let catching_up = async {
-        turns.wait(state.route.database(), Pending::Message, number).await;
-        if state.route.is_direct() {
-            let _ = connection.make_readable().await;
-        }
-    };
-    let _ = timeout(server.write_timeout(), catching_up).await;
+    let earlier_messages = turns.wait(state.route.database(), Pending::Message, number);
+    let _ = timeout(server.write_timeout(), earlier_messages).await;
+    if state.route.is_direct() {
+        let _ = connection.make_readable().await;
+    }
 
     let series = Series { caught_up: Instant::now(), change: Some(change), _announcement };
     connection.place = Place::Subscribing(Box::new(series));
