@@ -128,6 +128,29 @@ impl Connection {
         }
     }
 
+    /// Sends the client of a removed node elsewhere, without executing its request. A client of
+    /// Redis Cluster needs `MOVED`, because it would only reconnect to this node otherwise. That
+    /// reveals no more than `CLUSTER SLOTS`.
+    pub(super) fn redirect_from_removed_node(&mut self) -> Step {
+        let ClientState { route, proxy, is_proxied, session, .. } = &self.state;
+        if !route.is_sharded() || proxy.is_some() || *is_proxied || session.in_transaction() {
+            return Step::Leave;
+        }
+
+        let command = match self.admit() {
+            Ok(id) => id.command(),
+            Err(step) => return step,
+        };
+        if let Ok(Target::Slot(slot, need)) = self.target(command, self.input.args())
+            && let Err(miss) = self.state.route.find(&self.server, slot, need)
+            && miss.cause == Cause::Moved
+            && !self.prefers_to_reconnect()
+        {
+            return self.refuse_with(miss);
+        }
+        Step::Leave
+    }
+
     /// Returns whether a replica on this node can execute the current request, which is a data
     /// command of a client with a proxy. It selects that replica.
     pub(super) fn enter_own_replica(&mut self, command: &Command) -> bool {

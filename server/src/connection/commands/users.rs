@@ -50,7 +50,7 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
         return Some(Step::AwaitUsers);
     }
     if server.shutdown.is_removed() {
-        return Some(Step::Leave);
+        return Some(connection.redirect_from_removed_node());
     }
 
     // These would wait this long for a leader too.
@@ -81,9 +81,11 @@ fn needs_no_confirmation(connection: &Connection, command: &Command) -> bool {
     let is_kept = server.node().is_none()
         && state.proxy.as_ref().is_some_and(|proxy| proxy.handles(command, args, true));
 
-    // The last nodes of an open cluster can be stopped in the same way as the first.
-    let stops_open_node =
-        command.name == "shutdown" && server.users.were_confirmed() && !server.needs_password();
+    // The last nodes of an open cluster can be stopped in the same way as the first, and one that
+    // the cluster has forgotten can be reset.
+    let is_reset = command.name == "cluster" && args.len() > 1 && args.is(1, "reset");
+    let ends_node = command.name == "shutdown" || is_reset && server.shutdown.is_removed();
+    let stops_open_node = ends_node && server.users.were_confirmed() && !server.needs_password();
 
     !state.login.is_authenticated()
         || canary::is_on(canary::NEW_NODE_TRUSTS_ITS_USERS) && !server.users.were_confirmed()
