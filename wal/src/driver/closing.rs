@@ -197,6 +197,9 @@ impl Shared {
             Err(error) => (Err(error), self.lock()),
         };
         let failure = state.core.failure();
+        if let Some(Error::Poisoned { reason }) = &failure {
+            state.failure_before_close = Some(reason.clone());
+        }
         state.core.close();
         state.worker.detach();
         state.watermark.detach();

@@ -65,6 +65,8 @@ pub(crate) struct State {
     watermark: WatermarkSaver,
     /// The job that commits for async tasks, once one has waited.
     committer: Option<Job>,
+    /// Why a closed log had been poisoned. A tail must not take that for a clean end.
+    failure_before_close: Option<String>,
     /// The bytes of records that the disk's I/O budget has been told about.
     reported_bytes: u64,
     /// Whether a non-blocking caller must be woken when a segment becomes available.
@@ -98,6 +100,7 @@ impl Shared {
             waiters: Waiters::new(recovery.last),
             worker: WorkerLink::default(),
             committer: None,
+            failure_before_close: None,
             reported_bytes: 0,
             loop_awaits_segment: false,
         };

@@ -11,7 +11,13 @@ impl Shared {
         // A concurrent repair would rewrite a segment from the records that it saw before.
         let _layout = self.lock_layout();
         let mut state = self.lock_quiescent()?;
+        let end = state.core.last();
         state.core.truncate(last)?;
+        if last >= end {
+            // Nothing was dropped, so iterators can continue.
+            return Ok(());
+        }
+
         let tasks = state.waiters.rewind_to_at_most(last);
         drop(state);
         tasks.wake(WakeReason::Retry);

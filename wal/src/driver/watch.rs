@@ -11,7 +11,7 @@ use strandline_disk::pool::{Job, Lane, Next};
 
 use super::Shared;
 use super::waiters::TaskKey;
-use crate::{Lsn, Result};
+use crate::{Error, Lsn, Result};
 
 /// A future that completes when an LSN is acknowledged, or when the log is truncated or reset. It
 /// fails if the log stops first.
@@ -48,6 +48,9 @@ impl Future for Watch {
         let mut state = watch.shared.lock();
         if watch.lsn <= state.waiters.acknowledged || state.waiters.rewinds > watch.rewinds {
             return Poll::Ready(Ok(()));
+        }
+        if let Some(reason) = state.failure_before_close.clone() {
+            return Poll::Ready(Err(Error::Poisoned { reason }));
         }
         if let Some(error) = state.core.failure() {
             return Poll::Ready(Err(error));

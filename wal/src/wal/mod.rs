@@ -210,8 +210,9 @@ impl Wal {
 
     /// Iterates over the durable records from `from` on, with their LSNs.
     ///
-    /// An error ends the iteration. It is [`Error::Truncated`] after any call of
-    /// [`truncate`](Wal::truncate) or [`reset`](Wal::reset), or one of [`Reader::next_records`].
+    /// An error ends the iteration. It is one of [`Reader::next_records`], or [`Error::Truncated`]
+    /// once [`truncate`](Wal::truncate) or [`reset`](Wal::reset) has dropped records. The group that
+    /// was already read is still returned before that, so that no batch is cut short.
     pub fn iter(&self, from: Lsn) -> Iter {
         Iter::new(self.shared.clone(), from)
     }
@@ -280,7 +281,8 @@ impl Wal {
     /// `None` means that [too much data](Options::pending_size_max) waits for the disk, or that the
     /// worker is still preallocating a segment. Nothing has changed. Try again when
     /// [`completion_fd`](Wal::completion_fd) is readable or, without [`Options::events`], when the
-    /// [hook](Wal::set_hook) is called.
+    /// [hook](Wal::set_hook) is called. This call starts no write, so an async task should await
+    /// [`wait_async`](Wal::wait_async) for the [last](Wal::last) record first.
     ///
     /// # Errors
     ///

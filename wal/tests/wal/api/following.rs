@@ -91,6 +91,19 @@ fn a_waiting_tail_is_woken_by_all_that_concerns_it() {
         DATA.commit(wal).unwrap_err();
     });
     assert!(matches!(poisoned, Some(Err(Error::Poisoned { .. }))));
+
+    let closed_after_failure = next_after(|disk, wal| {
+        disk.fail_writes_from(0, 100);
+        DATA.commit(wal).unwrap_err();
+        wal.close().unwrap_err();
+    });
+    assert!(matches!(closed_after_failure, Some(Err(Error::Poisoned { .. }))));
+
+    let kept = next_after(|_, wal| {
+        wal.truncate(wal.last()).unwrap();
+        DATA.write(wal, 1);
+    });
+    assert!(matches!(kept, Some(Ok((Lsn(3), _)))));
 }
 
 #[test]
