@@ -16,7 +16,7 @@ pub struct Leadership {
     /// The id of the node that leads. It is `None` during an election, and in a local store.
     pub leader: Option<u64>,
     /// The Raft term, or 0 in a local store. A term has at most one leader, and each later leader
-    /// has a higher one. A cluster that is restored from a backup counts its terms anew.
+    /// has a higher one. A cluster that is restored from a backup starts with low terms again.
     pub term: u64,
 }
 

@@ -163,7 +163,7 @@ pub(super) struct Forwarder {
     watch: Option<Watch>,
     /// The group that has given the last reply.
     answered_by: Option<GroupId>,
-    /// What has become of the last request of this batch.
+    /// The outcome of the last request of this batch.
     last_outcome: Outcome,
 }
 

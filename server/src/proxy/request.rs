@@ -71,7 +71,7 @@ impl Request {
     }
 }
 
-/// What has become of a request in the end.
+/// The final outcome of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
     /// The reply is its result.

@@ -1,4 +1,4 @@
-//! What a simulation provides in place of the operating system.
+//! The services that a simulation provides in place of the operating system.
 //!
 //! A simulated thread is a coroutine, which runs until it waits. Each belongs to one simulated
 //! machine, and the methods below act on the machine of the calling thread.
