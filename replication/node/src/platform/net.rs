@@ -1,6 +1,6 @@
 //! TCP and UDP sockets. Their methods fail as the system's calls do.
 //!
-//! A real socket belongs to the runtime that waits for it. [`Port`], [`Detached`] and [`UdpSocket`]
+//! A real socket belongs to the runtime that waits for it. [`Port`], [`Detached`] and `UdpSocket`
 //! belong to none, so they can move between threads.
 
 use std::future::poll_fn;
