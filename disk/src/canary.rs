@@ -376,6 +376,12 @@ pub const RULE_REMOVED_WITH_KEYS: u8 = 176;
 pub const LATE_RULES_FOLLOWED: u8 = 177;
 /// A slot move sends the deletion of a flushed head, which hits the live key with that name.
 pub const FLUSHED_HEAD_MOVED: u8 = 178;
+/// A subscription is confirmed before the other nodes know it.
+pub const SUBSCRIPTION_CONFIRMED_EARLY: u8 = 217;
+/// A subscriber stays connected although a message for it may have been lost.
+pub const MESSAGE_GAP_IGNORED: u8 = 218;
+/// A new leader removes a voter at once, because it has not heard from it yet.
+pub const REMOVAL_WITHOUT_GRACE: u8 = 219;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
