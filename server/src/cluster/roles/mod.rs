@@ -153,16 +153,15 @@ fn change_role(feature: &Replicaof, context: &Context<'_>, change: RoleChange) -
     Next::reply_later(changed, |reply, text| reply.simple(&text))
 }
 
-/// Returns whether `target` is the node's client address. All loopback names are equivalent.
+/// Returns whether `target` is the node's client address. The names of `localhost` are equivalent,
+/// but another loopback address such as 127.0.0.2 can belong to another node.
 fn is_at(node: &NodeInfo, target: &Target) -> bool {
     let (host, port) = host_and_port(node);
     let [host, wanted] = [host, &target.host].map(|host| host.trim_matches(['[', ']']));
-    let is_loopback = |host: &str| {
-        let address = host.parse::<std::net::IpAddr>();
-        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|found| found.is_loopback())
-    };
+    let is_localhost =
+        |host: &str| host.eq_ignore_ascii_case("localhost") || matches!(host, "127.0.0.1" | "::1");
     let is_same = host.eq_ignore_ascii_case(wanted);
-    port == target.port && (is_same || is_loopback(host) && is_loopback(wanted))
+    port == target.port && (is_same || is_localhost(host) && is_localhost(wanted))
 }
 
 /// `FAILOVER [TO host port] [TIMEOUT ms] | ABORT`: transfers leadership without losing a write.
