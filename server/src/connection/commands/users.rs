@@ -49,7 +49,8 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
     if is_allowed {
         return Some(Step::AwaitUsers);
     }
-    if server.shutdown.is_removed() {
+    // A node that was removed while it was down has no clients to send away, and says why it refuses.
+    if server.shutdown.is_removed() && server.users.were_confirmed() {
         return Some(connection.redirect_from_removed_node());
     }
 
