@@ -180,6 +180,9 @@ fn a_reply_is_compared_exactly_except_at_dots() {
         ("...key...no...", false),
         ("not -ERR...", false),
         ("(empty)", false),
+        ("either OK | -ERR...", true),
+        ("either OK | 1", false),
+        ("between 0 9", false),
     ] {
         assert_eq!(matches("-ERR no such key", expected), is_match, "{expected}");
     }

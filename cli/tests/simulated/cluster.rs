@@ -20,6 +20,9 @@ use crate::world::{self, CLIENTS};
 
 pub(crate) const PORT: u16 = 6379;
 pub(crate) const FORWARD_PORT: u16 = 6380;
+/// These two are open only if a test sets them.
+pub(crate) const SENTINEL_PORT: u16 = 26379;
+pub(crate) const HTTP_PORT: u16 = 8080;
 
 /// The capacity of a disk that a test can fill. A larger one would have a larger reserve in memory.
 const SMALL_DISK_LEN: u64 = 256 << 20;
@@ -59,6 +62,27 @@ impl Machine {
             network::close_all(number);
         });
         block_on(listening).unwrap();
+    }
+
+    /// Changes the settings for the next start. `flags` has the form `--name value --name value`.
+    pub(crate) fn configure(&mut self, flags: &str) {
+        for flag in format!(" {flags}").split(" --").skip(1) {
+            let (name, value) = flag.split_once(' ').unwrap();
+            self.config.set(name, value.trim(), Origin::Command).unwrap();
+        }
+    }
+
+    /// Kills the server if it runs, and returns the error of a start that must fail.
+    pub(crate) fn refused_start(&mut self) -> String {
+        self.kill();
+        let process = self.process.insert(Process::new(self.number, self.disk.mount()));
+        let config = self.config.clone();
+        let (ended, error) = tokio::sync::oneshot::channel();
+        process.spawn("main", move || ended.send(start(config).err()).unwrap());
+
+        let error = block_on(error).unwrap().expect("the server has started");
+        self.kill();
+        error.to_string()
     }
 
     pub(crate) fn kill(&mut self) {
@@ -125,28 +149,41 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a server on a new machine. `flags` has the form `--name value --name value`.
+    /// Starts a server on a new machine.
     pub(crate) fn start(&mut self, flags: &str) -> u8 {
+        let number = self.prepare(flags);
+        self.machine(number).restart();
+        number
+    }
+
+    /// Adds a machine, without starting its server.
+    pub(crate) fn prepare(&mut self, flags: &str) -> u8 {
         let number = self.machines.len() as u8 + 1;
         let host = address_of(number, PORT).ip();
-        let flags = format!("dir /data --bind {host} --forward-port {FORWARD_PORT} {flags}");
-
-        let mut config = Config::default();
-        for flag in flags.split(" --") {
-            let (name, value) = flag.split_once(' ').unwrap();
-            config.set(name, value.trim(), Origin::Command).unwrap();
-        }
+        let flags = format!("--dir /data --bind {host} --forward-port {FORWARD_PORT} {flags}");
 
         self.machines.push(Machine {
             number,
-            config,
+            config: Config::default(),
             disk: SimulatedDisk::new(world::below(u64::MAX)),
             capacity: self.has_small_disks.then_some(SMALL_DISK_LEN),
             process: None,
             server: Rc::default(),
         });
-        self.machine(number).restart();
+        self.machine(number).configure(&flags);
         number
+    }
+
+    /// Kills the server on `to` if it runs, and gives it a copy of another disk.
+    pub(crate) fn copy_disk(&mut self, from: u8, to: u8) {
+        self.machine(to).kill();
+        self.machine(to).disk = self.machine(from).disk.fork(world::below(u64::MAX));
+    }
+
+    /// Returns the paths of all files of a machine.
+    pub(crate) fn files(&self, number: u8) -> Vec<String> {
+        let files = self.machines[usize::from(number) - 1].disk.files();
+        files.iter().map(|file| file.path.display().to_string()).collect()
     }
 
     /// Starts the first servers with the same `join` setting, and waits until all is well.
@@ -246,6 +283,15 @@ impl Cluster {
             Some(rule["home"].to_string())
         };
         await_answer("a spread", advance, |home| home.contains("apart"));
+    }
+
+    /// Takes the steps of `strandline cluster gather`, and waits until the keys are at home.
+    pub(crate) fn gather(&self, number: u8, prefix: &str) {
+        assert_eq!(self.ask(number, &format!("database gather default {prefix}")).unwrap(), "OK");
+        let stage = || self.rule(number, prefix).map(|rule| rule["stage"].to_string());
+        let is_home = || stage().is_none_or(|stage| stage.contains("together"));
+        await_answer("a gather", || is_home().then(String::new), |_| true);
+        self.await_balance();
     }
 
     /// Returns the status of a prefix, if it has a rule.

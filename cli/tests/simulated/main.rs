@@ -8,7 +8,8 @@
 #![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 #![allow(clippy::unwrap_used)]
 
-#[cfg(debug_assertions)]
+mod blocks;
+#[cfg(any(debug_assertions, feature = "canary"))]
 mod canaries;
 mod client;
 mod cluster;

@@ -14,8 +14,9 @@ use crate::{random, script, world};
 /// The environment variable that makes this program run one simulation.
 const VARIABLE: &str = "STRANDLINE_REPLAY";
 
-/// A simulation hangs if no thread has waited in this much real time.
-const STEP_TIME_MAX: Duration = Duration::from_secs(120);
+/// A simulation hangs if no thread has waited in this much real time. `.ci/run` gives it only the
+/// processor time that nothing else wants.
+const STEP_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The lines of its log that are shown when a simulation fails.
 const LINES_SHOWN: usize = 12;
@@ -83,7 +84,7 @@ impl Run {
             exit(1);
         }));
         start_log();
-        #[cfg(debug_assertions)]
+        #[cfg(any(debug_assertions, feature = "canary"))]
         strandline_disk::canary::switch_on(self.canary);
 
         std::thread::spawn(move || world::run(self.seed, move || self.play()));

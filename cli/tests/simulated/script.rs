@@ -1,14 +1,18 @@
-//! The keywords of the transcripts in `scripts/`, in addition to those of [`crate::scenario`].
+//! The keywords of `scripts/`, in addition to those of [`crate::scenario`] and [`crate::blocks`].
 //!
 //! | line | meaning |
 //! |---|---|
 //! | `cluster NAMES [FLAGS]` | Founds a cluster. The first name goes to the leader, unless it is sharded. |
 //! | `join NAME [FLAGS]` | Starts a server that joins this cluster. |
+//! | `prepare NAMES`, `configure NAMES FLAGS` | Adds machines without starting them; changes flags for the next start. |
+//! | `copy-disk A B`, `refused NAME WORD` | Gives `B` a copy of a disk; checks the error of a start that must fail. |
+//! | `$ files ADDRESS`, `$ readyz ADDRESS` | Shows a server's files, or its readiness if `http` has port 8080. |
 //! | `shard NAME [FLAGS]` | Starts a node with `cluster-enabled yes` that has no cluster yet. |
 //! | `three-shards A B C` | Forms a cluster of such nodes, which own the keys `b`, `c` and `a`. |
 //! | `elected NAMES` | Waits until one of these leads, and swaps names so that it has the first. |
+//! | `away NAME` | Gives a further name to a founder that has no replica of the first group. |
 //! | `well` | Waits until all is well, and nothing has to move. |
-//! | `spread PREFIX` | Spreads a prefix, and waits until its slots have moved. |
+//! | `spread`, `gather PREFIX` | Spreads or gathers a prefix, and waits until its slots have moved. |
 //! | `password WORD` | Sets the password with which these keywords log in. |
 //! | `kill`, `power-cut`, `restart`, `wipe`, `terminate`, `exited`, `stall`, `resume NAMES` | Acts on servers. |
 //! | `small-disks` | Gives the following servers disks that can be filled. |
@@ -22,28 +26,30 @@
 //!
 //! `A` and `B` can also be `*` for all servers, or `clients`. A link between servers and a sync take
 //! 1 ms at first, and the links of clients no time. `NAME.forward` is a server's forward port. Its
-//! variables are `NAME.id` after `cluster`, and `NAME.meet` and `NAME.name` after `shard`.
+//! variables are `NAME.host`, `NAME.meet`, `NAME.id` after `cluster`, and `NAME.name` after `shard`.
+//! `NAME.sentinel` needs `--sentinel-port 26379`.
 
-use std::io::BufReader;
+use std::io::{self, BufReader, Write};
 use std::time::Duration;
 
 use strandline_node::platform::thread::sleep;
 use strandline_test_script::Test;
 
+use crate::blocks::Player;
 use crate::client::{self, PATIENCE, Socket};
-use crate::cluster::{Cluster, FORWARD_PORT, Machine, PORT};
-use crate::scenario::{Names, Scenario, Servers};
+use crate::cluster::{Cluster, FORWARD_PORT, HTTP_PORT, Machine, PORT, SENTINEL_PORT};
+use crate::scenario::{Names, Servers, first_word};
 use crate::world::network::{self, address_of, machine_of};
 use crate::world::process::State;
 use crate::world::{self, CLIENTS};
 
 pub(crate) fn play(test: &Test) {
-    Scenario::new(Simulated::default(), Names::default()).play(&test.steps);
+    Player::new(Names::default()).play_test(test);
     assert_eq!(network::break_at(None), None, "no connection has carried this text");
 }
 
 #[derive(Default)]
-struct Simulated {
+pub(crate) struct Simulated {
     cluster: Cluster,
     timer: Duration,
 }
@@ -67,6 +73,21 @@ impl Servers for Simulated {
         tracing::info!("line {number}");
     }
 
+    fn shell(&self, command: &str) -> String {
+        let (program, address) = first_word(command);
+        let number = machine_of(address.parse().unwrap());
+
+        match program {
+            "files" => self.cluster.files(number).join(" "),
+            "readyz" => {
+                let mut socket = Socket::connect(address_of(number, HTTP_PORT), PATIENCE).unwrap();
+                socket.write_all(b"GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+                io::read_to_string(socket).unwrap()
+            }
+            _ => panic!("there is no shell for {command}"),
+        }
+    }
+
     fn direct(&mut self, names: &mut Names, keyword: &str, rest: &str) {
         let (words, flags) = rest.split_at(rest.find("--").unwrap_or(rest.len()));
         let words: Vec<&str> = words.split_whitespace().collect();
@@ -74,6 +95,24 @@ impl Servers for Simulated {
         match (keyword, &words[..]) {
             ("cluster", _) => self.found(names, &words, flags),
             ("join", [name]) => add_server(names, name, self.cluster.join(flags)),
+            ("prepare", [_, ..]) => {
+                for name in words {
+                    add_server(names, name, self.cluster.prepare(flags));
+                }
+            }
+            ("configure", [_, ..]) => {
+                for name in words {
+                    self.cluster.machine(machine(names, name)).configure(flags);
+                }
+            }
+            ("copy-disk", [from, to]) => {
+                self.cluster.copy_disk(machine(names, from), machine(names, to));
+            }
+            ("refused", [name, word]) => {
+                let error = self.cluster.machine(machine(names, name)).refused_start();
+                assert!(error.contains(word), "{error}");
+            }
+            ("away", [name]) => add_server(names, name, self.away_from_home()),
             ("shard", [name]) => _ = self.shard(names, name, flags),
             ("three-shards", [_, _, _]) => self.three_shards(names, &words, flags),
             ("elected", _) => self.name_leader(names, &words),
@@ -85,6 +124,7 @@ impl Servers for Simulated {
                 self.cluster.spread(self.cluster.running()[0], prefix);
                 self.cluster.await_balance();
             }
+            ("gather", [prefix]) => self.cluster.gather(self.cluster.running()[0], prefix),
             ("password", [word]) => self.cluster.password = (*word).into(),
             ("small-disks", []) => self.cluster.has_small_disks = true,
             ("sleep", [time]) => sleep(milliseconds(time)),
@@ -163,6 +203,14 @@ impl Simulated {
         }
     }
 
+    fn away_from_home(&self) -> u8 {
+        let running = self.cluster.running();
+        let status = self.cluster.status(running[0]);
+        let members = status["groups"][0]["members"].as_array().unwrap();
+        let is_away = |number: &u8| members.iter().all(|member| member["node"] != *number);
+        running.into_iter().find(is_away).expect("every node has a replica")
+    }
+
     fn shard(&mut self, names: &mut Names, name: &str, flags: &str) -> u8 {
         let number = self.cluster.start(&format!("--cluster-enabled yes {flags}"));
         add_server(names, name, number);
@@ -208,6 +256,8 @@ fn add_server(names: &mut Names, name: &str, number: u8) {
     let address = address_of(number, PORT);
     names.add_server(name, address);
     names.add_server(&format!("{name}.forward"), address_of(number, FORWARD_PORT));
+    names.add_server(&format!("{name}.sentinel"), address_of(number, SENTINEL_PORT));
+    names.define(&format!("{name}.host"), address.ip());
     names.define(&format!("{name}.meet"), format!("{} {PORT}", address.ip()));
 
     // The founders get their ids in the order of the list.

@@ -10,8 +10,10 @@
 //! | `WHO> COMMAND` | Sends a command without waiting for the reply. |
 //! | `WHO\| COMMAND [=> REPLY]` | Consecutive lines of this form are sent at once, as a pipeline. |
 //! | `WHO< REPLY` | Reads the next reply or message, and compares it. |
+//! | `WHO< eventually REPLY` | Skips replies and messages until one matches. |
 //! | `and REPLY` | Compares the last reply again. |
 //! | `close WHO` | Closes a connection. |
+//! | `use SERVER` | Lets this server take the place of the first. |
 //! | `let NAME TEXT` | Defines a variable. |
 //! | `needs lua` | Skips the rest without that feature. |
 //!
@@ -20,7 +22,11 @@
 //!
 //! Replies have the form of [`replies`]. In `REPLY`, `\r` stands for the end of a line of
 //! `INFO`, and `(empty)` for no text. `not REPLY` inverts the comparison, and `keep NAME` stores
-//! the reply in a variable.
+//! the reply in a variable. `either A | B` accepts both, and `between MIN MAX` a number, where a
+//! bound can be a sum such as `${before}+9`.
+//!
+//! With `>`, `COMMAND | FIELD` selects a field of `INFO`, and `COMMAND | /nodes/0/id` a part of a
+//! reply in JSON. A `*` in that path selects all items of an array.
 //!
 //! `${NAME}` is replaced with a variable. A server defines `NAME` as its address, and
 //! `NAME.port`.
@@ -29,6 +35,7 @@ use std::collections::BTreeMap;
 use std::io::{BufReader, Read, Write};
 use std::net::SocketAddr;
 
+use serde_json::Value;
 use strandline_test_script::{Step, fits};
 
 use super::replies;
@@ -65,7 +72,7 @@ pub(crate) trait Servers {
 }
 
 /// The servers and the variables that a scenario can name.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Names {
     first_server: Option<String>,
     servers: BTreeMap<String, SocketAddr>,
@@ -88,7 +95,7 @@ impl Names {
         self.variables.insert(format!("${{{name}}}"), value.to_string());
     }
 
-    fn expand(&self, line: &str) -> String {
+    pub(crate) fn expand(&self, line: &str) -> String {
         let replace = |line: String, (name, value): (&String, &String)| line.replace(name, value);
         let line = self.variables.iter().fold(line.to_owned(), replace);
         assert!(!line.contains("${"), "unknown variable in {line}");
@@ -98,7 +105,7 @@ impl Names {
 
 pub(crate) struct Scenario<S: Servers> {
     pub(crate) servers: S,
-    names: Names,
+    pub(crate) names: Names,
     clients: BTreeMap<String, BufReader<S::Socket>>,
     last_reply: String,
 }
@@ -143,12 +150,12 @@ impl<S: Servers> Scenario<S> {
             let is_wanted = |reply: &str| matches(reply, expected);
             self.last_reply = S::await_answer(&what, || self.ask(who, command), is_wanted);
         } else {
-            self.last_reply = self.ask(who, command).expect("the server is down");
+            self.last_reply = self.ask(who, command).expect("no server, or no such part");
             self.compare(expected);
         }
     }
 
-    /// Returns the reply to a command, or `None` if the server is down.
+    /// Returns the reply to a command, or `None` if the server is down or the part is missing.
     fn ask(&mut self, who: &str, command: &str) -> Option<String> {
         if who == "$" {
             return Some(self.servers.shell(command));
@@ -158,8 +165,10 @@ impl<S: Servers> Scenario<S> {
             Some(address) => &mut S::connect(address)?,
             None => self.client(who),
         };
+        let (command, part) = command.rsplit_once(" | ").unwrap_or((command, ""));
         replies::send(client.get_mut(), command);
-        Some(replies::describe(client))
+        let reply = replies::describe(client);
+        if part.is_empty() { Some(reply) } else { select(&reply, part) }
     }
 
     fn pipeline(&mut self, who: &str, steps: &[Step]) {
@@ -178,6 +187,13 @@ impl<S: Servers> Scenario<S> {
 
     fn receive(&mut self, who: &str, expected: &str) {
         self.last_reply = replies::describe(self.client(who));
+        let Some(expected) = expected.strip_prefix("eventually ") else {
+            return self.compare(expected);
+        };
+
+        while !matches(&self.last_reply, expected) && !self.last_reply.starts_with("(no answer") {
+            self.last_reply = replies::describe(self.client(who));
+        }
         self.compare(expected);
     }
 
@@ -195,6 +211,7 @@ impl<S: Servers> Scenario<S> {
 
         match keyword {
             "and" => self.compare(rest),
+            "use" => self.names.first_server = Some(name.to_owned()),
             "let" => self.names.define(name, text),
             "close" => drop(self.clients.remove(name).expect("no such connection")),
             _ => self.servers.direct(&mut self.names, keyword, rest),
@@ -217,9 +234,32 @@ pub(crate) fn first_word(line: &str) -> (&str, &str) {
     line.split_once(' ').map_or((line, ""), |(word, rest)| (word, rest.trim_start()))
 }
 
+/// Returns a field of `INFO`, or the values at a path in JSON.
+fn select(reply: &str, part: &str) -> Option<String> {
+    if part.starts_with('/') {
+        return select_json(&serde_json::from_str(reply).ok()?, part);
+    }
+    reply.lines().find_map(|line| Some(line.strip_prefix(part)?.strip_prefix(':')?.to_owned()))
+}
+
+fn select_json(value: &Value, path: &str) -> Option<String> {
+    let Some((array, rest)) = path.split_once("/*") else {
+        let found = value.pointer(path)?;
+        return Some(found.as_str().map_or_else(|| found.to_string(), str::to_owned));
+    };
+    let items = value.pointer(array)?.as_array()?.iter().map(|item| select_json(item, rest));
+    Some(items.collect::<Option<Vec<_>>>()?.join(" "))
+}
+
 pub(crate) fn matches(reply: &str, expected: &str) -> bool {
-    match expected.strip_prefix("not ") {
-        Some(unexpected) => !matches(reply, unexpected),
-        None => fits(reply, &expected.replace("\\r", "\r").replace("(empty)", "")),
+    match first_word(expected) {
+        ("not", unexpected) => !matches(reply, unexpected),
+        ("either", choices) => choices.split(" | ").any(|choice| matches(reply, choice)),
+        ("between", bounds) => {
+            let sum = |text: &str| text.split('+').map(|term| term.parse::<u64>().unwrap()).sum();
+            let (min, max) = first_word(bounds);
+            reply.parse().is_ok_and(|number: u64| number >= sum(min) && number <= sum(max))
+        }
+        _ => fits(reply, &expected.replace("\\r", "\r").replace("(empty)", "")),
     }
 }
