@@ -55,7 +55,12 @@ time_limit=(--config 'target."cfg(all())".runner="timeout -k 10 1800"')
 
 # Naming a test makes cargo choose the same features as for `test_simulators`.
 build_release() {
-    cargo build "${release[@]}" --bins --test seeds
+    cargo build "${release[@]}" --bins --test seeds --test simulated
+}
+
+# Runs the named slow tests of whole servers in virtual time. Optimised, they take an eighth of the time.
+test_simulated_servers() {
+    cargo test "${release[@]}" --test simulated -- --ignored "$@"
 }
 
 test_simulators() {
