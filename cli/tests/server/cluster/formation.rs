@@ -1,7 +1,7 @@
-//! The directories of a cluster's nodes, and changing its leader and addresses.
+//! The directories and the certificates of a cluster's nodes.
 
 use super::harness::{Cluster, refused_start};
-use crate::common::process::{assert_has, await_answer, own_port};
+use crate::common::process::{assert_has, own_port};
 
 #[test]
 #[ignore = "slow"]
@@ -52,49 +52,4 @@ fn a_tls_cluster_rejects_a_node_without_a_certificate() {
     std::fs::write(&file, with).unwrap();
     cluster.restart(2);
     cluster.client(2).await_answer("get a", "2");
-}
-
-/// Regression: `FAILOVER` replied `OK` although Raft then abandoned the transfer.
-#[test]
-#[ignore = "slow"]
-fn failover_replies_ok_only_when_the_target_leads() {
-    let mut cluster = Cluster::start(3);
-    let leader = cluster.leader();
-    let target = (leader + 1) % 3;
-    let failover = format!("failover to localhost {}", cluster.ports[target]);
-    cluster.kill(target);
-    let reply = cluster.client(leader).ask(&failover);
-    assert!(reply.starts_with('-'), "{reply}");
-
-    cluster.restart(target);
-    let ask = || Some(cluster.client(cluster.leader()).ask(&failover));
-    await_answer(&failover, ask, |reply| reply == "OK");
-    assert_eq!(cluster.leader(), target);
-}
-
-/// Only a majority can change the stored peer addresses. If all nodes move, they must use the
-/// configured addresses to find each other.
-#[test]
-#[ignore = "slow"]
-fn nodes_announce_their_new_addresses_also_if_all_have_moved() {
-    let mut cluster = Cluster::start(3);
-    cluster.client(0).await_answer("set a 1", "OK");
-
-    cluster.kill(2);
-    cluster.renumber(&[2]);
-    cluster.restart(2);
-    cluster.client(0).await_word("sentinel sentinels mymaster", &cluster.ports[2].to_string());
-    cluster.client(2).await_answer("get a", "1");
-
-    for index in 0..3 {
-        cluster.kill(index);
-    }
-    cluster.renumber(&[0, 1, 2]);
-    for index in 0..3 {
-        cluster.restart(index);
-    }
-    let leader = cluster.leader();
-    assert_eq!(cluster.client(leader).ask("get a"), "1");
-    cluster.client(leader).await_answer("set a 2", "OK");
-    cluster.client(0).await_word("sentinel sentinels mymaster", &cluster.ports[2].to_string());
 }

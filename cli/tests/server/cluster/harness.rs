@@ -160,25 +160,6 @@ impl Cluster {
         self.nodes[index].restart();
     }
 
-    /// Assigns new ports to the given stopped nodes, in every node's configuration file.
-    pub(crate) fn renumber(&mut self, indexes: &[usize]) {
-        for index in indexes {
-            let settings = fs::read_to_string(self.settings(*index)).unwrap();
-            let begins = format!("127.0.0.1:{}@", self.ports[*index]);
-            let (_, peer) = settings.split_once(&begins).unwrap();
-            let peer: String = peer.chars().take_while(char::is_ascii_digit).collect();
-            let (own, others) = (self.ports[*index].to_string(), [own_port(), own_port()]);
-            for any in 0..self.ports.len() {
-                let file = self.settings(any);
-                let text = fs::read_to_string(&file).unwrap();
-                let text = text.replace(&peer, &others[1].to_string());
-                fs::write(&file, text.replace(&own, &others[0].to_string())).unwrap();
-            }
-            self.ports[*index] = others[0];
-            self.nodes[*index].port = others[0];
-        }
-    }
-
     /// Returns the path of a node's configuration file.
     pub(crate) fn settings(&self, index: usize) -> PathBuf {
         self.nodes[index].dir.sibling("node.toml")

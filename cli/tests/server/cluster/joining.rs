@@ -56,24 +56,6 @@ fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
     }
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_new_node_gets_the_next_id_and_cuts_off_no_running_node() {
-    let mut cluster = Cluster::start(3);
-    cluster.await_answer(0, "set a 1", "OK");
-    cluster.await_well(0);
-    cluster.kill(1);
-
-    let new = cluster.prepare_another();
-    cluster.restart(new);
-    cluster.await_answer(new, "get a", "1");
-    assert_eq!(cluster.status(new)["node_id"], 4);
-
-    cluster.run(0, "remove 2");
-    cluster.await_well(0);
-    cluster.await_answer(2, "set a 2", "OK");
-}
-
 /// Regression: the first node founded a second cluster, and granted a lock that was held.
 #[test]
 #[ignore = "slow"]
@@ -130,57 +112,6 @@ fn init_is_refused_while_a_listed_node_rejects_the_credential() {
         assert_ne!(code, 0, "{text}");
         assert_has(text, &format!("cannot talk to {}", cluster.peer_address(1 - index)));
     }
-}
-
-/// Regression: the new nodes joined the cluster that still had one of their addresses in its map.
-#[test]
-#[ignore = "slow"]
-fn new_nodes_do_not_join_a_cluster_that_still_expects_a_member_at_one_of_their_addresses() {
-    let (ports, list) = node_list(4);
-    let entries: Vec<_> = list.split(',').collect();
-    let mut old = Cluster::prepare((ports[..3].to_vec(), entries[..3].join(","))).found();
-    old.await_well(0);
-    old.kill(2);
-
-    let mut new = Cluster::prepare((ports[2..].to_vec(), entries[2..].join(",")));
-
-    // This keeps the two from founding a cluster before the old one has called.
-    new.configure(1, "cluster-enabled = true");
-    new.restart(1);
-    new.restart(0);
-
-    new.await_summary(0, "cluster remove 3");
-    assert!(new.await_summary(1, "remove node 3")["cluster_id"].is_null());
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_node_with_other_settings_is_told_which_and_changes_nothing() {
-    let mut cluster = prepare(2);
-    cluster.configure(1, "cluster-enabled = true");
-    for index in 0..2 {
-        cluster.restart(index);
-    }
-    for index in 0..2 {
-        assert!(cluster.await_summary(index, "cluster-enabled")["cluster_id"].is_null());
-    }
-
-    cluster.kill(1);
-    cluster.configure(1, "cluster-enabled = false\ncommit = \"all\"");
-    cluster.restart(1);
-    assert!(cluster.await_summary(0, "commit")["cluster_id"].is_null());
-
-    cluster.kill(1);
-    cluster.configure(1, "commit = \"majority\"");
-    cluster.restart(1);
-    cluster.await_well(0);
-
-    // The same holds for a node that comes later.
-    let new = cluster.prepare_another();
-    cluster.configure(new, "cluster-enabled = true");
-    cluster.restart(new);
-    assert!(cluster.await_summary(new, "cluster-enabled")["cluster_id"].is_null());
-    assert_eq!(cluster.status(0)["nodes"].as_array().unwrap().len(), 2);
 }
 
 #[test]

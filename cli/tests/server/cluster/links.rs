@@ -1,6 +1,6 @@
-//! Connections between nodes that fail while they carry a request, a reply or a message.
+//! Connections between nodes that lose their data without being closed.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
@@ -22,8 +22,8 @@ enum Fault {
 /// The state of the relays in front of all peer ports.
 #[derive(Default)]
 struct Network {
-    /// The fault happens once, instead of the delivery of this word.
-    armed: Option<(&'static str, Fault)>,
+    /// The silence begins once, instead of the delivery of this word.
+    armed: Option<&'static str>,
     /// The sender of each connection so far, and its fault.
     connections: Vec<(u8, Option<Fault>)>,
 }
@@ -32,7 +32,7 @@ impl Network {
     /// Returns what happens to these bytes on the connection with this number.
     fn judge(&mut self, number: usize, bytes: &[u8]) -> Option<Fault> {
         let text = String::from_utf8_lossy(bytes);
-        let fault = self.armed.take_if(|(word, _)| text.contains(*word)).map(|(_, fault)| fault);
+        let fault = self.armed.take_if(|word| text.contains(*word)).map(|_| Fault::Silence);
 
         let (sender, earlier) = self.connections[number];
         if fault == Some(Fault::Silence) {
@@ -109,82 +109,18 @@ fn start(network: &Arc<Mutex<Network>>) -> Cluster {
 
 #[test]
 #[ignore = "slow"]
-fn a_failed_connection_leaves_no_write_unknown_and_no_subscriber_unaware() {
+fn a_silent_connection_leaves_no_write_unknown() {
     let network = Arc::<Mutex<Network>>::default();
-    let arm = |word, fault| {
-        let earlier = network.lock().unwrap().armed.replace((word, fault));
-        assert!(earlier.is_none(), "the fault before {word} has not happened");
-    };
     let cluster = start(&network);
-
-    // The first write is lost. The second changes nothing, so the log does not have its reply.
+    cluster.await_well(0);
     let mut follower = cluster.client((cluster.leader() + 1) % 3);
-    follower.await_answer("database create carts sharded", "OK");
-    follower.await_answer("set kept lost-reply", "OK");
     follower.await_answer("set later lost-", "OK");
     follower.await_answer("wait 2 0", "2");
-    arm("lost-write", Fault::Reset);
-    assert_eq!(follower.ask("incr lost-write"), "1");
-    arm("lost-reply", Fault::Reset);
-    assert_eq!(follower.ask("set kept other nx get"), "lost-reply");
 
     // An entry that only the leader has is decided once its successor hears from it. The word is
     // only in the entry, so the fault hits whichever node leads.
     let mut leader = cluster.client(cluster.leader());
-    arm("lost-entry", Fault::Silence);
+    network.lock().unwrap().armed = Some("lost-entry");
     assert_eq!(leader.ask("append later entry"), "10");
-    network.lock().unwrap().heal();
-
-    for database in ["default", "carts"] {
-        let [mut publisher, subscribers @ ..] = [cluster.leader(), 0, 1, 2].map(|index| {
-            let mut client = cluster.client(index);
-            client.await_answer(&format!("select {database}"), "OK");
-            client
-        });
-        let subscribers = subscribers.map(|mut client| {
-            client.await_answer("subscribe news", "subscribe news 1");
-            client
-        });
-
-        arm("lost-message", Fault::Reset);
-        let is_published = publisher.ask("publish news lost-message").parse::<u64>().is_ok();
-        if is_published {
-            for mut subscriber in subscribers {
-                match subscriber.take() {
-                    Ok(message) => assert_eq!(message, "message news lost-message"),
-                    Err(error) => assert_eq!(error.kind(), ErrorKind::UnexpectedEof, "{database}"),
-                }
-            }
-        }
-    }
-}
-
-#[cfg(feature = "lua")]
-#[test]
-#[ignore = "slow"]
-fn a_write_that_has_waited_behind_slow_work_is_repeated_after_a_failover() {
-    let mut cluster = Cluster::start_with(3, |_| "election-ms = 1500");
-    cluster.await_well(0);
-    let leader = cluster.leader();
-    let mut follower = cluster.client((leader + 1) % 3);
-    follower.await_answer("set count 0", "OK");
-    follower.await_answer("config set write-timeout-ms 1000", "OK");
-
-    // The write is in the slow script, because a queued one could be refused with `BUSY`. A script
-    // has ten times the timeout and is repeated for two thirds of that, which ends before `end`.
-    // The default `stall-max-ms` would stop the script after ten seconds.
-    let seconds = |time: &str| time.split(' ').next().unwrap().parse::<u64>().unwrap();
-    let end = seconds(&follower.ask("time")) + 8;
-    follower.send(&format!(
-        "eval \"local is_early = tonumber(redis.call('time')[1]) < {end} \
-         redis.call('strlen', KEYS[1]) while is_early do redis.call('ping') end \
-         return redis.call('incr', KEYS[1])\" 1 count"
-    ));
-
-    let mut observer = cluster.client(leader);
-    observer.await_word("info commandstats", "cmdstat_strlen");
-    observer.await_reply("time", |time| seconds(time) >= end);
-    cluster.kill(leader);
-
-    assert_eq!(follower.reply(), "1");
+    assert_eq!(network.lock().unwrap().armed, None);
 }

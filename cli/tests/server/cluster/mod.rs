@@ -27,12 +27,12 @@ fn backups_cover_every_group() {
 
 #[test]
 #[ignore = "slow"]
-fn lost_disks_are_replaced_or_recovered() {
+fn lost_disks_are_recovered() {
     transcript::run("cluster", "recovery");
 }
 
 #[test]
 #[ignore = "slow"]
-fn the_leader_is_shown_and_changed() {
+fn the_leader_is_changed() {
     transcript::run("cluster", "leadership");
 }

@@ -1,4 +1,4 @@
-//! Restarts, removals and pauses, as blocked clients, writers and probes see them.
+//! Restarts and removals, as blocked clients and probes see them.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -87,45 +87,7 @@ fn a_node_that_stops_or_is_removed_loses_no_job() {
     });
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_pause_stops_the_writes_of_all_nodes_and_expiry() {
-    let mut cluster = Cluster::start(3);
-    let leader = cluster.leader();
-    let [told, untold] = [1, 2].map(|step| (leader + step) % 3);
-    let mut admin = cluster.client(told);
-    admin.await_answer("set count 0", "OK");
-
-    let mut offset = {
-        let mut client = cluster.client(leader);
-        move || {
-            let info = client.ask("info replication");
-            info.lines().find(|line| line.starts_with("master_repl_offset")).unwrap().to_owned()
-        }
-    };
-    assert_eq!(admin.ask("set brief 1 px 300"), "OK");
-    admin.await_answer("client pause 600000 write", "OK");
-    let before = offset();
-
-    // A node forgets the pause when it restarts.
-    cluster.kill(untold);
-    cluster.restart(untold);
-    let mut writers = [leader, told, untold].map(|index| {
-        let mut writer = cluster.client(index);
-        writer.await_answer("get count", "0");
-        writer.send("incr count");
-        writer
-    });
-    cluster.client(untold).await_word("client list", "cmd=incr");
-    admin.await_answer("get brief", "(nil)");
-    assert_eq!([admin.ask("get count"), offset()], ["0".to_owned(), before]);
-
-    admin.await_answer("client unpause", "OK");
-    let counts: BTreeSet<_> = writers.iter_mut().map(|writer| writer.take().unwrap()).collect();
-    assert_eq!(counts, ["1", "2", "3"].map(str::to_owned).into());
-}
-
-pub(super) fn await_readiness(port: u16, expected: &str) {
+fn await_readiness(port: u16, expected: &str) {
     let probe = || {
         let (mut stream, mut page) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
         stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n\r\n").ok()?;

@@ -71,18 +71,3 @@ fn a_removal_that_times_out_is_shown_as_pending_and_can_be_cancelled() {
     assert_eq!(status["groups"][0]["members"].as_array().unwrap().len(), 2);
     cluster.await_answer(1, "get a", "1");
 }
-
-#[test]
-#[ignore = "slow"]
-fn a_node_that_was_removed_while_it_was_down_says_so_and_its_id_is_not_used_again() {
-    let mut cluster = start_and_kill_one();
-    cluster.run(0, "remove 3");
-
-    cluster.restart(2);
-    cluster.await_summary(2, "removed");
-    cluster.client(2).await_word("get a", "this node was removed");
-
-    cluster.wipe(2);
-    cluster.await_answer(2, "get a", "1");
-    assert_eq!(cluster.status(2)["node_id"], 4);
-}

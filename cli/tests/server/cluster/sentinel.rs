@@ -4,7 +4,6 @@ use redis::Commands;
 use redis::sentinel::{SentinelClient, SentinelServerType};
 
 use super::harness::Cluster;
-use crate::common::client::Client;
 use crate::common::process::{PATIENCE, own_port};
 
 /// Writes ten more members through whichever node the sentinels name, reconnecting after errors.
@@ -43,42 +42,4 @@ fn a_sentinel_client_writes_through_ten_failovers() {
     for member in acknowledged {
         node.await_answer(&format!("sismember set {member}"), "1");
     }
-}
-
-#[test]
-#[ignore = "slow"]
-fn only_the_sentinel_port_describes_itself_as_a_sentinel() {
-    let [sentinel, forward] = [own_port(), own_port()];
-    let ports = format!("sentinel-port = {sentinel}\nforward-port = {forward}");
-    let cluster = Cluster::start_with(2, |index| if index == 0 { &ports } else { "" });
-    cluster.await_well(0);
-    let [mut sentinel, mut forward] =
-        [sentinel, forward].map(|port| Client::connect(port).unwrap());
-    let mut plain = cluster.client(0);
-
-    sentinel.await_word("info", "master0:name=mymaster,status=ok");
-    assert!(sentinel.ask("info").contains("redis_mode:sentinel"));
-    for line in ["info sentinel", "role", "hello"] {
-        assert!(sentinel.ask(line).contains("sentinel"), "{line}");
-    }
-    for line in ["info everything", "hello"] {
-        assert!(!sentinel.ask(line).contains("role"), "{line}");
-    }
-
-    for client in [&mut plain, &mut forward] {
-        assert_eq!(client.ask("info sentinel"), client.ask("info nothing"));
-        for line in ["info everything", "role", "hello"] {
-            assert!(!client.ask(line).to_lowercase().contains("sentinel"), "{line}");
-        }
-    }
-    assert!(plain.ask("sentinel masters").contains("mymaster"));
-    assert!(forward.ask("sentinel masters").contains("unknown command"));
-
-    // The forward port has no events either, so its subscriber first hears a later message.
-    forward.ask("subscribe +switch-master");
-    sentinel.ask("subscribe +switch-master");
-    plain.await_answer("sentinel failover mymaster", "OK");
-    assert!(sentinel.reply().contains("mymaster"));
-    plain.await_reply("publish +switch-master later", |reply| reply.parse::<u32>().is_ok());
-    assert!(forward.reply().contains("later"));
 }

@@ -1,6 +1,6 @@
 //! Blocking commands.
 
-use super::{Ports, everywhere};
+use super::{Ports, everywhere, standalone};
 use crate::common::client::Client;
 
 /// Sends a command on a new connection, and waits until `count` clients of the node are blocked.
@@ -14,7 +14,8 @@ fn block(ports: Ports, line: &str, count: usize) -> Client {
 #[test]
 #[ignore = "slow"]
 fn blocking_commands_work_on_any_node() {
-    everywhere(&["blocking"], &[each_command_is_woken, every_element_is_popped_once]);
+    standalone("blocking");
+    everywhere(&[each_command_is_woken, every_element_is_popped_once]);
 }
 
 fn each_command_is_woken(ports: Ports) {

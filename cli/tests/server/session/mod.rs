@@ -3,7 +3,7 @@
 mod blocking;
 mod pipelines;
 mod pubsub;
-pub(crate) mod tracking;
+mod tracking;
 mod transactions;
 
 use crate::cluster::harness::Cluster;
@@ -28,13 +28,16 @@ impl Ports {
     }
 }
 
-/// Runs the scenarios of some transcripts and functions against a standalone server, and then
-/// against the two followers of a cluster.
-fn everywhere(transcripts: &[&str], scenarios: &[fn(Ports)]) {
+/// Runs a transcript on a standalone server. The script `followers.txt` of the simulated servers
+/// runs it on a cluster.
+fn standalone(name: &str) {
+    let process = Node::standalone("");
+    transcript::run_on("session", name, &[("near", process.port), ("far", process.port)]);
+}
+
+/// Runs scenarios against a standalone server, and then against the two followers of a cluster.
+fn everywhere(scenarios: &[fn(Ports)]) {
     let run = |ports: Ports| {
-        for name in transcripts {
-            transcript::run_on("session", name, &[("near", ports.near), ("far", ports.far)]);
-        }
         for scenario in scenarios {
             assert_eq!(ports.far().ask("flushall"), "OK");
             scenario(ports);
@@ -59,7 +62,7 @@ fn slow_commands_are_timed_and_stopped() {
 #[test]
 #[ignore = "slow"]
 fn what_outlives_a_command_follows_the_rights_of_its_user() {
-    everywhere(&["rights"], &[]);
+    standalone("rights");
 }
 
 #[test]

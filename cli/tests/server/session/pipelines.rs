@@ -1,6 +1,6 @@
 //! Pipelines that mix reads, writes, transactions and scripts, and their statistics.
 
-use super::{Ports, everywhere};
+use super::{Ports, everywhere, standalone};
 use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
 use crate::common::node::Node;
@@ -74,7 +74,8 @@ fn pipelines_keep_their_order_on_any_node() {
         |ports| mixed_with_connection_commands(&mut ports.near()),
         large_replies_split_a_pipeline,
     ];
-    everywhere(&["pipelines"], &scenarios);
+    standalone("pipelines");
+    everywhere(&scenarios);
 }
 
 fn large_replies_split_a_pipeline(ports: Ports) {

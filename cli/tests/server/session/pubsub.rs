@@ -3,14 +3,14 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use super::{Ports, everywhere};
+use super::{Ports, everywhere, standalone};
 use crate::common::client::Client;
 use crate::common::node::{Node, primary_and_replica};
 
 #[test]
 #[ignore = "slow"]
-fn pubsub_works_on_any_node() {
-    everywhere(&["pubsub"], &[]);
+fn pubsub_works_on_one_node() {
+    standalone("pubsub");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn messages_need_no_entry_and_keep_their_order() {
         |ports| publishing_alone_logs_nothing(ports.far(), ports.near()),
         |ports| messages_keep_their_order(ports.far(), ports.near()),
     ];
-    everywhere(&[], &scenarios);
+    everywhere(&scenarios);
 
     let (primary, replica) = primary_and_replica();
     publishing_alone_logs_nothing(primary.client(), replica.client());

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 
-use super::everywhere;
+use super::standalone;
 use crate::common::client::Client;
 use crate::common::node::{Node, primary_and_replica};
 
@@ -15,7 +15,7 @@ impl Client {
     }
 
     /// Reads replies and pushes up to this one.
-    pub(crate) fn skip_to(&mut self, reply: &str) {
+    fn skip_to(&mut self, reply: &str) {
         while self.take().unwrap() != reply {}
     }
 
@@ -26,21 +26,21 @@ impl Client {
     }
 
     /// Reads messages until one invalidates `key`, or everything.
-    pub(crate) fn await_invalidation(&mut self, key: &str) {
+    fn await_invalidation(&mut self, key: &str) {
         while !invalidates(&self.take().unwrap(), key) {}
     }
 }
 
 /// Returns whether a message invalidates `key`, or everything.
-pub(crate) fn invalidates(message: &str, key: &str) -> bool {
+fn invalidates(message: &str, key: &str) -> bool {
     let keys = message.strip_prefix("(push) invalidate ").unwrap_or_default();
     keys.split(' ').any(|found| found == key || found == "_")
 }
 
 #[test]
 #[ignore = "slow"]
-fn tracking_works_on_one_node_and_on_a_follower() {
-    everywhere(&["tracking"], &[]);
+fn tracking_works_on_one_node() {
+    standalone("tracking");
 }
 
 #[test]

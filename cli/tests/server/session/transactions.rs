@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 
-use super::{Ports, everywhere};
+use super::{Ports, everywhere, standalone};
 use crate::common::node::primary_and_replica;
 
 #[test]
@@ -13,7 +13,8 @@ fn transactions_work_on_any_node() {
         optimistic_increments_are_not_lost,
         readers_never_see_half_a_transaction,
     ];
-    everywhere(&["transactions"], &scenarios);
+    standalone("transactions");
+    everywhere(&scenarios);
 }
 
 fn replies_keep_their_positions(ports: Ports) {

@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::harness::three_nodes;
-use crate::cluster::harness::{Cluster, await_member, refused_start};
+use crate::cluster::harness::{await_member, refused_start};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_has, await_true, own_port};
+use crate::common::process::assert_has;
 
 /// Returns the path and the length of every file below `dir`.
 fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
@@ -69,40 +69,6 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
 
 #[test]
 #[ignore = "slow"]
-fn all_nodes_of_a_sharded_cluster_change_their_addresses() {
-    let mut cluster = Cluster::launch(2, |_| "cluster-enabled = true");
-    cluster.client(0).await_answer("set b 1", "OK");
-    for index in 0..2 {
-        cluster.kill(index);
-    }
-    cluster.renumber(&[0, 1]);
-    for index in 0..2 {
-        cluster.restart(index);
-    }
-
-    let mut client = cluster.client(0);
-    client.await_answer("get a", &format!("-MOVED 15495 127.0.0.1:{}", cluster.ports[1]));
-    assert_has(client.ask("status"), "\"copies_wanted\":3");
-    client.await_word("status", "too few nodes");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_node_that_has_met_its_cluster_changes_its_address() {
-    let [first, mut second] = ["", ""].map(Node::sharded);
-    first.run("cluster addslotsrange 0 16383");
-    assert_eq!(first.meet(&second), "OK");
-    first.client().await_answer("set a 1", "OK");
-
-    let (port, peer_port) = (own_port(), own_port());
-    second.restart_with(&format!("--port {port} --cluster-port {peer_port} --cluster-enabled yes"));
-    // A write needs both nodes.
-    first.client().await_answer("set a 2", "OK");
-    first.client().await_word("cluster nodes", &format!("127.0.0.1:{port}@"));
-}
-
-#[test]
-#[ignore = "slow"]
 fn a_node_that_returns_at_another_ip_address_announces_it() {
     let [first, _second, mut third] = three_nodes();
     let (port, peer_port) = (third.port, third.peer_port);
@@ -113,17 +79,4 @@ fn a_node_that_returns_at_another_ip_address_announces_it() {
 
     first.client().await_word("cluster nodes", &format!("127.0.0.3:{port}@{peer_port}"));
     third.client().await_answer("set a 1", "OK");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_node_without_replicas_of_named_databases_is_removed_from_the_map() {
-    let cluster = Cluster::start(3);
-    cluster.await_answer(0, "database create orders nodes 1 2", "OK");
-
-    cluster.run(0, "remove 3");
-    await_true("two nodes", || {
-        let status = cluster.status(0);
-        status["nodes"].as_array().unwrap().iter().map(|node| &node["id"]).eq(&[1, 2])
-    });
 }

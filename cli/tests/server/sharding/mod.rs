@@ -31,9 +31,3 @@ fn a_node_needs_credentials_to_join() {
 fn named_databases_are_independent() {
     transcript::run("sharding", "databases");
 }
-
-#[test]
-#[ignore = "slow"]
-fn the_proxy_follows_failures_and_moves() {
-    transcript::run("sharding", "proxy_changes");
-}

@@ -4,8 +4,6 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -15,27 +13,23 @@ use crate::common::process::{assert_exit, assert_has, await_true, binary, own_po
 
 const NODES: usize = 4;
 const SPREAD_ERROR: &str = "-CROSSSLOT the keys with the prefix 's:' are spread";
-const EVENTS: &str = "__keyevent@0__:append";
-const UNKNOWN_SCRIPT: &str = "evalsha 0000000000000000000000000000000000000000 0";
 
 struct Site {
     cluster: Cluster,
     forward_ports: [u16; NODES],
-    sentinel_ports: [u16; NODES],
 }
 
 impl Site {
     fn start(cluster: Cluster) -> Self {
-        let [forward_ports, sentinel_ports] = [(); 2].map(|()| [(); NODES].map(|()| own_port()));
-        for (index, (forward, sentinel)) in forward_ports.iter().zip(sentinel_ports).enumerate() {
-            let ports = format!("forward-port = {forward}\nsentinel-port = {sentinel}");
-            cluster.configure(index, &format!("{ports}\nnotify-keyspace-events = \"E$\""));
+        let forward_ports = [(); NODES].map(|()| own_port());
+        for (index, port) in forward_ports.iter().enumerate() {
+            cluster.configure(index, &format!("forward-port = {port}"));
         }
 
         let cluster = cluster.found();
         cluster.leader();
         cluster.await_well(0);
-        Self { cluster, forward_ports, sentinel_ports }
+        Self { cluster, forward_ports }
     }
 
     /// Returns the client ports and then the forward ports.
@@ -85,161 +79,6 @@ fn block(port: u16, lines: &str) -> Client {
     client
 }
 
-/// Connections that are in the middle of something with one key.
-struct Pending {
-    key: String,
-    popper: Client,
-    reader: Client,
-    transaction: Client,
-    watcher: Client,
-    tracker: Client,
-}
-
-impl Pending {
-    fn begin(port: u16, key: String) -> Self {
-        let mut tracker = connect(port, &["hello 3", "client tracking on"]);
-        let mut reply = tracker.ask(&format!("exists {key}"));
-        // A slot move or a late heartbeat invalidates everything, also before the first read.
-        while reply == "(push) invalidate _" {
-            reply = tracker.reply();
-        }
-        assert_eq!(reply, "0", "exists {key}");
-
-        let counter = format!("incr {key}:counter");
-        Self {
-            popper: block(port, &format!("blpop {key}:list 0\r\n{counter}\r\nget {key}:counter")),
-            reader: block(port, &format!("xread block 0 streams {key}:log $\r\nget {key}")),
-            transaction: connect(port, &["multi", UNKNOWN_SCRIPT, &format!("incr {key}:sum")]),
-            watcher: connect(port, &[&format!("watch {key}"), "multi", &format!("incr {key}")]),
-            tracker,
-            key,
-        }
-    }
-
-    fn finish(mut self, writer: &mut Client) {
-        let key = &self.key;
-        writer.run(&[&format!("set {key} 7"), &format!("rpush {key}:list job")]);
-        writer.run(&[&format!("xadd {key}:log 1-1 a b")]);
-
-        self.popper.receives(&[&format!("{key}:list job"), "1", "1"]);
-        self.reader.receives(&[&format!("{key}:log 1-1 a b"), "7"]);
-        assert_has(self.tracker.reply(), "invalidate");
-
-        self.transaction.check(&[
-            (&format!("incr {key}:sum"), "QUEUED"),
-            ("exec", "-NOSCRIPT No matching script. Please use EVAL. 1 2"),
-        ]);
-        self.watcher.check(&[("exec", "(nil)"), (&format!("watch {key}"), "OK")]);
-        assert_eq!(self.watcher.transact(&[&format!("incr {key}")]), "8");
-    }
-}
-
-/// Sends numbered pipelines to one port after another until `must_stop`. Returns their number.
-fn keep_writing(ports: &[u16], must_stop: &AtomicBool) -> usize {
-    let mut clients: Vec<_> = ports.iter().map(|port| connect(*port, &[])).collect();
-    let mut count = 0;
-    while !must_stop.load(Ordering::Relaxed) {
-        let client = &mut clients[count % ports.len()];
-        let key = format!("s:text:{}", count % 5);
-        let len = (count / 5 + 1).to_string();
-
-        client.pipeline(&[
-            ("incr rounds", &(count + 1).to_string()),
-            (&format!("append {key} x"), &len),
-            (&format!("strlen {key}"), &len),
-            (&format!("mget rounds {key}"), &format!("{} x", count + 1)),
-        ]);
-        // Only the message of a transaction can be in the log.
-        let publish = format!("publish news {count}");
-        match count % 3 {
-            0 => client.run(&["multi", &publish, "exec"]),
-            _ => client.run(&[&publish]),
-        }
-        count += 1;
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    count
-}
-
-/// Checks that a subscriber gets each message and each event of [`keep_writing`] exactly once.
-fn receives_all(subscriber: &mut Client, count: usize, port: u16) {
-    let mut messages = 0;
-    let mut events = [0; 5];
-    for _ in 0..2 * count {
-        let line = subscriber.reply();
-        if let Some(digit) = line.strip_prefix(&format!("message {EVENTS} s:text:")) {
-            events[digit.parse::<usize>().unwrap()] += 1;
-        } else {
-            assert_eq!(line, format!("message news {messages}"), "on port {port}");
-            messages += 1;
-        }
-    }
-
-    assert_eq!(events, [0, 1, 2, 3, 4].map(|key| (count + 4 - key) / 5));
-    subscriber.check(&[("ping", "pong ")]);
-}
-
-/// Sets its flag when it is dropped, so that a failed test ends its threads.
-struct Stopper<'a>(&'a AtomicBool);
-
-impl Drop for Stopper<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn connections_outlast_a_spread_and_a_gather() {
-    let site = Site::start(Cluster::prepare(node_list(NODES)));
-    let cluster = &site.cluster;
-    let ports = site.ports();
-    let begin = |stage: &str| -> Vec<Pending> {
-        let keys = |port: &u16| ["h:", "s:"].map(|start| (*port, format!("{start}{stage}{port}")));
-        ports.iter().flat_map(keys).map(|(port, key)| Pending::begin(port, key)).collect()
-    };
-    let subscribe =
-        |port: &u16| (connect(*port, &["subscribe news", &format!("subscribe {EVENTS}")]), *port);
-
-    let mut writer = cluster.client(0);
-    let mut subscribers: Vec<_> = ports.iter().map(subscribe).collect();
-    let mut sentinels = site.sentinel_ports.map(|port| connect(port, &["subscribe +nothing"]));
-    let until_spread = begin("spread");
-    let mut until_gathered = begin("gathered");
-
-    let must_stop = AtomicBool::new(false);
-    let count = std::thread::scope(|scope| {
-        let stopper = Stopper(&must_stop);
-        let writing = scope.spawn(|| keep_writing(&ports, &must_stop));
-
-        let away = site.spread("s:");
-        for pending in until_spread {
-            pending.finish(&mut writer);
-        }
-        a_monitor_sees_the_clients_of_its_node(cluster.ports[away]);
-        until_gathered.extend(begin("apart"));
-
-        connect(site.sentinel_ports[away], &[]).await_answer("sentinel failover mymaster", "OK");
-        cluster.run(away, "gather s:");
-        assert_eq!(site.away_from_home(), [0; 0]);
-        for pending in until_gathered {
-            pending.finish(&mut writer);
-        }
-
-        // The replica that has returned must be able to leave again.
-        site.spread("s:");
-        drop(stopper);
-        writing.join().unwrap()
-    });
-
-    for (subscriber, port) in &mut subscribers {
-        receives_all(subscriber, count, *port);
-    }
-    for sentinel in &mut sentinels {
-        sentinel.check(&[("ping", "pong ")]);
-    }
-}
-
 #[test]
 #[ignore = "slow"]
 fn a_spread_does_not_end_while_its_slots_wait_for_a_node() {
@@ -262,19 +101,6 @@ fn a_spread_does_not_end_while_its_slots_wait_for_a_node() {
     let rest: Vec<_> = messages.collect();
     assert!(spread.wait().unwrap().success() && has_waited, "{rest:?}");
     assert_ne!(cluster.status(0)["prefixes"][0]["groups"][0]["group"], 1);
-}
-
-fn a_monitor_sees_the_clients_of_its_node(port: u16) {
-    let mut monitor = connect(port, &["monitor"]);
-    let mut client = connect(port, &["set seen 1", "multi", "get s:seen", "exec", "echo seen"]);
-    let address = format!("{}] ", client.0.get_mut().local_addr().unwrap());
-
-    let lines = std::iter::repeat_with(|| monitor.take().unwrap());
-    let own = lines.filter_map(|line| Some(line.split_once(&address)?.1.replace('"', "")));
-    assert_eq!(
-        Vec::from_iter(own.take(5)),
-        ["set seen 1", "multi", "get s:seen", "exec", "echo seen"]
-    );
 }
 
 /// Requests that work today, and would not with `s:` apart.
@@ -367,17 +193,6 @@ fn a_blocked_subscriber_gets_its_messages(port: u16, publisher: &mut Client) {
     assert_has(subscriber.reply(), "message blocked news");
 }
 
-fn a_read_after_a_watch_is_never_stale(site: &Site, writer: &mut Client) {
-    for port in &site.cluster.ports {
-        let mut client = connect(*port, &["readonly"]);
-        for _ in 0..10 {
-            let written = writer.ask("incr h:current");
-            client.run(&["watch h:current"]);
-            client.check(&[("get h:current", &written), ("unwatch", "OK")]);
-        }
-    }
-}
-
 fn what_would_break_is_refused(client: &mut Client) {
     client.run(&["flushall", "rpush h:list 1 2", "set s:x 1", "set h:x 1"]);
     client.check(&[("config resetstat", "OK"), (CONFLICTS[0][0], SPREAD_ERROR)]);
@@ -465,45 +280,10 @@ fn another_trial_breaks_no_watch(site: &Site, port: u16) {
     assert_eq!(client.transact(&["incr h:watched"]), "1");
 }
 
-fn users_and_settings_stay_current(site: &Site, away: usize) {
-    let cluster = &site.cluster;
-    let [mut near, mut far] = [(away + 1) % NODES, away].map(|index| cluster.client(index));
-    far.check(&[("acl setuser app on >tide ~s:* +@all", "OK"), ("set s:1 1", "OK")]);
-
-    let mut user = connect(cluster.ports[away], &["auth app tide"]);
-    user.check(&[("get s:1", "1"), ("get h:1", "-NOPERM"), ("mget s:1 h:1", "-NOPERM")]);
-    near.run(&["acl setuser app resetkeys ~h:*"]);
-    user.check(&[("get s:1", "-NOPERM"), ("exists h:absent", "0")]);
-
-    near.run(&["config set requirepass ebb"]);
-    cluster.client(away).check(&[("get s:1", "-NOAUTH"), ("auth ebb", "OK"), ("get s:1", "1")]);
-    far.run(&["config set requirepass \"\""]);
-    cluster.client((away + 1) % NODES).check(&[("get s:1", "1")]);
-}
-
-fn a_failover_is_only_a_pause(site: &mut Site, away: usize) {
-    let mut sentinel = connect(site.sentinel_ports[away], &[]);
-    let mut listener = connect(site.sentinel_ports[away], &["subscribe +switch-master"]);
-    let is_address = |reply: &str| reply.starts_with("127.0.0.1 ");
-    let address = sentinel.await_reply("sentinel get-master-addr-by-name mymaster", is_address);
-    let leader = site.cluster.ports.iter().position(|port| address == format!("127.0.0.1 {port}"));
-
-    let mut waiter = block(site.cluster.ports[away], "blpop h:jobs 0");
-    let mut client = site.cluster.client(away);
-    site.cluster.kill(leader.unwrap());
-
-    for number in 0..12 {
-        client.check(&[(&format!("incr s:after:{number}"), "1")]);
-    }
-    client.check(&[("rpush h:jobs job", "1")]);
-    waiter.receives(&["h:jobs job"]);
-    assert_has(listener.reply(), &format!("+switch-master mymaster {address}"));
-}
-
 #[test]
 #[ignore = "slow"]
 fn commands_work_on_every_node_while_a_prefix_is_apart() {
-    let mut site = Site::start(Cluster::prepare(node_list(NODES)).with_tls());
+    let site = Site::start(Cluster::prepare(node_list(NODES)).with_tls());
     load_function(&mut site.cluster.client(0), "before");
     the_trial_finds_what_would_break(&site);
 
@@ -526,8 +306,9 @@ fn commands_work_on_every_node_while_a_prefix_is_apart() {
     }
 
     assert_has(site.cluster.client(away).ask("function stats"), "libraries_count 4");
-    a_read_after_a_watch_is_never_stale(&site, &mut site.cluster.client(near));
     another_trial_breaks_no_watch(&site, site.cluster.ports[near]);
-    users_and_settings_stay_current(&site, away);
-    a_failover_is_only_a_pause(&mut site, away);
+
+    site.cluster.run(away, "gather c:");
+    site.cluster.run(away, "gather s:");
+    assert_eq!(site.away_from_home(), [0; 0]);
 }

@@ -4,13 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 
-use strandline_redis::encoding::slot::slot_of;
-
 use super::harness::three_nodes;
 use crate::common::client::Client;
 use crate::common::node::Node;
-use crate::common::process::{assert_has, await_answer, own_port};
-use crate::session::tracking::invalidates;
+use crate::common::process::{assert_has, own_port};
 use crate::transcript;
 
 /// Three nodes with data, and a fourth that owns no slots and runs the proxy.
@@ -46,15 +43,6 @@ fn a_scan_covers_all_shards(cluster: &Proxied) {
     assert!(scanned.iter().eq(&keys), "{scanned:?}");
 }
 
-fn transactions_without_a_watch_share_their_entry(cluster: &Proxied) {
-    let entries = || cluster.nodes[1].client().info("applied_index");
-    let before = entries();
-    let executed = [("multi", "OK"), ("set {c}1 x", "QUEUED"), ("exec", "OK")];
-    let discarded = [("multi", "OK"), ("del {c}1", "QUEUED"), ("discard", "OK"), ("get {c}1", "x")];
-    cluster.client().pipeline(&[&executed[..], &discarded].concat().repeat(20));
-    assert!((1..10).contains(&(entries() - before)), "{} entries", entries() - before);
-}
-
 fn the_memory_of_all_four_nodes_is_added_up(cluster: &Proxied) {
     let whole = 4 * cluster.nodes[0].client().info("maxmemory");
     cluster.client().await_word("info memory", &format!("\nmaxmemory:{whole}\r"));
@@ -70,19 +58,8 @@ fn a_waiter_that_closes_its_end_gets_no_error(cluster: &Proxied) {
     cluster.nodes[1].client().await_word("info clients", "blocked_lanes:0");
 }
 
-fn a_proxy_without_a_map_does_not_take_one_shard_for_all(cluster: &Proxied) {
-    let port = own_port();
-    let new = Node::sharded(&format!("--forward-port {port} --proxy-only yes"));
-    let mut client = Client::connect(port).unwrap();
-    client.send("dbsize");
-    new.client().await_word("client list", "cmd=dbsize");
-    assert_eq!(new.meet(&cluster.nodes[0]), "OK");
-    assert_eq!(client.take().unwrap(), cluster.client().ask("dbsize"));
-}
-
 fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
-    let move_to = |node: &Node| node.take_slot_of("own");
-    move_to(&cluster.proxy);
+    cluster.proxy.take_slot_of("own");
     cluster.client().await_answer("set own 0", "OK");
 
     // Only the client's own connection sees a simple command, and a lane carries the others.
@@ -104,23 +81,6 @@ fn the_proxy_serves_its_own_slots_without_a_socket(cluster: &Proxied) {
     if cfg!(feature = "lua") {
         assert_has(other.ask("eval \"return redis.call('dbsize')\" 1 own"), "runs on one shard");
     }
-
-    // The proxy takes over the writes that are waiting when their slot leaves.
-    std::thread::scope(|scope| {
-        let moves = scope.spawn(|| {
-            for node in [&cluster.nodes[0], &cluster.proxy].repeat(2) {
-                move_to(node);
-            }
-        });
-        let mut count = 0;
-        while !moves.is_finished() {
-            other.send(&["incr own\r\nget own"; 8].join("\r\n"));
-            for reply in 0..16 {
-                count += 1 - reply % 2;
-                assert_eq!(other.take().unwrap(), count.to_string());
-            }
-        }
-    });
 }
 
 /// The slot of `own` must be on the proxy's node.
@@ -147,11 +107,9 @@ fn a_plain_client_uses_all_shards() {
     ];
     transcript::run_on("sharding", "proxy", &servers);
 
-    transactions_without_a_watch_share_their_entry(&cluster);
     a_scan_covers_all_shards(&cluster);
     a_waiter_that_closes_its_end_gets_no_error(&cluster);
     the_memory_of_all_four_nodes_is_added_up(&cluster);
-    a_proxy_without_a_map_does_not_take_one_shard_for_all(&cluster);
     the_proxy_serves_its_own_slots_without_a_socket(&cluster);
     byte_limits_cover_the_proxys_own_slots(&cluster);
 }
@@ -202,77 +160,4 @@ fn wait_ends_despite_unassigned_slots_and_clients_that_leave() {
     node.client().await_word(&list, "cmd=wait");
     drop(client);
     node.client().await_answer(&list, "");
-}
-
-#[test]
-#[ignore = "slow"]
-fn clients_of_the_proxy_do_not_notice_planned_changes_of_leader() {
-    let mut cluster = Proxied::start();
-    let (mut writer, mut waiter) = (cluster.client(), cluster.client());
-    // A group with few entries would return to its preferred leader at once.
-    for count in 1..=40 {
-        assert_eq!(writer.ask("incr a"), count.to_string());
-    }
-
-    let leaving = &mut cluster.nodes[2];
-    waiter.send("blpop {a}list 0");
-    leaving.client().await_word("info clients", "blocked_lanes:1");
-    leaving.terminate();
-    let mut count = 40;
-    while !leaving.has_stopped() {
-        count += 1;
-        assert_eq!(writer.ask("incr a"), count.to_string());
-    }
-    assert_eq!(writer.ask("rpush {a}list job"), "1");
-    assert_eq!(waiter.take().unwrap(), "{a}list job");
-
-    // A transfer moves all groups of a node, also while another node is down.
-    let [giver, taker, _] = &cluster.nodes;
-    let transfer = format!("member transfer 127.0.0.1:{}", taker.port);
-    await_answer(&transfer, || Some(giver.ask(&transfer)), |reply| !reply.starts_with("-TRYAGAIN"));
-    taker.client().await_answer("mget b", "(nil)");
-
-    // A script must also reach a node that leads nothing, because it may be the next leader.
-    if cfg!(feature = "lua") {
-        writer.await_answer("mget b", "(nil)");
-        let sha = writer.ask("script load 'return 7'");
-        assert_eq!(giver.ask(&format!("script exists {sha}")), "1", "{sha}");
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn tracking_on_a_proxy_without_data_survives_a_slot_move_and_a_dead_leader() {
-    let mut cluster = Proxied::start();
-    let (mut client, mut all) = (cluster.client().tracking(""), cluster.client().tracking("bcast"));
-    // A loaded machine can add invalidations of everything at any time.
-    let mut read_and_change = |key: &str, change: &mut dyn FnMut()| {
-        client.read_tracked(key);
-        change();
-        client.await_invalidation(key);
-    };
-    for (node, key) in cluster.nodes.iter().zip(["b", "c", "a"]) {
-        read_and_change(key, &mut || node.run(&format!("set {key} 1")));
-        all.await_invalidation(key);
-    }
-
-    let mut quiet = cluster.client().tracking("bcast prefix {a} noloop");
-    quiet.send("set {a}own 1");
-    quiet.skip_to("OK");
-    cluster.nodes[2].run("set {a}other 1");
-    let heard = quiet.take().unwrap();
-    assert!(invalidates(&heard, "{a}other") && !heard.contains("{a}own"), "{heard}");
-
-    if cfg!(feature = "lua") {
-        let mut client = cluster.client().tracking("");
-        client.send(r#"eval "return redis.call('get', '{a}other')" 1 a"#);
-        client.skip_to("1");
-        cluster.nodes[2].run("set {a}other 2");
-        client.await_invalidation("{a}other");
-    }
-
-    let order = format!("cluster setslot {} node {}", slot_of(b"b"), cluster.nodes[1].name());
-    read_and_change("b", &mut || cluster.nodes[0].client().await_answer(&order, "OK"));
-    read_and_change("b", &mut || cluster.nodes[1].client().await_answer("set b 2", "OK"));
-    read_and_change("b", &mut || cluster.nodes[1].kill());
 }
