@@ -244,6 +244,9 @@ fn describe_version(VersionStatus { active, required, supported }: VersionStatus
 
 fn describe_node(node: &NodeStatus) -> String {
     let mut line = format!("{} {}", node.address, if node.is_up { "up" } else { "down" });
+    if !node.zone.is_empty() {
+        line += &format!(", zone {}", node.zone);
+    }
     for (applies, note) in [
         (node.is_up && node.is_suspected, ", suspected"),
         (node.is_proxy, ", proxy only"),

@@ -188,14 +188,18 @@ impl Cluster {
 
     /// Starts the first servers with the same `join` setting, and waits until all is well.
     pub(crate) fn found(&mut self, count: u8, flags: &str) {
-        assert!(self.machines.is_empty(), "the founders come first");
-        let addresses = (1..=count).map(|number| address_of(number, PORT).to_string());
-        self.founders = addresses.collect::<Vec<_>>().join(",");
-
+        self.list_founders(count);
         for _ in 0..count {
             self.join(flags);
         }
         self.await_well();
+    }
+
+    /// Makes the first `count` servers that [`join`](Self::join) the founders.
+    pub(crate) fn list_founders(&mut self, count: u8) {
+        assert!(self.machines.is_empty(), "the founders come first");
+        let addresses = (1..=count).map(|number| address_of(number, PORT).to_string());
+        self.founders = addresses.collect::<Vec<_>>().join(",");
     }
 
     /// Starts a server that joins the founders.

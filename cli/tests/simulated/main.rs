@@ -21,6 +21,7 @@ mod run;
 mod scenario;
 mod script;
 mod world;
+mod zones;
 
 use std::ops::Range;
 
@@ -68,6 +69,12 @@ fn scripts_pass() {
     let failed: usize =
         tests.map(|(subject, test)| failures(&test.title, &subject, seeds(1))).sum();
     assert_eq!(failed, 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_loss_of_a_zone_is_survived_unless_the_status_has_warned() {
+    assert_eq!(failures("The loss of each zone", "zones", seeds(2)), 0);
 }
 
 /// A run takes about ten seconds, so there are none unless `STRANDLINE_SEEDS` asks for them.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use strandline_test_script::{Test, parse};
 use tracing_subscriber::fmt::format::Writer;
 
-use crate::{random, script, world};
+use crate::{random, script, world, zones};
 
 /// The environment variable that makes this program run one simulation.
 const VARIABLE: &str = "STRANDLINE_REPLAY";
@@ -24,7 +24,7 @@ const LINES_SHOWN: usize = 12;
 /// One simulation.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
-    /// `random`, or `NAME:NUMBER` for one test of a script.
+    /// `random`, `zones`, or `NAME:NUMBER` for one test of a script.
     pub(crate) subject: String,
     pub(crate) seed: u64,
     /// The deliberate bug, or 0.
@@ -101,6 +101,7 @@ impl Run {
                 let test = tests_of(name).into_iter().find(|test| test.0 == self.subject);
                 script::play(&test.expect("no such test").1);
             }
+            None if self.subject == "zones" => zones::play(),
             None => random::play(),
         }
 

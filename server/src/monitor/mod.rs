@@ -159,7 +159,9 @@ async fn watch(monitor: &Arc<Monitor>) {
 
         let snapshot = Snapshot::local(monitor);
         // The alert should name a prefix by the time that it is sent.
-        if snapshot.problems.iter().any(|problem| problem.event.is_advisory()) {
+        let is_about_keys =
+            |event: &Event| event.is_advisory() && !matches!(event, Event::ZoneRequired { .. });
+        if snapshot.problems.iter().any(|problem| is_about_keys(&problem.event)) {
             status::sample::start(monitor);
         }
         let activity = snapshot.own().activity;

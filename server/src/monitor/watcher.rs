@@ -2,7 +2,7 @@
 //!
 //! | condition | begun by | ended by |
 //! |---|---|---|
-//! | a dead node, a lost quorum | the *reporter* | the same node, or the reporter if it is down |
+//! | a dead node, a quorum, a zone | the *reporter* | the same node, or the reporter if it is down |
 //! | a lagging or missing replica | the group's leader | the group's leader |
 //! | anything about one node | that node | that node, or the reporter if it was removed |
 //!
@@ -96,6 +96,8 @@ impl Watcher {
             Event::ReplicaLagging { .. }
             | Event::ReplicaCaughtUp { .. }
             | Event::CopiesMissing { .. }
+            | Event::ZoneRequired { .. }
+            | Event::ZoneNoLongerRequired { .. }
             | Event::BackupResumed { .. }
             | Event::BackupGapEnded { .. }
             | Event::DiskFilling { .. }
@@ -115,7 +117,7 @@ impl Watcher {
     fn may_begin(&self, event: &Event, snapshot: &Snapshot) -> bool {
         let has_started = match event {
             Event::NodeDown { node, .. } => self.seen.contains(node),
-            Event::QuorumLost { .. } => !self.seen.is_empty(),
+            Event::QuorumLost { .. } | Event::ZoneRequired { .. } => !self.seen.is_empty(),
             Event::CopiesMissing { group, .. } => return leads(snapshot, *group) == Some(true),
             // A local snapshot has no other problem that another node should report.
             _ => return true,
@@ -168,7 +170,7 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
     let is_down = |id| snapshot.node(id).is_some_and(|node| !node.is_up);
     let is_removed = |id| snapshot.map_version.is_some() && snapshot.node(id).is_none();
     match record.event {
-        Event::NodeDown { .. } | Event::QuorumLost { .. } => {
+        Event::NodeDown { .. } | Event::QuorumLost { .. } | Event::ZoneRequired { .. } => {
             let is_orphan = is_down(record.reporter) || is_removed(record.reporter);
             record.reporter == own || is_orphan && is_reporter(snapshot)
         }

@@ -207,7 +207,7 @@ pub struct Controller {
     accepted_before: Option<Ballot>,
     /// Whether an accepted value has been left undecided, so that this node should finish it.
     must_finish: bool,
-    had_failed_acceptor: bool,
+    had_poor_acceptors: bool,
     /// Messages from this node to itself.
     local: VecDeque<Message>,
     nonce: u64,
@@ -271,7 +271,7 @@ impl Controller {
             losses: 0,
             accepted_before: None,
             must_finish: false,
-            had_failed_acceptor: false,
+            had_poor_acceptors: false,
             local: VecDeque::new(),
             nonce,
             random,
@@ -440,7 +440,8 @@ impl Controller {
             && self.early_removals.len() < CHANGES_MAX
     }
 
-    /// Takes over from a proposer that has failed, and replaces acceptors that are down.
+    /// Takes over from a proposer that has failed, and replaces acceptors that are down or that
+    /// share a zone needlessly.
     fn maintain(&mut self) {
         let accepted = self.file.get().acceptor.accepted().map(|proposal| proposal.ballot);
         self.must_finish |= accepted.is_some() && accepted == self.accepted_before;
@@ -448,7 +449,8 @@ impl Controller {
 
         let has_failed =
             self.acceptors().iter().any(|id| self.liveness.health(*id) == Health::Down);
-        if std::mem::replace(&mut self.had_failed_acceptor, has_failed) && has_failed {
+        let is_poor = has_failed || self.map.can_spread_acceptors(&self.liveness.suspected);
+        if std::mem::replace(&mut self.had_poor_acceptors, is_poor) && is_poor {
             // Every node notices, but only the acceptors act, so that few proposers compete.
             if self.is_acceptor() {
                 self.suggest(MapChange::ReviewAcceptors);

@@ -10,7 +10,7 @@ use crate::ids::NodeId;
 
 impl ClusterMap {
     /// Returns the best one, three or five of the nodes whose directories are known. It avoids the
-    /// `suspected` nodes, then keeps the current acceptors, and then spreads them over zones.
+    /// `suspected` nodes, then spreads them over zones, and then keeps the current acceptors.
     pub(in crate::cluster) fn choose_acceptors(
         &self,
         suspected: &BTreeSet<NodeId>,
@@ -25,10 +25,21 @@ impl ClusterMap {
                 let in_zone = chosen.keys().filter(|id| self.nodes[*id].zone == node.zone).count();
                 let is_new = !self.acceptors.contains_key(id);
                 let is_unfit = node.is_draining || node.is_proxy;
-                (suspected.contains(id), is_unfit, is_new, in_zone, node.is_witness, *id)
+                (suspected.contains(id), is_unfit, in_zone, is_new, node.is_witness, *id)
             });
             chosen.extend(best.map(|(id, _, directory)| (*id, *directory)));
         }
         chosen
+    }
+
+    /// Whether a new choice would put fewer acceptors into one zone, as after a zone's return.
+    pub(in crate::cluster) fn can_spread_acceptors(&self, suspected: &BTreeSet<NodeId>) -> bool {
+        let most_in_one_zone = |acceptors: &BTreeMap<NodeId, DirectoryId>| {
+            let zones = || acceptors.keys().map(|id| &self.nodes[id].zone);
+            zones().map(|zone| zones().filter(|other| *other == zone).count()).max()
+        };
+        self.nodes.values().any(|node| !node.zone.is_empty())
+            && most_in_one_zone(&self.choose_acceptors(suspected))
+                < most_in_one_zone(&self.acceptors)
     }
 }

@@ -37,6 +37,10 @@ pub enum Event {
     CopiesMissing { group: u64, copies: usize, wanted: usize },
     /// It has all its replicas again.
     CopiesRestored { group: u64 },
+    /// The nodes are in several zones, but `needed_by` would have no majority without this one.
+    ZoneRequired { zone: String, needed_by: String },
+    /// That is no longer so.
+    ZoneNoLongerRequired { zone: String },
     /// Syncs of a node's log are slow.
     DiskSlow { node: u64, sync_ms: u64 },
     /// They are fast again.
@@ -180,6 +184,7 @@ impl Event {
             | Event::ReplicaDown { .. }
             | Event::ReplicaLagging { .. }
             | Event::CopiesMissing { .. }
+            | Event::ZoneRequired { .. }
             | Event::BacklogStalled { .. }
             | Event::DiskSlow { .. }
             | Event::DiskLow { .. }
@@ -200,7 +205,10 @@ impl Event {
     /// Whether the event asks the operator to plan ahead, while everything still works.
     pub fn is_advisory(&self) -> bool {
         use Event::*;
-        matches!(self, DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. })
+        matches!(
+            self,
+            DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. } | ZoneRequired { .. }
+        )
     }
 
     /// Returns the name of the lasting condition that the event begins or ends, if there is one.
@@ -223,6 +231,7 @@ impl Event {
             CopiesMissing { group, .. } | CopiesRestored { group } => {
                 format!("copies/group-{group}")
             }
+            ZoneRequired { zone, .. } | ZoneNoLongerRequired { zone } => format!("zone/{zone}"),
             BacklogStalled { group, node, backlog } | BacklogResumed { group, node, backlog } => {
                 format!("backlog/group-{group}/node-{node}/{backlog}")
             }
@@ -276,6 +285,7 @@ impl Event {
             QuorumLost { group } => QuorumRestored { group },
             ReplicaLagging { group, node, .. } => ReplicaCaughtUp { group, node },
             CopiesMissing { group, .. } => CopiesRestored { group },
+            ZoneRequired { zone, .. } => ZoneNoLongerRequired { zone },
             BacklogStalled { group, node, backlog } => BacklogResumed { group, node, backlog },
             DiskSlow { node, .. } => DiskRecovered { node },
             DiskLow { node, .. } => DiskNoLongerLow { node },
@@ -317,6 +327,9 @@ impl Event {
             Event::ReplicaLagging { .. } => "Check that node's disk and network.",
             Event::CopiesMissing { .. } => {
                 "Wait while a replica is copied. Otherwise add a node, or see `DATABASE NODES`."
+            }
+            Event::ZoneRequired { .. } => {
+                "Use three zones with the same number of nodes, and keep at least three copies."
             }
             Event::BacklogStalled { .. } => "Check the node's log and disk, and any slot move.",
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
@@ -400,6 +413,10 @@ impl fmt::Display for Event {
                 write!(out, "group {group} has only {copies} of its {wanted} copies")
             }
             CopiesRestored { group } => write!(out, "group {group} no longer lacks copies"),
+            ZoneRequired { zone, needed_by } => {
+                write!(out, "the loss of zone {zone} would leave {needed_by} without a majority")
+            }
+            ZoneNoLongerRequired { zone } => write!(out, "no majority needs zone {zone} any more"),
             BacklogStalled { group, node, backlog } => {
                 write!(out, "backlog {backlog} of group {group} is stalled on {}", name(node))
             }

@@ -1,6 +1,6 @@
 //! Derives from a snapshot what needs attention, and whether this node is ready for clients.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use serde::Serialize;
@@ -88,6 +88,7 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
     };
     events.extend(open.into_iter().map(|record| record.event).filter(is_backup));
     events.extend(growth::find(snapshot));
+    events.extend(required_zones(snapshot));
 
     events.sort_by_key(|event| (std::cmp::Reverse(event.severity()), event.is_advisory()));
     events.into_iter().map(|event| explain(event, snapshot)).collect()
@@ -97,7 +98,36 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
 pub(super) fn without_key_names(snapshot: &Snapshot) -> Vec<Problem> {
     let events = snapshot.problems.iter().map(|problem| problem.event.clone());
     let events = events.filter(|event| !event.is_advisory()).chain(growth::find(snapshot));
-    events.map(|event| explain(event, snapshot)).collect()
+    events.chain(required_zones(snapshot)).map(|event| explain(event, snapshot)).collect()
+}
+
+/// Finds the zones without which a group or the acceptors of the map would have no majority.
+fn required_zones(snapshot: &Snapshot) -> Vec<Event> {
+    let holders = snapshot.nodes.iter().filter(|node| !node.is_proxy && !node.zone.is_empty());
+    let zones: BTreeSet<&str> = holders.map(|node| node.zone.as_str()).collect();
+    // Nobody expects a cluster to survive the loss of its only zone.
+    if zones.len() < 2 {
+        return Vec::new();
+    }
+
+    let mut events = Vec::new();
+    for zone in zones {
+        let is_inside = |id: &&u64| snapshot.node(**id).is_some_and(|node| node.zone == zone);
+        let needs_zone =
+            |voters: &[u64]| 2 * voters.iter().filter(is_inside).count() >= voters.len();
+        let groups = snapshot.groups.iter().filter(|group| {
+            needs_zone(&group.members.iter().map(|member| member.node).collect::<Vec<_>>())
+        });
+
+        let needed_by = match groups.collect::<Vec<_>>()[..] {
+            [] if needs_zone(&snapshot.acceptors) => "the cluster map".to_owned(),
+            [] => continue,
+            [group] => format!("group {}", group.id),
+            ref several => format!("{} groups", several.len()),
+        };
+        events.push(Event::ZoneRequired { zone: zone.to_owned(), needed_by });
+    }
+    events
 }
 
 /// Describes a problem, with what the rest of the snapshot says about its cause and its cure.
