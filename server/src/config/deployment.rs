@@ -166,8 +166,11 @@ mod tests {
             ("tls-cert-file=a", "tls-cert-file"),
             ("tls-cert-file=a,tls-port=1", ""),
             ("tls-key-file=a,tls-auth-clients=no,tls-replication=yes", "tls-auth-clients"),
-            ("durability=memory,masterauth=a,zone=a", "zone"),
-            ("durability=memory,masterauth=a,zone=a,cluster-enabled=yes", "durability masterauth"),
+            ("durability=memory,masterauth=a,groups-per-node=2", "groups-per-node"),
+            (
+                "durability=memory,masterauth=a,groups-per-node=2,cluster-enabled=yes",
+                "durability masterauth",
+            ),
             ("backup-every=1h,unixsocketperm=770", "unixsocketperm backup-every"),
         ] {
             let unused: Vec<_> = config(settings).unused().map(|(name, _)| name).collect();

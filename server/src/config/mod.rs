@@ -168,13 +168,14 @@ impl ConfigError {
 pub type Result<T> = std::result::Result<T, ConfigError>;
 
 /// Old names that Redis still accepts and Valkey's new ones, with the name that each has here.
-pub const OLD_NAMES: [(&str, &str); 21] = [
+pub const OLD_NAMES: [(&str, &str); 22] = [
     ("aof_rewrite_cpulist", "aof-rewrite-cpulist"),
     ("bgsave_cpulist", "bgsave-cpulist"),
     ("bio_cpulist", "bio-cpulist"),
     ("server_cpulist", "server-cpulist"),
     ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
     ("commandlog-slow-execution-max-len", "slowlog-max-len"),
+    ("availability-zone", "zone"),
     ("primaryauth", "masterauth"),
     ("primaryuser", "masteruser"),
     ("repl-ping-slave-period", "repl-ping-replica-period"),

@@ -377,8 +377,9 @@ table! {
         .needs(Need::new("with forward-port", |config| config.forward_port != 0))
         => forward_split_mset: bool,
     startup("zone", Text, "",
-        "Rack or data centre of this node. Copies are placed in different zones if possible.")
-        .needs(Need::CLUSTER) => zone: String,
+        "Rack or data centre of this node. Copies are placed in different zones if possible. \
+         `INFO` and `HELLO` show it as `availability_zone`.")
+        => zone: String,
     startup("groups-per-node", Number(1, 10), "1",
         "Groups that each node of a new cluster leads in a spread or sharded database. Change it \
          later with `cluster set`.")
@@ -590,7 +591,6 @@ const NO_EFFECT: &[Setting] = &[
     no_effect("array-sparse-kmin", COUNT, "5"),
     no_effect("auto-aof-rewrite-min-size", Bytes, "67108864"),
     no_effect("auto-aof-rewrite-percentage", COUNT, "100"),
-    no_effect("availability-zone", Text, ""),
     no_effect("bgsave-cpulist", Text, ""),
     no_effect("bio-cpulist", Text, ""),
     no_effect("cluster-allow-pubsubshard-when-down", Switch, "yes"),

@@ -161,6 +161,10 @@ fn server(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Re
     write!(out, "server_time_usec:{}\r\n", clock::now_us())?;
     write!(out, "uptime_in_seconds:{uptime_s}\r\nuptime_in_days:{}\r\n", uptime_s / 86400)?;
     write!(out, "hz:10\r\nconfigured_hz:10\r\nlru_clock:0\r\nexecutable:\r\nconfig_file:\r\n")?;
+    let zone = core.config().zone.clone();
+    if !zone.is_empty() {
+        write!(out, "availability_zone:{zone}\r\n")?;
+    }
     write!(out, "io_threads_active:1\r\n")
 }
 

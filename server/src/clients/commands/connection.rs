@@ -178,7 +178,8 @@ fn greet(context: &Context<'_>, reply: &mut Reply<'_>) {
     reply.set_protocol(context.state.protocol);
     // A Sentinel is neither a master nor a replica, and has no field `role`.
     let is_sentinel = context.state.is_sentinel;
-    reply.map(if is_sentinel { 6 } else { 7 });
+    let zone = context.core.config().zone.clone();
+    reply.map(6 + usize::from(!is_sentinel) + usize::from(!zone.is_empty()));
     for (name, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
         reply.bulk(name.as_bytes());
         reply.bulk(value.as_bytes());
@@ -197,4 +198,10 @@ fn greet(context: &Context<'_>, reply: &mut Reply<'_>) {
     }
     reply.bulk(b"modules");
     reply.array(0);
+
+    // Valkey's clients use this to read from a replica in their own zone.
+    if !zone.is_empty() {
+        reply.bulk(b"availability_zone");
+        reply.bulk(zone.as_bytes());
+    }
 }

@@ -111,6 +111,10 @@ fn get(server: &Server, args: Args<'_>, reply: &mut Reply<'_>) -> Result<()> {
         }
     }
 
+    if args.from(2).any(|wanted| wanted.eq_ignore_ascii_case(b"availability-zone")) {
+        found.push(("availability-zone", config.zone.clone()));
+    }
+
     reply.map(found.len());
     for (name, value) in found {
         reply.bulk(name.as_bytes());
