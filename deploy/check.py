@@ -160,11 +160,12 @@ def render(name, values):
 class Release:
     """Does for the rendered chart what the controllers and the kubelet would do."""
 
-    def __init__(self, work, name, secrets, tls=None):
+    def __init__(self, work, name, secrets, tls=None, has_zones=False):
         self.work = work
         self.name = name
         self.secrets = {name: {"password": PASSWORD, "cluster-secret": SECRET, "backup-key": SECRET}, **secrets}
         self.tls = tls
+        self.has_zones = has_zones
         self.nodes = []
         self.template = None
         self.port = None
@@ -221,6 +222,8 @@ class Release:
     def start(self, host, spec):
         pod = host.partition(".")[0]
         [container] = spec["containers"]
+        zone = f"zone-of-{pod}" if self.has_zones else ""
+        fields = {"metadata.name": pod, "metadata.labels['topology.kubernetes.io/zone']": zone}
         environment = {}
         expand = lambda text: re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], text)
         for variable in container["env"]:
@@ -229,7 +232,7 @@ class Release:
             elif reference := variable["valueFrom"].get("secretKeyRef"):
                 value = self.secrets[reference["name"]][reference["key"]]
             else:
-                value = {"metadata.name": pod}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+                value = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             environment[variable["name"]] = value
 
         sources = {"data": {"persistentVolumeClaim": {"claimName": f"data-{pod}"}}}
@@ -274,9 +277,10 @@ def check_chart_defaults(work):
     for values, error in MISTAKES.items():
         assert error in render("mistake", values).stderr, f"the chart accepts {values}"
 
-    release = Release(work, "strandline", {"tls": tls_secret(f"{work}/peer-tls")})
+    release = Release(work, "strandline", {"tls": tls_secret(f"{work}/peer-tls")}, has_zones=True)
     release.apply("")
     release.expect("SET key value", "+OK")
+    release.nodes[0].retry("sh", "-c", "strandline cluster status | grep 'zone zone-of-strandline-2'")
     for stage in ("accept", "dial", "complete"):
         release.apply(f"tls.secret=tls,tls.peersOnly=true,settings.cluster-tls-stage={stage}", restart=True)
         release.expect(f"SET key {stage}", "+OK")

@@ -69,6 +69,9 @@ resources:
 
 # No two nodes run on machines with the same value of this label. "" allows that, for a trial.
 topologyKey: kubernetes.io/hostname
+# The pods are spread evenly over the zones if possible. With `true`, a pod waits until it is possible,
+# and never runs on a machine without the label topology.kubernetes.io/zone.
+requireZones: false
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}

@@ -91,6 +91,10 @@ env:
   - name: POD_NAME
     valueFrom:
       fieldRef: {fieldPath: metadata.name}
+  # Kubernetes 1.35 and later copy this label from the machine. Without it, the zone is empty.
+  - name: POD_ZONE
+    valueFrom:
+      fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
   - name: STRANDLINE_REQUIREPASS
     valueFrom:
       secretKeyRef: {name: {{ include "strandline.secret" . }}, key: password}

@@ -38,6 +38,7 @@ backup-key-file: /run/secrets/strandline/backup-key
 {{- define "strandline.defaultSettings" -}}
 cluster-name: {{ include "strandline.name" . }}.{{ .Release.Namespace }}
 cluster-secret-file: /run/secrets/strandline/cluster-secret
+zone: $(POD_ZONE)
 {{- if include "strandline.clientTls" . }}
 tls-auth-clients: "no"
 {{- end }}

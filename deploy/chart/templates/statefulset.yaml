@@ -29,6 +29,12 @@ spec:
               labelSelector:
                 matchLabels: {{- include "strandline.labels" . | nindent 18 }}
       {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ .Values.requireZones | default false | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          labelSelector:
+            matchLabels: {{- include "strandline.labels" . | nindent 14 }}
       containers:
         - name: strandline
           {{- include "strandline.container" . | nindent 10 }}
