@@ -25,7 +25,7 @@ pub(crate) const SENTINEL_PORT: u16 = 26379;
 pub(crate) const HTTP_PORT: u16 = 8080;
 
 /// The capacity of a disk that a test can fill. A larger one would have a larger reserve in memory.
-const SMALL_DISK_LEN: u64 = 256 << 20;
+pub(crate) const SMALL_DISK_LEN: u64 = 256 << 20;
 
 pub(crate) struct Machine {
     number: u8,
@@ -144,8 +144,8 @@ pub(crate) struct Cluster {
     founders: String,
     /// The password with which the operator logs in, if it is not empty.
     pub(crate) password: String,
-    /// Whether the following machines get disks that can be filled.
-    pub(crate) has_small_disks: bool,
+    /// The size of the following machines' disks, if they can be filled.
+    pub(crate) disk_len: Option<u64>,
 }
 
 impl Cluster {
@@ -166,7 +166,7 @@ impl Cluster {
             number,
             config: Config::default(),
             disk: SimulatedDisk::new(world::below(u64::MAX)),
-            capacity: self.has_small_disks.then_some(SMALL_DISK_LEN),
+            capacity: self.disk_len,
             process: None,
             server: Rc::default(),
         });

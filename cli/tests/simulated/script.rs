@@ -15,7 +15,7 @@
 //! | `spread`, `gather PREFIX` | Spreads or gathers a prefix, and waits until its slots have moved. |
 //! | `password WORD` | Sets the password with which these keywords log in. |
 //! | `kill`, `power-cut`, `restart`, `wipe`, `terminate`, `exited`, `stall`, `resume NAMES` | Acts on servers. |
-//! | `small-disks` | Gives the following servers disks that can be filled. |
+//! | `small-disks [MIB]` | Gives the following servers disks that can be filled. |
 //! | `fill-disk`, `free-disk`, `hang-disk NAMES`; `sync-time NAME MS` | Acts on their disks. |
 //! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
@@ -37,7 +37,7 @@ use strandline_test_script::Test;
 
 use crate::blocks::Player;
 use crate::client::{self, PATIENCE, Socket};
-use crate::cluster::{Cluster, FORWARD_PORT, HTTP_PORT, Machine, PORT, SENTINEL_PORT};
+use crate::cluster::{Cluster, FORWARD_PORT, HTTP_PORT, Machine, PORT, SENTINEL_PORT, SMALL_DISK_LEN};
 use crate::scenario::{Names, Servers, first_word};
 use crate::world::network::{self, address_of, machine_of};
 use crate::world::process::State;
@@ -126,7 +126,10 @@ impl Servers for Simulated {
             }
             ("gather", [prefix]) => self.cluster.gather(self.cluster.running()[0], prefix),
             ("password", [word]) => self.cluster.password = (*word).into(),
-            ("small-disks", []) => self.cluster.has_small_disks = true,
+            ("small-disks", []) => self.cluster.disk_len = Some(SMALL_DISK_LEN),
+            ("small-disks", [len]) => {
+                self.cluster.disk_len = Some(len.parse::<u64>().unwrap() << 20);
+            }
             ("sleep", [time]) => sleep(milliseconds(time)),
             ("timer", []) => self.timer = world::now(),
             ("took", [min, max]) => {

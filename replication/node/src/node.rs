@@ -66,6 +66,8 @@ impl std::fmt::Debug for Node {
 
 struct Inner {
     dir: PathBuf,
+    /// The last known size of each node's disk, so that a silent node does not change the plan.
+    disk_bytes: Mutex<BTreeMap<NodeId, u64>>,
     local_address: std::net::SocketAddr,
     nodes: NodeList,
     /// Set by [`Node::hand_over`].
@@ -112,6 +114,7 @@ impl Node {
         let network = network.map_err(Error::System)?;
         let inner = Arc::new(Inner {
             dir: dir.to_owned(),
+            disk_bytes: Mutex::default(),
             local_address,
             nodes,
             is_stopping: AtomicBool::new(false),

@@ -18,7 +18,9 @@ use tokio::time::{sleep, timeout};
 use super::{Inner, Node};
 use crate::group::network::services::service;
 use crate::platform::clock::Instant;
+use crate::platform::disk;
 use crate::platform::task::JoinSet;
+use crate::sync::lock;
 use crate::{Error, GroupHandle, Result};
 
 /// The pause between rounds while the map is changing.
@@ -54,6 +56,9 @@ pub fn check_zone(zone: &str) -> Result<()> {
 #[derive(Debug, Serialize, Deserialize)]
 struct Statistics {
     zone: String,
+    disk_bytes: Option<u64>,
+    /// The sizes that it remembers for the nodes that it does not hear.
+    silent_disks: BTreeMap<NodeId, u64>,
     /// The id, term and report of each group that the node leads.
     groups: Vec<(u64, Term, GroupReport)>,
 }
@@ -64,13 +69,28 @@ pub(super) fn start(
     slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)> + Send + Sync + 'static,
 ) {
     let weak = node.downgrade();
+    let dir = node.dir().to_owned();
     node.serve(service::STATISTICS, move |_, _| {
         let groups = Node::upgrade(&weak).map(|node| node.groups()).unwrap_or_default();
         let groups = groups.values().filter_map(|group| report(group, &slot_bytes)).collect();
-        let encoded = postcard::to_stdvec(&Statistics { zone: zone.clone(), groups });
+        let disk_bytes = disk::volume(&dir).map(|volume| volume.total);
+        let silent_disks = Node::upgrade(&weak).map(|node| silent_disks(&node)).unwrap_or_default();
+        let encoded = postcard::to_stdvec(&Statistics {
+            zone: zone.clone(),
+            disk_bytes,
+            silent_disks,
+            groups,
+        });
         std::future::ready(encoded.map_err(|error| error.to_string()))
     });
     node.spawn(run(node.downgrade()));
+}
+
+fn silent_disks(node: &Node) -> BTreeMap<NodeId, u64> {
+    let liveness = node.liveness();
+    let mut sizes = lock(&node.inner.disk_bytes).clone();
+    sizes.retain(|id, _| liveness.suspected.contains(id));
+    sizes
 }
 
 pub(super) async fn describe(node: &Node, subject: NodeId) -> Option<String> {
@@ -166,9 +186,19 @@ async fn observe(node: &Node, liveness: &Liveness) -> Observations {
     for (peer, statistics) in requests.join_all().await.into_iter().flatten() {
         if statistics.zone.len() <= ZONE_LEN_MAX {
             seen.running.insert(peer, statistics.zone);
+            seen.disk_bytes.extend(statistics.disk_bytes.map(|bytes| (peer, bytes)));
+            for (id, bytes) in statistics.silent_disks {
+                seen.disk_bytes.entry(id).or_insert(bytes);
+            }
             reports.extend(statistics.groups);
         }
     }
+
+    let mut known = lock(&node.inner.disk_bytes);
+    known.append(&mut seen.disk_bytes);
+    known.retain(|id, _| liveness.nodes.contains_key(id));
+    seen.disk_bytes.clone_from(&known);
+
     // The report of a deposed leader is overwritten by its successor's.
     reports.sort_by_key(|(_, term, _)| *term);
     seen.groups.extend(reports.into_iter().map(|(id, _, report)| (GroupId(id), report)));
@@ -184,8 +214,13 @@ mod tests {
     #[test]
     fn statistics_have_a_fixed_encoding() {
         let report = GroupReport { voters: [ReplicaId(3)].into(), slot_bytes: vec![(4, 300)] };
-        let statistics = Statistics { zone: "a".into(), groups: vec![(2, Term(5), report)] };
-        let expected = [1, b'a', 1, 2, 5, 1, 3, 1, 4, 0xac, 2];
+        let statistics = Statistics {
+            zone: "a".into(),
+            disk_bytes: Some(9),
+            silent_disks: BTreeMap::new(),
+            groups: vec![(2, Term(5), report)],
+        };
+        let expected = [1, b'a', 1, 9, 0, 1, 2, 5, 1, 3, 1, 4, 0xac, 2];
         assert_eq!(postcard::to_stdvec(&statistics).unwrap(), expected);
     }
 }

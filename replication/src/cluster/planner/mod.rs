@@ -5,7 +5,8 @@
 //! it was derived, so two planners that run at once cannot make conflicting decisions.
 //!
 //! A balanced database has the same number of groups for each node, and the same amount of data in
-//! each group. The planner approaches that state in this order:
+//! each group. A node holds replicas in proportion to the size of its disk, and a group that is
+//! still too large for a disk gets less data. The planner approaches that state in this order:
 //!
 //! | priority | goal | module |
 //! |---|---|---|
@@ -42,11 +43,18 @@ use crate::ids::{GroupId, NodeId};
 
 pub use progress::{POSTPONED, progress};
 
+/// The [cost](Scope::cost) of a replica on the largest disk, and the highest on any other.
+const COST_MIN: isize = 100;
+const COST_MAX: isize = 100 * COST_MIN;
+
 /// The state of the cluster beyond its map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observations {
     /// The nodes that have just answered, with the zone that each is configured for.
     pub running: BTreeMap<NodeId, String>,
+    /// The size in bytes of each node's disk, if it is known. The free space is not used,
+    /// because every move changes it, and the data would never come to rest.
+    pub disk_bytes: BTreeMap<NodeId, u64>,
     /// The nodes that have been down for so long that their replicas should be rebuilt.
     pub lost: BTreeSet<NodeId>,
     /// The report of each group that has a leader.
@@ -200,6 +208,8 @@ struct Scope<'a> {
     groups: BTreeMap<GroupId, &'a GroupPlan>,
     /// The nodes that may hold its replicas and are not lost.
     nodes: BTreeSet<NodeId>,
+    /// The size of the largest disk that may hold its data, or 0 if none is known.
+    disk_bytes_max: u64,
     /// The number of groups that each node owns, for those of `nodes` that can own any.
     owners: BTreeMap<NodeId, usize>,
     /// The groups that have slots.
@@ -223,10 +233,34 @@ impl<'a> Scope<'a> {
         }
         let mut occupied = database.slots.groups();
         occupied.retain(|id| Some(*id) != home);
+        let with_data = nodes.iter().filter(|id| !map.nodes[*id].is_witness);
+        let disks = with_data.filter_map(|id| cluster.seen.disk_bytes.get(id));
+        let disk_bytes_max = disks.copied().max().unwrap_or(0);
+
         let surplus = BTreeSet::new();
-        let scope =
-            Scope { cluster, name, database, home, groups, nodes, owners, occupied, surplus };
+        let scope = Scope {
+            cluster,
+            name,
+            database,
+            home,
+            groups,
+            nodes,
+            disk_bytes_max,
+            owners,
+            occupied,
+            surplus,
+        };
         Scope { surplus: groups::surplus(&scope), ..scope }
+    }
+
+    /// How much of the node's disk a replica takes, as a percentage of what it takes of the largest.
+    /// A witness stores no data, so its disk does not matter.
+    fn cost(&self, node: NodeId) -> isize {
+        let Cluster { map, seen, .. } = self.cluster;
+        let disk_bytes = seen.disk_bytes.get(&node).filter(|_| !map.nodes[&node].is_witness);
+        let cost =
+            disk_bytes.and_then(|own| self.disk_bytes_max.saturating_mul(100).checked_div(*own));
+        isize::try_from(cost.unwrap_or(0)).unwrap_or(COST_MAX).clamp(COST_MIN, COST_MAX)
     }
 
     /// Whether this is the only database of an ordinary cluster, whose replicas the operator places.

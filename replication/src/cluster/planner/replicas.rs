@@ -1,12 +1,12 @@
 //! Decides on which nodes the replicas of each group are.
 //!
 //! A placement is judged by three criteria, in this order: few replicas in the same zone, few
-//! witnesses, and few replicas per node. Every move improves one of them without making an earlier
-//! one worse, so the moves come to an end.
+//! witnesses, and few replicas for the size of each disk. Every move improves one of them without
+//! making an earlier one worse, so the moves come to an end.
 
 use std::collections::BTreeMap;
 
-use super::{Scope, Step, holders};
+use super::{COST_MIN, Scope, Step, holders};
 use crate::cluster::{DEFAULT_DATABASE, GroupPlan, NODE_REPLICAS_MAX};
 use crate::ids::{GroupId, NodeId};
 
@@ -95,7 +95,8 @@ impl<'a> Placer<'a> {
     pub(super) fn best_addition(&self, nodes: &[NodeId], owner: Option<NodeId>) -> Option<NodeId> {
         self.additions(nodes).filter(|node| self.has_room(*node)).min_by_key(|node| {
             let is_kept_empty = !self.takes_share(*node);
-            (!self.follows(*node, owner), self.risk(nodes, *node), is_kept_empty, self.load(*node))
+            let fill = (self.load(*node) + 1) * self.scope.cost(*node);
+            (!self.follows(*node, owner), self.risk(nodes, *node), is_kept_empty, fill)
         })
     }
 
@@ -182,8 +183,11 @@ impl<'a> Placer<'a> {
         let is_over = plan.replicas.len() > usize::from(scope.database.copies);
         let worst = self.movable(plan).filter(|_| is_over).max_by_key(|node| {
             let is_down = !scope.cluster.is_running(*node);
-            let load = if scope.home == Some(group) { 0 } else { self.load(*node) };
-            (is_down, self.risk(&others(plan, Some(*node)), *node), load)
+            // The home stays on its oldest nodes, unless another disk is at least twice as large.
+            let cost = scope.cost(*node);
+            let fill =
+                if scope.home == Some(group) { cost / COST_MIN } else { self.load(*node) * cost };
+            (is_down, self.risk(&others(plan, Some(*node)), *node), fill)
         })?;
         removal(group, plan, worst)
     }
@@ -233,8 +237,11 @@ impl<'a> Placer<'a> {
             };
             let effects = targets.iter().filter(is_possible).map(|to| {
                 let after = self.risk(&others, *to);
-                let load = self.load(*to) + 1 - self.load(from);
-                ([after.0 - before.0, after.1 - before.1, load], from, *to)
+                // The target must stay emptier by half a replica, or disks whose reported sizes
+                // vary a little would pass one back and forth.
+                let fill = (2 * self.load(*to) + 3) * self.scope.cost(*to)
+                    - 2 * self.load(from) * self.scope.cost(from);
+                ([after.0 - before.0, after.1 - before.1, fill], from, *to)
             });
             effects.min()
         };

@@ -8,7 +8,7 @@
 
 use std::cmp::Reverse;
 
-use super::{Scope, Step};
+use super::{COST_MIN, Scope, Step, holders};
 use crate::cluster::{Rule, RuleStage, SLOT_COUNT, SlotSet};
 use crate::ids::GroupId;
 
@@ -63,10 +63,14 @@ fn bring_home(scope: &Scope<'_>, weights: &Weights<'_>, home: GroupId) -> Option
 
 /// Starts a move out of the home or a surplus group, or from a heavy group to a light one.
 fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
-    let mut staying: Vec<(u64, GroupId)> =
-        receivers(scope).map(|id| (weights.of_group(id), id)).collect();
+    let shares = shares(scope);
+    let mean = weights.mean(shares.iter().map(|(_, percent)| percent).sum())?;
+
+    // The part of a full share that a group cannot take counts as if the group had it already.
+    let padded = |(id, percent)| (weights.of_group(id) + mean * (100 - percent) / 100, id);
+    let mut staying: Vec<(u64, GroupId)> = shares.into_iter().map(padded).collect();
     staying.sort_unstable();
-    let mean = weights.mean(staying.len() as u64)?;
+
     let (target_weight, to) = *staying.iter().find(|(_, id)| is_ready(scope, *id))?;
     let deficit = mean.saturating_sub(target_weight);
     let least = mean * MOVE_PERCENT_MIN / 100;
@@ -103,6 +107,25 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
     })
 }
 
+/// Returns each receiver with the percentage of a full share that it should have.
+///
+/// Equal groups share the work of leading evenly, so a small disk first gets fewer replicas. It
+/// keeps those that it owns, which are one in `copies`. Only an even smaller disk shrinks its groups.
+fn shares(scope: &Scope<'_>) -> Vec<(GroupId, u64)> {
+    let affordable = COST_MIN * isize::from(scope.database.copies.max(1));
+    let cost_of = |id: GroupId| {
+        let costs = holders(scope.groups[&id]).map(|node| scope.cost(node));
+        costs.fold(affordable, isize::max).unsigned_abs() as u64
+    };
+
+    let lowest = receivers(scope).map(cost_of).min().unwrap_or(0);
+
+    // A group whose share is within the tolerance would never get a slot, and replicas wait for that.
+    receivers(scope)
+        .map(|id| (id, (100 * lowest / cost_of(id)).max(2 * TOLERANCE_PERCENT)))
+        .collect()
+}
+
 /// The groups that share the slots. Where the operator assigns them, an empty group stays empty if
 /// there is another choice.
 fn receivers<'a>(scope: &'a Scope<'_>) -> impl Iterator<Item = GroupId> + 'a {
@@ -114,7 +137,7 @@ fn receivers<'a>(scope: &'a Scope<'_>) -> impl Iterator<Item = GroupId> + 'a {
 /// Whether slots can move to the group without losing a copy.
 fn is_ready(scope: &Scope<'_>, group: GroupId) -> bool {
     let is_missing = |node| !scope.cluster.is_running(node) && !scope.cluster.is_lost(node);
-    scope.is_idle(group) && !super::holders(&scope.cluster.map.groups[&group]).any(is_missing)
+    scope.is_idle(group) && !holders(&scope.cluster.map.groups[&group]).any(is_missing)
 }
 
 /// The weights of the slots that are balanced together.
@@ -162,21 +185,23 @@ impl<'a> Weights<'a> {
         slots.iter().map(|slot| self.of_slot(slot)).sum()
     }
 
-    /// The weight that each of this many groups should have. A slot of a prefix that weighs more,
+    /// The weight of a full share, if all add up to `percent`. A slot of a prefix that weighs more,
     /// such as a queue, gets a group to itself and does not count. The other groups could not reach
     /// a mean that included it, and would approach each other in the smallest moves.
-    fn mean(&self, mut groups: u64) -> Option<u64> {
+    fn mean(&self, mut percent: u64) -> Option<u64> {
         let mut weights: Vec<u64> = self.slots.iter().map(|slot| self.of_slot(slot)).collect();
         let mut total: u64 = weights.iter().sum();
 
         if self.scope.home.is_some() {
             weights.sort_unstable();
-            while let Some(heaviest) = weights.pop_if(|last| groups > 1 && *last > total / groups) {
+            while let Some(heaviest) =
+                weights.pop_if(|last| percent > 100 && *last > 100 * total / percent)
+            {
                 total -= heaviest;
-                groups -= 1;
+                percent -= 100;
             }
         }
-        total.checked_div(groups)
+        (100 * total).checked_div(percent)
     }
 
     /// The weight that the group will have when the current moves have ended.

@@ -11,6 +11,7 @@ const MIB: u64 = 1 << 20;
 struct Model {
     map: ClusterMap,
     zones: BTreeMap<NodeId, String>,
+    disk_bytes: BTreeMap<NodeId, u64>,
     down: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
     /// Raft's voters in each group.
@@ -28,6 +29,7 @@ impl Model {
         Model {
             map,
             zones: BTreeMap::new(),
+            disk_bytes: BTreeMap::new(),
             down: BTreeSet::new(),
             lost: BTreeSet::new(),
             voters: BTreeMap::new(),
@@ -103,7 +105,8 @@ impl Model {
         let zone = |node: &NodeId| (*node, self.zones.get(node).cloned().unwrap_or_default());
         let running = running.map(zone).collect();
         let lost = self.lost.clone();
-        let mut seen = Observations { running, lost, groups: BTreeMap::new() };
+        let disk_bytes = self.disk_bytes.clone();
+        let mut seen = Observations { running, disk_bytes, lost, groups: BTreeMap::new() };
         for (id, plan) in &self.map.groups {
             let founders = || plan.founders.iter().copied().collect();
             let voters = self.voters.entry(*id).or_insert_with(founders).clone();
@@ -279,6 +282,47 @@ fn copies_are_spread_over_zones() {
         assert!(!model.lost.is_empty() || model.imbalance() < 1.1);
         model.lose(1);
     }
+}
+
+#[test]
+fn data_follows_the_sizes_of_the_disks_and_then_stays() {
+    for sizes in [
+        &[400, 400, 400, 60, 60][..],
+        &[200, 100, 200, 100, 200, 100],
+        &[900, 40, 900, 900],
+        &[100; 5],
+    ] {
+        let mut model = Model::sharded(sizes.len() as u64).fill(MIB / 16);
+        model.disk_bytes = (1..).map(NodeId).zip(sizes.iter().map(|size| size << 30)).collect();
+        model.settle();
+
+        let even = 3.0 * model.bytes(&SlotSet::all()) as f64 / sizes.iter().sum::<u64>() as f64;
+        for (node, size) in (1..).map(NodeId).zip(sizes) {
+            let groups = model.map.placements_on(node);
+            let held: u64 = groups.map(|(group, _)| model.bytes(&model.slots(group))).sum();
+            let fill = held as f64 / *size as f64 / even;
+            assert!(fill < 1.35, "node {node} of {sizes:?} has {fill} times its share");
+        }
+
+        model.disk_bytes.insert(NodeId(1), (sizes[0] << 30) / 100 * 102);
+        assert_eq!(model.settle(), [], "{sizes:?}");
+    }
+}
+
+#[test]
+fn the_group_of_a_tiny_disk_still_gets_slots() {
+    let mut model = Model::sharded(3);
+    model.disk_bytes = (1..).map(NodeId).zip([1 << 40, 1 << 40, 1 << 40, 1 << 30]).collect();
+    model.add(NodeEntry::default());
+    model.settle();
+    assert!(!model.slots(GroupId(4)).is_empty());
+}
+
+#[test]
+fn groups_stay_equal_if_the_small_disk_must_hold_them_all() {
+    let mut model = Model::sharded(3).fill(MIB / 16);
+    model.disk_bytes = (1..).map(NodeId).zip([1 << 40, 1 << 40, 1 << 30]).collect();
+    assert_eq!(model.settle(), []);
 }
 
 #[test]
