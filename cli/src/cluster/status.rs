@@ -270,7 +270,12 @@ fn describe_group(group: &GroupStatus) -> String {
     parts.extend(leadership.committed.map(|index| format!("committed {index}")));
     parts.extend(leadership.min_match_index.map(|index| format!("on all nodes {index}")));
     parts.extend(group.keys.map(|keys| format!("{keys} keys")));
-    parts.extend(group.slots.is_some().then(|| describe_slots(&slots_of(group))));
+    match group.slots {
+        // Most slots of a home are unused, so their number says nothing about its data.
+        Some(_) if group.is_home => parts.push("home of the keys that are not spread".to_owned()),
+        Some(_) => parts.push(describe_slots(&slots_of(group))),
+        None => {}
+    }
     format!("{}: {}", group.database, parts.join(", "))
 }
 

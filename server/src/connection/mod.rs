@@ -920,8 +920,15 @@ impl Connection {
 
     fn count_call(&self, id: CommandId) {
         self.client.last_command.store(id.index() + 1, Ordering::Relaxed);
-        self.server.stats.count_call(id.index());
+        self.add_to_stats(id);
         self.audit(id.command(), self.input.args());
+    }
+
+    fn add_to_stats(&self, id: CommandId) {
+        self.server.stats.count_call(id.index());
+        if self.state.is_proxied {
+            self.server.stats.count_part(id.index());
+        }
     }
 
     /// Logs a command that is about to run, if it copies or destroys data or is administrative.

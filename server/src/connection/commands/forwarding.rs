@@ -196,6 +196,8 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     let visits_groups = proxy.visits_groups(scope(connection), command, args);
     if visits_groups {
         connection.server.stats.count_call(id.index());
+    } else {
+        connection.server.stats.count_proxied(id.index());
     }
 
     // Unless the database is sharded, a monitor sees the commands of its own node's clients.

@@ -159,7 +159,7 @@ pub(in crate::connection) fn collect_exec(connection: &mut Connection) -> Step {
         return connection.respond(|out| out.raw(&reply));
     }
     for (id, args) in &queue.commands {
-        connection.server.stats.count_call(id.index());
+        connection.add_to_stats(*id);
         connection.show_to_monitors(args.args());
         connection.audit(id.command(), args.args());
     }
@@ -394,7 +394,7 @@ async fn merge_replies(
         if slice.is_over() {
             tokio::task::yield_now().await;
         }
-        connection.server.stats.count_call(id.index());
+        connection.add_to_stats(*id);
         connection.show_to_monitors(args.args());
 
         let command = id.command();
@@ -464,6 +464,7 @@ pub(super) async fn merge_forwarded(
         }
 
         connection.server.stats.count_call(id.index());
+        connection.server.stats.count_part(id.index());
         connection.show_to_monitors(args.args());
         connection.audit(id.command(), args.args());
         stays_open &= finish_server_command(connection, id, args.args()).await;

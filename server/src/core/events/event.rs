@@ -309,7 +309,7 @@ impl Event {
                  sure that it has stopped before you promote a replica."
             }
             Event::NodeDown { .. } => {
-                "See its log and restart it, or start another and run `strandline cluster remove`."
+                "See its log and restart it, or start another and remove this one."
             }
             Event::NodeFenced { .. } => {
                 "Stop it, move its directory away and start it again, unless it only needs a newer \

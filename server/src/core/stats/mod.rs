@@ -47,6 +47,10 @@ pub struct CommandStats {
 struct CommandCounts {
     calls: Count,
     forwarded: Count,
+    /// The calls that clients have made through the proxy, which only their lanes count as `calls`.
+    proxied: Count,
+    /// Those of the `calls` that came through a lane. One `MGET` can cause hundreds.
+    parts: Count,
     nanoseconds: Count,
     rejected: Count,
     failed: Count,
@@ -132,10 +136,19 @@ impl Stats {
             counter.reset();
         }
         for counts in self.all_counts() {
-            let CommandCounts { calls, forwarded, nanoseconds, rejected, failed, histogram } =
-                counts;
-            for count in
-                [calls, forwarded, nanoseconds, rejected, failed].into_iter().chain(histogram)
+            let CommandCounts {
+                calls,
+                forwarded,
+                proxied,
+                parts,
+                nanoseconds,
+                rejected,
+                failed,
+                histogram,
+            } = counts;
+            for count in [calls, forwarded, proxied, parts, nanoseconds, rejected, failed]
+                .into_iter()
+                .chain(histogram)
             {
                 count.reset();
             }
@@ -184,6 +197,16 @@ impl Stats {
         self.own_counts(place).forwarded.add(1);
     }
 
+    /// Notes that a client's command has been left to the proxy.
+    pub(crate) fn count_proxied(&self, place: usize) {
+        self.own_counts(place).proxied.add(1);
+    }
+
+    /// Notes that a call carries out all or a part of such a command.
+    pub(crate) fn count_part(&self, place: usize) {
+        self.own_counts(place).parts.add(1);
+    }
+
     /// Counts a call that was refused before its execution.
     pub(crate) fn count_rejection(&self, place: usize) {
         self.own_counts(place).rejected.add(1);
@@ -222,10 +245,13 @@ impl Stats {
         self.all_counts().map(|counts| counts.calls.get()).sum()
     }
 
-    /// Returns those of the [`calls`](Self::calls) that no other node has counted.
+    /// Returns the calls of this node's clients and scripts, wherever they were executed.
     pub(crate) fn own_calls(&self) -> u64 {
-        let forwarded = self.all_counts().map(|counts| counts.forwarded.get()).sum();
-        self.calls().saturating_sub(forwarded)
+        let own = |counts: &CommandCounts| {
+            let all = counts.calls.get() + counts.proxied.get();
+            all.saturating_sub(counts.forwarded.get() + counts.parts.get())
+        };
+        self.all_counts().map(own).sum()
     }
 
     /// Adds a command's hits and misses.

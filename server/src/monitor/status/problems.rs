@@ -141,6 +141,11 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
                 problem.description += &format!(", or is running with other settings: {reason}");
                 problem.advice =
                     "Correct the setting, and restart the node that had it wrong.".into();
+            } else if node != 0 {
+                problem.advice = format!(
+                    "See its log and restart it, or start another and run `strandline cluster \
+                     remove {node}`."
+                );
             }
         }
         // This is the summary on a node that its settings cut off from the others.
