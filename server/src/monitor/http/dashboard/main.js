@@ -105,7 +105,7 @@ function showLoad() {
     ["Group", "", (group) => [`${group.id} `, databaseOf(group), note(hasSpread(group) && "home")]],
     ["Keys", "number", (group) => count(group.keys)],
     ["On disk", "number", (group) => bytes(group.stored_bytes)],
-    ["Commands/s", "number optional", (group) => count(group.commands_per_s)],
+    ["Parts/s", "number optional", (group) => count(group.commands_per_s)],
     ["Executor", "number", (group) => `${group.executor_percent} %`],
   ], status.groups);
 
@@ -115,7 +115,7 @@ function showLoad() {
       (usage) => [nameOf(usage), " ", databaseOf(usage), note(STAGES[usage.stage])]],
     ["Keys", "number", (usage) => count(usage.keys)],
     ["Size", "number", (usage) => bytes(usage.bytes)],
-    ["Commands/s", "number optional", (usage) => count(usage.commands_per_s)],
+    ["Parts/s", "number optional", (usage) => count(usage.commands_per_s)],
     ["Load", "number", (usage) => `${usage.load_percent} %`],
   ], status.largest_prefixes.filter((usage, at) => at < PREFIXES_SHOWN_MAX || usage.stage));
 }

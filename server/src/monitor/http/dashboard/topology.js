@@ -1,4 +1,4 @@
-// Draws each group as a tree along which entries flow, and each sharded database as a bar of slots.
+// Draws each group as a tree along which entries flow, and each divided database as a bar of its groups.
 
 import { bytes, count, html, micros, plural, svg, update } from "./common.js";
 
@@ -147,6 +147,28 @@ function drawTree(members, width, heightMin, options) {
     links, members.map((member) => drawMember(member, { ...options, radius, room })));
 }
 
+function describeMoves(moves) {
+  const notes = moves.map((move) => `${plural(slotCount(move.slots), "slot")} from group ${move.from} to ${move.to}`);
+  return `Moving ${notes.slice(0, 2).join(", ")}${notes.length > 2 ? " and more" : ""}`;
+}
+
+/** Shows each group's share of the keys. A home owns all unused slots, so a bar of slots would mislead. */
+function keyBar(groups, moves) {
+  const keysOf = (some) => some.reduce((sum, group) => sum + group.keys, 0);
+  const isCounted = groups.every((group) => group.keys != null);
+  const total = isCounted ? keysOf(groups) : 0;
+  const percent = (some) => (100 * keysOf(some)) / total;
+  const parts = groups.map((group, at) => total > 0 && html("span", {
+    style: { ...hue(group.id), left: `${percent(groups.slice(0, at))}%`, width: `${percent([group])}%` },
+    title: `Group ${group.id}: ${plural(group.keys, "key")}`,
+  }, percent([group]) > (group.is_home ? 10 : 2.5) && (group.is_home ? "home" : String(group.id))));
+
+  const share = total ? `${percent(groups.filter((group) => group.is_home)).toFixed(1)} % of the keys are at home`
+    : isCounted ? "There are no keys" : "Not every group has reported its keys";
+  return [html("div", { class: "slots" }, parts),
+    html("div", { class: "slot-scale" }, html("span", {}, share), moves.length > 0 && html("span", {}, describeMoves(moves)))];
+}
+
 function slotBar(groups, moves) {
   const span = ([first, last]) => ({ left: `${(100 * first) / SLOTS}%`, width: `${(100 * (last - first + 1)) / SLOTS}%` });
   const owned = groups.flatMap((group) => group.slots.map((range) => html("span",
@@ -155,8 +177,7 @@ function slotBar(groups, moves) {
   const moving = moves.flatMap((move) => move.slots.map((range) =>
     html("span", { class: "moving", style: { ...hue(move.to), ...span(range) } })));
   const unassigned = SLOTS - slotCount(groups.flatMap((group) => group.slots));
-  const notes = moves.map((move) => `${plural(slotCount(move.slots), "slot")} from group ${move.from} to ${move.to}`);
-  const note = notes.length ? `Moving ${notes.slice(0, 2).join(", ")}${notes.length > 2 ? " and more" : ""}`
+  const note = moves.length ? describeMoves(moves)
     : unassigned ? `${plural(unassigned, "slot")} not assigned` : "All slots are assigned";
   return [html("div", { class: "slots" }, owned, moving),
     html("div", { class: "slot-scale" }, html("span", {}, "0"), html("span", {}, note), html("span", {}, `${SLOTS - 1}`))];
@@ -167,6 +188,7 @@ function drawDatabase(status, name, width, options) {
   const wanted = Math.max(...groups.map((group) => group.members.length)) * 56;
   // An unsharded database is one tile, and shares its row with the others.
   const isSharded = Boolean(groups[0].slots);
+  const bar = groups.some((group) => group.is_home) ? keyBar : slotBar;
   const tileCount = isSharded ? groups.length : status.groups.filter((group) => !group.slots).length;
   const columns = Math.max(1, Math.min(Math.max(tileCount, 2), Math.floor(width / Math.max(wanted, 168))));
   const cell = Math.floor((width - 10 * (columns - 1)) / columns);
@@ -174,11 +196,11 @@ function drawDatabase(status, name, width, options) {
     html("h4", {}, `Group ${group.id}`, html("small", {},
       group.leader_id == null ? "no leader" : group.keys == null ? "" : `${count(group.keys)} ${group.keys === 1 ? "key" : "keys"}`)),
     drawTree(membersOf(status, group), cell - 2, 136, { ...options, isSmall: true }),
-    html("p", {}, [group.slots && plural(slotCount(group.slots), "slot"), group.route, group.commit]
+    html("p", {}, [group.slots && (group.is_home ? "home" : plural(slotCount(group.slots), "slot")), group.route, group.commit]
       .filter(Boolean).join(" · "))));
   return html("div", { class: "database", style: { width: isSharded ? "100%" : `${cell}px` } },
     status.groups.length > groups.length && html("h3", {}, name),
-    isSharded && slotBar(groups, status.moves.filter((move) => move.database === name)),
+    isSharded && bar(groups, status.moves.filter((move) => move.database === name)),
     html("div", { class: "groups", style: { "grid-template-columns": `repeat(auto-fill, ${cell}px)` } }, tiles));
 }
 
