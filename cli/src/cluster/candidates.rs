@@ -18,6 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The most commands that are suggested, and the share of the data or the load that each must have.
 const SUGGESTIONS_MAX: usize = 3;
 const SUGGESTED_PERCENT_MIN: u64 = 5;
+/// A smaller prefix is suggested only for its load, which must then take a thousandth of a core. Any
+/// prefix can have a large share of a database that is nearly empty or idle.
+const SUGGESTED_BYTES_MIN: u64 = 512 << 10;
+const SUGGESTED_BUSY_US_PER_S_MIN: u64 = 1000;
 
 /// Prints the prefixes of a database.
 pub(super) fn list(target: &Target, database: &str) -> Result<bool> {
@@ -59,6 +63,11 @@ pub(super) fn list(target: &Target, database: &str) -> Result<bool> {
         for command in &commands {
             outln!("  {command}{}", target.flags());
         }
+        if snapshot.prefixes.is_empty() && snapshot.nodes.len() <= 3 {
+            outln!(
+                "do that before you add a fourth node, which would otherwise first copy all keys"
+            );
+        }
     }
     Ok(true)
 }
@@ -84,6 +93,9 @@ fn suggestions<'a>(prefixes: &[&'a PrefixUsage]) -> Vec<&'a str> {
 
     let mut worthwhile = prefixes.to_vec();
     worthwhile.retain(|usage| share(usage) >= SUGGESTED_PERCENT_MIN || usage.is_like_queues);
+    worthwhile.retain(|usage| {
+        usage.bytes >= SUGGESTED_BYTES_MIN || usage.busy_us_per_s >= SUGGESTED_BUSY_US_PER_S_MIN
+    });
     worthwhile.sort_by_key(|usage| std::cmp::Reverse(share(usage)));
     worthwhile.iter().filter_map(|usage| usage.command.as_deref()).take(SUGGESTIONS_MAX).collect()
 }
@@ -126,5 +138,21 @@ fn note_of(usage: &PrefixUsage) -> String {
         None if usage.is_like_queues => "looks like queues".to_owned(),
         None if usage.longer.is_empty() => String::new(),
         None => format!("includes {}", usage.longer.join(" ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_that_is_small_and_idle_is_not_suggested() {
+        for (bytes, busy_us_per_s, expected) in
+            [(150 << 10, 20, 0), (150 << 10, 90_000, 1), (9 << 20, 0, 1)]
+        {
+            let command = Some(String::new());
+            let usage = PrefixUsage { bytes, busy_us_per_s, command, ..PrefixUsage::default() };
+            assert_eq!(suggestions(&[&usage]).len(), expected, "{usage:?}");
+        }
     }
 }

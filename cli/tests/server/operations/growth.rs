@@ -30,7 +30,7 @@ fn a_standalone_server_lists_its_prefixes_for_those_who_may_list_its_keys() {
     let server = Node::standalone(&format!("--http 127.0.0.1:{http}"));
     let mut client = server.client();
     fill(&mut client, "sess:", 6000, 100);
-    fill(&mut client, "bull:mail:", 2000, 10);
+    fill(&mut client, "bull:mail:", 2000, 400);
     fill(&mut client, "tiny-", 2000, 1);
 
     let list = || assert_exit(server.admin("cluster spread --json"), 0, "");
