@@ -30,7 +30,8 @@ pub(crate) struct RemoveArgs {
     /// The ID of the node, as `cluster status` shows it.
     #[arg(value_name = "ID")]
     id: u64,
-    /// Remove it even if that costs a group its running majority or its last spare copy.
+    /// Remove it even if that leaves two nodes, or costs a group its running majority or its last
+    /// spare copy.
     #[arg(long)]
     force: bool,
     /// Cancel the pending removal of the node instead.
@@ -65,6 +66,13 @@ pub(super) fn run(args: &RemoveArgs) -> Result<bool> {
     if args.cancel {
         return cancel(target, id);
     }
+    if !args.force && leaves_two_of_three(&snapshot, id) {
+        let reason = format!(
+            "without node {id}, the failure of either other node would stop writes; add a node \
+             first, or use --force"
+        );
+        return Err(Error::Usage { reason });
+    }
 
     let default_seconds = if has_planned_groups(&snapshot) { 3600 } else { 60 };
     let seconds = args.seconds.unwrap_or(default_seconds);
@@ -89,6 +97,18 @@ pub(super) fn run(args: &RemoveArgs) -> Result<bool> {
             Ok(false)
         }
     }
+}
+
+/// Whether a cluster that now survives the failure of any node would no longer do so without `id`.
+fn leaves_two_of_three(snapshot: &Snapshot, id: u64) -> bool {
+    let staying = || snapshot.nodes.iter().filter(|node| !node.is_proxy && !node.is_draining);
+    staying().count() == 3
+        && staying().all(|node| node.is_up)
+        && staying().any(|node| node.id == id)
+        && snapshot
+            .groups
+            .iter()
+            .any(|group| group.members.len() >= 3 && group.member(id).is_some())
 }
 
 fn cancel(target: &Target, id: u64) -> Result<bool> {

@@ -26,7 +26,8 @@ fn removing_the_leader_changes_the_map_and_its_acceptors() {
     let status = || Some(cluster.admin(other, "status").1);
     await_answer("status", status, |text| text.contains(", acceptors 1,2,3\n"));
 
-    assert_has(cluster.run(other, &format!("remove {}", leader + 1)), "is removed");
+    assert_exit(cluster.admin(other, &format!("remove {}", leader + 1)), 2, "--force");
+    assert_has(cluster.run(other, &format!("remove {} --force", leader + 1)), "is removed");
     let has_one_acceptor = |text: &str| {
         let acceptors = text.lines().find_map(|line| line.split_once(", acceptors "));
         acceptors.is_some_and(|(_, list)| list.len() == 1 && list != (leader + 1).to_string())
