@@ -37,7 +37,9 @@ use strandline_test_script::Test;
 
 use crate::blocks::Player;
 use crate::client::{self, PATIENCE, Socket};
-use crate::cluster::{Cluster, FORWARD_PORT, HTTP_PORT, Machine, PORT, SENTINEL_PORT, SMALL_DISK_LEN};
+use crate::cluster::{
+    Cluster, FORWARD_PORT, HTTP_PORT, Machine, PORT, SENTINEL_PORT, SMALL_DISK_LEN,
+};
 use crate::scenario::{Names, Servers, first_word};
 use crate::world::network::{self, address_of, machine_of};
 use crate::world::process::State;
