@@ -13,6 +13,7 @@ mod blocks;
 mod canaries;
 mod client;
 mod cluster;
+mod load;
 mod random;
 #[path = "../server/common/replies.rs"]
 mod replies;

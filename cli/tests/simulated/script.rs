@@ -21,6 +21,7 @@
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
 //! | `reset A B` | Breaks the connections between `A` and `B`. |
 //! | `break-at TEXT` | Breaks the next connection between servers that carries this text. One must. |
+//! | `pipeline NAME COUNT COMMAND -> REPLY[; ...]` | Repeats commands in one pipeline. `#` counts from 1, and `*N` is `N` bytes. |
 //! | `sleep MS` | Lets virtual time pass. |
 //! | `timer`, `took MIN MAX` | Checks the virtual milliseconds between these two lines. |
 //!
@@ -40,6 +41,7 @@ use crate::client::{self, PATIENCE, Socket};
 use crate::cluster::{
     Cluster, FORWARD_PORT, HTTP_PORT, Machine, PORT, SENTINEL_PORT, SMALL_DISK_LEN,
 };
+use crate::load;
 use crate::scenario::{Names, Servers, first_word};
 use crate::world::network::{self, address_of, machine_of};
 use crate::world::process::State;
@@ -131,6 +133,10 @@ impl Servers for Simulated {
             ("small-disks", []) => self.cluster.disk_len = Some(SMALL_DISK_LEN),
             ("small-disks", [len]) => {
                 self.cluster.disk_len = Some(len.parse::<u64>().unwrap() << 20);
+            }
+            ("pipeline", [name, count, steps @ ..]) => {
+                let address = names.address(name).unwrap();
+                load::pipeline(address, count.parse().unwrap(), &steps.join(" "));
             }
             ("sleep", [time]) => sleep(milliseconds(time)),
             ("timer", []) => self.timer = world::now(),

@@ -335,11 +335,36 @@ impl Connection {
     pub(super) async fn receive(&mut self) -> std::io::Result<usize> {
         self.input.make_room();
         let mut len = self.stream.read_buf(self.input.buffer()).await?;
-        if len > 0 {
-            len += self.stream.read_more_records(self.input.buffer());
+        // One read yields only one TLS record, which would hide a backlog.
+        if len > 0 && self.stream.is_tls() {
+            len += self.stream.read_arrived(self.input.buffer());
         }
         self.count_input(len);
         Ok(len)
+    }
+
+    /// Takes in more of a pipeline that has filled the buffer, without waiting for the client. A
+    /// round waits for a commit however short it is, so its length decides the throughput.
+    pub(super) async fn read_ahead(&mut self) {
+        if !self.state.login.is_authenticated() || self.server.client_memory.is_tight() {
+            return;
+        }
+
+        let len_max = self.gate.begin_read_ahead().min(KEPT_LEN_MAX);
+        while self.input.len() < len_max {
+            // The task that refills a lane's pipe runs on this thread.
+            if self.state.is_proxied {
+                yield_to_others().await;
+            }
+
+            self.input.extend_for_pipeline(len_max);
+            let len = self.stream.read_arrived(self.input.buffer());
+            if len == 0 {
+                break;
+            }
+            self.count_input(len);
+        }
+        self.count_memory();
     }
 
     pub(super) fn count_input(&self, len: usize) {

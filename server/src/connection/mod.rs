@@ -284,6 +284,9 @@ impl Connection {
                 self.slot.idle.set(false);
             }
 
+            if self.input.is_full() {
+                self.read_ahead().await;
+            }
             self.gate.begin_round(clock::steady_us(), self.input.is_full());
             let stays_open = self.execute_requests().await;
             yield_to_others().await;

@@ -158,14 +158,12 @@ impl Stream {
         }
     }
 
-    /// Fills the spare capacity of `input` with the TLS records that have already arrived, and
-    /// returns their length. One read yields only one record, which would hide a backlog. The next
-    /// read reports an error or the end of the stream.
-    pub(crate) fn read_more_records(&mut self, input: &mut Vec<u8>) -> usize {
+    /// Fills the spare capacity of `input` with the bytes that have already arrived, and returns
+    /// their number. The next read reports an error or the end of the stream.
+    pub(crate) fn read_arrived(&mut self, input: &mut Vec<u8>) -> usize {
         let before = input.len();
         let context = &mut Context::from_waker(Waker::noop());
-        while self.is_tls()
-            && input.len() < input.capacity()
+        while input.len() < input.capacity()
             && matches!(pin!(self.read_buf(input)).poll(context), Poll::Ready(Ok(1..)))
         {}
         input.len() - before

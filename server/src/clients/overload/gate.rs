@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::Overload;
 use super::rate_limit::Limit;
-use super::shedder::{OVERLOAD_FACTOR, Round, STANDING_US};
+use super::shedder::{BACKLOGGED_MIN, OVERLOAD_FACTOR, Round, STANDING_US};
 use crate::sync::lock;
 
 /// The longest that a rate limit delays a command. Beyond that, the command is rejected.
@@ -24,6 +24,9 @@ const BACKLOG_LEN_MIN: u64 = 4 << 10;
 const BACKLOG_LEN_DEEP: u64 = 48 << 10;
 /// The size of the reads of a connection that is behind.
 const LARGE_READ_LEN: usize = 64 << 10;
+/// The connections with long pipelines share this many bytes of input. Among enough of them to
+/// overload a node, each gets at most [`LARGE_READ_LEN`], so their backlogs stay visible.
+const READ_AHEAD_LEN: usize = BACKLOGGED_MIN * LARGE_READ_LEN;
 /// A round this long is taken for a stall, such as an election or one slow sync.
 const STALL_US: u64 = 500_000;
 /// The backlog after a stall gets this many times the stall's length to drain. That is enough for a
@@ -122,6 +125,8 @@ pub struct Gate {
     is_discarding: bool,
     /// Whether the connection has had a deep backlog.
     reads_more: bool,
+    /// Whether it has a share of [`READ_AHEAD_LEN`].
+    is_reading_ahead: bool,
     /// Whether the current request has been admitted. A request is checked again after each wait.
     is_admitted: bool,
     cached: CachedLimits,
@@ -141,9 +146,27 @@ impl Gate {
             backlog: Backlog::default(),
             is_discarding: false,
             reads_more: false,
+            is_reading_ahead: false,
             is_admitted: false,
             cached: CachedLimits::default(),
             prepaid: Cell::new(0),
+        }
+    }
+
+    /// Returns the bytes of input that the next round may take, after a read has filled the buffer.
+    pub fn begin_read_ahead(&mut self) -> usize {
+        if self.overload.is_shedding() {
+            return 0;
+        }
+
+        assert!(!self.is_reading_ahead, "a share ends with its round");
+        self.is_reading_ahead = true;
+        READ_AHEAD_LEN / (self.overload.reading_ahead.fetch_add(1, Relaxed) + 1)
+    }
+
+    fn end_read_ahead(&mut self) {
+        if std::mem::take(&mut self.is_reading_ahead) {
+            self.overload.reading_ahead.fetch_sub(1, Relaxed);
         }
     }
 
@@ -256,12 +279,15 @@ impl Gate {
     /// Excludes this round from the measurements, because it waits at the client's request.
     pub fn skip_timing(&mut self) {
         self.round.is_untimed = true;
+        self.end_read_ahead();
         self.change_backlog(|backlog| backlog.age_us = 0);
     }
 
     /// Ends a round before its last replies are sent. `unread` returns the number of bytes that
     /// have arrived since. Returns how long to wait before the next read.
     pub fn end_round(&mut self, now_us: u64, unread: impl FnOnce() -> u64) -> Option<Duration> {
+        self.end_read_ahead();
+
         let Current { began_us, commands, is_untimed, has_rejected, .. } = self.round;
         if has_rejected {
             self.is_discarding = self.round.is_shed && self.round.is_full;
@@ -320,6 +346,7 @@ impl Gate {
 
 impl Drop for Gate {
     fn drop(&mut self) {
+        self.end_read_ahead();
         self.change_backlog(|backlog| backlog.age_us = 0);
     }
 }

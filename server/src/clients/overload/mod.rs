@@ -59,6 +59,8 @@ pub struct Overload {
     shed_from: AtomicU32,
     /// The number of connections with a standing backlog.
     backlogged: AtomicUsize,
+    /// The number of connections that are working on more than one read of input.
+    reading_ahead: AtomicUsize,
     shedder: Mutex<Shedder>,
     /// Changes with the rate limits. It is 0 until the first one is set.
     limits_version: AtomicU64,
@@ -81,6 +83,7 @@ impl Default for Overload {
             sync_us: AtomicU64::new(0),
             shed_from: AtomicU32::new(u32::MAX),
             backlogged: AtomicUsize::new(0),
+            reading_ahead: AtomicUsize::new(0),
             shedder: Mutex::default(),
             limits_version: AtomicU64::new(0),
             limits: Mutex::default(),

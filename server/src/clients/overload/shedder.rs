@@ -7,7 +7,7 @@
 
 /// Shedding starts when this many connections have a standing backlog. Fewer are bulk loaders, for
 /// which backpressure is the right answer.
-const BACKLOGGED_MIN: usize = 16;
+pub(super) const BACKLOGGED_MIN: usize = 16;
 /// A queue must stand for this long before shedding starts.
 pub(super) const STANDING_US: u64 = 2_000_000;
 /// A queueing time counts towards overload once it is this many times the target.

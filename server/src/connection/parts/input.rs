@@ -22,6 +22,8 @@ pub(crate) struct Input {
     seen_len: usize,
     /// Whether more input arrived while replies were being sent or a command was blocked.
     has_more: bool,
+    /// The capacity before [`extend_for_pipeline`](Self::extend_for_pipeline).
+    usual_capacity: Option<usize>,
 }
 
 impl Input {
@@ -128,6 +130,15 @@ impl Input {
         }
     }
 
+    /// Doubles a full buffer, up to `len_max`, until the end of the pipeline.
+    pub(crate) fn extend_for_pipeline(&mut self, len_max: usize) {
+        if self.is_full() {
+            let len = self.bytes.len();
+            self.usual_capacity.get_or_insert(len.max(READ_LEN));
+            self.bytes.reserve_exact(len.min(len_max - len));
+        }
+    }
+
     /// Returns the buffer, to append received bytes.
     pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
@@ -157,6 +168,10 @@ impl Input {
         let wanted = room_for(self.taken, requests).max(len_min);
         self.bytes.drain(..std::mem::take(&mut self.taken));
 
+        // One long request that is still incomplete needs the room.
+        if let Some(capacity) = self.usual_capacity.take().filter(|_| requests > 0) {
+            self.bytes.shrink_to(capacity.max(2 * self.bytes.len()));
+        }
         if self.bytes.is_empty() && self.bytes.capacity() > KEPT_LEN_MAX {
             self.bytes = Vec::new();
         } else if was_full && may_grow {
