@@ -3,6 +3,8 @@
 use std::io::Write;
 use std::net::SocketAddr;
 
+use strandline_node::platform::thread::{self, JoinHandle};
+
 use crate::client::{Client, PATIENCE};
 
 /// Encodes a command, in which `#` stands for `number` and the word `*N` for `N` bytes.
@@ -29,4 +31,43 @@ pub(crate) fn pipeline(address: SocketAddr, count: usize, steps: &str) {
     for (number, (command, reply)) in all() {
         assert_eq!(client.reply(), reply.trim().replace('#', &number.to_string()), "{command}");
     }
+}
+
+/// Clients that write in the background. Each returns how many of its writes were refused.
+#[derive(Default)]
+pub(crate) struct Writers(Vec<JoinHandle<usize>>);
+
+impl Writers {
+    /// Starts `clients` that each write `count` values of `len` bytes, one at a time.
+    pub(crate) fn start(&mut self, address: SocketAddr, [clients, count, len]: [usize; 3]) {
+        for _ in 0..clients {
+            let prefix = format!("load:{}", self.0.len());
+            let run = move || write_values(address, &prefix, count, len);
+            self.0.push(thread::spawn("writer", run).unwrap());
+        }
+    }
+
+    /// Waits for all of them, and returns the number of refused writes.
+    pub(crate) fn finish(&mut self) -> usize {
+        self.0.drain(..).map(|writer| writer.join().unwrap()).sum()
+    }
+}
+
+fn write_values(address: SocketAddr, prefix: &str, count: usize, len: usize) -> usize {
+    let mut client = Client::connect(address, PATIENCE, "").unwrap();
+    let mut refused = 0;
+    for number in 0..count {
+        let request = encode(&format!("set {prefix}:# *{len}"), number);
+        client.0.get_mut().write_all(request.as_bytes()).unwrap();
+
+        let reply = client.reply();
+        if reply.starts_with("-THROTTLED") {
+            // A write would be executed after the refused one, unlike a read.
+            assert_eq!(client.ask(&format!("del {prefix}:{number}")), "0");
+            refused += 1;
+        } else {
+            assert_eq!(reply, "OK");
+        }
+    }
+    refused
 }

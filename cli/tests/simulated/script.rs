@@ -22,6 +22,8 @@
 //! | `reset A B` | Breaks the connections between `A` and `B`. |
 //! | `break-at TEXT` | Breaks the next connection between servers that carries this text. One must. |
 //! | `pipeline NAME COUNT COMMAND -> REPLY[; ...]` | Repeats commands in one pipeline. `#` counts from 1, and `*N` is `N` bytes. |
+//! | `writers NAME CLIENTS COUNT BYTES` | Starts clients that each write so many values, one at a time. |
+//! | `throttled MIN MAX` | Waits for them, and checks how many writes got `THROTTLED`. No other error is allowed. |
 //! | `sleep MS` | Lets virtual time pass. |
 //! | `timer`, `took MIN MAX` | Checks the virtual milliseconds between these two lines. |
 //!
@@ -56,6 +58,7 @@ pub(crate) fn play(test: &Test) {
 pub(crate) struct Simulated {
     cluster: Cluster,
     timer: Duration,
+    writers: load::Writers,
 }
 
 impl Servers for Simulated {
@@ -137,6 +140,15 @@ impl Servers for Simulated {
             ("pipeline", [name, count, steps @ ..]) => {
                 let address = names.address(name).unwrap();
                 load::pipeline(address, count.parse().unwrap(), &steps.join(" "));
+            }
+            ("writers", [name, clients, count, len]) => {
+                let numbers = [clients, count, len].map(|word| word.parse().unwrap());
+                self.writers.start(names.address(name).unwrap(), numbers);
+            }
+            ("throttled", [min, max]) => {
+                let count = self.writers.finish();
+                let [min, max] = [min, max].map(|word| word.parse::<usize>().unwrap());
+                assert!((min..=max).contains(&count), "{count} writes were refused");
             }
             ("sleep", [time]) => sleep(milliseconds(time)),
             ("timer", []) => self.timer = world::now(),

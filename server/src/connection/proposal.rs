@@ -28,6 +28,7 @@ use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Miss, UNKNOWN};
 use crate::core::scripts::NO_SCRIPT;
+use crate::core::stores::Flight;
 use crate::peers::Retry;
 use crate::proxy::{Stamp, encode_error};
 
@@ -555,6 +556,20 @@ impl Connection {
         }
     }
 
+    /// Waits for the `turn` of a large batch, and then for room among the uncommitted bytes. Returns
+    /// `None` if the batch cannot start in time.
+    async fn admit_large(
+        &mut self,
+        turn: &mut Option<OwnedSemaphorePermit>,
+        deadline: Option<Instant>,
+    ) -> Option<Flight> {
+        *turn = Some(self.take_turn(deadline).await?);
+
+        // Most clients treat a refusal as a failure, so a long delay is better.
+        let deadline = Instant::now() + self.server.job_timeout();
+        self.state.route.store().window().enter(self.batch.held_len(), deadline).await
+    }
+
     /// Proposes the batch, and returns the outcome with the wait of its blocking commands. A large
     /// batch leaves its permit in `turn`.
     ///
@@ -575,8 +590,12 @@ impl Connection {
 
         let is_large = self.batch.held_len() >= LARGE_BATCH_LEN;
         let mut began = started;
+        let mut flight = None;
         if is_large {
-            *turn = Box::pin(self.take_turn(None)).await;
+            flight = Box::pin(self.admit_large(turn, None)).await;
+            if flight.is_none() {
+                return (failed(Failure::Refused(Refusal::Overloaded)), None);
+            }
             self.close_if_abandoned(started).await;
             began = Instant::now();
         }
@@ -600,6 +619,13 @@ impl Connection {
             let protocol = self.state.protocol;
             let completion =
                 self.proposer.propose(group, &mut self.batch, protocol, began, timeout).await;
+            if let Some(flight) = flight.take().filter(|_| completion.failure.is_none()) {
+                // On a full link, each node takes the queues of the others for a fixed delay, and
+                // they would outbid each other. A slow disk needs its large window.
+                let limit = self.server.write_timeout() / 2;
+                let is_busy = group.since_busy().is_some_and(|since| since < began.elapsed());
+                flight.complete(if is_busy { limit } else { Duration::MAX });
+            }
 
             // A follower concludes from its log that a proposal was lost with the leader. Messages
             // are not logged, so they may have been delivered all the same.
@@ -651,9 +677,15 @@ impl Connection {
             *turn = None;
             retry.pause().await;
             if is_large {
-                *turn = Box::pin(self.take_turn(Some(retry.deadline()))).await;
-                if turn.is_none() {
+                let queued = Instant::now();
+                flight = Box::pin(self.admit_large(turn, Some(retry.deadline()))).await;
+                if flight.is_none() {
                     return (completion, None);
+                }
+
+                // Without a leader, the time must still run out.
+                if self.state.route.store().group().status().leader.is_some() {
+                    began += queued.elapsed();
                 }
             }
 

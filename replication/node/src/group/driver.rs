@@ -28,6 +28,7 @@ use strandline_replication::{
 };
 use tokio::sync::oneshot;
 
+use super::congestion::Congestion;
 use super::health::Health;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
@@ -104,6 +105,7 @@ pub(super) struct Driver {
     copies: BTreeMap<u64, oneshot::Sender<Option<Copies>>>,
     /// The last large append to each peer, and where it ends in the peer's queue.
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
+    congestion: Congestion,
     bytes_sent: u64,
     effects: Effects,
     /// Disconnects when the driver has ended. It is the last field, so it is dropped last.
@@ -156,6 +158,7 @@ impl Driver {
             responders: BTreeMap::new(),
             copies: BTreeMap::new(),
             large_appends: BTreeMap::new(),
+            congestion: Congestion::default(),
             bytes_sent: 0,
             effects: Effects::default(),
             _alive: alive,
@@ -361,6 +364,7 @@ impl Driver {
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.member.replica().status();
         self.health.log_changes(&status);
+        self.report_full_links(&status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
@@ -392,6 +396,15 @@ impl Driver {
     fn is_heard(&self, status: &Status) -> bool {
         let mut nodes = status.peers.iter().map(|peer| NodeId::hosting(peer.id));
         !self.network.control.is_stuck() && nodes.any(|node| self.network.peers.is_connected(node))
+    }
+
+    /// Tells the proposers at both ends of a full link to keep waiting.
+    fn report_full_links(&mut self, status: &Status) {
+        let has_forwarded = self.member.has_forwarded_proposals();
+        for peer in self.congestion.check(status, has_forwarded, &self.peers) {
+            self.send(peer, PeerMessage::Busy);
+            self.step(Input::Received(peer, PeerMessage::Busy));
+        }
     }
 
     /// Publishes the parts of the status that depend on the cluster map.

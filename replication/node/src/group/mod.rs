@@ -9,6 +9,7 @@
 //! `client` module builds `propose`, `catch_up` and the other blocking methods on it.
 
 pub(crate) mod client;
+mod congestion;
 mod driver;
 mod health;
 mod local;

@@ -5,6 +5,7 @@ pub(crate) mod load;
 mod role;
 mod store;
 mod watchdog;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
@@ -25,6 +26,7 @@ pub(crate) use store::release_request;
 pub use store::{Deletion, Store};
 use watchdog::GRACE_TIME;
 pub(crate) use watchdog::{Sighting, Situation};
+pub(crate) use window::Flight;
 
 /// The interval at which a node that is closing its groups looks for slow requests.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(10);

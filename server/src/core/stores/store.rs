@@ -20,14 +20,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::fitness::Fitness;
 use super::load::{Load, LoadMeter};
 use super::watchdog::{Sighting, Watchdog};
+use super::window::Window;
 use super::{Role, admission_flags};
 use crate::sync::lock;
 
 /// How long housekeeping waits for one of its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The bytes of large batches that a node has in a group at a time. A small write waits behind at
-/// most these. They are enough to keep the executor, the log and the peers busy.
+/// The bytes of large batches that have their turn: they wait for the [`Window`], are in it, or
+/// pause for the throttle.
 const LARGE_BATCHES_LEN_MAX: u32 = 8 << 20;
 
 /// Returns the permits that a large batch of `len` bytes takes. Two of any size fit at a time.
@@ -70,6 +71,7 @@ pub struct Store {
     exports: Mutex<Vec<Weak<AtomicU64>>>,
     /// One permit for each byte of [`LARGE_BATCHES_LEN_MAX`].
     large_batches: Arc<Semaphore>,
+    window: Arc<Window>,
     watchdog: Watchdog,
     fitness: Fitness,
     load: LoadMeter,
@@ -99,6 +101,7 @@ impl Store {
             deletions,
             exports,
             large_batches,
+            window: Arc::default(),
             watchdog,
             fitness: Fitness::default(),
             load: LoadMeter::default(),
@@ -130,6 +133,11 @@ impl Store {
     /// Admits a large batch of `len` bytes if it need not wait.
     pub(crate) fn try_admit_large_batch(&self, len: usize) -> Option<OwnedSemaphorePermit> {
         self.large_batches.clone().try_acquire_many_owned(large_batch_cost(len)).ok()
+    }
+
+    /// The window for the large batches that have been admitted.
+    pub(crate) fn window(&self) -> Arc<Window> {
+        self.window.clone()
     }
 
     /// The name of the database to which the group belongs.

@@ -1,0 +1,127 @@
+//! Limits the bytes of large batches that a node has proposed to a group and that are not committed.
+//!
+//! The executor, the log and the links serve in order, so a small write waits behind all of these
+//! bytes. The window keeps the queue in front of the group instead, where small writes pass it and
+//! where a batch can still be refused without effect.
+//!
+//! Its size follows the delay, as in TCP Vegas. While the window is smallest, it shows the time
+//! of a commit without a queue. The window holds what the group commits in about twice that time,
+//! which is enough to keep the slowest stage busy, whichever that is.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use strandline_node::platform::clock::Instant;
+use tokio::sync::Notify;
+
+use crate::sync::lock;
+
+/// The bounds of the window, in bytes.
+const LEN_MIN: usize = 256 << 10;
+const LEN_MAX: usize = 8 << 20;
+
+/// A queue of this length is always allowed, because shorter delays are mostly noise.
+const QUEUE_TIME_MIN: Duration = Duration::from_millis(10);
+
+/// The pause before the second half of the window is filled. If all batches shared one entry, they
+/// would end together, and the link would be idle for a round trip each time.
+const HALF_PAUSE: Duration = Duration::from_millis(1);
+
+/// The window of one group on one node.
+#[derive(Debug, Default)]
+pub(crate) struct Window {
+    state: Mutex<State>,
+    /// Held by the batch that is next. The others wait for it in their order.
+    front: tokio::sync::Mutex<()>,
+    freed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    used: usize,
+    /// The size that the measurements suggest. [`LEN_MIN`] applies if that is more.
+    limit: usize,
+    /// The time of the last batch in the smallest window, or of a faster one since.
+    base: Duration,
+}
+
+impl State {
+    fn begins_second_half(&self, len: usize) -> bool {
+        self.used > 0 && (self.used..self.used + len).contains(&(self.limit / 2))
+    }
+
+    /// Adds a batch if it fits, and returns the bytes that are ahead of it.
+    fn enter(&mut self, len: usize) -> Option<usize> {
+        let ahead = self.used;
+        if ahead > 0 && ahead + len > self.limit.max(LEN_MIN) {
+            return None;
+        }
+
+        self.used += len;
+        Some(ahead)
+    }
+
+    /// Learns from a batch of `len` bytes that was committed behind `ahead` others.
+    fn adjust(&mut self, ahead: usize, len: usize, elapsed: Duration, time_max: Duration) {
+        // In a larger window, even the first batch may have shared its entry with later ones.
+        let is_smallest =
+            self.limit < LEN_MIN.max(2 * len) && (ahead == 0 || ahead + len <= LEN_MIN);
+        self.base = if is_smallest { elapsed } else { self.base.min(elapsed) };
+
+        let target = (2 * self.base + QUEUE_TIME_MIN).min(time_max);
+        let scaled = |len: usize| {
+            let len = len as u128 * target.as_micros() / elapsed.as_micros().max(1);
+            usize::try_from(len).unwrap_or(usize::MAX).min(LEN_MAX)
+        };
+
+        self.limit = if elapsed <= target {
+            self.limit.max(scaled(ahead + len))
+        } else {
+            scaled(self.used.max(ahead + len))
+        };
+    }
+}
+
+impl Window {
+    /// Waits until a batch of `len` bytes fits. Returns `None` if earlier batches are still waiting
+    /// at the `deadline`. The next one waits only for proposals, which have their own timeout.
+    pub(crate) async fn enter(self: Arc<Self>, len: usize, deadline: Instant) -> Option<Flight> {
+        // Two batches of any size can overlap, if they are fast enough.
+        let len = len.min(LEN_MAX / 2);
+
+        let _front = tokio::time::timeout_at(deadline, self.front.lock()).await.ok()?;
+        if lock(&self.state).begins_second_half(len) {
+            tokio::time::sleep(HALF_PAUSE).await;
+        }
+
+        loop {
+            if let Some(ahead) = lock(&self.state).enter(len) {
+                return Some(Flight { window: self.clone(), ahead, len, began: Instant::now() });
+            }
+            self.freed.notified().await;
+        }
+    }
+}
+
+/// The place of a batch in a [`Window`]. Dropping it frees the place.
+#[derive(Debug)]
+pub(crate) struct Flight {
+    window: Arc<Window>,
+    ahead: usize,
+    len: usize,
+    began: Instant,
+}
+
+impl Flight {
+    /// Reports that the batch has been committed. The window aims at no more than `time_max`.
+    pub(crate) fn complete(self, time_max: Duration) {
+        lock(&self.window.state).adjust(self.ahead, self.len, self.began.elapsed(), time_max);
+    }
+}
+
+impl Drop for Flight {
+    fn drop(&mut self) {
+        lock(&self.window.state).used -= self.len;
+        self.window.freed.notify_one();
+    }
+}
