@@ -100,11 +100,17 @@ pub(super) fn spread(args: &SpreadArgs) -> Result<bool> {
     words.extend(args.split.then_some("SPLIT"));
     prefix.order(&words)?;
 
-    let mut spreading =
-        Spreading { args, prefix: &prefix, watched_since: None, is_pause_allowed: args.yes };
+    let mut spreading = Spreading {
+        args,
+        prefix: &prefix,
+        watched_since: None,
+        is_pause_allowed: args.yes,
+        slow_pipeline: None,
+    };
     match prefix.watch(|snapshot| spreading.advance(snapshot))? {
         Ok(status) => {
-            print_spread(target, &status);
+            let slow_pipeline = spreading.slow_pipeline;
+            print_spread(target, &PrefixStatus { slow_pipeline, ..status });
             Ok(true)
         }
         Err(objection) => {
@@ -235,6 +241,8 @@ struct Spreading<'a> {
     watched_since: Option<Instant>,
     /// Whether the operator lets writes pause while large collections are copied.
     is_pause_allowed: bool,
+    /// The example of a slow pipeline, which the nodes forget after the trial.
+    slow_pipeline: Option<String>,
 }
 
 type Verdict = Progress<std::result::Result<PrefixStatus, Objection>>;
@@ -252,6 +260,8 @@ impl Spreading<'_> {
         {
             return Ok(Progress::Ended(Err(Objection::Conflicts(status.conflicts, example))));
         }
+        self.warn_of_slow_pipeline(status);
+
         let Some(home) = status.home.as_ref().filter(|_| status.is_known_everywhere) else {
             return Ok(Progress::Waiting("waiting until all nodes have the rule".into()));
         };
@@ -273,6 +283,19 @@ impl Spreading<'_> {
             }
             left => Progress::Waiting(left.unwrap_or("releasing the slots".into())),
         })
+    }
+
+    /// Warns as early as possible, so that the operator can still interrupt the trial.
+    fn warn_of_slow_pipeline(&mut self, status: &PrefixStatus) {
+        let (None, Some(example)) = (&self.slow_pipeline, &status.slow_pipeline) else { return };
+        self.slow_pipeline = Some(example.clone());
+
+        if !self.prefix.target.json {
+            print_error(format_args!(
+                "trial: a pipeline will become slow, because each request like this one can hand \
+                 over a job, and so waits for the commit of the earlier writes\n  {example}"
+            ));
+        }
     }
 
     /// Lets the relocation copy a large collection, if the operator agrees.

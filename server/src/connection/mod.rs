@@ -384,6 +384,9 @@ impl Connection {
         }
         self.commit_batch().await;
         self.awaits_users_since = None;
+        if let Some(proxy) = &mut self.state.proxy {
+            proxy.end_pipeline();
+        }
         if stays_open {
             self.take_invalidations();
         } else {

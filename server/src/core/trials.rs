@@ -1,4 +1,4 @@
-//! The requests that would be refused if the prefixes on trial were apart.
+//! The requests that would be refused or slow if the prefixes on trial were apart.
 //!
 //! The node of a client counts the requests whose declared keys conflict, and the node that executes
 //! a request counts what it discovers meanwhile. The status adds up the findings of all nodes.
@@ -19,7 +19,18 @@ const COMMANDS_MAX: usize = 12;
 const KEYS_MAX: usize = 6;
 const KEY_LEN_MAX: usize = 100;
 
-/// The conflicts that one node has seen in the trial of one rule.
+/// The consequence that a spread would have for a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FindingKind {
+    /// It would be refused.
+    #[default]
+    Conflict,
+    /// Its pipeline would wait for many commits, one after another.
+    SlowPipeline,
+}
+
+/// The requests of one kind that one node has seen in the trial of one rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// The name of the rule's database.
@@ -28,19 +39,33 @@ pub struct Finding {
     pub block: u16,
     /// The rule's version, which a new trial changes.
     pub version: u64,
-    /// The number of requests that would have been refused.
+    /// The consequence for the requests.
+    #[serde(default)]
+    pub kind: FindingKind,
+    /// Their number.
     pub count: u64,
     /// The commands and the keys of the first one.
     pub example: String,
 }
 
-/// The findings of this node, by database and block.
+/// The findings of this node, by database, block and kind.
 #[derive(Debug, Default)]
-pub(crate) struct Trials(Mutex<BTreeMap<(String, u16), Finding>>);
+pub(crate) struct Trials(Mutex<BTreeMap<(String, u16, FindingKind), Finding>>);
 
 impl Core {
-    /// Counts a request against each rule on trial that has one of `slots`.
+    /// Counts a request that would be refused against each rule on trial that has one of `slots`.
     pub(crate) fn note_conflict(&self, name: &str, slots: Slots, example: impl Fn() -> String) {
+        self.note_finding(FindingKind::Conflict, name, slots, example);
+    }
+
+    /// Like [`note_conflict`](Self::note_conflict), for a finding of any kind.
+    pub(crate) fn note_finding(
+        &self,
+        kind: FindingKind,
+        name: &str,
+        slots: Slots,
+        example: impl Fn() -> String,
+    ) {
         let routing = self.routing();
         let rules = routing.database(name).into_iter().flat_map(|database| &database.rules.list);
         let mut findings = lock(&self.trials.0);
@@ -50,10 +75,11 @@ impl Core {
                 database: name.to_owned(),
                 block: rule.block,
                 version: rule.version,
+                kind,
                 count: 0,
                 example: example(),
             };
-            let finding = findings.entry((name.to_owned(), rule.block)).or_insert_with(first);
+            let finding = findings.entry((name.to_owned(), rule.block, kind)).or_insert_with(first);
             if finding.version < rule.version {
                 *finding = first();
             }
@@ -65,7 +91,7 @@ impl Core {
     pub fn findings(&self) -> Vec<Finding> {
         let routing = self.routing();
         let mut findings = lock(&self.trials.0);
-        findings.retain(|(name, block), finding| {
+        findings.retain(|(name, block, _), finding| {
             let mut rules = routing.database(name).into_iter().flat_map(|one| &one.rules.list);
             rules.any(|rule| rule.block == *block && rule.version == finding.version)
         });

@@ -5,6 +5,7 @@
 //! the group had. It continues until the reported slots cover the whole database.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use strandline_client::split_array;
@@ -15,6 +16,7 @@ use strandline_redis::resp::{Args, parse_integer};
 use strandline_replication::cluster::SlotSet;
 
 use super::forward::{Cluster, Forwarder, NO_MEMORY};
+use super::merge::{Merger, Shape};
 use super::request::Request;
 use super::resp::{
     OK, array, bulk, combine_function_replies, encode, encode_error, integer, scan_page, sum,
@@ -26,6 +28,9 @@ const RESTARTS_MAX: usize = 100;
 /// The time that a group gets for `WAIT` after others have used up the timeout. It must also copy
 /// the writes that other clients have made meanwhile.
 const WAIT_GRACE: Duration = Duration::from_millis(200);
+
+/// The most groups that one command visits at a time.
+const VISITS_MAX: usize = 16;
 
 const UNSETTLED: &str = "TRYAGAIN slots kept moving while the command visited the shards";
 
@@ -76,9 +81,11 @@ impl Gather {
         let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, countdown };
         let result = match self {
             Self::Scan => visitor.scan().await,
-            Self::Functions if is_write => visitor.visit_all().await.map(combine_function_replies),
+            // The fixed order of the groups decides between concurrent changes of a library.
+            Self::Functions if is_write => visitor.visit_all(1).await.map(combine_function_replies),
             Self::Functions => visitor.visit(0).await.map(|(reply, _)| reply),
-            _ => visitor.visit_all().await.map(|replies| self.combine(&replies)),
+            Self::Wait => visitor.visit_all(1).await.map(|replies| self.combine(&replies)),
+            _ => visitor.visit_all(VISITS_MAX).await.map(|replies| self.combine(&replies)),
         };
         result.unwrap_or_else(|error| error)
     }
@@ -153,6 +160,24 @@ struct Visitor<'a> {
 impl Visitor<'_> {
     /// Executes the command on the group of `slot`. Returns its reply and the slots that it covered.
     async fn visit(&mut self, slot: u16) -> Result<(Vec<u8>, SlotSet)> {
+        self.visit_together(&[slot]).await.pop().expect("each visit has a result")
+    }
+
+    /// Like [`visit`](Self::visit), for the groups of several slots at once.
+    async fn visit_together(&mut self, slots: &[u16]) -> Vec<Result<(Vec<u8>, SlotSet)>> {
+        let mut merger = Merger::new(&self.cluster.core.client_memory, None);
+        let mut requests = Vec::new();
+        for slot in slots {
+            merger.expect(Shape::Whole);
+            requests.push(self.request(*slot));
+        }
+
+        self.forwarder.execute(self.cluster, None, requests, &mut merger).await;
+        let replies = slots.iter().zip(merger.into_rest());
+        replies.map(|(slot, reply)| self.accept(*slot, reply.into_whole())).collect()
+    }
+
+    fn request(&self, slot: u16) -> Request {
         let words = match &self.countdown {
             Some(countdown) => countdown.next_command(self.args),
             None => self.args.from(0).map(Cow::Borrowed).collect(),
@@ -163,8 +188,12 @@ impl Visitor<'_> {
 
         let is_read = self.is_read;
         let is_blocking = self.countdown.is_some();
-        let request = Request { is_read, is_blocking, ..Request::write(slot, bytes) };
-        let reply = self.forwarder.execute_one(self.cluster, None, request).await;
+        Request { is_read, is_blocking, ..Request::write(slot, bytes) }
+    }
+
+    /// Decodes the reply of the group of `slot`.
+    fn accept(&mut self, slot: u16, reply: Vec<u8>) -> Result<(Vec<u8>, SlotSet)> {
+        let is_read = self.is_read;
         let visited = split_array(&reply).and_then(|parts| {
             // A write has had its effect even if the slot has left meanwhile.
             let slots =
@@ -190,16 +219,49 @@ impl Visitor<'_> {
         assigned.map(|slots| slots.complement()).unwrap_or_default()
     }
 
-    /// Returns the replies of groups that together covered each slot exactly once.
-    async fn visit_all(&mut self) -> Result<Vec<Vec<u8>>> {
+    /// Returns the lowest of the `open` slots in each group, for up to `count` groups.
+    fn next_slots(&self, mut open: SlotSet, count: usize) -> Vec<u16> {
+        let routing = self.cluster.core.routing();
+        let owners = routing.database(&self.cluster.caller.database).map(|one| &one.slots);
+
+        let mut slots = Vec::new();
+        while slots.len() < count {
+            let Some(slot) = open.iter().next() else { break };
+            slots.push(slot);
+
+            let owned = owners.and_then(|owners| Some(owners.slots_of(owners.owner(slot)?)));
+            let Some(owned) = owned else { break };
+            open = open.intersection(&owned.complement());
+        }
+        slots
+    }
+
+    /// Returns the replies of groups that together covered each slot exactly once. Up to `window`
+    /// groups are visited at a time.
+    async fn visit_all(&mut self, window: usize) -> Result<Vec<Vec<u8>>> {
+        let mut visited = VecDeque::new();
         let mut replies = Vec::new();
         let mut covered = SlotSet::default();
         let mut restarts = 0;
         let skipped = self.skipped_slots();
         let share = self.cluster.core.client_memory.share_for_gathering();
 
-        while let Some(slot) = covered.union(&skipped).complement().iter().next() {
-            let (reply, slots) = self.visit(slot).await.map_err(|refusal| {
+        loop {
+            let open = covered.union(&skipped).complement();
+            // A write with an unknown outcome may still run, so each of its results counts.
+            if open.is_empty() && (self.is_read || visited.is_empty()) {
+                return Ok(replies);
+            }
+            if visited.is_empty() {
+                // A write that the first group refuses has had no effect. And after a restart, the
+                // map may be too old to tell the groups apart.
+                let is_alone = restarts > 0 || !self.is_read && covered.is_empty();
+                let slots = self.next_slots(open, if is_alone { 1 } else { window });
+                visited = self.visit_together(&slots).await.into();
+            }
+
+            let result = visited.pop_front().expect("an open slot has been visited");
+            let (reply, slots) = result.map_err(|refusal| {
                 let is_partial = !self.is_read && !covered.is_empty();
                 let name = table::own_name(self.args.at(0));
                 let change = if name == "function" { "changed" } else { "flushed" };
@@ -224,7 +286,6 @@ impl Visitor<'_> {
                 return Err(encode_error(NO_MEMORY));
             }
         }
-        Ok(replies)
     }
 
     /// Returns one page of `SCAN`, cut off where the group's range of slots ends.

@@ -55,6 +55,9 @@ pub(crate) use tunnel::{Tunnel, Tunnels};
 const BATCH_COMMANDS_MAX: usize = 1024;
 const BATCH_LEN_MAX: usize = 1 << 20;
 
+/// A trial reports a pipeline that would wait this often for its earlier writes.
+const SLOW_PIPELINE_WAITS: usize = 8;
+
 const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 
 /// The keys that a client watches.
@@ -78,9 +81,11 @@ pub struct Proxy {
     batch_len: usize,
     /// The division by which they were planned.
     division: Division,
-    /// The slots that they use, and those that they may write.
-    used: Slots,
+    /// The slots that they may write.
     written: Slots,
+    /// The same if the present trials had succeeded, and how often this pipeline would have waited.
+    tried_written: Slots,
+    tried_waits: usize,
     /// The server commands of the transaction that is the whole batch.
     own_commands: OwnCommands,
     /// Whether this batch, or else the previous one, has a command that cannot bypass the proxy.
@@ -116,7 +121,7 @@ impl Proxy {
         }
     }
 
-    /// Returns whether a command that the proxy executes is sent to one group after another.
+    /// Returns whether a command that the proxy executes is sent to all groups.
     pub fn visits_groups(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> bool {
         !self.in_transaction() && scope.gather_of(command, args).is_some()
     }
@@ -149,8 +154,7 @@ impl Proxy {
         };
 
         let slots = refused(scope.tried()?, tried).filter(|_| refused(scope, watched).is_none())?;
-        let text =
-            self.transaction.as_ref().map_or_else(|| Example::of(args), Transaction::describe);
+        let text = self.describe(args);
         Some((slots, if self.watched.is_some() { format!("WATCH ...; {text}") } else { text }))
     }
 
@@ -295,22 +299,60 @@ impl Proxy {
     }
 
     /// Returns whether a command must wait for the batch. It could tell another client about a write
-    /// that is still on its way to another group, or change the order of the home's keys and others.
+    /// that is still on its way to another group.
     pub fn must_follow_batch(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> bool {
-        if !scope.division.is_divided() || !self.has_batch() {
-            return false;
-        }
-        let Some(is_write) = self.writes(command, args) else { return false };
+        scope.division.is_divided() && self.must_follow(self.written, scope, command, args)
+    }
 
+    fn must_follow(
+        &self,
+        written: Slots,
+        scope: Scope<'_>,
+        command: &Command,
+        args: Args<'_>,
+    ) -> bool {
+        let notifies = match &self.transaction {
+            Some(transaction) => command.name == "exec" && transaction.may_notify(),
+            None => may_notify(command, args),
+        };
+        notifies
+            && written.first.is_some()
+            && written.and(self.slots_of(scope, command, args)).are_several
+    }
+
+    /// Follows a pipeline as if the present trials had succeeded. Returns the slots and the
+    /// description of the request with which it would have become slow.
+    pub fn try_pipeline(
+        &mut self,
+        scope: Scope<'_>,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Option<(Slots, String)> {
+        let scope = scope.tried()?;
+        let is_write = self.writes(command, args)?;
         let slots = self.slots_of(scope, command, args);
-        let notifies =
-            self.transaction.as_ref().map_or(may_notify(command), Transaction::may_notify);
-        let overtakes = self.written.first.is_some() && self.written.and(slots).are_several;
+        let involved = self.tried_written.and(slots);
 
-        let earlier = if is_write { self.used } else { self.written };
-        let changes_sides =
-            slots.has_home() && earlier.has_blocks() || slots.has_blocks() && earlier.has_home();
-        notifies && overtakes || scope.division.is_spread() && changes_sides
+        let waits = self.must_follow(self.tried_written, scope, command, args);
+        if waits {
+            self.tried_written = Slots::default();
+            self.tried_waits += 1;
+        }
+        if is_write {
+            self.tried_written = self.tried_written.and(slots);
+        }
+        (waits && self.tried_waits == SLOW_PIPELINE_WAITS).then(|| (involved, self.describe(args)))
+    }
+
+    /// Notes that the client has received all its replies.
+    pub fn end_pipeline(&mut self) {
+        self.tried_written = Slots::default();
+        self.tried_waits = 0;
+    }
+
+    /// Returns the commands and the keys of the request that a command completes.
+    fn describe(&self, args: Args<'_>) -> String {
+        self.transaction.as_ref().map_or_else(|| Example::of(args), Transaction::describe)
     }
 
     /// Returns the slots of the request that a command completes.
@@ -329,15 +371,8 @@ impl Proxy {
         }
         assert_eq!(self.division.version(), scope.division.version(), "a batch has one division");
 
-        let is_request = !matches!(command.name, "multi" | "unwatch");
-        if let Some(is_write) = self.writes(command, args)
-            && is_request
-        {
-            let slots = self.slots_of(scope, command, args);
-            self.used = self.used.and(slots);
-            if is_write {
-                self.written = self.written.and(slots);
-            }
+        if self.writes(command, args) == Some(true) {
+            self.written = self.written.and(self.slots_of(scope, command, args));
         }
 
         let plan = match (command.name, self.transaction.take()) {
@@ -415,7 +450,6 @@ impl Proxy {
     ) -> Vec<ReplyPiece> {
         let batch = std::mem::take(&mut self.batch);
         self.batch_len = 0;
-        self.used = Slots::default();
         self.written = Slots::default();
         self.forwarder.prepare(cluster).await;
         let _running = cluster.tunnels.delay_removal();

@@ -169,7 +169,7 @@ impl Plan {
         let mut plans = Vec::new();
         for_each_request(bytes, |args| {
             if let Some(command) = transaction::inner_command(args) {
-                plans.push((Self::new(scope, command, args), may_notify(command)));
+                plans.push((Self::new(scope, command, args), may_notify(command, args)));
             }
         });
         Self::Separately(plans)

@@ -4,7 +4,7 @@
 //! client's own connection and node, so they run there afterwards.
 
 use strandline_redis::clients::OwnedArgs;
-use strandline_redis::commands::{Command, Trait, numbers};
+use strandline_redis::commands::{Command, Trait, numbered, numbers};
 use strandline_redis::resp::Args;
 
 use super::gather::Gather;
@@ -150,7 +150,7 @@ impl Transaction {
         }
         self.count += 1;
         self.has_writes |= command.may_write() || command.changes_functions(args);
-        self.may_notify |= may_notify(command);
+        self.may_notify |= may_notify(command, args);
     }
 
     /// Returns the request, which has no slot yet, and the commands that run after it.
@@ -204,11 +204,14 @@ fn slots_of(mut scope: Scope<'_>, bytes: &[u8]) -> (Slots, bool) {
 }
 
 /// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.
-pub(super) fn may_notify(command: &Command) -> bool {
+pub(super) fn may_notify(command: &Command, args: Args<'_>) -> bool {
+    let command = numbered::inner_command(command, args).map_or(command, |(inner, _)| inner);
     let adds_to_list = matches!(
         command.name,
         "lpush" | "rpush" | "lpushx" | "rpushx" | "linsert" | "lmove" | "rpoplpush"
     );
-    let adds_job = adds_to_list || matches!(command.name, "xadd" | "zadd" | "zincrby");
+    let fills_key = matches!(command.name, "rename" | "renamenx" | "copy" | "move" | "sort")
+        || command.name.starts_with('z') && command.name.ends_with("store");
+    let adds_job = adds_to_list || fills_key || matches!(command.name, "xadd" | "zadd" | "zincrby");
     adds_job || command.has(Trait::Publishes) || command.runs_script()
 }

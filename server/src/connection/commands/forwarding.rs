@@ -31,7 +31,7 @@ use crate::connection::{Connection, Step, admission};
 use crate::core::client::Client;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Division, Miss};
-use crate::core::trials::Example;
+use crate::core::trials::{Example, FindingKind};
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
 use crate::proxy::{
@@ -92,18 +92,24 @@ fn scope(connection: &Connection) -> Scope<'_> {
     Scope::new(&connection.server, connection.state.route.division(), connection.state.database)
 }
 
-/// Counts the current request if it would be refused after the trial of a prefix.
+/// Counts the current request if it would be refused, or make its pipeline slow, after the trial of
+/// a prefix.
 fn try_request(connection: &mut Connection, command: &Command) {
-    let scope = scope(connection);
-    if let Some(proxy) = &connection.state.proxy
-        && !connection.is_tried
-        && let Some((slots, example)) = proxy.conflict(scope, command, connection.input.args())
-        && connection.client.identity().library != IMPORT_LIBRARY
-    {
-        let database = connection.state.route.database();
-        connection.server.note_conflict(database, slots, || example.clone());
+    let Connection { server, client, state, input, is_tried, .. } = connection;
+    let was_tried = std::mem::replace(is_tried, true);
+    let Some(proxy) = state.proxy.as_mut().filter(|_| !was_tried) else { return };
+
+    let scope = Scope::new(server, state.route.division(), state.database);
+    for (kind, found) in [
+        (FindingKind::Conflict, proxy.conflict(scope, command, input.args())),
+        (FindingKind::SlowPipeline, proxy.try_pipeline(scope, command, input.args())),
+    ] {
+        if let Some((slots, example)) = found
+            && client.identity().library != IMPORT_LIBRARY
+        {
+            server.note_finding(kind, state.route.database(), slots, || example.clone());
+        }
     }
-    connection.is_tried = true;
 }
 
 /// Like [`try_request`], for a `command` that may have been blocked since before the trial. Returns

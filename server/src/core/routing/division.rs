@@ -59,16 +59,6 @@ impl Slots {
         Slots { first: Some(slot), are_several: false, blocks: 1 << (slot / BLOCK_LEN) }
     }
 
-    /// Returns whether the request has a key that no rule has spread.
-    pub fn has_home(&self) -> bool {
-        self.blocks & 1 != 0
-    }
-
-    /// Returns whether the request has a spread key.
-    pub fn has_blocks(&self) -> bool {
-        self.blocks > 1
-    }
-
     /// Returns whether the request has a key of `rule`.
     pub fn include(&self, rule: &Rule) -> bool {
         self.blocks & (1 << rule.block) != 0

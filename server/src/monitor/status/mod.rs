@@ -256,7 +256,7 @@ impl Snapshot {
             }
         }
         for status in &mut self.prefixes {
-            if let Some(example) = &mut status.example {
+            for example in status.example.iter_mut().chain(&mut status.slow_pipeline) {
                 *example = HIDDEN.into();
             }
             if let Some(block) = &mut status.home {

@@ -10,6 +10,7 @@ use strandline_replication::cluster::{ClusterMap, Database, Rule, RuleStage};
 use super::usage::{command_line, escaped};
 use super::{NodeReport, ReplicaReport, Snapshot};
 use crate::core::Store;
+use crate::core::trials::FindingKind;
 
 /// A prefix that is spread, is on trial, or still has keys after it was gathered.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,6 +33,8 @@ pub struct PrefixStatus {
     pub conflicts: u64,
     /// The commands and the keys of one of them.
     pub example: Option<String>,
+    /// A request in the present trial whose pipeline would wait for many commits in turn.
+    pub slow_pipeline: Option<String>,
     /// The groups that have its slots, by id.
     pub groups: Vec<PrefixShare>,
     /// How to complete or cancel a spread or a gather that has not ended.
@@ -169,6 +172,8 @@ impl PrefixStatus {
         findings.retain(|one| {
             one.database == name && one.block == rule.block && one.version == rule.version
         });
+        let of_kind = |kind| findings.iter().filter(move |one| one.kind == kind);
+        let example_of = |kind| of_kind(kind).next().map(|one| one.example.clone());
 
         let knows_rules = |node: u64| {
             reports.get(&node).and_then(|report| report.map_version) >= Some(database.rules.version)
@@ -182,8 +187,9 @@ impl PrefixStatus {
             stage: rule.stage,
             is_known_everywhere: snapshot.nodes.iter().all(|one| !one.is_up || knows_rules(one.id)),
             home: home.filter(|home| home.version >= rule.version).cloned(),
-            conflicts: findings.iter().map(|one| one.count).sum(),
-            example: findings.first().map(|one| one.example.clone()),
+            conflicts: of_kind(FindingKind::Conflict).map(|one| one.count).sum(),
+            example: example_of(FindingKind::Conflict),
+            slow_pipeline: example_of(FindingKind::SlowPipeline),
             groups: shares.filter(|share| share.slots > 0).collect(),
             advice: None,
         };
