@@ -18,6 +18,7 @@ const CANARIES: &[(u8, &str, &str, &str)] = &[
     (USERS_NOT_AWAITED, "access", "revoked user", "dir /data"),
     (FULL_LEADER_REFUSES_AT_ONCE, "full_disks", "steps aside", "-MISCONF"),
     (FULL_DISK_ADVICE_IGNORES_MAJORITY, "full_disks", "one node down", "delete keys"),
+    (REMOVAL_WITHOUT_GRACE, "removed", "distant leader", "took "),
     (EARLY_RESPONSE_DROPPED, "links", "dial it later", "took "),
     (USERS_ACKNOWLEDGED_EARLY, "access", "revoked user", "dir /data"),
 ];

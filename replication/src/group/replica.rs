@@ -412,12 +412,6 @@ impl GroupMember {
         self.replica.set_retention_bytes_max(bytes);
     }
 
-    /// Makes a leader keep a running voter for this many ticks after it could have removed it, so
-    /// that its node can settle the requests of its clients. The default is 0.
-    pub fn set_removal_grace_ticks(&mut self, ticks: u64) {
-        self.follower.set_grace_ticks(ticks);
-    }
-
     /// The state shared with the state machine.
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared

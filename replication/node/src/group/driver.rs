@@ -56,10 +56,6 @@ const FOLLOWER_LOG_DIVISOR: u64 = 4;
 /// The most requests in one pass, so that a flooded replica still gets its ticks.
 const PASS_REQUESTS_MAX: usize = 4096;
 
-/// A leader waits this many ticks before it removes a running voter, whose node meanwhile withdraws
-/// its blocked clients. That takes one round trip after the node has received the map.
-const REMOVAL_GRACE_TICKS: u64 = 150;
-
 /// The position and length of an append.
 type AppendId = (Index, Term, usize);
 
@@ -115,7 +111,7 @@ pub(super) struct Driver {
 impl Driver {
     /// Returns the driver, and a channel that disconnects when it has ended.
     pub(super) fn new(
-        mut member: GroupMember,
+        member: GroupMember,
         network: Arc<Network>,
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
@@ -132,7 +128,6 @@ impl Driver {
             );
         }
 
-        member.set_removal_grace_ticks(REMOVAL_GRACE_TICKS);
         let (alive, ended) = channel::bounded(1);
         let driver = Self {
             member,

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use strandline_disk::canary;
+
 use super::identity::{self, Verdict};
 use super::steps::{self, Step};
 use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
@@ -16,6 +18,10 @@ const READ_TOKEN: u64 = u64::MAX - 1;
 
 /// The replica is compared with the map at this interval, and whenever a new map arrives.
 const REVIEW_TICKS: u64 = 5;
+
+/// A leader waits this many ticks before it removes a running voter, whose node meanwhile withdraws
+/// its blocked clients. That takes one round trip after the node has received the map.
+const REMOVAL_GRACE_TICKS: u64 = 150;
 
 /// A leader waits this many election timeouts before it yields to the preferred leader. By then the
 /// map has recorded a manual transfer.
@@ -36,8 +42,6 @@ const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
 pub(in crate::group) struct PlanFollower {
     group: GroupId,
     election_ticks: u64,
-    /// How long a running voter stays in the group after it could have been removed.
-    grace_ticks: u64,
     ticks: u64,
     lost_disks: BTreeSet<ReplicaId>,
     leadership: Leadership,
@@ -69,17 +73,12 @@ impl PlanFollower {
         Self {
             group,
             election_ticks: u64::from(election_ticks),
-            grace_ticks: 0,
             ticks: 0,
             lost_disks: BTreeSet::new(),
             leadership: Leadership::default(),
             manual_transfer: None,
             resigned: None,
         }
-    }
-
-    pub(in crate::group) fn set_grace_ticks(&mut self, ticks: u64) {
-        self.grace_ticks = ticks;
     }
 
     /// Counts a tick, and returns whether a review is due.
@@ -209,16 +208,13 @@ impl PlanFollower {
         suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MembershipChange>,
     ) {
-        if self.grace_ticks == 0 {
-            return;
-        }
-
         let plan = &map.groups[&self.group];
         let has_additions = changes.iter().any(|change| matches!(change, MembershipChange::Set(_)));
         let may_have_clients = |id: ReplicaId| {
             let peer = status.peers.iter().find(|peer| peer.id == id);
             // A new leader may not have heard yet from the node that has made way for it.
-            let is_up = !suspected.contains(&NodeId::hosting(id));
+            let is_up = !suspected.contains(&NodeId::hosting(id))
+                && !canary::is_on(canary::REMOVAL_WITHOUT_GRACE);
             peer.is_some_and(|peer| (peer.is_active || is_up) && peer.role == MemberRole::Voter)
                 && plan.placement_on(NodeId::hosting(id)).is_none()
         };
@@ -235,7 +231,7 @@ impl PlanFollower {
                 }
                 _ => return true,
             };
-            self.ticks - began >= self.grace_ticks
+            self.ticks - began >= REMOVAL_GRACE_TICKS
         });
     }
 

@@ -24,10 +24,6 @@ fn a_node_that_leaves_the_cluster_refuses_writes() {
 #[test]
 fn a_leader_that_leaves_gets_its_grace_period_before_its_successor_has_heard_it() {
     let mut groups = start();
-    for member in groups.running.values_mut() {
-        member.set_removal_grace_ticks(100);
-    }
-
     groups.remove(1);
     while groups.running[&1].is_leader() {
         groups.advance();

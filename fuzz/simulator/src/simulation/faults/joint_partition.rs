@@ -16,7 +16,7 @@ use crate::simulation::Simulation;
 use crate::simulation::faults::nemesis::Nemesis;
 use crate::simulation::faults::stale_leader::StaleLeaderScript;
 
-/// A partition that starts when the leader replaces voters.
+/// A partition that starts when the leader changes several voters.
 #[derive(Debug)]
 pub(crate) struct JointPartition {
     leader: ReplicaId,
@@ -38,7 +38,10 @@ pub(crate) impl Simulation {
         }
     }
 
-    /// Starts the armed partition if this step has both added and removed voters on the leader.
+    /// Starts the armed partition if this step has changed the leader's voters so much that an old
+    /// and a new majority need not overlap. Running voters are removed only after a grace period, so
+    /// most such steps only add voters or only remove them.
+    ///
     /// Must be called before the step's messages are sent.
     fn split_if_changed(&mut self, id: ReplicaId) {
         let armed = self.state.joint_partition.as_mut().filter(|armed| armed.leader == id);
@@ -46,7 +49,13 @@ pub(crate) impl Simulation {
         let Some(status) = self.nodes[&id].status() else { return };
         let old = std::mem::replace(&mut armed.before, status.membership).voters();
         let new = armed.before.voters();
-        if old.iter().all(|id| new.contains(id)) || new.iter().all(|id| old.contains(id)) {
+        let minority = new.len().saturating_sub(1) / 2;
+
+        // The leader keeps just a majority of the new voters, which includes all added ones.
+        let others = old.iter().copied().filter(|other| host(*other) != id);
+        let (staying, mut apart): (Vec<_>, Vec<_>) = others.partition(|other| new.contains(other));
+        apart.extend(staying.into_iter().take(minority));
+        if 2 * apart.len() <= old.len() {
             return;
         }
 
@@ -54,7 +63,7 @@ pub(crate) impl Simulation {
         if !self.has_faults || self.is_scenario_running() {
             return;
         }
-        let old: Vec<_> = old.into_iter().map(host).filter(|other| *other != id).collect();
+        let old: Vec<_> = apart.into_iter().map(host).collect();
         self.trace(|| format!("{old:?} are cut off from the leader and the new members"));
         let cut = self.cut_off(&old);
         self.queue.after(self.random.below(3 * SECOND), DriverEvent::Heal(cut));
