@@ -122,6 +122,9 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
     for node in &snapshot.nodes {
         add(&format!("node {}", node.id), &describe_node(node));
     }
+    if let Some(line) = describe_round_trips(snapshot) {
+        add("round trips", &line);
+    }
 
     for group in &snapshot.groups {
         add(&format!("group {}", group.id), &describe_group(group));
@@ -215,6 +218,15 @@ fn describe_load(group: &GroupStatus) -> Option<String> {
 
 fn groups_of(status: &PrefixStatus) -> String {
     join(status.groups.iter().map(|share| share.group), ",")
+}
+
+/// Describes the round trips of the node that has answered. The JSON has those of all nodes.
+fn describe_round_trips(snapshot: &Snapshot) -> Option<String> {
+    let own = snapshot.node_id;
+    let times = &snapshot.node(own)?.report.as_ref()?.round_trips_us;
+    let describe = |(peer, us): (&u64, &u64)| format!("{:.1} ms to {peer}", *us as f64 / 1000.0);
+    let parts: Vec<String> = times.iter().map(describe).collect();
+    (!parts.is_empty()).then(|| format!("from {own}: {}", parts.join(", ")))
 }
 
 fn describe_backlog(node: u64, backlog: &Backlog) -> String {

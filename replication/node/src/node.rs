@@ -19,7 +19,7 @@ use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId, keyspace_create_entry
 use strandline_replication::cluster::joining::{Answer, ClusterSettings, Purpose};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ClusterVersion, ControlInput, Controller, DEFAULT_DATABASE, Health,
-    Liveness, MapChange, NODE_REPLICAS_MAX, NodeEntry,
+    Liveness, MapChange, NODE_REPLICAS_MAX, NodeEntry, RoundTrips,
 };
 use strandline_replication::group::{
     Application, ClusterId, Failure, GroupConfig, GroupId, GroupMember, NodeId, NodeList, Refusal,
@@ -278,6 +278,11 @@ impl Node {
     /// Returns a receiver that is notified whenever [`liveness`](Node::liveness) changes.
     pub fn watch_liveness(&self) -> watch::Receiver<Arc<Liveness>> {
         self.inner.network.control.watch_liveness()
+    }
+
+    /// The round trip to each peer that this node hears: the least in about the last second.
+    pub fn round_trips(&self) -> Arc<RoundTrips> {
+        self.inner.network.control.round_trips()
     }
 
     /// The peers to which this node cannot connect because a setting such as the cluster name or

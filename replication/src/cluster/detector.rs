@@ -111,6 +111,8 @@ pub(super) struct LeaseReport {
     pub(super) age_us: Option<u64>,
     /// The last version whose users the sender has applied.
     pub(super) applied_version: u64,
+    /// The time since the echoed heartbeat has arrived, which is not part of the round trip.
+    pub(super) held_us: u64,
 }
 
 #[derive(Debug)]
@@ -198,18 +200,26 @@ impl Detector {
         }
     }
 
-    pub(super) fn hear(&mut self, from: NodeId, heartbeat: Heartbeat, by_udp: bool, now_us: u64) {
-        let Some(peer) = self.peers.get_mut(&from) else { return };
+    /// Records a heartbeat. Returns it if it is now the [latest](Self::latest) of its sender.
+    pub(super) fn hear(
+        &mut self,
+        from: NodeId,
+        heartbeat: Heartbeat,
+        by_udp: bool,
+        now_us: u64,
+    ) -> Option<&Heartbeat> {
+        let peer = self.peers.get_mut(&from)?;
         if by_udp {
             peer.datagram_us = now_us;
         }
         let latest = &peer.latest;
         if heartbeat.nonce == latest.nonce && heartbeat.sequence <= latest.sequence {
-            return;
+            return None;
         }
         self.has_news |= heartbeat.suspected != latest.suspected || heartbeat.leads != latest.leads;
         peer.heard_us = now_us;
         peer.latest = heartbeat;
+        Some(&peer.latest)
     }
 
     /// Updates the set of suspected peers. Returns whether it has changed.

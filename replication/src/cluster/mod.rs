@@ -30,7 +30,8 @@ pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{DatabaseChange, MapChange, MapError, RoleChange, RuleChange, RuleStep};
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
-    MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX, check_cluster_version,
+    MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX, RoundTrips, check_cluster_version,
+    election_timeout_for,
 };
 pub use detector::{Health, Leader, Liveness};
 pub use map::formats::{ClusterVersion, Formats, UnsupportedVersion};

@@ -36,7 +36,7 @@ use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::memory::RequestMemory;
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, Rules};
+use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, RoundTrips, Rules};
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, OutputLimits};
@@ -653,6 +653,11 @@ impl Core {
                 CommandError::Other(format!("ERR the store cannot be read: {error}").into())
             }
         }
+    }
+
+    /// Returns the round trip to each node that this one hears.
+    pub(crate) fn round_trips(&self) -> Arc<RoundTrips> {
+        self.node().map(Node::round_trips).unwrap_or_default()
     }
 
     /// Returns the time after which a write's outcome is reported as unknown.

@@ -126,14 +126,20 @@ impl Lease {
         self.confirmed_us.is_none_or(|time_us| self.now_us - time_us >= LEASE_US / 2)
     }
 
-    /// Returns this node's report to a peer whose last heartbeat was `heard`.
-    pub(super) fn report(&self, heard: Option<&Heartbeat>, newest: Option<u64>) -> LeaseReport {
+    /// Returns this node's report to a peer whose last heartbeat was `heard`, `held_us` ago.
+    pub(super) fn report(
+        &self,
+        heard: Option<&Heartbeat>,
+        held_us: u64,
+        newest: Option<u64>,
+    ) -> LeaseReport {
         LeaseReport {
             sent_us: self.now_us,
             echo: heard.map(|heard| heard.nonce.wrapping_add(heard.lease.sent_us)),
             newest,
             age_us: self.confirmed_us.map(|time_us| self.now_us - time_us),
             applied_version: self.applied_version,
+            held_us,
         }
     }
 
@@ -186,7 +192,7 @@ impl Lease {
 
     /// Returns a time before which the peer cannot have sent `heard`. An echo from an earlier run of
     /// this node has another nonce, and so yields a random number that is not a recent time.
-    fn echoed_us(&self, heard: &Heartbeat) -> Option<u64> {
+    pub(super) fn echoed_us(&self, heard: &Heartbeat) -> Option<u64> {
         Some(heard.lease.echo?.wrapping_sub(self.nonce)).filter(|time_us| *time_us <= self.now_us)
     }
 

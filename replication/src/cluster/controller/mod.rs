@@ -12,6 +12,7 @@ pub(super) mod codec;
 mod file;
 mod lease;
 mod queue;
+mod round_trips;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +28,8 @@ use self::codec::{Envelope, Message, Value};
 use self::file::{MapFile, Record};
 use self::lease::{Lease, ends_confirmations};
 use self::queue::{CHANGES_MAX, Queue};
-use super::detector::{Detector, HEARTBEAT_US, Heartbeat};
+use self::round_trips::Meter;
+use super::detector::{Detector, HEARTBEAT_US, Heartbeat, LeaseReport};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
 use super::{
     ClusterMap, ClusterVersion, DirectoryId, Formats, Health, Liveness, MapChange, MapError,
@@ -39,6 +41,7 @@ use crate::{Error, Result, Term};
 pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
 pub use self::file::{MAP_FILE, MAP_LOCK_FILE, check_cluster_version};
 pub use self::queue::ChangeError;
+pub use self::round_trips::{RoundTrips, election_timeout_for};
 
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;
@@ -192,6 +195,7 @@ pub struct Controller {
     map: Arc<ClusterMap>,
     detector: Detector,
     lease: Lease,
+    meter: Meter,
     liveness: Arc<Liveness>,
     queue: Queue,
     /// Removals, with their tokens, that wait until the detector has an opinion of every node.
@@ -262,6 +266,7 @@ impl Controller {
             file,
             detector: Detector::new(node, nonce),
             lease: Lease::new(node, nonce),
+            meter: Meter::default(),
             liveness: Arc::default(),
             queue: Queue::default(),
             early_removals: Vec::new(),
@@ -299,6 +304,12 @@ impl Controller {
         &self.liveness
     }
 
+    /// The round trip to each peer that is not suspected, once it has been measured.
+    pub fn round_trips(&self) -> RoundTrips {
+        let heard = self.detector.peers().filter(|id| !self.detector.suspected().contains(id));
+        heard.filter_map(|id| Some((id, self.meter.round_trip(id)?))).collect()
+    }
+
     /// The identity of the node's directory.
     pub fn directory(&self) -> DirectoryId {
         self.file.get().directory
@@ -331,6 +342,7 @@ impl Controller {
         effects: &mut ControlEffects,
     ) -> Result<()> {
         self.lease.advance(steady_us, &self.map);
+        self.meter.set_time(steady_us);
         let mut result = self.handle(input, effects);
         if self.detector.review(self.now_us) {
             // The other nodes need this node's opinion to declare a peer down.
@@ -353,9 +365,7 @@ impl Controller {
             ControlInput::Tick => self.tick(effects),
             ControlInput::Received(peer, bytes) => return self.receive(peer, bytes, effects),
             ControlInput::Datagram(peer, bytes) => match decode(&bytes)?.message {
-                Message::Heartbeat { heartbeat, .. } => {
-                    self.detector.hear(peer, heartbeat, true, self.now_us);
-                }
+                Message::Heartbeat { heartbeat, .. } => self.hear(peer, heartbeat, true),
                 _ => return Err(Error::invalid_message("a datagram holds no heartbeat")),
             },
             ControlInput::Connected(peer) => {
@@ -542,7 +552,7 @@ impl Controller {
     ) -> Result<()> {
         match message {
             Message::Heartbeat { heartbeat, wants_reply } => {
-                self.detector.hear(via, heartbeat, false, self.now_us);
+                self.hear(via, heartbeat, false);
                 if wants_reply {
                     self.send_heartbeat(via, false, effects);
                 }
@@ -565,6 +575,12 @@ impl Controller {
         }
 
         Ok(())
+    }
+
+    fn hear(&mut self, from: NodeId, heartbeat: Heartbeat, by_udp: bool) {
+        if let Some(heard) = self.detector.hear(from, heartbeat, by_udp, self.now_us) {
+            self.meter.hear(from, self.lease.echoed_us(heard), heard.lease.held_us);
+        }
     }
 
     /// Acts as an acceptor. The reply is returned only once the state behind it is durable.
@@ -728,6 +744,7 @@ impl Controller {
     fn watch_nodes(&mut self) {
         let nodes = self.map.nodes.keys().copied().collect();
         self.detector.watch(&nodes, self.version(), self.now_us);
+        self.meter.retain(&nodes);
         self.detector.set_versions(self.config.supported, self.map.formats.required);
     }
 
@@ -743,11 +760,15 @@ impl Controller {
         }
     }
 
+    fn report_to(&self, to: NodeId) -> LeaseReport {
+        self.lease.report(self.detector.latest(to), self.meter.held_us(to), self.newest())
+    }
+
     fn send_heartbeats(&mut self, effects: &mut ControlEffects) {
         let heartbeat = self.detector.next_heartbeat();
         let from = self.own;
         for to in self.detector.peers() {
-            let lease = self.lease.report(self.detector.latest(to), self.newest());
+            let lease = self.report_to(to);
             let encode = |wants_reply| {
                 let heartbeat = Heartbeat { lease, ..heartbeat.clone() };
                 let message = Message::Heartbeat { heartbeat, wants_reply };
@@ -766,7 +787,7 @@ impl Controller {
     }
 
     fn send_heartbeat(&mut self, to: NodeId, wants_reply: bool, effects: &mut ControlEffects) {
-        let lease = self.lease.report(self.detector.latest(to), self.newest());
+        let lease = self.report_to(to);
         let heartbeat = Heartbeat { lease, ..self.detector.next_heartbeat() };
         self.send(to, to, Message::Heartbeat { heartbeat, wants_reply }, effects);
     }

@@ -453,6 +453,7 @@ fn samples() -> Vec<Vec<u8>> {
             newest: Some(2),
             age_us: Some(4),
             applied_version: 1,
+            held_us: 8,
         },
     };
     let promise = Reply::Promise { ballot, accepted: Some(proposal.clone()) };

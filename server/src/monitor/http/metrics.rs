@@ -123,6 +123,12 @@ impl Metrics {
                 "Whether new writes cannot be restored until the next backup is complete.");
         }
 
+        for (peer, time_us) in &own.round_trips_us {
+            self.with(&[("peer", peer)]);
+            self.add("peer_round_trip_seconds", Value::Ratio(seconds(*time_us)),
+                "Round trip to another node.");
+        }
+
         let alerts = &monitor.alerts;
         for (result, count) in [("delivered", &alerts.delivered), ("dropped", &alerts.dropped)] {
             self.with(&[("result", &result)]);

@@ -63,6 +63,9 @@ pub struct NodeReport {
     /// The nodes that refuse its peer connections because their settings differ, with the reasons.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub mismatches: BTreeMap<u64, String>,
+    /// The round trip to each node that it hears, in microseconds.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub round_trips_us: BTreeMap<u64, u64>,
     /// Its `cluster-tls-stage`, if it has certificates but also accepts peers without TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_stage: Option<String>,
@@ -262,6 +265,10 @@ impl NodeReport {
 
         let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();
         report.mismatches = mismatches.map(|(peer, reason)| (peer.0, reason)).collect();
+        for (peer, time) in monitor.core.round_trips().iter() {
+            report.round_trips_us.insert(peer.0, time.as_micros().try_into().unwrap_or(u64::MAX));
+        }
+
         let stage = monitor.core.config().cluster_tls_stage;
         report.tls_stage =
             (stage != strandline_node::TlsStage::Complete).then(|| stage.to_string());

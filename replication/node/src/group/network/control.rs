@@ -17,7 +17,7 @@ use strandline_disk::replace_file;
 use strandline_replication::cluster::joining::{Locations, Sighting};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
-    Liveness, MAP_LEN_MAX, MapChange, MapError,
+    Liveness, MAP_LEN_MAX, MapChange, MapError, RoundTrips,
 };
 use strandline_replication::group::NodeList;
 use tokio::sync::{oneshot, watch};
@@ -102,6 +102,7 @@ pub(crate) struct Control {
     /// `None` once the node is fenced.
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
+    round_trips: Mutex<Arc<RoundTrips>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -122,6 +123,7 @@ impl Control {
             fenced: OnceLock::new(),
             map: watch::Sender::new(Some(controller.map().clone())),
             liveness: watch::Sender::default(),
+            round_trips: Mutex::default(),
             thread: Mutex::default(),
         });
         (control, received)
@@ -258,6 +260,10 @@ impl Control {
         self.liveness.borrow().clone()
     }
 
+    pub(crate) fn round_trips(&self) -> Arc<RoundTrips> {
+        lock(&self.round_trips).clone()
+    }
+
     #[cfg(test)]
     pub(super) fn set_liveness(&self, liveness: Liveness) {
         self.liveness.send_replace(Arc::new(liveness));
@@ -332,6 +338,7 @@ impl Driver {
             if now >= next_tick {
                 next_tick = now + CONTROL_TICK;
                 self.step(ControlInput::Tick);
+                *lock(&self.control.round_trips) = Arc::new(self.controller.round_trips());
                 self.control.ticked_us.store(steady_us(), Ordering::Relaxed);
             }
         }
