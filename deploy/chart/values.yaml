@@ -21,8 +21,6 @@ environmentSecret: ""
 # Other settings of the server, such as `maxclients: 20000`.
 settings:
   election-ms: 1000
-  # A write waits out an election, instead of getting UNKNOWN.
-  write-timeout-ms: 10000
   log-format: json
 
 tls:

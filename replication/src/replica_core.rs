@@ -84,7 +84,7 @@ impl Core {
 
     /// The number of ticks in `count` election timeouts.
     pub(crate) fn election_timeouts(&self, count: u64) -> u64 {
-        count * u64::from(self.options.election_ticks)
+        count * self.consensus.election_ticks()
     }
 
     /// The number of ticks after which an unanswered request to a peer is repeated.

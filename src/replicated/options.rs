@@ -107,8 +107,8 @@ impl NodeOptions {
     }
 
     /// Starts an election after one to two times this long without hearing from the leader. It
-    /// should be several round trips. The default and the minimum are 150 ms, and the maximum is
-    /// one hour.
+    /// grows to four measured round trips. The default and the minimum are 150 ms, and the maximum
+    /// is one hour.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.group.election_timeout = timeout;
         self

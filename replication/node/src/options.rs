@@ -137,7 +137,7 @@ pub struct GroupOptions {
     /// How long a request waits for a leader and for its outcome. The default is 10 s.
     pub request_timeout: Duration,
     /// A node starts an election after one to two times this long without hearing from the leader.
-    /// It should be several round trips. The default and the minimum are 150 ms.
+    /// It grows to four measured round trips. The default and the minimum are 150 ms.
     pub election_timeout: Duration,
     /// Lets the leader serve linearizable reads without a round trip, assuming that the rates of
     /// the nodes' clocks differ by at most this many parts per thousand. Leases need the default

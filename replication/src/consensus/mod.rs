@@ -12,6 +12,12 @@
 //! membership change is in raft-rs's own encoding. Both are converted before they are logged or
 //! sent.
 //!
+//! # A longer election timeout
+//!
+//! The election timeout of raft-rs is fixed, but ours grows with the round trip to the voters. The
+//! election timer therefore skips a share of the ticks. That lengthens campaigns, quorum checks and
+//! transfers alike. Heartbeats and leases count every tick, so replicas need not agree on the share.
+//!
 //! # A next index at or below the match index
 //!
 //! raft-rs 0.7.0 lacks the change tikv/raft-rs#557. A delayed rejection that reaches a leader while
@@ -75,7 +81,12 @@ pub(crate) struct Consensus {
     node: RawNode<Store>,
     id: u64,
     seed: u64,
+    /// The configured election timeout, which raft-rs has.
     election_ticks: u64,
+    /// The election timeout in effect. The timer counts `election_ticks` out of this many ticks.
+    stretched_ticks: u64,
+    /// Grows by `election_ticks` with each tick, and pays `stretched_ticks` for one that counts.
+    tick_credit: u64,
     /// A witness has the longest election timeout, so that other voters campaign first.
     is_witness: bool,
     /// The term whose leader is suspected to be gone, and the ticks after which to campaign.
@@ -96,6 +107,8 @@ pub(crate) struct Consensus {
 /// The ticks between the campaigns of replicas that suspect their leader. This lets one save its
 /// vote and request others before the next starts.
 const STAGGER_TICKS: u64 = 2;
+/// Distant replicas campaign this fraction of their election timeout apart, which is a round trip.
+const DISTANT_STAGGER_DIVISOR: u64 = 4;
 /// A replica that is stalled for this many election timeouts assumes that another one leads.
 const STALL_TIMEOUTS: u64 = 5;
 /// The election timeout doubles with each term that elects no leader, at most this many times.
@@ -164,6 +177,8 @@ impl Consensus {
             id: options.id.0,
             seed: options.seed,
             election_ticks: u64::from(options.election_ticks),
+            stretched_ticks: u64::from(options.election_ticks),
+            tick_credit: 0,
             is_witness: options.is_witness,
             suspicion: None,
             stalled_ticks: 0,
@@ -183,13 +198,16 @@ impl Consensus {
     fn reset_election_timeout(&mut self) {
         self.run_canaries();
         self.enforce_commit_gate();
-        let raft = &mut self.node.raft;
+        let raft = &self.node.raft;
+        let is_following = raft.state == StateRole::Follower && raft.leader_id != 0;
         let suspicion = self.suspicion.filter(|(term, _)| {
             *term == raft.term && raft.state == StateRole::Follower && !self.is_witness
         });
         let more = match (self.is_witness, suspicion) {
             (true, _) => self.election_ticks - 1,
             (false, Some((_, more))) => more,
+            // Random timeouts would often end within a round trip of each other, and split the vote.
+            (false, None) if is_following && self.is_stretched() => self.stagger_ticks(),
             (false, None) => timeout_jitter(self.seed, raft.term, raft.state) % self.election_ticks,
         };
         if raft.leader_id != 0 {
@@ -201,7 +219,34 @@ impl Consensus {
         };
         let ticks = (self.election_ticks + more) << doublings;
         let ticks = usize::try_from(ticks).expect("ticks are bounded");
-        raft.set_randomized_election_timeout(ticks);
+        self.node.raft.set_randomized_election_timeout(ticks);
+    }
+
+    /// The wait that makes the followers of a lost leader campaign in the order of their ids.
+    fn stagger_ticks(&self) -> u64 {
+        let raft = &self.node.raft;
+        let voters = raft.prs().conf().voters().ids();
+        let before = voters.iter().filter(|id| *id != raft.leader_id && *id < self.id).count();
+        let interval = if self.is_stretched() {
+            self.election_ticks.div_ceil(DISTANT_STAGGER_DIVISOR)
+        } else {
+            STAGGER_TICKS
+        };
+        (STAGGER_TICKS + interval * before as u64).min(self.election_ticks - 1)
+    }
+
+    /// The election timeout that is in effect.
+    pub(crate) fn election_ticks(&self) -> u64 {
+        self.stretched_ticks
+    }
+
+    /// Sets the election timeout to `ticks`, unless the configured one is longer.
+    pub(crate) fn stretch_election_timeout(&mut self, ticks: u64) {
+        self.stretched_ticks = ticks.max(self.election_ticks);
+    }
+
+    fn is_stretched(&self) -> bool {
+        self.stretched_ticks > self.election_ticks
     }
 
     /// Injects the canaries that would otherwise need a change to raft-rs.
@@ -294,8 +339,18 @@ impl Consensus {
             raft.leader_id = 0;
             return;
         }
+
+        self.tick_credit += self.election_ticks;
+        let is_skipped = self.tick_credit < self.stretched_ticks;
+        self.tick_credit %= self.stretched_ticks;
+
+        // No timeout ends on its first tick, so a skipped tick only advances the heartbeats.
+        let kept = is_skipped.then(|| std::mem::take(&mut raft.election_elapsed));
         self.update_peers();
         self.node.tick();
+        if let Some(elapsed) = kept {
+            self.node.raft.election_elapsed = elapsed;
+        }
         self.reset_election_timeout();
     }
 
@@ -335,11 +390,7 @@ impl Consensus {
     /// Replicas campaign in the order of their ids, to avoid split votes. If a majority still hears
     /// the leader, the pre-vote fails and nothing changes.
     pub(crate) fn suspect_leader(&mut self) {
-        let leader = self.node.raft.leader_id;
-        let voters = self.progress().into_iter().filter(|peer| peer.votes);
-        let before = voters.filter(|peer| peer.id.0 != leader && peer.id.0 < self.id).count();
-        let more = STAGGER_TICKS * (1 + u64::try_from(before).expect("members are few"));
-        self.suspicion = Some((self.node.raft.term, more.min(self.election_ticks - 1)));
+        self.suspicion = Some((self.node.raft.term, self.stagger_ticks()));
         self.node.raft.election_elapsed =
             usize::try_from(self.election_ticks).expect("ticks are bounded");
         self.reset_election_timeout();

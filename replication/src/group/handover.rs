@@ -94,6 +94,10 @@ impl Handover {
         }
     }
 
+    pub(super) fn set_election_us(&mut self, election_us: u64) {
+        self.election_us = election_us;
+    }
+
     /// Notes that the node is about to stop.
     pub(super) fn resign(&mut self) {
         self.has_resigned = true;

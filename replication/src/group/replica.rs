@@ -22,7 +22,7 @@ use super::{
     ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter,
     keyspace_entries,
 };
-use crate::cluster::{ClusterMap, MapChange};
+use crate::cluster::{ClusterMap, MapChange, RoundTrips, election_timeout_for};
 use crate::{
     Applied, ApplyTask, Body, CommitGate, Error, Event, Index, Options, Outcome, Output,
     RaftReplica, ReplicaId, Result, Role,
@@ -184,6 +184,7 @@ pub struct GroupMember {
     triggered_term: Option<u64>,
     clock: LeaderClock,
     throttle: GroupThrottle,
+    tick_us: u64,
     now: Now,
     /// Proposals that wait for a membership change to end, or for the log to preallocate space.
     held: Vec<Queued>,
@@ -255,6 +256,7 @@ impl GroupMember {
             triggered_term: None,
             clock: LeaderClock::default(),
             throttle: GroupThrottle::default(),
+            tick_us: config.tick_us,
             now: Now::default(),
             held: Vec::new(),
             rounds: VecDeque::new(),
@@ -410,6 +412,21 @@ impl GroupMember {
     /// See [`RaftReplica::set_retention_bytes_max`].
     pub fn set_retention_bytes_max(&mut self, bytes: u64) {
         self.replica.set_retention_bytes_max(bytes);
+    }
+
+    /// Makes the election timeout, and the waits that derive from it, suit the furthest voter. It
+    /// never falls below [`Options::election_ticks`]. A driver calls this with each tick.
+    pub fn follow_round_trips(&mut self, round_trips: &RoundTrips) {
+        let ticks = self.replica.adapt_election_timeout(|voter| {
+            let round_trip = round_trips.get(&NodeId::hosting(voter)).copied().unwrap_or_default();
+            let timeout_us = election_timeout_for(round_trip).as_micros();
+            u64::try_from(timeout_us).expect("the timeout is bounded") / self.tick_us
+        });
+
+        self.mode.set_election_ticks(ticks);
+        self.forwarding.set_election_us(ticks * self.tick_us);
+        self.handover.set_election_us(ticks * self.tick_us);
+        self.follower.set_election_ticks(ticks);
     }
 
     /// The state shared with the state machine.

@@ -40,7 +40,7 @@ impl LagLimit {
             self.in_sync.clear();
             return;
         };
-        let stall_ticks_max = STALL_TIMEOUTS * u64::from(options.election_ticks);
+        let stall_ticks_max = STALL_TIMEOUTS * consensus.election_ticks();
         let voters: Vec<Progress> = consensus.progress().into_iter().filter(|p| p.votes).collect();
         self.in_sync.retain(|id, _| voters.iter().any(|peer| peer.id == *id));
         for Progress { id, matched, state, .. } in voters {

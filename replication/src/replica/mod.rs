@@ -324,6 +324,13 @@ impl RaftReplica {
         self.core.options.retention_bytes_max = bytes;
     }
 
+    /// Raises the election timeout to the most ticks that any voter needs, and returns it.
+    pub(crate) fn adapt_election_timeout(&mut self, needed_by: impl Fn(ReplicaId) -> u64) -> u64 {
+        let ticks = self.core.applier.membership().all_voters().map(needed_by).max();
+        self.core.consensus.stretch_election_timeout(ticks.unwrap_or(0));
+        self.core.consensus.election_ticks()
+    }
+
     /// Whether an error has stopped this replica.
     pub(crate) fn has_stopped(&self) -> bool {
         self.failure.is_some()

@@ -578,7 +578,7 @@ impl Receiver {
             Some(sender) if sender.id == id => DECLINE_TIMEOUTS_MAX.min(2 * sender.timeouts),
             _ => 1,
         };
-        let ticks_left = core.election_timeouts(timeouts);
+        let ticks_left = timeouts * u64::from(core.options.election_ticks);
         self.incompatible = Some(IncompatibleSender { id, timeouts, ticks_left });
     }
 

@@ -277,8 +277,8 @@ table! {
         .needs(Need::STANDALONE) => durability: Durability,
     startup("wal-sync-method", SYNC_METHODS, "auto", "How the WAL makes writes durable.")
         => wal_sync_method: Option<SyncMethod>,
-    shared("write-timeout-ms", Number(1, HOUR_MS), "900",
-        "Time after which a write is answered with `UNKNOWN`. Scripts and blocking pops wait ten times as long.")
+    shared("write-timeout-ms", Number(0, HOUR_MS), "0",
+        "Time after which a write is answered with `UNKNOWN`. 0 means six election timeouts: 900 ms, unless nodes are distant or disks slow. Scripts and blocking pops wait ten times as long.")
         => write_timeout_ms: u64,
     shared("active-expire", Switch, "yes", "Deletes expired keys in the background.")
         => active_expire: bool,
@@ -422,7 +422,7 @@ table! {
          with `cluster set`.")
         .only(Scope::CLUSTER) => min_in_sync: u8,
     startup("election-ms", Number(150, 60_000), "150",
-        "Election timeout. Use the same value on all nodes.")
+        "Election timeout, which grows to four round trips. Use the same value on all nodes.")
         .needs(Need::CLUSTER) => election_ms: u64,
     startup("stall-max-ms", Number(0, HOUR_MS), "500",
         "Disk latency at which the leader transfers leadership. 0 disables it.")

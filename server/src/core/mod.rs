@@ -36,7 +36,9 @@ use strandline_redis::commands::table::COMMANDS;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::memory::RequestMemory;
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, RoundTrips, Rules};
+use strandline_replication::cluster::{
+    ClusterMap, DEFAULT_DATABASE, RoundTrips, Rules, election_timeout_for,
+};
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, OutputLimits};
@@ -59,6 +61,9 @@ use crate::sync::{lock, read, write};
 /// The bytes that one permit of [`Core::in_flight`] represents.
 pub const PERMIT_LEN: usize = 1024;
 
+/// The default write timeout, in election timeouts. Two thirds of it are left for a failover.
+const WRITE_TIMEOUT_ELECTIONS: u32 = 6;
+
 /// [`Core::job_timeout`] as a multiple of `write-timeout-ms`.
 const JOB_TIMEOUT_FACTOR: u32 = 10;
 
@@ -80,6 +85,10 @@ pub struct Live {
     pub bulk_len_max: AtomicUsize,
     /// `write-timeout-ms`
     pub write_timeout_ms: AtomicU64,
+    /// `election-ms`
+    election_ms: AtomicU64,
+    /// The longest round trip to another node plus the time of a sync, in microseconds.
+    commit_us: AtomicU64,
     /// `stall-timeout-ms`
     pub stall_timeout_ms: AtomicU64,
     /// `slowlog-log-slower-than`, in microseconds.
@@ -453,8 +462,7 @@ impl Core {
     pub fn stop(&self) {
         // A group cannot be handed over while its executor is busy.
         self.stores.stop_slow_requests();
-        let election_ms = self.config().election_ms;
-        let timeout = Duration::from_millis(2 * election_ms).max(HAND_OVER_TIMEOUT_MIN);
+        let timeout = (2 * self.election_timeout()).max(HAND_OVER_TIMEOUT_MIN);
         if self.node().is_some_and(|node| node.hand_over(timeout)) {
             thread::sleep(REDIRECT_TIME);
         }
@@ -523,6 +531,7 @@ impl Core {
         let live = &self.live;
         live.bulk_len_max.store(config.proto_max_bulk_len, Ordering::Relaxed);
         live.write_timeout_ms.store(config.write_timeout_ms, Ordering::Relaxed);
+        live.election_ms.store(config.election_ms, Ordering::Relaxed);
         live.stall_timeout_ms.store(config.stall_timeout_ms, Ordering::Relaxed);
         live.slower_than_us.store(config.slowlog_log_slower_than, Ordering::Relaxed);
         live.slow_len_max.store(config.slowlog_max_len, Ordering::Relaxed);
@@ -660,9 +669,28 @@ impl Core {
         self.node().map(Node::round_trips).unwrap_or_default()
     }
 
+    /// Makes the timeouts of a cluster node follow its network, and a disk that syncs in `sync_us`.
+    pub(crate) fn adapt_timeouts(&self, sync_us: u64) {
+        // A node that hears nobody is about to need the timeouts that it had.
+        let Some(longest) = self.round_trips().values().copied().max() else { return };
+        let longest_us = u64::try_from(longest.as_micros()).unwrap_or(u64::MAX);
+        self.live.commit_us.store(longest_us.saturating_add(sync_us), Ordering::Relaxed);
+    }
+
+    /// Estimates the election timeout of the slowest group. On slow disks, a group reaches it by
+    /// doubling its timeout.
+    fn election_timeout(&self) -> Duration {
+        let configured = Duration::from_millis(self.live.election_ms.load(Ordering::Relaxed));
+        let commit = Duration::from_micros(self.live.commit_us.load(Ordering::Relaxed));
+        configured.max(election_timeout_for(commit))
+    }
+
     /// Returns the time after which a write's outcome is reported as unknown.
     pub fn write_timeout(&self) -> Duration {
-        Duration::from_millis(self.live.write_timeout_ms.load(Ordering::Relaxed))
+        match self.live.write_timeout_ms.load(Ordering::Relaxed) {
+            0 => self.election_timeout() * WRITE_TIMEOUT_ELECTIONS,
+            configured => Duration::from_millis(configured),
+        }
     }
 
     /// Returns how long a script or a blocking pop waits for a leader, and then for its outcome.

@@ -138,6 +138,12 @@ impl History {
         self.samples.iter().filter(|sample| sample.time_s >= from_s).copied().collect()
     }
 
+    /// Returns the least median of the last three seconds with syncs, which one stall cannot raise.
+    pub(crate) fn usual_sync_us(&self) -> u64 {
+        let medians = self.samples.iter().rev().filter_map(|sample| sample.sync_p50_us);
+        medians.take(3).min().unwrap_or(0)
+    }
+
     /// Returns the time that a sync takes, if the disk is slow.
     pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
         // A very slow disk finishes no sync in some seconds.

@@ -156,6 +156,8 @@ async fn watch(monitor: &Arc<Monitor>) {
         }
         let totals = Totals::of(&monitor.core, &monitor.overload);
         monitor.observed().history.record(totals);
+        let sync_us = monitor.observed().history.usual_sync_us();
+        monitor.core.adapt_timeouts(sync_us);
 
         let snapshot = Snapshot::local(monitor);
         // The alert should name a prefix by the time that it is sent.

@@ -69,7 +69,6 @@ cluster-tls-cert node.pem
 cluster-tls-key node.key
 cluster-tls-ca authority.pem
 forward-port {FORWARD_PORT}
-write-timeout-ms 10000
 backup-to {BACKUPS}"""
 
 # A later step replaces this secret.
@@ -237,7 +236,9 @@ class Site:
     def shell(self, command, directory):
         words = shlex.split(self.fill_in(as_in_guide(command)).replace("$ADMIN", as_in_guide(ADMIN)))
         program = self.binary if words[0] == "strandline" else words[0]
-        return ["env", f"--chdir={directory}", f"STRANDLINE_REQUIREPASS={PASSWORD}", program, *words[1:]]
+        # All machines share the processors of this one, which no node can measure.
+        variables = [f"STRANDLINE_REQUIREPASS={PASSWORD}", "STRANDLINE_WRITE_TIMEOUT_MS=10000"]
+        return ["env", f"--chdir={directory}", *variables, program, *words[1:]]
 
     def run(self, command, machine=None):
         print(f"{time.strftime('%T')} {machine.host if machine else ''}$ {command}", file=sys.stderr)

@@ -108,7 +108,8 @@ impl Node {
 
     /// Makes a node of a `Cluster` refuse requests as early as those of users do, from its next start.
     pub(crate) fn use_default_write_timeout(&mut self) {
-        self.fixed_flags = "";
+        // The default would grow with the long election timeout of the tests.
+        self.fixed_flags = "--write-timeout-ms 900";
     }
 
     /// Like `restart`, with other flags.

@@ -183,6 +183,9 @@ impl Scenario for OneGroup {
 
     fn ticked(world: &mut Simulation, id: ReplicaId) -> CheckResult {
         world.control(id, ControlInput::Tick)?;
+        if let Some(process) = world.process_mut(id) {
+            process.group.follow_round_trips(&process.program.local.controller.round_trips());
+        }
         world.run_active_expiry(id)
     }
 

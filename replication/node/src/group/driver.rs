@@ -349,6 +349,7 @@ impl Driver {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
         self.member.set_retention_bytes_max(self.retention_share());
+        self.member.follow_round_trips(&self.network.control.round_trips());
         if let Some(leader) = self.member.followed()
             && !self.peers.is_connected(leader)
         {

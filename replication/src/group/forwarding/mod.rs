@@ -91,6 +91,10 @@ impl Forwarding {
         }
     }
 
+    pub(super) fn set_election_us(&mut self, election_us: u64) {
+        self.election_us = election_us;
+    }
+
     /// A number that tells this process from the others of its node.
     pub(super) fn nonce(&self) -> u64 {
         self.nonce

@@ -81,6 +81,10 @@ impl PlanFollower {
         }
     }
 
+    pub(in crate::group) fn set_election_ticks(&mut self, ticks: u64) {
+        self.election_ticks = ticks;
+    }
+
     /// Counts a tick, and returns whether a review is due.
     pub(in crate::group) fn tick(&mut self) -> bool {
         self.ticks += 1;

@@ -82,6 +82,10 @@ impl ModeLayer {
         }
     }
 
+    pub(super) fn set_election_ticks(&mut self, ticks: u64) {
+        self.timing.election_ticks = ticks;
+    }
+
     /// Records a newer map. [`review`](Self::review) must follow.
     pub(super) fn set_map(&mut self, map: &ClusterMap) {
         if let Some(plan) = map.groups.get(&self.group) {
