@@ -10,7 +10,7 @@ use strandline_replication::{Membership, ReplicaId};
 use strandline_simulation::driver::DriverEvent;
 use strandline_simulation::driver::node::host;
 use strandline_simulation::world::swarm::FaultClass;
-use strandline_simulation::world::time::SECOND;
+use strandline_simulation::world::time::{SECOND, Time};
 
 use crate::simulation::Simulation;
 use crate::simulation::faults::nemesis::Nemesis;
@@ -22,6 +22,8 @@ pub(crate) struct JointPartition {
     leader: ReplicaId,
     /// The leader's membership before its current step.
     before: Membership,
+    /// Until then, no further request may disturb the change.
+    quiet_until: Time,
 }
 
 #[ext(JointPartitionScript)]
@@ -34,8 +36,19 @@ pub(crate) impl Simulation {
             && self.stream(FaultClass::Partitions).chance(500)
             && let Some(status) = self.nodes[&leader].status()
         {
-            self.state.joint_partition = Some(JointPartition { leader, before: status.membership });
+            // Replacing one voter takes two steps, each of which is safe without joint consensus.
+            let quiet_until = self.queue.now().after(if changes > 2 { 2 * SECOND } else { 0 });
+            self.state.joint_partition =
+                Some(JointPartition { leader, before: status.membership, quiet_until });
         }
+    }
+
+    /// Whether an armed partition is waiting for several nodes to be promoted together.
+    fn awaits_joint_change(&self) -> bool {
+        self.state
+            .joint_partition
+            .as_ref()
+            .is_some_and(|armed| self.queue.now() < armed.quiet_until)
     }
 
     /// Starts the armed partition if this step has changed the leader's voters so much that an old
@@ -66,6 +79,10 @@ pub(crate) impl Simulation {
         let old: Vec<_> = apart.into_iter().map(host).collect();
         self.trace(|| format!("{old:?} are cut off from the leader and the new members"));
         let cut = self.cut_off(&old);
-        self.queue.after(self.random.below(3 * SECOND), DriverEvent::Heal(cut));
+        self.queue.after(SECOND + self.random.below(2 * SECOND), DriverEvent::Heal(cut));
+
+        // A leader holds back writes during a change, so only an election shows that its side has a
+        // quorum too.
+        self.restart_with_handover(id);
     }
 }

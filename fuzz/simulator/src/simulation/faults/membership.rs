@@ -31,7 +31,7 @@ pub(crate) impl Simulation {
 
     /// Decides on a random membership change. The previous one need not have finished.
     fn change_members(&mut self) {
-        let Some(leader) = self.leader() else { return };
+        let Some(leader) = self.leader().filter(|_| !self.awaits_joint_change()) else { return };
         let mut data: Vec<ReplicaId> = self.state.wanted.iter().copied().collect();
         data.retain(|id| !self.swarm.is_witness(*id));
         let gone = self.state.wanted.iter().copied().find(|id| self.nodes[id].is_gone);
@@ -52,7 +52,8 @@ pub(crate) impl Simulation {
         self.arm_joint_partition(leader, added + removed.len());
         self.state.wanted.retain(|id| !removed.contains(id));
         // Nodes that start late find the whole change in the map, and are promoted together.
-        let delay = [1 + self.random.below(50 * MILLISECOND), SECOND][self.random.index(2)];
+        let is_late = self.awaits_joint_change() || self.random.chance(500);
+        let delay = if is_late { SECOND } else { 1 + self.random.below(50 * MILLISECOND) };
         for _ in 0..added {
             let id = ReplicaId(self.nodes.len() as u64 + 1);
             self.add_node(id, delay);
