@@ -396,6 +396,18 @@ pub const ALL: &[Profile] = &[
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
     Profile {
+        name: "joint",
+        about: "partitions between the old and the new voters of a membership change",
+        others: Off,
+        biases: &[(Strong, &[Membership]), (On, &[Partitions])],
+        shape: |shape| {
+            shape.replicas = 3;
+            shape.clients = 2;
+            shape.think = 300_000;
+            shape.fault_phase = 5_000_000;
+        },
+    },
+    Profile {
         name: "node-loss",
         about: "permanent node loss with membership changes and blackouts",
         others: Off,

@@ -84,7 +84,7 @@ pub const CANARIES: &[Canary] = &[
         .by(&[Linearizability]),
     canary(17, "read before apply").within(2000, "reads").by(&[Linearizability]),
     canary(24, "joint quorum counted as one majority")
-        .within(1000, "members")
+        .within(1000, "joint")
         .by(&[Election, Agreement, Durability]),
     canary(25, "a node with an empty disk votes under its old identity")
         .within(500, "corruption")
