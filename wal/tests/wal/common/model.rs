@@ -87,10 +87,13 @@ impl Expected {
         self.branches.last().expect("there is a current branch")
     }
 
+    fn is_continued(&self, record: &Payload) -> bool {
+        self.continued.iter().any(|one| Rc::ptr_eq(one, record))
+    }
+
     fn assert_batch_ends_at(&self, position: usize) {
         if let Some(last) = self.current()[..position].last() {
-            let is_torn = self.continued.iter().any(|record| Rc::ptr_eq(record, last));
-            assert!(!is_torn, "a batch is torn after LSN {position}");
+            assert!(!self.is_continued(last), "a batch is torn after LSN {position}");
         }
     }
 
@@ -123,8 +126,15 @@ impl Expected {
 
         let range = first.min(last + 1) - 1..last;
         let is_found = |branch: &&Vec<Payload>| branch.get(range.clone()) == Some(found);
-        let branch = self.branches.iter().rfind(is_found);
-        let branch = branch.expect("the log is a prefix of some branch")[..last].to_vec();
+        let mut fitting: Vec<_> = self.branches.iter().filter(is_found).collect();
+        let branch = fitting.pop().expect("the log is a prefix of some branch")[..last].to_vec();
+
+        // Very short records can be equal in several branches, and the log may have any of them.
+        for (record, twin) in fitting.into_iter().flat_map(|other| branch.iter().zip(other)) {
+            if !Rc::ptr_eq(record, twin) && !self.is_continued(twin) {
+                self.continued.retain(|one| !Rc::ptr_eq(one, record));
+            }
+        }
 
         if may_hide {
             // A failed write can reappear after the next power cut until it is durably overwritten.
