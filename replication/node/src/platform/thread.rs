@@ -2,8 +2,9 @@
 
 use std::io;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
@@ -111,13 +112,33 @@ pub fn beside<H: Send, M>(
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let Some(simulation) = installed() else { return pollster::block_on(future) };
 
-    let waker = simulation.waker();
+    let signal = Arc::new(Signal { is_set: false.into(), thread: simulation.waker() });
+    let waker = Waker::from(signal.clone());
     let mut future = pin!(future);
     loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => simulation.suspend(),
+        signal.is_set.store(false, Ordering::Relaxed);
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return output;
         }
+
+        // A call that has blocked inside the future may have used up the thread's wake-up.
+        if signal.is_set.load(Ordering::Relaxed) {
+            signal.thread.wake_by_ref();
+        }
+        simulation.suspend();
+    }
+}
+
+/// Wakes one call of [`block_on`] on a simulated thread.
+struct Signal {
+    is_set: AtomicBool,
+    thread: Waker,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_set.store(true, Ordering::Relaxed);
+        self.thread.wake_by_ref();
     }
 }
 
