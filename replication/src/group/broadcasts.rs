@@ -4,7 +4,9 @@
 //! each recipient and term, which reveals a gap. It also repeats the last number regularly, even
 //! when it no longer leads, which reveals the loss of the last ones.
 //!
-//! The numbers belong to one replica. A later one on the same node has missed none of them.
+//! The numbers belong to one replica. A later one on the same node has missed none of them, so its
+//! numbers begin a new series. They must not start at 1 again: a node with an empty disk gets
+//! broadcasts before its replica has been replaced, and would drop the lower numbers as late.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +17,9 @@ use crate::ReplicaId;
 
 /// The interval at which the last numbers are repeated.
 const COUNT_INTERVAL_US: u64 = 200_000;
+
+/// A series of numbers follows a multiple of this.
+const SERIES_LEN: u64 = 1 << 48;
 
 /// The term and the number of the last broadcast, for each peer.
 type Counts = BTreeMap<NodeId, (u64, u64)>;
@@ -35,11 +40,12 @@ impl Broadcasts {
     pub(super) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
             let to = NodeId::hosting(replica);
+            let mut last = count_in(&self.sent, to, *term).unwrap_or(0);
             if self.recipients.insert(to, replica) != Some(replica) {
-                self.sent.remove(&to);
+                last = last.next_multiple_of(SERIES_LEN);
             }
 
-            *serial = count_in(&self.sent, to, *term) + 1;
+            *serial = last + 1;
             self.sent.insert(to, (*term, *serial));
         }
     }
@@ -77,7 +83,8 @@ impl Broadcasts {
             PeerMessage::BroadcastCount { term, count } => (term, count, false),
             _ => return false,
         };
-        let expected = count_in(&self.received, from, term).saturating_add(is_new.into());
+        let last = count_in(&self.received, from, term).unwrap_or(count - count % SERIES_LEN);
+        let expected = last.saturating_add(is_new.into());
         self.received.insert(from, (term, count));
         let has_gap = count != expected && !canary::is_on(canary::BROADCAST_GAP_IGNORED);
 
@@ -116,8 +123,8 @@ impl Broadcasts {
     }
 }
 
-fn count_in(counts: &Counts, node: NodeId, term: u64) -> u64 {
-    counts.get(&node).filter(|(known, _)| *known == term).map_or(0, |(_, count)| *count)
+fn count_in(counts: &Counts, node: NodeId, term: u64) -> Option<u64> {
+    counts.get(&node).filter(|(known, _)| *known == term).map(|(_, count)| *count)
 }
 
 #[cfg(test)]
@@ -163,6 +170,9 @@ mod tests {
 
         sender.number(new, &mut message);
         assert!(!Broadcasts::default().reveals_loss(NodeId(1), &message));
+
+        // A node that has got the earlier broadcast must not drop this one as late.
+        assert!(matches!(message, PeerMessage::Broadcast { serial: 2.., .. }));
     }
 
     #[test]
