@@ -1,5 +1,6 @@
 //! The failures and the planned work of a random run. The cluster must heal after each.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use strandline_cluster_fuzzer::workload::{PREFIXES, Periods};
@@ -9,7 +10,7 @@ use super::Audience;
 use crate::client::await_answer;
 use crate::cluster::Cluster;
 use crate::world::process::State;
-use crate::world::{below, network, pick};
+use crate::world::{below, network, now, pick};
 
 /// The number of failures and pieces of planned work in one run.
 pub(super) const FAULTS: u8 = 3;
@@ -26,6 +27,12 @@ enum Failure {
     SlowLinks,
     Resets,
     HungDisk,
+}
+
+/// A failure, and the time from its start until the cluster was well again.
+pub(super) struct Outage {
+    pub(super) time: Range<Duration>,
+    pub(super) has_stopped_node: bool,
 }
 
 pub(super) struct Nemesis<'a> {
@@ -122,6 +129,7 @@ impl Nemesis<'_> {
         ]);
         tracing::info!(victim, "TEST: {failure:?}");
 
+        let start = now();
         self.inject(failure, victim, &others);
         pause(pick(&[300, 1500, 1500, 6000]));
 
@@ -139,6 +147,9 @@ impl Nemesis<'_> {
             machine.process().set_sync_time(Some(Duration::from_millis(1 + below(4))));
         }
         self.cluster.await_well();
+
+        let has_stopped_node = matches!(failure, Kill | PowerCut | Wipe);
+        lock(&self.audience.outages).push(Outage { time: start..now(), has_stopped_node });
     }
 
     fn inject(&mut self, failure: Failure, victim: u8, others: &[u8]) {

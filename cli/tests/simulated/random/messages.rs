@@ -1,15 +1,26 @@
-//! A subscriber gets each acknowledged message once and in order, until it is disconnected.
+//! A subscriber gets each acknowledged message once, and those of one connection in order.
+//!
+//! Only a failure can make it miss one, and it must then be disconnected. The node that has sent the
+//! message reveals the loss when it is reachable again. Until then, later messages from other nodes
+//! can arrive. If that node stops first, the loss can go unnoticed.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use strandline_node::platform::thread::{beside, lock};
 
+use super::faults::Outage;
 use super::{Audience, PASSWORD};
-use crate::world::below;
+use crate::world::{below, now};
 
-/// Whether each message so far has been acknowledged. A message is its index.
-type Published = Mutex<Vec<bool>>;
+/// The longest time for which an acknowledged message is on its way in a healthy cluster.
+const FLIGHT_MAX: Duration = Duration::from_millis(50);
+/// The longest time that a healthy cluster needs to reveal a loss.
+const NOTICE_MAX: Duration = Duration::from_millis(500);
+
+/// When each message so far has been acknowledged, if it has. A message is its index.
+type Published = Mutex<Vec<Option<Duration>>>;
 
 struct Subscription {
     /// The first message that was sent after the confirmation.
@@ -29,16 +40,51 @@ pub(super) fn check(audience: &Audience) {
     let (_, (one, other)) =
         beside("publisher", || publish(audience, published), || beside("listener", listen, listen));
 
-    let is_acknowledged = lock(published);
-    for Subscription { first, mut received } in one.into_iter().flatten().chain(other) {
+    for subscription in one.into_iter().flatten().chain(other) {
+        subscription.check(&lock(published), &lock(&audience.outages));
+    }
+}
+
+impl Subscription {
+    fn check(self, acknowledged: &[Option<Duration>], outages: &[Outage]) {
+        let Self { first, mut received } = self;
         let distinct: BTreeSet<_> = received.iter().collect();
         assert_eq!(distinct.len(), received.len(), "a message came twice: {received:?}");
 
-        received.retain(|number| *number >= first && is_acknowledged[*number]);
-        let due = (first..is_acknowledged.len()).filter(|number| is_acknowledged[*number]);
-        let due: Vec<_> = due.take(received.len()).collect();
-        assert_eq!(received, due, "a subscriber has missed a message");
+        // The publisher takes another connection after each message that is not acknowledged.
+        received.retain(|number| *number >= first && acknowledged[*number].is_some());
+        for (position, &number) in received.iter().enumerate() {
+            for earlier in (first..number).rev().take_while(|one| acknowledged[*one].is_some()) {
+                let is_late = received[position..].contains(&earlier);
+                assert!(!is_late, "message {earlier} came out of order: {received:?}");
+            }
+        }
+
+        let Some(&last) = received.iter().max() else { return };
+        for missed in (first..last).filter(|number| !received.contains(number)) {
+            let Some(time) = acknowledged[missed] else { continue };
+            assert!(
+                acknowledged[last] < loss_revealed_by(time, outages),
+                "a subscriber has missed message {missed} of {time:?}: {received:?}"
+            );
+        }
     }
+}
+
+/// Returns when the loss of a message that was acknowledged at `time` must have been revealed, or
+/// `None` if it must not be lost.
+fn loss_revealed_by(time: Duration, outages: &[Outage]) -> Option<Duration> {
+    let mut deadline = None;
+    for outage in outages.iter().filter(|outage| outage.time.end >= time) {
+        if outage.time.start > deadline.unwrap_or(time + FLIGHT_MAX) {
+            break;
+        }
+        if outage.has_stopped_node && outage.time.start + FLIGHT_MAX >= time {
+            return Some(Duration::MAX);
+        }
+        deadline = Some(outage.time.end + NOTICE_MAX);
+    }
+    deadline
 }
 
 /// Publishes through one connection at a time, because only that gives the messages an order.
@@ -49,11 +95,11 @@ fn publish(audience: &Audience, published: &Published) {
         let Some(client) = &mut connection else { continue };
 
         let number = lock(published).len();
-        lock(published).push(false);
+        lock(published).push(None);
         let reply = client.ask(&format!("publish news {number}"));
         tracing::debug!(number, reply, "TEST: published");
         if reply.parse::<u64>().is_ok() {
-            lock(published)[number] = true;
+            lock(published)[number] = Some(now());
         } else {
             connection = None;
         }

@@ -33,6 +33,7 @@ struct Audience {
     members: Mutex<Vec<u8>>,
     port: u16,
     is_over: AtomicBool,
+    outages: Mutex<Vec<faults::Outage>>,
 }
 
 impl Audience {
@@ -67,7 +68,12 @@ pub(crate) fn play() {
     assert_eq!(cluster.ask(1, &format!("config set requirepass {PASSWORD}")).unwrap(), "OK");
     cluster.password = PASSWORD.into();
 
-    let audience = &Audience { members: cluster.all().into(), port, is_over: false.into() };
+    let audience = &Audience {
+        members: cluster.all().into(),
+        port,
+        is_over: false.into(),
+        outages: Mutex::default(),
+    };
     let anomalies = workload::run(audience, below(u64::MAX), PAUSE_MAX_MS, is_sharded, |periods| {
         let others = || beside("rights", || rights::check(audience), || messages::check(audience));
         beside("messages", others, || {
