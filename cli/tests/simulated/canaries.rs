@@ -19,6 +19,8 @@ const CANARIES: &[(u8, &str, &str, &str)] = &[
     (FULL_LEADER_REFUSES_AT_ONCE, "full_disks", "steps aside", "-MISCONF"),
     (FULL_DISK_ADVICE_IGNORES_MAJORITY, "full_disks", "one node down", "delete keys"),
     (REMOVAL_WITHOUT_GRACE, "removed", "distant leader", "took "),
+    (SUBSCRIPTION_CONFIRMED_EARLY, "subscriptions", "once it is confirmed", "expected news 1"),
+    (MESSAGE_GAP_IGNORED, "subscriptions", "was lost", "message news later"),
     (EARLY_RESPONSE_DROPPED, "links", "dial it later", "took "),
     (USERS_ACKNOWLEDGED_EARLY, "access", "revoked user", "dir /data"),
 ];

@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::canary;
 use strandline_node::platform::clock::{self, Randomness};
 use strandline_node::{GroupId, Index, Node, NodeId};
 use strandline_redis::clients::{Outlet, Topic};
@@ -259,7 +260,7 @@ impl Receiver {
         let last = self.counts.insert(from, count).filter(|last| last[0] == count[0]);
         let is_counted = !matches!(notice, Notice::Reports(_));
         let expected = last.map_or(0, |last| last[1]).saturating_add(is_counted.into());
-        if count[1] != expected {
+        if count[1] != expected && !canary::is_on(canary::MESSAGE_GAP_IGNORED) {
             cut_off(core);
         }
 

@@ -11,14 +11,15 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use strandline_node::{GroupId, Node};
+use strandline_node::{GroupId, Node, NodeId};
 use strandline_redis::clients::Window;
+use strandline_replication::cluster::Health;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use super::{AwaitFollowers, Drain};
 use crate::core::{Core, Store};
-use crate::peers::{call, call_behind, until_suspected};
+use crate::peers::{ANSWER_MAX, Answers, call, call_behind, call_within, until_suspected};
 
 /// How long a probe is waited for. It is within the limit of the request that has caused it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -79,6 +80,24 @@ impl Backpressure {
         let _ = timeout(PROBE_TIMEOUT, probe(node, group)).await;
         window.confirm(end);
     }
+}
+
+/// Waits until the other nodes have received the messages without a group, if this node is about to
+/// be removed. They will then close its links, and would never learn of a message that was on its
+/// way. Returns false if one may have been lost.
+pub(crate) async fn flush_if_drained(node: &Node) -> bool {
+    let Some(map) = node.map() else { return true };
+    let is_draining = map.nodes.get(&node.id()).is_none_or(|own| own.is_draining);
+    if !is_draining || map.groups.values().any(|plan| plan.placement_on(node.id()).is_some()) {
+        return true;
+    }
+
+    let liveness = node.liveness();
+    let is_running = |peer: &NodeId| *peer != node.id() && liveness.health(*peer) != Health::Down;
+    let peers = map.nodes.keys().copied().filter(is_running).collect();
+    let ask = |peer| call_within(node, peer, &AwaitFollowers { group: None }, ANSWER_MAX);
+    let answers = Answers::gather(peers, ask).await;
+    answers.silent.is_none() && !answers.received.is_empty()
 }
 
 /// Waits until the running nodes have received the messages of a group, or those without a group.

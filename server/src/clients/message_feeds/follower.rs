@@ -142,8 +142,9 @@ pub(crate) struct Feeds {
     database: String,
     broker: Arc<Broker>,
     open: Open,
-    /// The groups whose feeds have stayed closed since a subscription has waited for them in vain.
-    unavailable: Mutex<BTreeSet<GroupId>>,
+    /// The groups whose feeds have stayed closed since a subscription has waited for them in vain,
+    /// and the longest limit of the subscriptions that need not wait again.
+    unavailable: Mutex<BTreeMap<GroupId, Duration>>,
 }
 
 impl Drop for Feeds {
@@ -173,7 +174,7 @@ impl Feeds {
 
         // Writes wait for a subscription, so clients that keep trying must not keep them waiting.
         let mut needed = self.groups_of(core, interest)?.unwrap_or_default();
-        if !lock(&self.unavailable).is_disjoint(&needed) {
+        if needed.iter().any(|group| lock(&self.unavailable).get(group) >= Some(&limit)) {
             return late;
         }
 
@@ -202,8 +203,9 @@ impl Feeds {
 
         // The lock on `open` keeps a feed from opening in between.
         let open = self.open.borrow();
-        needed.retain(|group| !is_optional && !open.contains_key(group));
-        lock(&self.unavailable).extend(needed);
+        needed.retain(|group| !open.contains_key(group));
+        let waited = if is_optional { limit } else { Duration::MAX };
+        lock(&self.unavailable).extend(needed.into_iter().map(|group| (group, waited)));
         late
     }
 

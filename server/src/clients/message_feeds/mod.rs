@@ -29,6 +29,7 @@ use strandline_node::{GroupId, Node};
 use tokio::time::{sleep, timeout};
 
 use self::backpressure::Backpressure;
+pub(crate) use self::backpressure::flush_if_drained;
 use self::follower::Followed;
 pub(crate) use self::follower::{Feeds, Interest};
 use self::order::Turns;

@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_node::platform::clock::Instant;
 use strandline_redis::clients::NotifyFlags;
 use strandline_redis::commands::{Command, Trait};
@@ -20,11 +21,12 @@ use tokio::time::timeout;
 
 use super::encode_failure;
 use crate::clients::Context;
-use crate::clients::message_feeds::{Interest, Pending, Turn};
+use crate::clients::message_feeds::{Interest, Pending, Turn, flush_if_drained};
 use crate::clients::state::pubsub::{add_subscriptions, remove_subscriptions};
 use crate::cluster::relay;
 use crate::connection::{Connection, Step};
 use crate::core::CommandId;
+use crate::core::routing::UNKNOWN;
 use crate::proxy::encode_error;
 
 /// After this time, the rest of a long series of subscription commands takes new turns.
@@ -108,7 +110,9 @@ pub(in crate::connection) async fn end_series(connection: &mut Connection) {
     series.change = None;
 
     let node = connection.server.node().expect("only a node of a cluster begins a series");
-    connection.server.subscriptions.announced(node).await;
+    if !canary::is_on(canary::SUBSCRIPTION_CONFIRMED_EARLY) {
+        connection.server.subscriptions.announced(node).await;
+    }
     connection.place = Place::None;
     connection.forget_state();
 }
@@ -220,8 +224,12 @@ pub(in crate::connection) async fn await_turn(
 }
 
 /// Executes `PUBLISH` in a sharded database, and returns the reply.
-pub(super) async fn publish(connection: &Connection, args: Args<'_>) -> Vec<u8> {
-    let Connection { server, state, .. } = connection;
+pub(super) async fn publish(connection: &mut Connection, args: Args<'_>) -> Vec<u8> {
+    if connection.server.shutdown.is_removed() {
+        connection.leave().await;
+    }
+
+    let Connection { server, state, .. } = &*connection;
     let channel = args.at(1);
     let payload = args.at(2);
     server.message_feeds.backpressure.admit(server, channel.len() + payload.len()).await;
@@ -229,6 +237,12 @@ pub(super) async fn publish(connection: &Connection, args: Args<'_>) -> Vec<u8> 
     match state.count_receivers(server, args, usize::MAX) {
         Ok(count) => {
             relay::publish(&server.cluster, state.route.database(), channel, payload);
+            if let Some(node) = server.node()
+                && !flush_if_drained(node).await
+            {
+                server.stats.count_error(UNKNOWN);
+                return encode_error(UNKNOWN);
+            }
             connection.encode_reply(|reply| reply.count(count))
         }
         Err(error) => encode_failure(server, error.into()),
