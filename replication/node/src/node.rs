@@ -3,6 +3,7 @@
 mod departure;
 mod host;
 pub(crate) mod layout;
+mod leaders;
 mod named;
 mod planner;
 mod proposals;
@@ -380,6 +381,7 @@ impl Node {
     ) -> Result<()> {
         check_zone(&zone)?;
         planner::start(self, zone, slot_bytes);
+        leaders::start(self);
         Ok(())
     }
 

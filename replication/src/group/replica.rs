@@ -22,6 +22,7 @@ use super::{
     ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter,
     keyspace_entries,
 };
+use crate::cluster::planner::LeaderAdvice;
 use crate::cluster::{ClusterMap, MapChange, RoundTrips, election_timeout_for};
 use crate::{
     Applied, ApplyTask, Body, CommitGate, Error, Event, Index, Options, Outcome, Output,
@@ -93,6 +94,8 @@ pub enum Input {
     Map(Arc<ClusterMap>),
     /// The nodes that this node's failure detector now suspects.
     Suspected(BTreeSet<NodeId>),
+    /// Which nodes have the links to lead the group. It holds until the next such input.
+    Advice(LeaderAdvice),
     /// The [`PeerMessage::Forward`] with this id was certainly not sent.
     NotSent(u64),
     /// The connection to a peer has closed, so its process has probably ended.
@@ -334,6 +337,7 @@ impl GroupMember {
                 }
                 self.suspected = nodes;
             }
+            Input::Advice(advice) => self.follower.set_advice(advice),
             Input::Map(map) => {
                 self.adopt_map(map, effects);
                 self.follow_map(effects);

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_engine::{Db, DbOptions, Durability, Index};
+use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
     AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, NodeId,
     NodeList, Refusal, Shared, Waiter,
@@ -398,6 +399,13 @@ impl GroupHandle {
     pub(crate) fn resign(&self) {
         if let Some(replicated) = self.replicated() {
             replicated.mailbox.step(Input::Resign);
+        }
+    }
+
+    /// Tells this replica which nodes have the links to lead its group.
+    pub(crate) fn advise(&self, advice: LeaderAdvice) {
+        if let Some(replicated) = self.replicated() {
+            replicated.mailbox.step(Input::Advice(advice));
         }
     }
 

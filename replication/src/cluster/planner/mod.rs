@@ -26,6 +26,7 @@
 //! logs. A poor plan can therefore waste work, but cannot lose data.
 
 mod groups;
+mod leaders;
 mod progress;
 mod replicas;
 mod slots;
@@ -41,6 +42,7 @@ use super::{ClusterMap, DEFAULT_DATABASE, Database, GroupPlan, RuleStage, SlotSe
 use crate::ReplicaId;
 use crate::ids::{GroupId, NodeId};
 
+pub use leaders::{LINKS_INTERVAL, LeaderAdvice, LeaderAdvisor};
 pub use progress::{POSTPONED, progress};
 
 /// The [cost](Scope::cost) of a replica on the largest disk, and the highest on any other.

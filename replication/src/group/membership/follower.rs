@@ -6,6 +6,7 @@ use strandline_disk::canary;
 
 use super::identity::{self, Verdict};
 use super::steps::{self, Step};
+use crate::cluster::planner::LeaderAdvice;
 use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
 use crate::group::{GroupId, NodeId};
 use crate::{
@@ -49,6 +50,7 @@ pub(in crate::group) struct PlanFollower {
     manual_transfer: Option<(NodeId, NodeId)>,
     /// The node that has passed its leadership to this one, and has been running since.
     resigned: Option<NodeId>,
+    advice: LeaderAdvice,
 }
 
 /// The state that belongs to one term as leader.
@@ -78,11 +80,16 @@ impl PlanFollower {
             leadership: Leadership::default(),
             manual_transfer: None,
             resigned: None,
+            advice: LeaderAdvice::default(),
         }
     }
 
     pub(in crate::group) fn set_election_ticks(&mut self, ticks: u64) {
         self.election_ticks = ticks;
+    }
+
+    pub(in crate::group) fn set_advice(&mut self, advice: LeaderAdvice) {
+        self.advice = advice;
     }
 
     /// Counts a tick, and returns whether a review is due.
@@ -262,6 +269,7 @@ impl PlanFollower {
         (!departed.is_empty()).then_some(Event::Read { token: READ_TOKEN })
     }
 
+    /// Hands over to a node with clearly better links, or else to the one that the map prefers.
     fn yield_to_preferred(
         &mut self,
         map: &ClusterMap,
@@ -272,9 +280,14 @@ impl PlanFollower {
         // The node may have followed a newer map than this one had at the time.
         self.resigned.take_if(|node| plan.preferred_leader != Some(*node));
 
-        let node = plan.preferred_leader.filter(|node| !suspected.contains(node))?;
-        let to = plan.placement_on(node)?.replica;
-        let peer = status.peers.iter().find(|peer| peer.id == to)?;
+        let preferred = plan.preferred_leader.filter(|node| !self.advice.avoided.contains(node));
+        let nodes = self.advice.successors.iter().copied().chain(preferred);
+        let to = nodes.filter(|node| !suspected.contains(node)).find_map(|node| {
+            let id = plan.placement_on(node)?.replica;
+            let peer = status.peers.iter().find(|peer| peer.id == id)?;
+            let is_fit = peer.role == MemberRole::Voter && !peer.is_disk_full;
+            (is_fit && steps::is_caught_up(peer)).then_some(id)
+        })?;
 
         // Without a majority of the acceptors, the map may have missed a manual transfer.
         let missing = map.acceptors.keys().filter(|node| suspected.contains(node)).count();
@@ -287,12 +300,7 @@ impl PlanFollower {
         let timeouts = if is_new { *early_transfers } else { PREFERENCE_TIMEOUTS << *transfers };
         let is_due =
             self.ticks - *since >= timeouts * self.election_ticks && self.manual_transfer.is_none();
-        if !is_due
-            || !is_map_current
-            || peer.role != MemberRole::Voter
-            || peer.is_disk_full
-            || !steps::is_caught_up(peer)
-        {
+        if !is_due || !is_map_current {
             return None;
         }
 

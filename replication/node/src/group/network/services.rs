@@ -38,6 +38,8 @@ pub mod service {
     pub const DEPARTURE: u8 = 15;
     /// Asks a replica of an embedded store for the disk space that an ingestion needs.
     pub const INGESTION: u8 = 17;
+    /// Reports the round trips from the receiving node to the peers that it hears.
+    pub const LINKS: u8 = 18;
 }
 
 /// The size limit of a request, notification or response in bytes.

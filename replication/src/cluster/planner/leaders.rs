@@ -1,0 +1,139 @@
+//! Decides when a group's leader should make way for a node with better links.
+//!
+//! A node is *clearly better* than another if it hears all the same nodes and more, or hears the
+//! same and is much nearer to a majority of the group. The node that runs the planner may be at one
+//! end of a cut link, so each replica's node judges for itself, and the map does not change.
+//!
+//! Three rules prevent flapping: the difference must be large, it must last for [`POOR_ROUNDS`],
+//! and the worse node is then avoided until it has been good for [`AVOIDED_ROUNDS`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::holders;
+use crate::cluster::{GroupPlan, RoundTrips};
+use crate::ids::NodeId;
+
+/// The pause between two rounds.
+pub const LINKS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// This outlasts the time in which the nodes notice that a peer has stopped or started.
+const POOR_ROUNDS: u32 = 5;
+const AVOIDED_ROUNDS: u32 = 60;
+
+/// That time doubles whenever a node becomes poor again, at most this often. Its own load can make
+/// any leader seem far away, and the leadership must not keep going round.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// A node is much nearer if another takes twice as long and this much more. The zones of one region
+/// differ by less, and keep their equal shares of the leaders.
+const DISTANCE_MARGIN: Duration = Duration::from_millis(15);
+
+/// Tells a replica to which nodes it should hand over, if it leads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaderAdvice {
+    /// The nodes that should lead instead of this one, the best first.
+    pub successors: Vec<NodeId>,
+    /// The nodes that should not get the leadership merely because the map prefers them.
+    pub avoided: BTreeSet<NodeId>,
+}
+
+/// Follows the links of one group's nodes from round to round.
+#[derive(Debug, Default)]
+pub struct LeaderAdvisor {
+    records: BTreeMap<NodeId, Record>,
+}
+
+#[derive(Debug, Default)]
+struct Record {
+    /// The consecutive rounds in which another node was clearly better.
+    poor_rounds: u32,
+    /// The rounds for which the node is still avoided.
+    avoided_rounds: u32,
+    /// How often that time has run out.
+    doublings: u32,
+}
+
+impl LeaderAdvisor {
+    /// Takes the round trips that the nodes have reported in one round, and advises the node `own`.
+    pub fn review(
+        &mut self,
+        own: NodeId,
+        plan: &GroupPlan,
+        links: &BTreeMap<NodeId, RoundTrips>,
+    ) -> LeaderAdvice {
+        let with_data = plan.replicas.iter().filter(|placement| !placement.is_witness);
+        let mut candidates: Vec<Candidate> = with_data
+            .filter_map(|placement| Candidate::new(placement.node(), plan, links))
+            .collect();
+        candidates.sort_by_key(|one| (Some(one.node) != plan.preferred_leader, one.distance));
+        let is_poor = |one: &Candidate| candidates.iter().any(|other| other.is_better_than(one));
+
+        self.records.retain(|node, _| plan.placement_on(*node).is_some());
+        let mut advice = LeaderAdvice::default();
+        for node in holders(plan) {
+            let record = self.records.entry(node).or_default();
+            record.add_round(candidates.iter().any(|one| one.node == node && is_poor(one)));
+            if record.avoided_rounds > 0 {
+                advice.avoided.insert(node);
+            }
+        }
+
+        if let Some(this) = candidates.iter().find(|one| one.node == own)
+            && self.records[&own].poor_rounds == POOR_ROUNDS
+        {
+            // A cut link fails requests, so even a node that was poor a moment ago is better.
+            let successors = candidates.iter().filter(|other| {
+                other.is_better_than(this)
+                    && !is_poor(other)
+                    && (other.heard != this.heard || !advice.avoided.contains(&other.node))
+            });
+            advice.successors = successors.map(|other| other.node).collect();
+        }
+        advice
+    }
+}
+
+impl Record {
+    fn add_round(&mut self, is_poor: bool) {
+        self.poor_rounds = if is_poor { POOR_ROUNDS.min(self.poor_rounds + 1) } else { 0 };
+        if self.avoided_rounds == 1 {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        }
+        self.avoided_rounds = self.avoided_rounds.saturating_sub(1);
+
+        if self.poor_rounds == POOR_ROUNDS || is_poor && self.avoided_rounds > 0 {
+            self.avoided_rounds = AVOIDED_ROUNDS << self.doublings;
+        }
+    }
+}
+
+/// A node that could lead the group.
+struct Candidate {
+    node: NodeId,
+    /// The nodes that it hears, including itself. Those without a replica have clients too.
+    heard: BTreeSet<NodeId>,
+    /// The round trip within which a majority of the group answers it.
+    distance: Duration,
+}
+
+impl Candidate {
+    /// Returns `None` if the node has not reported or hears no majority. Raft deals with that.
+    fn new(node: NodeId, plan: &GroupPlan, links: &BTreeMap<NodeId, RoundTrips>) -> Option<Self> {
+        let mut round_trips = links.get(&node)?.clone();
+        round_trips.insert(node, Duration::ZERO);
+
+        let mut times: Vec<_> = holders(plan).filter_map(|peer| round_trips.get(&peer)).collect();
+        times.sort_unstable();
+        let distance = **times.get(plan.replicas.len() / 2)?;
+        Some(Candidate { node, heard: round_trips.into_keys().collect(), distance })
+    }
+
+    fn is_better_than(&self, other: &Candidate) -> bool {
+        if self.heard == other.heard {
+            self.distance < other.distance.saturating_sub(DISTANCE_MARGIN) / 2
+        } else {
+            self.heard.is_superset(&other.heard)
+        }
+    }
+}
