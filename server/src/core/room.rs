@@ -1,7 +1,8 @@
-//! The disk space that relocations and slot moves may use on this node.
+//! The disk space and the share of each commit that background work may use on this node.
 
 use std::time::Duration;
 
+use strandline_node::GroupId;
 use strandline_node::platform::thread;
 use strandline_redis::encoding::{DATA, ELEMENTS};
 
@@ -11,7 +12,33 @@ use crate::sync::lock;
 /// The pause after an attempt that has freed nothing. More flushes would only add tiny tables.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// A commit carries one slice of background work for this much of the round trip. A slice takes
+/// about a millisecond, so clients wait for them much less than for the network.
+const ROUND_TRIP_PER_SLICE: Duration = Duration::from_millis(2);
+const SLICES_MAX: u16 = 16;
+
 impl Core {
+    /// Returns how many slices of background work should share one commit of a group.
+    pub(crate) fn slices_per_commit(&self, group: GroupId) -> u16 {
+        let routing = self.routing();
+        let plan = routing.map().and_then(|map| map.groups.get(&group));
+        let (Some(node), Some(plan)) = (self.node(), plan) else { return 1 };
+        if self.store(group).is_some_and(|store| store.db().write_rate().is_some()) {
+            return 1;
+        }
+
+        let measured = node.round_trips();
+        let nodes = plan.replicas.iter().map(|one| one.node());
+        let time_to =
+            |id| measured.get(&id).copied().or((id == node.id()).then_some(Duration::ZERO));
+        let mut times: Vec<_> = nodes.filter_map(time_to).collect();
+        times.sort_unstable();
+
+        let to_majority = times.get(plan.replicas.len() / 2).copied().unwrap_or_default();
+        let slices = to_majority.as_micros() / ROUND_TRIP_PER_SLICE.as_micros();
+        u16::try_from(slices).unwrap_or(u16::MAX).clamp(1, SLICES_MAX)
+    }
+
     /// Returns the bytes that moves may write, or `None` if no limit is known.
     pub(crate) fn room_to_move(&self) -> Option<u64> {
         self.stores().iter().find_map(|store| store.db().reserve())?.room_to_move()

@@ -246,6 +246,7 @@ impl Duties {
             return PERIOD;
         }
 
+        self.cleanup.expiry.set_slices_min(server.slices_per_commit(store.id()));
         let begun = Instant::now();
         let worked = self.cleanup.work(store, expires);
         server.stats.expired_keys.fetch_add(self.cleanup.newly_swept(store), Ordering::Relaxed);

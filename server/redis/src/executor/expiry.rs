@@ -159,6 +159,8 @@ pub struct ActiveExpiry {
     old_receipts: std::ops::Range<u64>,
     /// The count of written rows at the last search.
     written: Option<u64>,
+    /// See [`set_slices_min`](Self::set_slices_min).
+    slices_min: u16,
 }
 
 impl ActiveExpiry {
@@ -166,6 +168,12 @@ impl ActiveExpiry {
     /// clock that was set back can leave keys before the current position.
     pub fn rewind(&mut self) {
         self.expired.clear();
+    }
+
+    /// Gives each request at least this many slices, whatever its backlog is entitled to. Between
+    /// distant replicas, a commit takes much longer than a slice.
+    pub fn set_slices_min(&mut self, slices: u16) {
+        self.slices_min = slices;
     }
 
     /// Returns the backlogs that are not empty. Expired keys count only if `expires`.
@@ -348,7 +356,7 @@ impl ActiveExpiry {
     }
 
     pub(super) fn request(&self, backlog: Backlog, slices: u16, now_ms: u64) -> Vec<u8> {
-        let slices = slices.to_le_bytes();
+        let slices = slices.max(self.slices_min).to_le_bytes();
         let receipts_end = self.old_receipts.end.to_le_bytes();
         let start = match backlog {
             Backlog::Expiry => &self.expired[..],

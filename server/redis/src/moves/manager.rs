@@ -45,6 +45,7 @@ pub struct SlotManager {
     has_failed: bool,
     is_relocating: bool,
     has_small_pieces: bool,
+    scale: u16,
 }
 
 impl SlotManager {
@@ -60,6 +61,7 @@ impl SlotManager {
             has_failed: false,
             is_relocating: false,
             has_small_pieces: false,
+            scale: 1,
         }
     }
 
@@ -77,6 +79,11 @@ impl SlotManager {
     /// log switch to larger segments.
     pub fn set_small_pieces(&mut self, is_wanted: bool) {
         self.has_small_pieces = is_wanted;
+    }
+
+    /// Lets a move copy up to `scale` times the usual amount with each commit of a distant target.
+    pub fn set_scale(&mut self, scale: u16) {
+        self.scale = scale;
     }
 
     /// Returns the next action. The versions of `map` must not decrease between calls. `db` is the
@@ -138,6 +145,7 @@ impl SlotManager {
             mover.cancel();
         }
         mover.has_small_pieces = self.has_small_pieces;
+        mover.scale = self.scale;
         mover.next(db, now_ms, rate)
     }
 

@@ -83,6 +83,8 @@ pub(super) struct Mover {
     must_pause: bool,
     /// See [`SlotManager::set_small_pieces`](super::SlotManager::set_small_pieces).
     pub(super) has_small_pieces: bool,
+    /// See [`SlotManager::set_scale`](super::SlotManager::set_scale).
+    pub(super) scale: u16,
     /// The epoch of the heads that are moved. A flush changes it, and cancels the move.
     epoch: u32,
     /// The ranges that the first pass has yet to read.
@@ -113,6 +115,7 @@ impl Mover {
             pending: None,
             must_pause: false,
             has_small_pieces: false,
+            scale: 1,
             epoch: 0,
             unread: VecDeque::new(),
             pieces: 0,
@@ -282,6 +285,7 @@ impl Mover {
         if sends_changes {
             self.read_changed(db, &mut rows)?;
         } else if is_due {
+            rows.enlarge(self.scale, rate);
             self.read_unread(db, &mut rows)?;
             self.last_read = (now_ms, rows.bytes.len() as u64);
         } else {

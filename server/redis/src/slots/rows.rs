@@ -21,6 +21,8 @@ pub(crate) const PIECE_ROWS_MAX: usize = 1024;
 const PIECE_LEN_MAX: usize = 256 << 10;
 /// The same while disk space is scarce.
 pub(crate) const SMALL_PIECE_LEN_MAX: usize = 64 << 10;
+/// A piece for a distant target can be this many times as large. It still needs no fragments.
+const SCALE_MAX: u16 = 4;
 
 /// A decoded row. A missing value is a deletion.
 pub(crate) enum Row<'a> {
@@ -53,6 +55,8 @@ pub(crate) struct Rows {
     pub(crate) bytes: Vec<u8>,
     count: usize,
     is_small: bool,
+    /// The number of further pieces of the usual size that this one stands for.
+    extra: usize,
 }
 
 impl Rows {
@@ -60,9 +64,18 @@ impl Rows {
         Rows { is_small, ..Rows::default() }
     }
 
+    /// Lets the piece be up to `scale` times as large, if that takes at most a tenth of a second at
+    /// `rate` bytes per second. A rate of 0 is unlimited.
+    pub(crate) fn enlarge(&mut self, scale: u16, rate: u64) {
+        let allowed = if rate == 0 { u64::MAX } else { rate / 10 / PIECE_LEN_MAX as u64 };
+        let scale = scale.min(u16::try_from(allowed).unwrap_or(u16::MAX));
+        self.extra = usize::from(scale.clamp(1, SCALE_MAX) - 1);
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         let len_max = if self.is_small { SMALL_PIECE_LEN_MAX } else { PIECE_LEN_MAX };
-        self.count >= PIECE_ROWS_MAX || self.bytes.len() >= len_max
+        let scale = if self.is_small { 1 } else { 1 + self.extra };
+        self.count >= scale * PIECE_ROWS_MAX || self.bytes.len() >= scale * len_max
     }
 
     /// Adds a head or an element row, by its key in the source's engine.

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use strandline_engine::Pause;
 use strandline_node::platform::clock::Randomness;
 use strandline_node::platform::task::{self, spawn_blocking};
 use strandline_node::{GroupId, Node};
@@ -32,6 +34,8 @@ const SMALL_MOVE_BYTES: u64 = 1 << 20;
 const ROOM_PAUSE: Duration = Duration::from_millis(10);
 /// A slice of a relocation writes up to about this much.
 const SLICE_LEN: u64 = 128 << 10;
+/// A relocation pauses for the throttle at most this long, because the manager has other duties.
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
@@ -92,7 +96,14 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
             continue;
         }
 
+        let slices_for = |group| {
+            let cluster = weak.upgrade().filter(|_| pacer.has_ample_room());
+            cluster.map_or(1, |cluster| cluster.core.slices_per_commit(group))
+        };
+        let slices = slices_for(store.id());
+        manager.set_scale(map.next_move_from(store.id()).map_or(1, |order| slices_for(order.to)));
         manager.set_small_pieces(!pacer.has_ample_room());
+
         let own = store.clone();
         let current = map.clone();
         let stepped = spawn_blocking(move || {
@@ -107,7 +118,8 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
 
         // The manager repeats a proposal that has no answer, unless the map has changed its plans.
         let Some(cluster) = weak.upgrade() else { break };
-        let lacking = match action.as_ref().ok().and_then(|one| piece_of(&manager, &store, one)) {
+        let piece = action.as_ref().ok().and_then(|one| piece_of(&manager, &store, one, slices));
+        let lacking = match piece {
             Some(piece) => pacer.admit(&cluster.core, &map, piece).await.err(),
             None => None,
         };
@@ -119,6 +131,9 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         }
 
         match action {
+            Ok(Action::Propose(_, entry)) if manager.is_relocating() => {
+                manager.answered(relocate(&node, &store, &entry, slices).await.as_deref());
+            }
             Ok(Action::Propose(group, entry)) => {
                 // Only the copying of rows is throttled. Clients wait while the slots are sealed.
                 let is_copying = group != store.id()
@@ -155,11 +170,42 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
     }
 }
 
+/// Proposes a step of a relocation `slices` times at once, and returns the last reply. Each step
+/// continues where the one before it has ended, so their order does not matter.
+async fn relocate(node: &Node, store: &Store, entry: &[u8], slices: u16) -> Option<Vec<u8>> {
+    let logged = || store.db().log().stats().device_bytes;
+    let before = logged();
+    let mut outcomes =
+        join_all((0..slices).map(|_| node.propose_to(store.id(), entry, false))).await;
+
+    // The request is tiny, so only the log tells what it has written. Clients add to that too.
+    let written = logged().saturating_sub(before).min(SLICE_LEN * u64::from(slices));
+    let mut pause = store.db().pause_for(usize::try_from(written).expect("it is bounded"));
+    let throttled = async {
+        while let Some(time) = pause.as_mut().and_then(Pause::next_sleep) {
+            sleep(time).await;
+        }
+    };
+
+    // Clients wait while the slots of a move are sealed.
+    if store.redis().slots.ownership().is_none_or(|slots| slots.sealed.is_empty()) {
+        let _ = timeout(THROTTLE_PAUSE_MAX, throttled).await;
+    }
+
+    outcomes.pop()?.ok()
+}
+
 /// Returns the rows that an action writes, if it can wait. Clients wait for a sealed move.
-fn piece_of(manager: &SlotManager, store: &Store, action: &Action) -> Option<PlannedWrite> {
+fn piece_of(
+    manager: &SlotManager,
+    store: &Store,
+    action: &Action,
+    slices: u16,
+) -> Option<PlannedWrite> {
     let Action::Propose(target, entry) = action else { return None };
     if manager.is_relocating() {
-        return Some(PlannedWrite { target: *target, len: SLICE_LEN, order: None });
+        let len = SLICE_LEN * u64::from(slices);
+        return Some(PlannedWrite { target: *target, len, order: None });
     }
 
     let (id, progress) = manager.progress().filter(|(_, progress)| !progress.is_sealed)?;
