@@ -671,8 +671,13 @@ impl Core {
 
     /// Makes the timeouts of a cluster node follow its network, and a disk that syncs in `sync_us`.
     pub(crate) fn adapt_timeouts(&self, sync_us: u64) {
+        // No write waits for a distant proxy.
+        let Some(map) = self.node().and_then(Node::map) else { return };
+        let mut round_trips = RoundTrips::clone(&self.round_trips());
+        round_trips.retain(|peer, _| map.nodes.get(peer).is_some_and(|node| !node.is_proxy));
+
         // A node that hears nobody is about to need the timeouts that it had.
-        let Some(longest) = self.round_trips().values().copied().max() else { return };
+        let Some(longest) = round_trips.into_values().max() else { return };
         let longest_us = u64::try_from(longest.as_micros()).unwrap_or(u64::MAX);
         self.live.commit_us.store(longest_us.saturating_add(sync_us), Ordering::Relaxed);
     }
