@@ -82,10 +82,10 @@ pub(crate) struct Consensus {
     id: u64,
     seed: u64,
     /// The configured election timeout, which raft-rs has.
-    election_ticks: u64,
-    /// The election timeout in effect. The timer counts `election_ticks` out of this many ticks.
+    base_ticks: u64,
+    /// The election timeout in effect. The timer counts `base_ticks` out of this many ticks.
     stretched_ticks: u64,
-    /// Grows by `election_ticks` with each tick, and pays `stretched_ticks` for one that counts.
+    /// Grows by `base_ticks` with each tick, and pays `stretched_ticks` for one that counts.
     tick_credit: u64,
     /// A witness has the longest election timeout, so that other voters campaign first.
     is_witness: bool,
@@ -176,7 +176,7 @@ impl Consensus {
             node,
             id: options.id.0,
             seed: options.seed,
-            election_ticks: u64::from(options.election_ticks),
+            base_ticks: u64::from(options.election_ticks),
             stretched_ticks: u64::from(options.election_ticks),
             tick_credit: 0,
             is_witness: options.is_witness,
@@ -204,11 +204,11 @@ impl Consensus {
             *term == raft.term && raft.state == StateRole::Follower && !self.is_witness
         });
         let more = match (self.is_witness, suspicion) {
-            (true, _) => self.election_ticks - 1,
+            (true, _) => self.base_ticks - 1,
             (false, Some((_, more))) => more,
             // Random timeouts would often end within a round trip of each other, and split the vote.
             (false, None) if is_following && self.is_stretched() => self.stagger_ticks(),
-            (false, None) => timeout_jitter(self.seed, raft.term, raft.state) % self.election_ticks,
+            (false, None) => timeout_jitter(self.seed, raft.term, raft.state) % self.base_ticks,
         };
         if raft.leader_id != 0 {
             self.last_led_term = raft.term;
@@ -217,7 +217,7 @@ impl Consensus {
             StateRole::PreCandidate => 0,
             _ => raft.term.saturating_sub(self.last_led_term + 1).min(DOUBLINGS_MAX),
         };
-        let ticks = (self.election_ticks + more) << doublings;
+        let ticks = (self.base_ticks + more) << doublings;
         let ticks = usize::try_from(ticks).expect("ticks are bounded");
         self.node.raft.set_randomized_election_timeout(ticks);
     }
@@ -228,11 +228,11 @@ impl Consensus {
         let voters = raft.prs().conf().voters().ids();
         let before = voters.iter().filter(|id| *id != raft.leader_id && *id < self.id).count();
         let interval = if self.is_stretched() {
-            self.election_ticks.div_ceil(DISTANT_STAGGER_DIVISOR)
+            self.base_ticks.div_ceil(DISTANT_STAGGER_DIVISOR)
         } else {
             STAGGER_TICKS
         };
-        (STAGGER_TICKS + interval * before as u64).min(self.election_ticks - 1)
+        (STAGGER_TICKS + interval * before as u64).min(self.base_ticks - 1)
     }
 
     /// The election timeout that is in effect.
@@ -242,11 +242,11 @@ impl Consensus {
 
     /// Sets the election timeout to `ticks`, unless the configured one is longer.
     pub(crate) fn stretch_election_timeout(&mut self, ticks: u64) {
-        self.stretched_ticks = ticks.max(self.election_ticks);
+        self.stretched_ticks = ticks.max(self.base_ticks);
     }
 
     fn is_stretched(&self) -> bool {
-        self.stretched_ticks > self.election_ticks
+        self.stretched_ticks > self.base_ticks
     }
 
     /// Injects the canaries that would otherwise need a change to raft-rs.
@@ -340,7 +340,7 @@ impl Consensus {
             return;
         }
 
-        self.tick_credit += self.election_ticks;
+        self.tick_credit += self.base_ticks;
         let is_skipped = self.tick_credit < self.stretched_ticks;
         self.tick_credit %= self.stretched_ticks;
 
@@ -358,14 +358,14 @@ impl Consensus {
     /// replica steps down and forgets its leader, since it could not have heard of a new one.
     pub(crate) fn tick_stalled(&mut self) {
         self.stalled_ticks += 1;
-        if self.stalled_ticks == STALL_TIMEOUTS * self.election_ticks && !self.is_sole_voter() {
+        if self.stalled_ticks == STALL_TIMEOUTS * self.base_ticks && !self.is_sole_voter() {
             self.step_down();
         }
     }
 
     /// Whether a stall has lasted for an election timeout.
     pub(crate) fn has_stalled_long(&self) -> bool {
-        self.stalled_ticks >= self.election_ticks
+        self.stalled_ticks >= self.base_ticks
     }
 
     /// Notes a heartbeat of the known leader that was not passed to Raft.
@@ -392,7 +392,7 @@ impl Consensus {
     pub(crate) fn suspect_leader(&mut self) {
         self.suspicion = Some((self.node.raft.term, self.stagger_ticks()));
         self.node.raft.election_elapsed =
-            usize::try_from(self.election_ticks).expect("ticks are bounded");
+            usize::try_from(self.base_ticks).expect("ticks are bounded");
         self.reset_election_timeout();
     }
 
