@@ -1259,8 +1259,14 @@ impl GroupMember {
         for message in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default()
         {
             let status = self.replica.status();
-            let peers = status.peers.iter().filter(|peer| peer.role != crate::MemberRole::Witness);
-            let ids = peers.map(|peer| peer.id);
+
+            // A leader that has just stepped down tracks no peers, but must send its last broadcast.
+            let membership = &status.membership;
+            let has_data = |id: &ReplicaId| {
+                membership.get(*id).is_none_or(|member| member.role != crate::MemberRole::Witness)
+            };
+            let members = membership.members.iter().map(|member| member.id);
+            let ids = members.chain(membership.outgoing.iter().copied()).filter(has_data);
             for node in other_hosts(status.id, ids.clone()) {
                 let newest = ids.clone().filter(|id| NodeId::hosting(*id) == node).max();
                 let mut copy = message.clone();
