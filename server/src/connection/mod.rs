@@ -463,6 +463,7 @@ impl Connection {
             }
             Step::Wait => self.wait_for_route().await,
             Step::AwaitUsers => {
+                let _turn = messages::keep_place(self);
                 Box::pin(users::pause(self)).await;
                 self.refresh_route();
             }

@@ -83,6 +83,11 @@ struct Progress {
     sealed: u64,
 }
 
+/// The number of batches that precede a series of subscriptions, for the token of each feed. Only
+/// the first command of the series spends round trips on it.
+#[derive(Debug, Default)]
+pub(crate) struct FeedEnds(Mutex<BTreeMap<u64, u64>>);
+
 /// The open feeds of one database.
 type Open = watch::Sender<BTreeMap<GroupId, Progress>>;
 
@@ -164,6 +169,7 @@ impl Feeds {
         core: &Core,
         MessageFeeds { sources, .. }: &MessageFeeds,
         interest: &Interest,
+        ends: &FeedEnds,
     ) -> Result<(), &'static str> {
         // A group that is down must not refuse a pattern such as `*` while there are no events. If
         // they are turned on, the subscriber is cut off.
@@ -184,10 +190,10 @@ impl Feeds {
                     let home = core.routing().database(&self.database).and_then(Database::home);
                     let feeds = groups.into_iter().map(|group| async move {
                         let feed = self.opened(group).await?;
-                        if may_skip(sources, interest, home == Some(group), feed).await {
+                        if matches!(interest, Interest::Channels(_)) && home != Some(group) {
                             return Some(());
                         }
-                        self.catch_up_with(node, group, feed).await
+                        self.catch_up_with(node, sources, interest, (group, feed), ends).await
                     });
                     if join_all(feeds).await.iter().all(Option::is_some) {
                         return Ok(());
@@ -237,30 +243,43 @@ impl Feeds {
     }
 
     /// Returns `None` if the feed fails meanwhile.
-    async fn catch_up_with(&self, node: &Node, group: GroupId, feed: Progress) -> Option<()> {
+    async fn catch_up_with(
+        &self,
+        node: &Node,
+        sources: &Sources,
+        interest: &Interest,
+        (group, feed): (GroupId, Progress),
+        ends: &FeedEnds,
+    ) -> Option<()> {
         let mut open = self.open.subscribe();
         let Progress { source, token, .. } = feed;
 
         let applied_of = |open: &BTreeMap<GroupId, Progress>| {
             open.get(&group).filter(|feed| feed.token == token).map(|feed| feed.applied)
         };
-        let request = FeedEnd { token };
+        let known = lock(&ends.0).get(&token).copied();
+        let asking = async {
+            match known {
+                Some(end) => Some(end),
+                None if source == node.id() => sources.end(token).await,
+                None => call(node, source, &FeedEnd { token }).await.ok(),
+            }
+        };
         let end = tokio::select! {
             biased;
-            end = call(node, source, &request) => end.ok()?,
+            end = asking => end?,
             _ = open.wait_for(|open| applied_of(open).is_none()) => return None,
         };
+        lock(&ends.0).insert(token, end);
+
+        // Writes wait for a subscription, so it does not wait for the messages of other channels.
+        if matches!(interest, Interest::Channels(names) if sources.is_clear_of(token, names)) {
+            return Some(());
+        }
 
         let reached = open.wait_for(|open| applied_of(open).is_none_or(|applied| applied >= end));
         applied_of(&*reached.await.ok()?).map(drop)
     }
-}
-
-/// Returns whether a subscription need not wait for the messages that an open feed has queued.
-/// Writes [wait for it](super::order) in turn.
-async fn may_skip(sources: &Sources, interest: &Interest, is_home: bool, feed: Progress) -> bool {
-    let Interest::Channels(channels) = interest else { return false };
-    !is_home || sources.is_clear_of(feed.token, channels).await
 }
 
 /// Waits until the server is part of a cluster, and then follows the feeds on the node's thread.

@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use self::backpressure::Backpressure;
 pub(crate) use self::backpressure::flush_if_drained;
 use self::follower::Followed;
-pub(crate) use self::follower::{Feeds, Interest};
+pub(crate) use self::follower::{FeedEnds, Feeds, Interest};
 use self::order::Turns;
 pub(crate) use self::order::{Pending, Turn};
 use self::source::Sources;

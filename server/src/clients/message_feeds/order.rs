@@ -17,6 +17,8 @@ use crate::sync::Watched;
 pub(crate) enum Pending {
     /// A message that has no reply yet.
     Message,
+    /// A subscription that waits until the node has confirmed its users.
+    Admission,
     /// A change of subscriptions that has not been made yet.
     Subscription,
     /// The same, by a client on this host.

@@ -132,18 +132,18 @@ impl Sources {
 
     /// Returns the number of batches in a feed. Catching up first keeps older messages from
     /// reaching a new subscriber. A replica that cannot do so at once continues with what it has.
-    async fn end(&self, token: u64) -> Option<u64> {
+    pub(super) async fn end(&self, token: u64) -> Option<u64> {
         let (store, queue) =
             self.feeds.lock().get(&token).map(|one| (one.store.upgrade(), one.queue.clone()))?;
         let _ = timeout(CATCH_UP_MAX, store?.group().confirm_read()).await;
         Some(queue.end())
     }
 
-    /// Returns whether the feed is on this node, and has no earlier message on these `channels` left
+    /// Returns whether the feed is on this node, and has no message on these `channels` left
     /// to deliver.
-    pub(super) async fn is_clear_of(&self, token: u64, channels: &BTreeSet<Vec<u8>>) -> bool {
+    pub(super) fn is_clear_of(&self, token: u64, channels: &BTreeSet<Vec<u8>>) -> bool {
         let queue = self.feeds.lock().get(&token).map(|one| one.queue.clone());
-        self.end(token).await.and(queue).is_some_and(|queue| queue.is_clear_of(channels))
+        queue.is_some_and(|queue| queue.is_clear_of(channels))
     }
 
     /// Waits until the followers of a group have applied what is queued for them now, apart from

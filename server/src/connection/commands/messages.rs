@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::encode_failure;
 use crate::clients::Context;
-use crate::clients::message_feeds::{Interest, Pending, Turn, flush_if_drained};
+use crate::clients::message_feeds::{FeedEnds, Interest, Pending, Turn, flush_if_drained};
 use crate::clients::state::pubsub::{add_subscriptions, remove_subscriptions};
 use crate::cluster::relay;
 use crate::connection::{Connection, Step};
@@ -29,7 +29,7 @@ use crate::core::CommandId;
 use crate::core::routing::UNKNOWN;
 use crate::proxy::encode_error;
 
-/// After this time, the rest of a long series of subscription commands takes new turns.
+/// After this time or a longer write timeout, the rest of a series takes new turns.
 const SERIES_MAX: Duration = Duration::from_secs(1);
 
 /// The place of a connection's requests among those of the other clients.
@@ -48,6 +48,7 @@ pub(in crate::connection) enum Place {
 #[derive(Debug)]
 pub(in crate::connection) struct Series {
     caught_up: Instant,
+    ends: FeedEnds,
     change: Option<[Turn; 2]>,
     _announcement: Turn,
 }
@@ -78,6 +79,15 @@ pub(in crate::connection) fn changes_subscriptions(
         && !state.is_sentinel
 }
 
+/// Returns a turn for the current request while it waits for the users, if it subscribes.
+pub(in crate::connection) fn keep_place(connection: &Connection) -> Option<Turn> {
+    let command = CommandId::for_client(connection.input.args().at(0))?.command();
+    let turns = &connection.server.message_feeds.turns;
+    let database = connection.state.route.database();
+    let take = || turns.take(database, Pending::Admission, turns.draw_number());
+    command.has(Trait::Subscribes).then(take)
+}
+
 /// Takes the first two steps for the current request, which changes subscriptions.
 pub(in crate::connection) async fn begin_series(connection: &mut Connection) {
     connection.gate.skip_timing();
@@ -99,7 +109,12 @@ pub(in crate::connection) async fn begin_series(connection: &mut Connection) {
         let _ = connection.make_readable().await;
     }
 
-    let series = Series { caught_up: Instant::now(), change: Some(change), _announcement };
+    let series = Series {
+        caught_up: Instant::now(),
+        ends: FeedEnds::default(),
+        change: Some(change),
+        _announcement,
+    };
     connection.place = Place::Subscribing(Box::new(series));
     connection.forget_state();
 }
@@ -123,9 +138,11 @@ pub(in crate::connection) async fn change_subscriptions(
     args: Args<'_>,
     interest: &Interest,
 ) -> bool {
-    let Connection { server, client, state, output, .. } = connection;
+    let Connection { server, client, state, output, place, .. } = connection;
+    let alone = FeedEnds::default();
+    let ends = if let Place::Subscribing(series) = place { &series.ends } else { &alone };
     let feeds = server.message_feeds.followed.feeds_of(&server.core, state.route.database());
-    let caught_up = feeds.catch_up(&server.core, &server.message_feeds, interest).await;
+    let caught_up = feeds.catch_up(&server.core, &server.message_feeds, interest, ends).await;
 
     let mut reply = Reply::new(output, state.protocol);
     let context = &mut Context { core: &server.core, client, state };
@@ -148,12 +165,22 @@ pub(in crate::connection) fn keep_behind_subscriptions(
 ) -> Option<Step> {
     let command = CommandId::for_client(connection.input.args().at(0))?.command();
     if let Place::Subscribing(series) = &connection.place {
+        let limit = SERIES_MAX.max(connection.server.write_timeout());
         let continues =
-            changes_subscriptions(connection, command) && series.caught_up.elapsed() < SERIES_MAX;
+            changes_subscriptions(connection, command) && series.caught_up.elapsed() < limit;
         return (!continues).then_some(Step::EndSeries);
     }
 
     let kind = must_follow(connection, command)?;
+
+    // The requests that were held back notice the confirmation of the users in any order.
+    let turns = &connection.server.message_feeds.turns;
+    if turns.is_behind(connection.state.route.database(), Pending::Admission, u64::MAX)
+        && connection.server.users.are_confirmed()
+    {
+        return Some(Step::AwaitTurn(Pending::Admission, turns.draw_number()));
+    }
+
     let number = take_place(connection, command);
     let turns = &connection.server.message_feeds.turns;
     let is_behind = turns.is_behind(connection.state.route.database(), kind, number);
