@@ -3,7 +3,8 @@
 //! A seed decides everything, so a failure prints a command that repeats it with its whole log.
 //! `STRANDLINE_SEED` sets the first seed, `STRANDLINE_SEEDS` their number, and `STRANDLINE_SCRIPT`
 //! selects one script. Code takes no time and threads switch only where they wait, so this finds no
-//! races between cores and no slow commands. Standalone servers and backups need the real machine.
+//! races between cores and no slow commands. Standalone servers, `REPLICAOF`, TLS and backups need
+//! the real machine.
 
 #![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 #![allow(clippy::unwrap_used)]
