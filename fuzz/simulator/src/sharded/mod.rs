@@ -198,6 +198,9 @@ impl Scenario for Sharded {
         options: &mut Options,
     ) -> Launch<Server<Self>> {
         world.adapt_to_short_run(place, options);
+
+        // As in a server, an entry that is too large for a segment must be logged in fragments.
+        options.fragment_len = options.fragment_len.min(24 << 10);
         Ok(Some(replicas::launch(place.0, &world.swarm)))
     }
 
