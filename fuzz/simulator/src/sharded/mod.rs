@@ -39,6 +39,7 @@ use strandline_replication::{Options, ReplicaId};
 use strandline_simulation::driver::options::node_list;
 use strandline_simulation::driver::{Address, Launch, Scenario};
 use strandline_simulation::world::network::LinkFaults;
+use strandline_simulation::world::swarm::FaultClass;
 use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
@@ -199,8 +200,10 @@ impl Scenario for Sharded {
     ) -> Launch<Server<Self>> {
         world.adapt_to_short_run(place, options);
 
-        // As in a server, an entry that is too large for a segment must be logged in fragments.
-        options.fragment_len = options.fragment_len.min(24 << 10);
+        // These runs write long lists, and a full piece of a move must fit into a segment.
+        if world.swarm.has(FaultClass::Expiry) {
+            options.db.wal.segment_size = 512 << 10;
+        }
         Ok(Some(replicas::launch(place.0, &world.swarm)))
     }
 
