@@ -373,6 +373,10 @@ impl Store {
         Batch(Some(self.db.batch()).into(), self.waiting)
     }
 
+    fn ingest(&self) -> Ingestion {
+        Ingestion(Some(self.db.ingest()).into(), self.waiting)
+    }
+
     fn snapshot(&self, py: Python<'_>) -> Result<Snapshot> {
         self.call(py, |db| Ok(Snapshot(db.snapshot())))
     }
@@ -701,6 +705,51 @@ impl Batch {
 }
 
 #[pyclass(frozen)]
+struct Ingestion(Mutex<Option<strandline::Ingestion>>, Waiting);
+
+impl Ingestion {
+    fn with(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce(&mut strandline::Ingestion) -> strandline::Result<()> + Send,
+    ) -> Result<()> {
+        py.detach(|| Ok(work(lock(&self.0).as_mut().ok_or(Failure::Ended)?)?))
+    }
+}
+
+#[pymethods]
+impl Ingestion {
+    fn put(
+        &self,
+        py: Python<'_>,
+        keyspace: &Keyspace,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<f64>,
+    ) -> Result<()> {
+        let ttl = ttl.map(seconds).transpose()?;
+        self.with(py, |ingestion| match ttl {
+            Some(ttl) => ingestion.put_with_ttl(&keyspace.0, key, value, ttl),
+            None => ingestion.put(&keyspace.0, key, value),
+        })
+    }
+
+    fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
+        self.with(py, |ingestion| ingestion.delete(&keyspace.0, &key))
+    }
+
+    fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
+        self.with(py, |ingestion| ingestion.delete_range(&keyspace.0, limits(range)))
+    }
+
+    /// Discarding it can wait too, because it drops the staged data.
+    fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
+        let ingestion = py.detach(|| lock(&self.0).take()).ok_or(Failure::Ended)?;
+        self.1.run(py, move || if commits { ingestion.commit().map(drop) } else { Ok(()) })
+    }
+}
+
+#[pyclass(frozen)]
 struct Transaction(Mutex<Slot>, Waiting);
 
 enum Slot {
@@ -813,7 +862,8 @@ impl Transaction {
 mod _native {
     #[pymodule_export]
     use super::{
-        Batch, Cursor, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore,
+        Batch, Cursor, Feed, Ingestion, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction,
+        restore,
     };
 
     #[pymodule_export]

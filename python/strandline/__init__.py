@@ -389,6 +389,13 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         """Starts a batch, for use in a `with` statement."""
         return Batch(self._source.batch(), self._keyspace)
 
+    def ingest(self) -> Batch:
+        """Starts a batch without a limit on its size, which is fastest if its keys ascend.
+
+        It must delete the ranges of a keyspace before it writes keys there. A change feed reports a
+        large one as one range for each keyspace."""
+        return Batch(self._source.ingest(), self._keyspace)
+
     def snapshot(self) -> Snapshot:
         """Returns a view with every write that has been acknowledged."""
         return Snapshot(self._source.snapshot(), self._keyspace)

@@ -186,6 +186,24 @@ class Store(Case):
         self.assertGreater(next(feed).changes[0].expires_at, time.time())
         self.assertEqual(feed.poll(60).changes, [("delete", "sessions", b"gone", None, None)])
 
+    def test_an_ingestion_replaces_a_keyspace_at_its_end_unless_it_raises(self):
+        db = self.open()
+        db[b"old"] = b""
+        with self.assertRaises(KeyError), db.ingest() as ingestion:
+            ingestion[b"lost"] = bytes(2 << 20)
+            raise KeyError
+
+        feed = db.changes(db.position())
+        with db.ingest() as ingestion:
+            ingestion.clear()
+            for key in (b"b", b"a", b"c"):
+                ingestion[key] = bytes(1 << 20)
+            del ingestion[b"c"]
+            self.assertEqual(list(db), [b"old"])
+        self.assertEqual(list(db), [b"a", b"b"])
+        self.assertEqual(next(feed).changes[0].kind, "ingest")
+        self.assertRaises(strandline.ClosedError, ingestion.put, b"late", b"")
+
     def test_a_backup_is_restored(self):
         db, target, path = self.open(), self.directory(), self.directory()
         self.assertRaises(strandline.BackupError, strandline.restore, target, self.directory())

@@ -5,7 +5,8 @@
 //!
 //! - A local store writes them straight into tables, which the entry names.
 //! - Replicas and a log archive get only what is in the log. With either, the batches are logged as
-//!   rows of a [temporary](crate::bulk::temporary) keyspace. Applying the entry turns those into tables.
+//!   rows of a [temporary](crate::bulk::temporary) keyspace. Each store turns those into tables
+//!   before the entry is proposed, or else when it applies the entry.
 //!
 //! The entry also states the range of keys that it changes in each keyspace. Transactions are
 //! validated against these ranges, and the change feed reports them.
@@ -351,15 +352,12 @@ fn commit_staged(
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
     let writer = db.store().writer()?;
-    if writer.is_local() {
-        writer.engine().flush_before_ingestion()?;
-    }
-
     writer.room().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
-        crate::store::raft::room::require(replica.real_host()?, staging.id(), batches)?;
+        crate::store::raft::room::prepare(replica.real_host()?, staging.id(), batches)?;
     }
+    writer.room().prepare(staging.id(), batches.last())?;
 
     let source = IngestSource::Staged(staging.id());
     let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
@@ -408,6 +406,66 @@ mod tests {
             assert!(matches!(commit(), Err(Error::KeyspaceDropped { .. })));
             assert_eq!(db.contains_key("key").unwrap(), has_arrived);
         }
+    }
+
+    /// Returns a store, and a keyspace in which a put of `key` into `target` is staged and prepared.
+    fn prepared(disk: &Arc<SimulatedDisk>, target: &str) -> (Db, Temporary) {
+        let db = TestDisk::new(disk.clone()).open("/db").unwrap();
+        let staging = Temporary::create(&db, &Layout::decode("plain")).unwrap();
+        let target = db.keyspace(target).unwrap().id_in(db.store()).unwrap();
+
+        let mut batch = engine::Batch::new();
+        batch.put(target, b"key", b"").unwrap();
+        let rows = engine::stage_batch(staging.id(), 0, &batch).unwrap();
+        let Position(last) = db.store().commit(Write::durable(Action::Batch(rows))).unwrap();
+        db.store().writer().unwrap().room().prepare(staging.id(), Index(last)).unwrap();
+        (db, staging)
+    }
+
+    #[test]
+    fn prepared_tables_are_used_by_the_commit_and_are_otherwise_removed() {
+        for (drops_target, commits) in [(false, true), (true, true), (false, false)] {
+            let disk = SimulatedDisk::new(1);
+            let (db, staging) = prepared(&disk, "rows");
+            let tables = || {
+                let paths = disk.files().into_iter().map(|file| file.path);
+                Vec::from_iter(paths.filter(|path| path.extension() == Some("table".as_ref())))
+            };
+            let [table] = &tables()[..] else { panic!("{:?}", tables()) };
+
+            if drops_target {
+                db.drop_keyspace(&db.keyspace("rows").unwrap()).unwrap();
+            }
+            if commits {
+                let entry = Ingest { ranges: &[], source: IngestSource::Staged(staging.id()) };
+                db.store().commit(Write::durable(Action::Entry(entry.encode().unwrap()))).unwrap();
+            }
+            drop(staging);
+
+            let is_used = commits && !drops_target;
+            assert_eq!(tables().contains(table), is_used);
+            assert_eq!(db.keyspace("rows").unwrap().contains_key("key").unwrap(), is_used);
+        }
+    }
+
+    #[test]
+    fn a_replica_writes_its_tables_when_it_is_asked() {
+        fn count_tables(path: &std::path::Path) -> usize {
+            let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+            let below: usize = entries.map(|entry| count_tables(&entry.path())).sum();
+            below + usize::from(path.extension() == Some("table".as_ref()))
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        let db = open_replicated(dir.path());
+        let mut ingestion = db.ingest();
+        ingestion.put(&db, "key", "").unwrap();
+        let Ok(Sink::Staged { keyspace, batches }) = ingestion.drain_into(None) else { panic!() };
+
+        let before = count_tables(dir.path());
+        let host = db.store().replica().unwrap().real_host().unwrap();
+        crate::store::raft::room::prepare(host, keyspace.id(), &batches).unwrap();
+        assert!(count_tables(dir.path()) > before);
     }
 
     /// Regression: the writes behind a long ingestion timed out with `Unknown`.

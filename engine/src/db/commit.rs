@@ -243,6 +243,7 @@ impl Committer {
         }
         let restored = applier.machine.restore(install.machine_state());
         self.engine.is_restoring.store(false, Ordering::Release);
+        self.engine.discard_preparations();
         restored?;
         applier.is_mid_entry = false;
         applier.failed = None;

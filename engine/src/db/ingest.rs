@@ -73,13 +73,20 @@ impl Db {
         TableIngestion { sorter: self.inner.engine.sorter(), db: self.clone() }
     }
 
-    /// Does most of the flushing that the entry of an ingestion needs in a standalone store. A
-    /// failure is harmless now, but stops the store once that entry has been appended.
+    /// Writes the tables for the rows that are staged in `staging`, so that the entry which ingests
+    /// them does not hold up later ones. All of those rows must have been applied. Reads and writes
+    /// continue meanwhile, and a second call finds the tables of the first.
     ///
     /// # Errors
     ///
-    /// The same as [`flush`](Db::flush).
-    pub fn flush_before_ingestion(&self) -> Result<()> {
+    /// If the disk is full or fails. Unlike a failure of that entry, this leaves the store running.
+    pub fn prepare_ingestion(&self, staging: KeyspaceId) -> Result<()> {
+        self.inner.engine.prepare_ingestion(staging)?;
+        self.flush_before_ingestion()
+    }
+
+    /// Does most of the flushing that the entry of an ingestion needs.
+    fn flush_before_ingestion(&self) -> Result<()> {
         let state = self.inner.engine.state();
         let is_due = !state.sealed.is_empty() || state.active.size() >= FLUSHED_EARLY_FROM;
         drop(state);

@@ -90,6 +90,7 @@ pub struct Engine {
     pub(crate) is_restoring: AtomicBool,
     /// Whether the entry that is being applied ingests data.
     pub(crate) is_ingesting: AtomicBool,
+    pub(crate) preparations: super::ingest::Preparations,
     pub(crate) flushes: Flushes,
     pub(crate) compactions: Compactions,
     pub(crate) gauges: Gauges,
@@ -249,6 +250,7 @@ impl Engine {
             confirmed: AtomicU64::new(confirmed.0),
             is_restoring: AtomicBool::new(false),
             is_ingesting: AtomicBool::new(false),
+            preparations: Mutex::default(),
             flushes: Flushes::default(),
             compactions: Compactions::default(),
             gauges,
@@ -564,7 +566,9 @@ impl Engine {
     /// If the keyspace never existed or is the default keyspace.
     pub fn drop_keyspace(&self, index: Index, id: KeyspaceId) -> Result<()> {
         let keys = FullRange::new(id, &Range::all());
-        self.change_keyspaces(index, Some(keys), |keyspaces| keyspaces.drop(index, id))
+        self.change_keyspaces(index, Some(keys), |keyspaces| keyspaces.drop(index, id))?;
+        self.discard_preparations();
+        Ok(())
     }
 
     /// Renames keyspaces for the entry at `index`, if that is possible.

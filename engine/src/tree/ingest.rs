@@ -5,10 +5,16 @@
 //! lie above everything older. The active memtable is therefore sealed, and the manifest edit of
 //! its flush also adds the tables and moves the flushed index to the entry. That edit makes the
 //! entry visible. If the process dies before it, the entry is replayed.
+//!
+//! Later entries wait for this one, so the tables of staged rows are normally *prepared* before it is
+//! proposed. They are only a cache: after a restart they are orphans, and the entry writes them again.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use strandline_disk::sync::lock;
 
 use crate::compaction::flush::Ingested;
 use crate::compaction::sorter::Sorter;
@@ -58,7 +64,55 @@ pub(crate) fn decode_tables(bytes: &[u8]) -> Result<Edit> {
     edit.map_err(|found| Error::malformed("keyspace entry", format!("its tables are {found}")))
 }
 
+/// The prepared tables by staging keyspace. The inner lock is held while they are written.
+pub(crate) type Preparations = Mutex<BTreeMap<KeyspaceId, Arc<Mutex<Option<Prepared>>>>>;
+
+/// The sorted rows of a staging keyspace. Dropping this removes their tables.
+pub(crate) struct Prepared {
+    sorter: Sorter,
+    /// The keyspaces that the tables write.
+    keyspaces: BTreeSet<KeyspaceId>,
+}
+
 impl Engine {
+    /// See [`Db::prepare_ingestion`](crate::Db::prepare_ingestion).
+    pub(crate) fn prepare_ingestion(&self, staging: KeyspaceId) -> Result<()> {
+        // A snapshot that replaces a corrupt state also removes the files that no manifest names.
+        let mut all = lock(&self.preparations);
+        if !self.state().keyspaces.is_live(staging) || self.is_restoring.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let slot = Arc::clone(all.entry(staging).or_default());
+        drop(all);
+
+        let mut slot = lock(&slot);
+        if slot.is_none() {
+            let mut prepared = self.sort_staged(staging)?;
+            prepared.sorter.finish()?;
+            *slot = Some(prepared);
+        }
+        Ok(())
+    }
+
+    /// Removes the prepared tables of the staging keyspaces that no longer exist.
+    pub(crate) fn discard_preparations(&self) {
+        let mut all = lock(&self.preparations);
+        let keyspaces = Arc::clone(&self.state().keyspaces);
+        all.retain(|staging, _| keyspaces.is_live(*staging));
+    }
+
+    /// Returns the sorted rows of `staging`. If they are being prepared, it waits for them.
+    fn take_sorted(&self, staging: KeyspaceId, keyspaces: &Keyspaces) -> Result<Sorter> {
+        let slot = lock(&self.preparations).remove(&staging);
+        let prepared = slot.and_then(|slot| lock(&slot).take());
+
+        // The tables must not bring rows into a keyspace that has been dropped meanwhile.
+        match prepared.filter(|one| one.keyspaces.iter().all(|id| keyspaces.is_live(*id))) {
+            Some(prepared) => Ok(prepared.sorter),
+            None => Ok(self.sort_staged(staging)?.sorter),
+        }
+    }
+
     /// Starts writing the tables of an ingestion.
     pub(crate) fn sorter(&self) -> Sorter {
         let run_size = RUN_SIZE_MAX.min(self.memtable_size() / 2);
@@ -83,6 +137,7 @@ impl Engine {
         self.is_ingesting.store(true, Ordering::Relaxed);
         let added = self.add_ingested(index, source, writes, machine_state);
         self.is_ingesting.store(false, Ordering::Relaxed);
+        self.discard_preparations();
         added
     }
 
@@ -108,7 +163,7 @@ impl Engine {
                 if self.options.is_reader {
                     self.check_fits_reader(staging)?;
                 }
-                self.sort_staged(staging, &mut sorter)?;
+                sorter = self.take_sorted(staging, &keyspaces)?;
                 keyspaces.drop_ingested(index, staging);
                 let range = FullRange::new(staging, &Range::all());
                 edit.range_tombstones.push(RangeTombstone { range, index });
@@ -155,8 +210,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Passes the staged operations to `sorter`, except those in keyspaces that do not exist.
-    fn sort_staged(&self, staging: KeyspaceId, sorter: &mut Sorter) -> Result<()> {
+    /// Passes the staged operations to a new sorter, except those in keyspaces that do not exist.
+    fn sort_staged(&self, staging: KeyspaceId) -> Result<Prepared> {
+        let mut prepared = Prepared { sorter: self.sorter(), keyspaces: BTreeSet::new() };
         let view = self.view();
         let mut batch = Vec::new();
         for row in view.range(staging, Range::all()) {
@@ -169,11 +225,12 @@ impl Engine {
             for op in Batch::decode(&batch) {
                 let op = op?;
                 if view.has_keyspace(op.keyspace) {
-                    sorter.add(op)?;
+                    prepared.keyspaces.insert(op.keyspace);
+                    prepared.sorter.add(op)?;
                 }
             }
             batch.clear();
         }
-        Ok(())
+        Ok(prepared)
     }
 }

@@ -1,10 +1,12 @@
-//! Claims the [room](crate::store::write::room) for an ingestion on the other replicas.
+//! Claims the [room](crate::store::write::room) for an ingestion on the other replicas, and has
+//! all of them write its tables before the commit.
 //!
 //! A replica that does not answer is passed over, because a minority must not hold up writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId};
@@ -17,6 +19,16 @@ use crate::store::write::room::{Offer, Room, Staged};
 use crate::store::write::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
+/// The interval at which the replicas are asked whether they have their tables.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Another replica gets this many times as long for its tables as this one has needed, and a second.
+const SLOWEST_FACTOR: u32 = 3;
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The most ingestions whose tables a node writes at a time. Each sorts in up to 32 MiB.
+const PREPARATIONS_MAX: usize = 4;
+
 #[derive(Debug, thiserror::Error)]
 #[error(
     "node {node} lacks {len} bytes of disk space for this ingestion; free some and start again"
@@ -28,26 +40,92 @@ struct Shortage {
 
 /// Answers the claims for all stores of a node.
 #[derive(Default)]
-pub(crate) struct RoomService(Mutex<BTreeMap<GroupId, Weak<Room>>>);
+pub(crate) struct RoomService {
+    rooms: Mutex<BTreeMap<GroupId, Weak<Room>>>,
+    /// The threads that write tables, until their end has been reported.
+    preparing: Mutex<BTreeMap<(GroupId, KeyspaceId), JoinHandle<()>>>,
+}
 
 impl RoomService {
     pub(crate) fn add(self: &Arc<Self>, node: &Node, group: GroupId, room: &Arc<Room>) {
-        lock(&self.0).insert(group, Arc::downgrade(room));
+        lock(&self.rooms).insert(group, Arc::downgrade(room));
         let own = Arc::clone(self);
         node.serve(service::INGESTION, move |_, request| {
             std::future::ready(own.answer(&request).map_err(|error| error.to_string()))
         });
+
+        let own = Arc::clone(self);
+        node.serve(service::PREPARATION, move |_, request| {
+            let is_done = own.poll_preparation(&request).map_err(|error| error.to_string());
+            std::future::ready(is_done.map(|is_done| vec![is_done.into()]))
+        });
+    }
+
+    fn room(&self, group: GroupId) -> Result<Arc<Room>> {
+        lock(&self.rooms).get(&group).and_then(Weak::upgrade).ok_or(Error::Closed)
+    }
+
+    /// Starts to write the tables of an ingestion if it can, and returns whether that has ended.
+    fn poll_preparation(&self, request: &[u8]) -> Result<bool> {
+        let (group, staging, last) = decode_claim(request)?;
+        let room = self.room(group)?;
+
+        let mut threads = lock(&self.preparing);
+        if let Some(thread) = threads.get(&(group, staging)) {
+            return Ok(thread.is_finished() && threads.remove(&(group, staging)).is_some());
+        }
+
+        // The node that has asked for one may be gone. If not, its next request finds the tables.
+        if threads.len() >= PREPARATIONS_MAX {
+            threads.retain(|_, thread| !thread.is_finished());
+        }
+        if threads.len() < PREPARATIONS_MAX && room.has_applied(Index(last)) {
+            // After a failure, the entry of the ingestion makes another attempt and reports it.
+            let prepare = move || drop(room.prepare(staging, Index(last)));
+            let Ok(thread) = thread::Builder::new().name("ingestion".into()).spawn(prepare) else {
+                return Ok(true);
+            };
+            threads.insert((group, staging), thread);
+        }
+        Ok(false)
     }
 
     fn answer(&self, request: &[u8]) -> Result<Vec<u8>> {
         let (group, staging, len) = decode_claim(request)?;
-        let room = lock(&self.0).get(&group).and_then(Weak::upgrade).ok_or(Error::Closed)?;
-        Ok(encode_offer(room.claim(staging, len)))
+        Ok(encode_offer(self.room(group)?.claim(staging, len)))
     }
 }
 
-/// Fails with [`Error::DiskFull`] if another replica has no room for the ingestion.
-pub(crate) fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<()> {
+/// Waits until the replicas that keep up have written the tables of an ingestion. Fails with
+/// [`Error::DiskFull`] if another one has no room for them.
+pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<()> {
+    let mut pending = require(host, staging, staged)?;
+    let own = host.node().id();
+    host.group().catch_up(Duration::ZERO)?;
+    pending.push(own);
+
+    let request = encode_claim(host.group().id(), staging, staged.last().0);
+    let is_pending = |node: &NodeId| {
+        let response = host.node().request(*node, service::PREPARATION, request.clone());
+        matches!(block_on(Duration::MAX, response), Some(Ok(bytes)) if bytes == [0])
+    };
+
+    let began = Instant::now();
+    let mut own_time = Duration::ZERO;
+    loop {
+        pending.retain(is_pending);
+        if pending.contains(&own) {
+            own_time = began.elapsed();
+        } else if pending.is_empty() || began.elapsed() > own_time * SLOWEST_FACTOR + GRACE {
+            return Ok(());
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Claims the room on the other replicas, and returns those that have answered.
+fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<Vec<NodeId>> {
+    let mut answered = Vec::new();
     let request = encode_claim(host.group().id(), staging, staged.tables_len());
     let status = host.group().status().cluster.expect("the group is replicated").replica;
     for member in status.membership.members.iter() {
@@ -63,10 +141,12 @@ pub(crate) fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> 
         if len > 0 {
             return Err(Error::DiskFull(StorageError::new(Shortage { node, len })));
         }
+        answered.push(node);
     }
-    Ok(())
+    Ok(answered)
 }
 
+/// A request for a preparation has the same layout, with the last staged index in place of `len`.
 fn encode_claim(group: GroupId, staging: KeyspaceId, len: u64) -> Vec<u8> {
     [&group.0.to_le_bytes()[..], &staging.0.to_le_bytes(), &len.to_le_bytes()].concat()
 }

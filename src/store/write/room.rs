@@ -2,7 +2,8 @@
 //!
 //! A committed entry cannot be refused, so a store without room for its tables would stop. An
 //! ingestion therefore claims that room first. The claim keeps other ingestions from counting on the
-//! same space, and ends when its staging keyspace is ingested or dropped.
+//! same space, and ends when its staging keyspace is ingested or dropped. The tables are then written
+//! into that room before the entry is proposed.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -33,6 +34,11 @@ impl Staged {
 
     pub(crate) fn count(&self) -> u64 {
         self.count
+    }
+
+    /// Returns the index of the entry that has staged the last batch.
+    pub(crate) fn last(&self) -> Index {
+        self.last
     }
 
     /// Returns the most bytes that the tables take.
@@ -84,6 +90,19 @@ impl Room {
             claims.insert(staging, len);
         }
         Offer { available, applied }
+    }
+
+    /// Whether the store has applied the entries up to `last`.
+    pub(crate) fn has_applied(&self, last: Index) -> bool {
+        self.engine.applied() >= last
+    }
+
+    /// Writes the tables of an ingestion whose last batch was staged at `last`, if that is applied.
+    pub(crate) fn prepare(&self, staging: KeyspaceId, last: Index) -> Result<()> {
+        if self.has_applied(last) {
+            self.engine.prepare_ingestion(staging)?;
+        }
+        Ok(())
     }
 
     /// Claims the room for an ingestion of this process, or fails.

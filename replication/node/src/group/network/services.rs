@@ -40,6 +40,8 @@ pub mod service {
     pub const INGESTION: u8 = 17;
     /// Reports the round trips from the receiving node to the peers that it hears.
     pub const LINKS: u8 = 18;
+    /// Has a replica of an embedded store write the tables of an ingestion ahead of its commit.
+    pub const PREPARATION: u8 = 19;
 }
 
 /// The size limit of a request, notification or response in bytes.
