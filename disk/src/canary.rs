@@ -382,6 +382,8 @@ pub const SUBSCRIPTION_CONFIRMED_EARLY: u8 = 217;
 pub const MESSAGE_GAP_IGNORED: u8 = 218;
 /// A new leader removes a voter at once, because it has not heard from it yet.
 pub const REMOVAL_WITHOUT_GRACE: u8 = 219;
+/// Only the new expiry time of a key is logged, although its value has changed in the same round.
+pub const RENEWAL_HIDES_WRITE: u8 = 213;
 
 #[cfg(any(feature = "canary", debug_assertions))]
 static ON: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);

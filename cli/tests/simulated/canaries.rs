@@ -23,6 +23,7 @@ const CANARIES: &[(u8, &str, &str, &str)] = &[
     (MESSAGE_GAP_IGNORED, "subscriptions", "was lost", "message news later"),
     (EARLY_RESPONSE_DROPPED, "links", "dial it later", "took "),
     (USERS_ACKNOWLEDGED_EARLY, "access", "revoked user", "dir /data"),
+    (RENEWAL_HIDES_WRITE, "traffic", "same round", "expected 6000"),
 ];
 
 #[test]

@@ -33,9 +33,9 @@ pub(crate) fn pipeline(address: SocketAddr, count: usize, steps: &str) {
     }
 }
 
-/// Clients that write in the background. Each returns how many of its writes were refused.
+/// Clients that write in the background. Each returns the errors that it got.
 #[derive(Default)]
-pub(crate) struct Writers(Vec<JoinHandle<usize>>);
+pub(crate) struct Writers(Vec<JoinHandle<Vec<String>>>);
 
 impl Writers {
     /// Starts `clients` that each write `count` values of `len` bytes, one at a time.
@@ -47,15 +47,15 @@ impl Writers {
         }
     }
 
-    /// Waits for all of them, and returns the number of refused writes.
-    pub(crate) fn finish(&mut self) -> usize {
-        self.0.drain(..).map(|writer| writer.join().unwrap()).sum()
+    /// Waits for all of them, and returns their errors.
+    pub(crate) fn finish(&mut self) -> Vec<String> {
+        self.0.drain(..).flat_map(|writer| writer.join().unwrap()).collect()
     }
 }
 
-fn write_values(address: SocketAddr, prefix: &str, count: usize, len: usize) -> usize {
+fn write_values(address: SocketAddr, prefix: &str, count: usize, len: usize) -> Vec<String> {
     let mut client = Client::connect(address, PATIENCE, "").unwrap();
-    let mut refused = 0;
+    let mut errors = Vec::new();
     for number in 0..count {
         let request = encode(&format!("set {prefix}:# *{len}"), number);
         client.0.get_mut().write_all(request.as_bytes()).unwrap();
@@ -63,11 +63,15 @@ fn write_values(address: SocketAddr, prefix: &str, count: usize, len: usize) -> 
         let reply = client.reply();
         if reply.starts_with("-THROTTLED") {
             // A write would be executed after the refused one, unlike a read.
-            assert_eq!(client.ask(&format!("del {prefix}:{number}")), "0");
-            refused += 1;
-        } else {
-            assert_eq!(reply, "OK");
+            let deleted = client.ask(&format!("del {prefix}:{number}"));
+            errors.push(if deleted == "0" {
+                reply
+            } else {
+                format!("DEL after a refusal: {deleted}")
+            });
+        } else if reply != "OK" {
+            errors.push(reply);
         }
     }
-    refused
+    errors
 }

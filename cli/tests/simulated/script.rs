@@ -24,8 +24,10 @@
 //! | `pipeline NAME COUNT COMMAND -> REPLY[; ...]` | Repeats commands in one pipeline. `#` counts from 1, and `*N` is `N` bytes. |
 //! | `writers NAME CLIENTS COUNT BYTES` | Starts clients that each write so many values, one at a time. |
 //! | `throttled MIN MAX` | Waits for them, and checks how many writes got `THROTTLED`. No other error is allowed. |
+//! | `failed COUNT` | Waits for them, and checks how many writes got any error. |
 //! | `sleep MS` | Lets virtual time pass. |
 //! | `timer`, `took MIN MAX` | Checks the virtual milliseconds between these two lines. |
+//! | `sent MAX` | Checks the kilobytes that all servers have sent to each other since `timer`. |
 //!
 //! `A` and `B` can also be `*` for all servers, or `clients`. A link between servers and a sync take
 //! 1 ms at first, and the links of clients no time. `NAME.forward` is a server's forward port. Its
@@ -58,6 +60,7 @@ pub(crate) fn play(test: &Test) {
 pub(crate) struct Simulated {
     cluster: Cluster,
     timer: Duration,
+    traffic: usize,
     writers: load::Writers,
 }
 
@@ -146,12 +149,23 @@ impl Servers for Simulated {
                 self.writers.start(names.address(name).unwrap(), numbers);
             }
             ("throttled", [min, max]) => {
-                let count = self.writers.finish();
+                let errors = self.writers.finish();
+                assert!(errors.iter().all(|text| text.starts_with("-THROTTLED")), "{errors:?}");
+
+                let count = errors.len();
                 let [min, max] = [min, max].map(|word| word.parse::<usize>().unwrap());
                 assert!((min..=max).contains(&count), "{count} writes were refused");
             }
+            ("failed", [count]) => assert_eq!(self.writers.finish().len().to_string(), *count),
             ("sleep", [time]) => sleep(milliseconds(time)),
-            ("timer", []) => self.timer = world::now(),
+            ("timer", []) => {
+                self.timer = world::now();
+                self.traffic = network::traffic();
+            }
+            ("sent", [max]) => {
+                let sent = (network::traffic() - self.traffic) / 1000;
+                assert!(sent <= max.parse().unwrap(), "sent {sent} kB");
+            }
             ("took", [min, max]) => {
                 let took = world::now() - self.timer;
                 assert!((milliseconds(min)..=milliseconds(max)).contains(&took), "took {took:?}");

@@ -145,6 +145,11 @@ pub trait Executor: Send {
         false
     }
 
+    /// Returns the bytes that the round which has just ended holds although its entry lacks them.
+    fn take_unlogged_len(&mut self) -> usize {
+        0
+    }
+
     /// Whether it needs a round even without proposals.
     fn has_work(&self) -> bool {
         false
@@ -801,6 +806,7 @@ impl Execution {
         }
         let replies = round.answers.iter().map(|answer| answer.waiter.replies.len());
         round.len = size_of::<Held>() + round.entries_len() + replies.sum::<usize>();
+        round.len += executor.take_unlogged_len();
 
         let mut pipeline = lock(&self.pipeline);
         pipeline.running_since_us = None;

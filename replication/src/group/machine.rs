@@ -9,7 +9,7 @@ use strandline_engine::{
 };
 
 use super::proposals::{Matcher, Registry};
-use super::{Execution, Executor, LogId, ROUND, Waiter, round};
+use super::{Execution, Executor, LogId, READING_ROUND, ROUND, Waiter, round};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
 const STATE_MAGIC: [u8; 4] = *b"SLG3";
@@ -112,6 +112,8 @@ pub struct Shared {
     published: AtomicU64,
     /// When a large entry last made progress or the leader reported work, on the steady clock.
     busy_us: AtomicU64,
+    /// When a link of this replica was last congested.
+    congested_us: AtomicU64,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
 }
@@ -139,6 +141,15 @@ impl Shared {
     pub fn busy_us(&self) -> u64 {
         let executing_us = self.execution().map_or(0, |execution| execution.busy_us());
         executing_us.max(self.busy_us.load(Ordering::Relaxed))
+    }
+
+    /// Like [`busy_us`](Self::busy_us), for messages that wait behind other data on a full link.
+    pub fn congested_us(&self) -> u64 {
+        self.congested_us.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_congested(&self, now_us: u64) {
+        self.congested_us.store(now_us, Ordering::Relaxed);
     }
 
     pub(super) fn note_busy(&self, now_us: u64) {
@@ -194,7 +205,7 @@ impl StateMachine for GroupMachine {
     fn growth_check(&self) -> GrowthCheck {
         let inner = self.inner.growth_check();
         Box::new(move |entry| match entry.header.kind {
-            ROUND => round::split(entry.command, drop)
+            ROUND | READING_ROUND => round::split(entry.command, drop)
                 .map_or(true, |command| inner(&Entry { command, ..*entry })),
             _ => inner(entry),
         })
@@ -215,7 +226,7 @@ impl StateMachine for GroupMachine {
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
         let mut entry = *entry;
         let mut forwarded = Vec::new();
-        if entry.header.kind == ROUND {
+        if matches!(entry.header.kind, ROUND | READING_ROUND) {
             if let Some(execution) = self.shared.execution() {
                 execution.begin_install(entry.command.len());
             }

@@ -24,6 +24,7 @@ const BROADCAST_COUNT: u8 = 9;
 const FORWARD_QUERY: u8 = 10;
 const BACKLOG: u8 = 11;
 const WRITE_RATE: u8 = 12;
+const CONGESTED: u8 = 13;
 
 /// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
@@ -84,6 +85,8 @@ pub enum PeerMessage {
     Time(u64),
     /// The leader's executor is in a long round, so forwarded proposals take longer.
     Busy,
+    /// The sender is receiving data from the recipient, whose heartbeats or answers wait behind it.
+    Congested,
     /// Tells the leader that a follower cannot keep up, or that its writers are being throttled.
     Backlog(Backlog),
     /// The bytes per second to which the leader limits the writers of each node.
@@ -168,7 +171,11 @@ impl PeerMessage {
                     | Body::ReadAnswer { .. }
             ),
             Self::Mode(message) => message.is_urgent(),
-            Self::Time(_) | Self::Busy | Self::Backlog(_) | Self::WriteRate(_) => true,
+            Self::Time(_)
+            | Self::Busy
+            | Self::Congested
+            | Self::Backlog(_)
+            | Self::WriteRate(_) => true,
             _ => false,
         }
     }
@@ -184,7 +191,7 @@ impl PeerMessage {
                 _ => false,
             },
             Self::Mode(ModeMessage::Layout { .. } | ModeMessage::Report { .. }) => true,
-            Self::Time(_) | Self::BroadcastCount { .. } => true,
+            Self::Time(_) | Self::Congested | Self::BroadcastCount { .. } => true,
             _ => false,
         }
     }
@@ -224,6 +231,7 @@ impl PeerMessage {
             Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
+            Self::Congested => begin(CONGESTED, &[]),
             Self::Backlog(Backlog { rate, has_waiting_writers }) => {
                 begin(BACKLOG, &[rate.unwrap_or(u64::MAX)]);
                 has_waiting_writers.put(&mut out);
@@ -392,6 +400,7 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         }
         TIME => PeerMessage::Time(input.take()?),
         BUSY => PeerMessage::Busy,
+        CONGESTED => PeerMessage::Congested,
         BACKLOG => PeerMessage::Backlog(Backlog {
             rate: Some(input.take()?).filter(|rate| *rate != u64::MAX),
             has_waiting_writers: input.take()?,
@@ -434,6 +443,7 @@ mod tests {
             PeerMessage::Forward { id: 1 << 40, number, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
+            PeerMessage::Congested,
             PeerMessage::Backlog(Backlog { rate: Some(1 << 24), has_waiting_writers: false }),
             PeerMessage::Backlog(Backlog { rate: None, has_waiting_writers: true }),
             PeerMessage::WriteRate(1 << 23),

@@ -49,7 +49,7 @@ pub use mode::{Hop, ModeMessage, ModeStatus, RelayedAck};
 pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use replica::{Effects, GroupConfig, GroupMember, Input};
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
-pub use round::{ROUND, round_entry};
+pub use round::{READING_ROUND, ROUND, mark_round_as_reading, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use throttle::{Backlog, LagControl};
 pub use time::Now;

@@ -40,6 +40,13 @@ const STEP_LEN_MAX: usize = 4 << 20;
 /// before the next heartbeat leaves, and a large write keeps all processors busy meanwhile.
 const STEP_FRAGMENTS_LEN_MAX: usize = 1 << 20;
 
+/// A report of congestion applies for this long, which outlasts a retransmission by TCP.
+const CONGESTION_US: u64 = 300_000;
+
+/// The election timeout while a link is congested. A leader that hangs is still replaced, although
+/// the data of other groups keeps arriving from its node.
+const CONGESTED_ELECTION_US: u64 = 3_000_000;
+
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
 const ROUND_TOKEN: u64 = 1 << 62;
 
@@ -104,6 +111,8 @@ pub enum Input {
     Interrupted(NodeId),
     /// There is no connection to this peer. A driver reports that of the leader before each tick.
     Unconnected(NodeId),
+    /// Data is arriving from this peer, and its heartbeats or their answers may be waiting behind it.
+    Congested(NodeId),
     /// The node is about to stop, so the member passes on the leadership whenever it has it.
     Resign,
     /// Starts the shutdown. The driver keeps stepping until [`GroupMember::may_close`] is true.
@@ -189,6 +198,8 @@ pub struct GroupMember {
     throttle: GroupThrottle,
     tick_us: u64,
     now: Now,
+    /// Until this time, a link between this member and its leader or a follower counts as congested.
+    congested_until_us: u64,
     /// Proposals that wait for a membership change to end, or for the log to preallocate space.
     held: Vec<Queued>,
     /// The executor's rounds that wait for the same.
@@ -261,6 +272,7 @@ impl GroupMember {
             throttle: GroupThrottle::default(),
             tick_us: config.tick_us,
             now: Now::default(),
+            congested_until_us: 0,
             held: Vec::new(),
             rounds: VecDeque::new(),
             fragmenter,
@@ -350,10 +362,17 @@ impl GroupMember {
                 self.forwarding.note_outage(peer, now_us);
                 let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
                 if is_gone && let Some(leader) = self.replica.leader() {
+                    self.congested_until_us = 0;
                     self.step_replica(Event::Lost(leader), effects);
                 }
             }
             Input::Unconnected(peer) => self.forwarding.note_outage(peer, now_us),
+            // The peer cannot tell a congested link from a dead one, and gets no answers either.
+            Input::Congested(peer) if self.exchanges_heartbeats(peer) => {
+                self.note_congested();
+                effects.messages.push((peer, PeerMessage::Congested));
+            }
+            Input::Congested(_) => {}
 
             Input::Resign => self.handover.resign(),
             Input::Stop => self.handover.stop(self.is_leader(), now_us),
@@ -431,6 +450,21 @@ impl GroupMember {
         self.forwarding.set_election_us(ticks * self.tick_us);
         self.handover.set_election_us(ticks * self.tick_us);
         self.follower.set_election_ticks(ticks);
+
+        // An election would not help, because the next leader would fill the same link.
+        if self.now.steady_us < self.congested_until_us {
+            self.replica
+                .adapt_election_timeout(|_| ticks.max(CONGESTED_ELECTION_US / self.tick_us));
+        }
+    }
+
+    /// Whether the replica on `node` leads this one, or follows it.
+    fn exchanges_heartbeats(&self, node: NodeId) -> bool {
+        if self.is_leader() {
+            self.replica.status().peers.iter().any(|peer| NodeId::hosting(peer.id) == node)
+        } else {
+            self.leader == Some(node)
+        }
     }
 
     /// The state shared with the state machine.
@@ -829,6 +863,11 @@ impl GroupMember {
         progress.is_some() && self.now.steady_us < self.ingestion.1 + APPLY_US_MAX
     }
 
+    fn note_congested(&mut self) {
+        self.congested_until_us = self.now.steady_us + CONGESTION_US;
+        self.shared.note_congested(self.now.steady_us);
+    }
+
     fn note_busy(&self) {
         self.shared.note_busy(self.now.steady_us);
         self.forwarding.postpone(self.term, self.now.steady_us);
@@ -1041,6 +1080,8 @@ impl GroupMember {
                 self.throttle.receive_backlog(from, backlog, self.now.steady_us);
             }
             PeerMessage::Busy => self.note_busy(),
+            PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
+            PeerMessage::Congested => {}
             PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {
                 let execution = self.shared.execution().map(Arc::as_ref);
                 self.broadcasts.receive(from, message, execution, effects);

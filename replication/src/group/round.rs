@@ -12,7 +12,9 @@
 
 use strandline_engine::{EntryHeader, EntryKind, Error, Result};
 
-/// The kind of these entries.
+pub use crate::storage::log::READING_ROUND;
+
+/// The kind of these entries, unless it is [`READING_ROUND`].
 pub const ROUND: EntryKind = EntryKind(22);
 
 /// The replies to one proposal are omitted if they are longer than this. Its outcome is then
@@ -67,6 +69,16 @@ pub(super) fn begin_entry<'a>(
 /// runs an executor without a group.
 pub fn round_entry(time_ms: u64) -> Vec<u8> {
     begin_entry(time_ms, std::iter::empty(), false)
+}
+
+/// Gives the entry of a round the kind [`READING_ROUND`].
+///
+/// # Panics
+///
+/// If `entry` does not start with the header of a round.
+pub fn mark_round_as_reading(entry: &mut [u8]) {
+    assert!(matches!(EntryKind(entry[0]), ROUND | READING_ROUND), "the entry is a round");
+    entry[0] = READING_ROUND.0;
 }
 
 /// Passes the forwarded replies in the bytes after an entry's header to `visit`, and returns the

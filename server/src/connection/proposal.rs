@@ -15,7 +15,6 @@ use strandline_redis::executor::{self, OPCODE_COMMAND, OPCODE_WATCH, Stop, take_
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};
@@ -28,7 +27,7 @@ use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Miss, UNKNOWN};
 use crate::core::scripts::NO_SCRIPT;
-use crate::core::stores::Flight;
+use crate::core::stores::{Flight, Turn};
 use crate::peers::Retry;
 use crate::proxy::{Stamp, encode_error};
 
@@ -539,35 +538,24 @@ impl Connection {
     /// Makes a large batch wait for the earlier large ones before its timeout starts. Otherwise many
     /// heavy writers would fill the group's queue, in which every write would then time out.
     ///
-    /// Returns `None` if the turn has not come by the `deadline`.
-    async fn take_turn(&mut self, deadline: Option<Instant>) -> Option<OwnedSemaphorePermit> {
-        let store = self.state.route.store();
-        let len = self.batch.held_len();
-        if let Some(turn) = store.try_admit_large_batch(len) {
-            return Some(turn);
-        }
-
-        // Like a pause, this wait is backpressure, and no reason to shed load.
-        self.gate.skip_timing();
-        let turn = store.admit_large_batch(len);
-        match deadline {
-            Some(deadline) => tokio::time::timeout_at(deadline, turn).await.ok(),
-            None => Some(turn.await),
-        }
-    }
-
-    /// Waits for the `turn` of a large batch, and then for room among the uncommitted bytes. Returns
-    /// `None` if the batch cannot start in time.
+    /// Returns `None` if the batch cannot start in time, or has no `turn` by the `deadline`.
     async fn admit_large(
         &mut self,
-        turn: &mut Option<OwnedSemaphorePermit>,
+        turn: &mut Option<Turn>,
         deadline: Option<Instant>,
     ) -> Option<Flight> {
-        *turn = Some(self.take_turn(deadline).await?);
+        let window = self.state.route.store().window();
+        let len = self.batch.held_len();
+
+        // Like a pause, this wait is backpressure, and no reason to shed load.
+        if !window.has_turn_for(len) {
+            self.gate.skip_timing();
+        }
 
         // Most clients treat a refusal as a failure, so a long delay is better.
-        let deadline = Instant::now() + self.server.job_timeout();
-        self.state.route.store().window().enter(self.batch.held_len(), deadline).await
+        let (taken, flight) = window.enter(len, deadline, self.server.job_timeout()).await?;
+        *turn = Some(taken);
+        Some(flight)
     }
 
     /// Proposes the batch, and returns the outcome with the wait of its blocking commands. A large
@@ -578,7 +566,7 @@ impl Connection {
     async fn propose(
         &mut self,
         started: Instant,
-        turn: &mut Option<OwnedSemaphorePermit>,
+        turn: &mut Option<Turn>,
     ) -> (Completion, Option<Wait>) {
         // If a blocking pop is answered with `UNKNOWN`, its element may be lost.
         let may_block = self.batch.roles().any(|role| matches!(role, Role::Blocking { .. }));

@@ -158,6 +158,7 @@ async fn watch(monitor: &Arc<Monitor>) {
         monitor.observed().history.record(totals);
         let sync_us = monitor.observed().history.usual_sync_us();
         monitor.core.adapt_timeouts(sync_us);
+        note_unheard(monitor);
 
         let snapshot = Snapshot::local(monitor);
         // The alert should name a prefix by the time that it is sent.
@@ -181,6 +182,15 @@ async fn watch(monitor: &Arc<Monitor>) {
         for event in due {
             monitor.core.events.emit_change(event);
         }
+    }
+}
+
+fn note_unheard(monitor: &Monitor) {
+    let Some(liveness) = monitor.core.node().map(|node| node.liveness()) else { return };
+    let unheard = &mut monitor.observed().unheard;
+    unheard.retain(|id, _| liveness.suspected.contains(id));
+    for id in &liveness.suspected {
+        unheard.entry(*id).or_insert_with(clock::Instant::now);
     }
 }
 

@@ -44,6 +44,8 @@ pub(crate) struct Observed {
     pub(crate) certificates: Vec<Certificate>,
     /// The nodes whose announced addresses have been checked, each with the error if there was one.
     pub(crate) ports: BTreeMap<(NodeId, String), Option<String>>,
+    /// The nodes that this one does not hear, and since when.
+    pub(crate) unheard: BTreeMap<NodeId, Instant>,
     pub(crate) service: Service,
     /// The start of the probe of the disk, while one is running.
     pub(crate) probing_since: Option<Instant>,

@@ -81,11 +81,9 @@ impl Gather {
         let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, countdown };
         let result = match self {
             Self::Scan => visitor.scan().await,
-            // The fixed order of the groups decides between concurrent changes of a library.
-            Self::Functions if is_write => visitor.visit_all(1).await.map(combine_function_replies),
+            Self::Functions if is_write => visitor.visit_all().await.map(combine_function_replies),
             Self::Functions => visitor.visit(0).await.map(|(reply, _)| reply),
-            Self::Wait => visitor.visit_all(1).await.map(|replies| self.combine(&replies)),
-            _ => visitor.visit_all(VISITS_MAX).await.map(|replies| self.combine(&replies)),
+            _ => visitor.visit_all().await.map(|replies| self.combine(&replies)),
         };
         result.unwrap_or_else(|error| error)
     }
@@ -105,7 +103,7 @@ impl Gather {
     }
 }
 
-/// Shares the timeout of `WAIT` or `WAITAOF` among the groups, which are asked one after another.
+/// Shares the timeout of `WAIT` or `WAITAOF` among the groups, if they are not all asked at once.
 struct Countdown {
     started: Instant,
     /// The lowest counts so far, in the order of the command's arguments.
@@ -236,9 +234,9 @@ impl Visitor<'_> {
         slots
     }
 
-    /// Returns the replies of groups that together covered each slot exactly once. Up to `window`
-    /// groups are visited at a time.
-    async fn visit_all(&mut self, window: usize) -> Result<Vec<Vec<u8>>> {
+    /// Returns the replies of groups that together covered each slot exactly once. Up to
+    /// [`VISITS_MAX`] groups are visited at a time.
+    async fn visit_all(&mut self) -> Result<Vec<Vec<u8>>> {
         let mut visited = VecDeque::new();
         let mut replies = Vec::new();
         let mut covered = SlotSet::default();
@@ -256,7 +254,7 @@ impl Visitor<'_> {
                 // A write that the first group refuses has had no effect. And after a restart, the
                 // map may be too old to tell the groups apart.
                 let is_alone = restarts > 0 || !self.is_read && covered.is_empty();
-                let slots = self.next_slots(open, if is_alone { 1 } else { window });
+                let slots = self.next_slots(open, if is_alone { 1 } else { VISITS_MAX });
                 visited = self.visit_together(&slots).await.into();
             }
 

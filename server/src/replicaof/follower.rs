@@ -17,7 +17,7 @@ use std::time::Duration;
 use strandline_engine::{Durability, Entry, EntryKind, Error, Index, group_dir};
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
-use strandline_replication::group::ROUND;
+use strandline_replication::group::{READING_ROUND, ROUND};
 
 use super::frame::{self, Frame};
 use super::upstream::{self, Hello, Upstream};
@@ -395,7 +395,13 @@ impl Attempt<'_> {
             Frame::Entries { first, payloads } => {
                 for (payload, at) in payloads.iter().zip(first.0..) {
                     let entry = Entry::decode(Index(at), payload)?;
-                    let known = [EntryKind::NOOP, EntryKind::BATCH, EntryKind::KEYSPACE, ROUND];
+                    let known = [
+                        EntryKind::NOOP,
+                        EntryKind::BATCH,
+                        EntryKind::KEYSPACE,
+                        ROUND,
+                        READING_ROUND,
+                    ];
                     if !known.contains(&entry.header.kind) {
                         return Err(malformed("an entry of a kind that only a cluster has"));
                     }

@@ -136,7 +136,49 @@ pub fn run(server: &Arc<Server>) {
             let position = known.iter().position(|duties| Arc::ptr_eq(&duties.store, &store));
             all.push(position.map_or_else(|| Duties::new(store), |at| known.swap_remove(at)));
         }
-        rest = all.iter_mut().map(|duties| duties.perform(server)).min().unwrap_or(PERIOD);
+
+        let begun = Instant::now();
+        let due: Vec<_> = all.iter_mut().map(|duties| duties.perform(server)).collect();
+        let slices = delete(all.iter().map(|duties| &*duties.store).zip(&due));
+
+        rest = PERIOD;
+        for (Duties { store, cleanup, .. }, slices) in all.iter_mut().zip(slices) {
+            server.stats.expired_keys.fetch_add(cleanup.newly_swept(store), Ordering::Relaxed);
+            rest = rest.min(rest_after(store, slices, begun.elapsed()));
+        }
+    }
+}
+
+/// Proposes the due requests of all stores together, so that they share one round trip. Returns for
+/// each store the most slices that an executed request had.
+fn delete<'a>(all: impl Iterator<Item = (&'a Store, &'a Vec<Due>)>) -> Vec<Option<u16>> {
+    let mut pending = Vec::new();
+    for (store, due) in all {
+        let due: Vec<_> = due.iter().filter(|due| due.request.is_some()).collect();
+        let requests = due.iter().filter_map(|due| due.request.as_deref());
+        let proposed = if due.is_empty() { None } else { store.propose_housekeeping(requests) };
+        pending.push((due, proposed));
+    }
+
+    let mut slices = Vec::new();
+    for (due, proposed) in pending {
+        let outcomes = proposed.map(|proposed| proposed.wait()).unwrap_or_default();
+        let executed = due.iter().zip(outcomes).filter(|(_, is_executed)| *is_executed);
+        slices.push(executed.map(|(due, _)| due.slices).max());
+    }
+    slices
+}
+
+/// Returns the time to wait after a deletion of so many slices that has taken `elapsed`.
+fn rest_after(store: &Store, slices: Option<u16>, elapsed: Duration) -> Duration {
+    match slices {
+        // Deletion that no writer is ahead of must not add to a backlog of compaction.
+        Some(1) if store.db().write_rate().is_some() => PERIOD,
+        // Leave clients as much time as the slice took.
+        Some(1) => elapsed,
+        // Writers are ahead, and a pause would only make the next request longer.
+        Some(_) => Duration::ZERO,
+        None => PERIOD,
     }
 }
 
@@ -195,8 +237,8 @@ impl Duties {
         Ok(())
     }
 
-    /// Performs one round, and returns the time to wait before the next.
-    fn perform(&mut self, server: &Server) -> Duration {
+    /// Performs one round, and returns the deletions that are due.
+    fn perform(&mut self, server: &Server) -> Vec<Due> {
         let kept_max = server.config().retention_bytes_max;
         if let Some(store) = server.replicaof.store() {
             if let Err(error) = self.check_replication_state(store) {
@@ -243,27 +285,14 @@ impl Duties {
             {
                 tracing::debug!(%error, "the backlogs were not measured");
             }
-            return PERIOD;
+            return Vec::new();
         }
 
         self.cleanup.expiry.set_slices_min(server.slices_per_commit(store.id()));
-        let begun = Instant::now();
-        let worked = self.cleanup.work(store, expires);
-        server.stats.expired_keys.fetch_add(self.cleanup.newly_swept(store), Ordering::Relaxed);
-        match worked {
-            // Deletion that no writer is ahead of must not add to a backlog of compaction.
-            Ok(Some(1)) if db.write_rate().is_some() => PERIOD,
-            // Leave clients as much time as the slice took.
-            Ok(Some(1)) => begun.elapsed().min(PERIOD),
-            // Writers are ahead, and a pause would only make the next request longer.
-            Ok(Some(_)) => Duration::ZERO,
-            Ok(None) => PERIOD,
-            // The disk is full or the log has stopped. Try again later.
-            Err(error) => {
-                tracing::debug!(%error, "housekeeping was postponed");
-                PERIOD
-            }
-        }
+        self.cleanup.search(store, expires).unwrap_or_else(|error| {
+            tracing::debug!(%error, "housekeeping was postponed");
+            Vec::new()
+        })
     }
 }
 
@@ -278,15 +307,6 @@ struct Cleanup {
 }
 
 impl Cleanup {
-    /// Proposes one request for each backlog. Returns the most slices that an executed one had.
-    fn work(&mut self, store: &Store, expires: bool) -> Result<Option<u16>> {
-        let due = self.search(store, expires)?;
-        let executed = due.iter().filter(|due| {
-            due.request.as_ref().is_some_and(|request| store.propose_housekeeping(request))
-        });
-        Ok(executed.map(|due| due.slices).max())
-    }
-
     fn is_measurement_due(&self) -> bool {
         self.measured.is_none_or(|measured| measured.elapsed() >= MEASURE_PERIOD)
     }
@@ -346,12 +366,14 @@ mod tests {
         }
         store.db().write(&batch, Durability::Disk).unwrap();
         let mut cleanup = Cleanup::default();
+        let mut work =
+            || delete([(&*store, &cleanup.search(&store, true).unwrap())].into_iter())[0];
         let left = || store.view().range(DATA, Range::all()).count();
         for slice in 1..=3 {
-            assert_eq!(cleanup.work(&store, true).unwrap(), Some(1));
+            assert_eq!(work(), Some(1));
             assert_eq!(left(), count.saturating_sub(slice * SLICE_KEYS_MAX));
         }
-        assert_eq!(cleanup.work(&store, true).unwrap(), None);
+        assert_eq!(work(), None);
         store.close().unwrap();
     }
 }

@@ -23,6 +23,9 @@ const WINDOW_LEN: usize = 4 << 20;
 const BACKLOG_LEN_MAX: usize = 32 << 10;
 /// The most datagrams that wait for a stalled process.
 const DATAGRAMS_MAX: usize = 256;
+/// The headers of IP and TCP for one write and for its acknowledgement.
+const TCP_OVERHEAD: usize = 104;
+const UDP_OVERHEAD: usize = 28;
 const TICK_US: u64 = 1000;
 
 thread_local! {
@@ -148,6 +151,8 @@ struct Network {
     sockets: BTreeMap<SocketAddr, Queue<Vec<u8>>>,
     /// The next connection between servers that carries this text breaks instead.
     fatal_text: Option<String>,
+    /// The bytes that servers have sent to each other.
+    traffic: usize,
 }
 
 impl Network {
@@ -166,6 +171,13 @@ impl Network {
 
     /// Returns when the packet will have left.
     fn send(&mut self, route: (u8, u8), packet: Packet) -> u64 {
+        self.traffic += match &packet {
+            _ if route.0 == CLIENTS || route.1 == CLIENTS => 0,
+            Packet::Data(_, bytes) => bytes.len() + TCP_OVERHEAD,
+            Packet::Datagram(_, bytes) => bytes.len() + UDP_OVERHEAD,
+            _ => TCP_OVERHEAD,
+        };
+
         let link = self.link(route);
         link.busy_until_us = link.busy_until_us.max(now_us());
         if let Packet::Data(_, bytes) | Packet::Datagram(_, bytes) = &packet {
@@ -279,6 +291,11 @@ pub(super) fn deliver() -> Option<u64> {
             }
         }
     })
+}
+
+/// Returns the bytes that servers have sent to each other so far, with the headers of the packets.
+pub(crate) fn traffic() -> usize {
+    with(|network| network.traffic)
 }
 
 /// Changes the link from one machine to another, but not the one back.

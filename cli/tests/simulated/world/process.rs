@@ -37,6 +37,8 @@ pub(crate) struct Process {
     /// The threads that were woken during a stall.
     postponed: RefCell<Vec<Waker>>,
     disk: Arc<SimulatedDisk>,
+    /// The time up to which the disk's clock has been advanced.
+    disk_time_us: Cell<u64>,
     /// The time that a write of the log takes, or `None` while the disk hangs.
     sync_time: Cell<Option<Duration>>,
     has_writes: Notify,
@@ -51,6 +53,7 @@ impl Process {
             state: Cell::new(State::Running),
             postponed: RefCell::default(),
             disk,
+            disk_time_us: Cell::new(threads::step_time_us()),
             sync_time: Cell::new(Some(Duration::from_millis(1))),
             has_writes: Notify::new(),
             stores: RefCell::default(),
@@ -84,6 +87,13 @@ impl Process {
     }
 
     pub(super) fn may_run(&self, thread: &Waker) -> bool {
+        // The log times its syncs by the clock of the disk, and timeouts follow those times.
+        let now_us = threads::step_time_us();
+        if self.state() == State::Running && now_us > self.disk_time_us.get() {
+            let passed_us = now_us - self.disk_time_us.replace(now_us);
+            self.disk.advance_clock(Duration::from_micros(passed_us));
+        }
+
         if self.state() == State::Stalled {
             self.postponed.borrow_mut().push(thread.clone());
         }
@@ -138,7 +148,6 @@ impl Process {
     fn work_in_background(&self) {
         for interval in 1_u64.. {
             sleep(BACKGROUND_INTERVAL);
-            self.disk.advance_clock(BACKGROUND_INTERVAL);
             if self.sync_time.get().is_none() {
                 continue;
             }

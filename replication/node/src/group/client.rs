@@ -76,7 +76,7 @@ impl GroupHandle {
     #[doc(hidden)]
     pub fn read_extension(&self, began: Instant, timeout: Duration) -> Option<Duration> {
         let left_max = timeout.saturating_add(READ_EXTENSION_MAX).saturating_sub(began.elapsed());
-        let left = timeout.saturating_sub(self.since_busy()?).min(left_max);
+        let left = timeout.saturating_sub(self.since_delayed(began.elapsed())?).min(left_max);
         (!left.is_zero()).then_some(left)
     }
 

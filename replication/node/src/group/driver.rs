@@ -36,7 +36,7 @@ use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Respond
 use crate::platform::channel::{self, Receiver, Sender};
 use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
-use crate::transport::link::PIECE_LEN;
+use crate::transport::link::{PIECE_LEN, ROUTINE_LEN_MAX};
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
 use crate::{GroupOptions, StorageError};
 
@@ -585,7 +585,7 @@ impl Driver {
     /// messages may be lost without notice.
     fn send(&mut self, to: NodeId, mut message: PeerMessage) -> Option<u64> {
         let append = large_append(&message);
-        let peers = &self.peers;
+        let mut peers = &self.peers;
         // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
         // copies.
         let last = self.large_appends.get(&to);
@@ -600,8 +600,15 @@ impl Driver {
         };
 
         let (leading, end) = message.encode_without_copying(self.group);
-        let frame = Frame::of_buffers(kind, leading, end);
+        let mut frame = Frame::of_buffers(kind, leading, end);
         let len = u64::try_from(frame.len()).expect("a length fits 64 bits");
+
+        // The heartbeats of all idle groups share one frame, and so must share the first stripe.
+        let is_routine = self.is_corked && kind == FrameKind::Urgent && message.is_routine();
+        if is_routine && frame.len() <= ROUTINE_LEN_MAX && self.network.peers.is_connected(to) {
+            frame.kind = FrameKind::Routine;
+            peers = &self.network.peers;
+        }
 
         let is_queued = peers.send_corked(to, frame);
         if !self.unflushed.contains(&to) {

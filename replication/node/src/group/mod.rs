@@ -227,6 +227,18 @@ impl GroupHandle {
         }
     }
 
+    /// Like [`since_busy`](Self::since_busy), for a request that has `waited` so long. For its first
+    /// half minute, a full link counts too. That limit keeps other traffic from hiding a hung disk.
+    #[doc(hidden)]
+    pub fn since_delayed(&self, waited: Duration) -> Option<Duration> {
+        const CONGESTED_WAIT_MAX: Duration = Duration::from_secs(30);
+
+        let congested_us = self.inner.shared.congested_us();
+        let since_congested = (congested_us > 0 && waited < CONGESTED_WAIT_MAX)
+            .then(|| Duration::from_micros(clock::steady_us().saturating_sub(congested_us)));
+        self.since_busy().into_iter().chain(since_congested).min()
+    }
+
     /// How long ago the group was last known to be occupied by a slow request, such as a script or
     /// a large write. Proposals wait meanwhile, so a caller should not give up on them while this is
     /// short.

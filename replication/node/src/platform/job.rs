@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use strandline_disk::pool::{self, Lane, Next};
 use tokio::sync::Notify;
@@ -29,13 +30,18 @@ impl Signals {
         self.woken.notify_one();
     }
 
-    fn run(&self, mut slice: impl FnMut() -> Next) {
+    fn run(&self, lane: Lane, mut slice: impl FnMut() -> Next) {
         let mut next = Next::WhenWoken;
         loop {
             match next {
                 Next::Now => thread::yield_now(),
                 Next::After(time) => _ = thread::wait_for(&self.woken, Some(Instant::now() + time)),
                 Next::WhenWoken => _ = thread::wait_for(&self.woken, None),
+            }
+
+            // One thread runs this lane in turn, so a woken job follows all that are already due.
+            if matches!((lane, next), (Lane::Tick, Next::WhenWoken)) {
+                thread::sleep(Duration::from_millis(1));
             }
             if self.is_cancelled.load(Ordering::Relaxed) {
                 return;
@@ -56,7 +62,7 @@ impl Job {
 
         let signals = Arc::new(Signals::default());
         let shared = signals.clone();
-        let thread = thread::spawn("job", move || shared.run(slice));
+        let thread = thread::spawn("job", move || shared.run(lane, slice));
         Ok(Job::Simulated(signals, Mutex::new(thread.ok())))
     }
 

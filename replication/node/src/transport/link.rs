@@ -15,6 +15,7 @@
 //! allocated for bytes that have arrived, not for announced lengths. A secret protects frames from
 //! modification. Only TLS also encrypts them.
 
+mod bundle;
 mod error;
 mod frame;
 mod handshake;
@@ -31,6 +32,8 @@ use strandline_replication::group::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use bundle::Bundler;
+pub(crate) use bundle::MESSAGE_LEN_MAX as ROUTINE_LEN_MAX;
 pub use error::{Error, Result};
 #[cfg(test)]
 pub(crate) use frame::FRAME_COST;
@@ -64,6 +67,9 @@ const DISCARDED_LEN_MAX: u64 = 16 << 10;
 const READ_LEN: usize = 64 << 10;
 /// A read buffer that has grown beyond this is freed when it is empty.
 const READ_KEPT: usize = 1 << 20;
+/// A connection is congested if data arrives, but no urgent frame for this long. That is twice the
+/// shortest interval between heartbeats, and less than half of the default election timeout.
+const CONGESTED_AFTER: Duration = Duration::from_millis(60);
 
 /// A connection that has completed its handshake.
 pub(crate) struct Link {
@@ -255,27 +261,37 @@ impl Link {
     /// Sends the queued frames until the connection ends.
     pub(crate) async fn send_from(self, outgoing: &Outgoing) -> Error {
         debug_assert_eq!(self.role, Role::Dialer, "only the dialer sends");
-        self.run(outgoing, |number, _| {
-            Err(Error::Frame { number, reason: "the acceptor must not send data" })
-        })
-        .await
+        let refuse =
+            |number, _| Err(Error::Frame { number, reason: "the acceptor must not send data" });
+        self.run(outgoing, refuse, || {}).await
     }
 
-    /// Passes each received frame to `take` until the connection ends.
-    pub(crate) async fn receive_into(self, mut take: impl FnMut(Frame)) -> Error {
+    /// Passes each received frame to `take` until the connection ends. `on_congestion` is called
+    /// repeatedly while heartbeats may be waiting behind data.
+    pub(crate) async fn receive_into(
+        self,
+        mut take: impl FnMut(Frame),
+        on_congestion: impl Fn(),
+    ) -> Error {
         debug_assert_eq!(self.role, Role::Acceptor, "only the acceptor receives");
-        // Nothing fills this queue, so only keepalives are sent.
-        self.run(&Outgoing::default(), |_, frame| {
+        let take = |_, frame| {
             take(frame);
             Ok(())
-        })
-        .await
+        };
+
+        // Nothing fills this queue, so only keepalives are sent.
+        self.run(&Outgoing::default(), take, on_congestion).await
     }
 
-    async fn run(self, outgoing: &Outgoing, take: impl FnMut(u64, Frame) -> Result<()>) -> Error {
+    async fn run(
+        self,
+        outgoing: &Outgoing,
+        take: impl FnMut(u64, Frame) -> Result<()>,
+        on_congestion: impl Fn(),
+    ) -> Error {
         let (reader, writer) = tokio::io::split(self.stream);
         let ended = tokio::select! {
-            ended = receive(reader, self.opener, take) => ended,
+            ended = receive(reader, self.opener, take, on_congestion) => ended,
             ended = Writer::new(writer, self.sealer).run(outgoing) => ended,
         };
         let Err(error) = ended;
@@ -288,10 +304,13 @@ async fn receive(
     mut reader: impl AsyncRead + Unpin,
     mut opener: Opener,
     mut take: impl FnMut(u64, Frame) -> Result<()>,
+    on_congestion: impl Fn(),
 ) -> Result<Infallible> {
+    let mut bundler = Bundler::default();
     let mut buffer = Vec::new();
     let mut number = 0;
     let mut missed = 0;
+    let mut congested_at = Instant::now() + CONGESTED_AFTER;
 
     loop {
         // The buffer doubles, so it is at most twice as large as the data received.
@@ -310,12 +329,30 @@ async fn receive(
         let mut at = 0;
         while let Some(opened) = opener.open(&buffer[at..])? {
             at += opened.len;
-            if let Some(frame) = opened.frame {
-                take(number, frame)?;
+            if opened.frame.as_ref().is_some_and(|frame| frame.kind.is_urgent()) {
+                congested_at = Instant::now() + CONGESTED_AFTER;
+            }
+
+            match opened.frame {
+                Some(Frame { kind: FrameKind::Routine, body, .. }) => {
+                    let malformed = Error::Frame { number, reason: "its bundle is malformed" };
+                    for frame in bundler.unpack(&body).ok_or(malformed)? {
+                        take(number, frame)?;
+                    }
+                }
+                Some(frame) => take(number, frame)?,
+                None => {}
             }
             number += 1;
         }
         buffer.drain(..at);
+
+        // An urgent frame cannot overtake the bytes that the sender's socket has already taken.
+        let is_within_frame = !buffer.is_empty() || opener.has_pieces();
+        if is_within_frame && Instant::now() >= congested_at {
+            congested_at = Instant::now() + CONGESTED_AFTER;
+            on_congestion();
+        }
 
         if at >= READ_LEN {
             tokio::task::yield_now().await;

@@ -151,6 +151,8 @@ pub enum PeerEvent<'a> {
     Ended(Stripe, Direction),
     /// The first stripe's connection on which this node sends has opened.
     Connected,
+    /// Data is arriving, and urgent frames may be waiting behind it.
+    Congested,
     /// An authenticated datagram with this payload has arrived for the first time.
     Datagram(&'a [u8]),
 }

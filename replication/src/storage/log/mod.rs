@@ -21,6 +21,10 @@ use crate::membership::{self, MembershipEntry};
 use crate::replicated_state::terms::Terms;
 use crate::{Error, Result};
 
+/// The kind of a [round](crate::group::ROUND) that reads the store when it is installed. That can wait
+/// for the disk however short the entry is, so a thread that must not block never installs it.
+pub const READING_ROUND: EntryKind = EntryKind(23);
+
 /// The bytes of entries to cache. The cache is larger if more than this is not yet durable.
 const CACHE_LEN_MAX: u64 = 16 << 20;
 
@@ -47,8 +51,8 @@ pub(crate) struct Log {
     last: u64,
     /// The last `FRAGMENT` or `JOIN` entry that was seen since the log was opened, or 0.
     last_fragmented: u64,
-    /// The last entry that reads stored fragments when it is applied, or 0.
-    last_reading_fragments: u64,
+    /// The last entry that reads stored fragments or rows when it is applied, or 0.
+    last_reading: u64,
     /// The total size of all entries seen since the log was opened.
     bytes: u64,
     /// Sparse samples of an index and the value of `bytes` there, for entries that are no longer
@@ -160,7 +164,7 @@ impl Log {
 
     /// Whether an entry after `applied` may take much longer to apply than its length suggests.
     pub(crate) fn has_slow_entry_after(&self, applied: u64) -> bool {
-        self.last_reading_fragments > applied
+        self.last_reading > applied
     }
 
     pub(crate) fn durable(&self) -> u64 {
@@ -239,8 +243,8 @@ impl Log {
         if matches!(header.kind, EntryKind::FRAGMENT | EntryKind::JOIN) {
             self.last_fragmented = index;
         }
-        if matches!(header.kind, EntryKind::NOOP | EntryKind::JOIN) {
-            self.last_reading_fragments = index;
+        if matches!(header.kind, EntryKind::NOOP | EntryKind::JOIN | READING_ROUND) {
+            self.last_reading = index;
         }
 
         self.terms.push(index, header.term);
@@ -278,7 +282,7 @@ impl Log {
         self.bytes = self.cache.back().map_or(marked, |newest| newest.end);
         self.last = self.last.min(last);
         self.last_fragmented = self.last_fragmented.min(last);
-        self.last_reading_fragments = self.last_reading_fragments.min(last);
+        self.last_reading = self.last_reading.min(last);
         self.memberships.retain(|index, _| *index <= last);
         self.cursors.borrow_mut().clear();
         Ok(self.db.truncate(Index(last))?)

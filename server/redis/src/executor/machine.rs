@@ -9,9 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_engine::{Changes, Db, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
-use strandline_engine::{Range, Result, View};
+use strandline_engine::{Range, Read, Result, View};
 use strandline_replication::cluster::SlotSet;
-use strandline_replication::group::{Application, Executor, ROUND, ReplyBuffer, ReplyCache};
+use strandline_replication::group::{
+    Application, Executor, READING_ROUND, ROUND, ReplyBuffer, ReplyCache,
+};
 
 use super::broadcasts::Broadcasts;
 use super::expiry::Tally;
@@ -22,7 +24,7 @@ use crate::acl::{SharedUsers, UserTable};
 use crate::clients::{Broker, Delivery, Message, Outlet, Relays, Waiters, key_changes, lock};
 use crate::clients::{FeedQueue, FeedQueues, Notice, SlotNotice, Window};
 use crate::encoding::databases::{self, Databases, Directory};
-use crate::encoding::head::Head;
+use crate::encoding::head::{self, Head};
 use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
 use crate::error::malformed;
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots, Stage};
@@ -417,6 +419,15 @@ impl RedisMachine {
     }
 }
 
+/// Returns the stored head of a key with another expiry time, which is 0 for none.
+fn renewed_head(changes: &Changes<'_>, data_key: &[u8], expire_ms: u64) -> Result<Vec<u8>> {
+    let stored = changes.get(DATA, data_key)?;
+    let old = Head::decode(stored.ok_or_else(|| malformed("round", "a renewed key is missing"))?)?;
+
+    let header = head::header(old.kind(), (expire_ms != 0).then_some(expire_ms));
+    Ok([&header, old.payload()].concat())
+}
+
 /// Returns the error for an entry that is not a round.
 fn unsupported(entry: &Entry<'_>) -> Error {
     let index = entry.index;
@@ -457,7 +468,7 @@ impl Application for RedisMachine {
         changes: &mut Changes<'_>,
         _: ReplyBuffer<'_>,
     ) -> Result<()> {
-        if entry.header.kind != ROUND {
+        if !matches!(entry.header.kind, ROUND | READING_ROUND) {
             return Err(unsupported(entry));
         }
         let index = entry.index;
@@ -499,6 +510,14 @@ impl Application for RedisMachine {
                         for keys in &listeners {
                             keys.note_row(key, index);
                         }
+                    }
+                }
+                Change::Renewal(expire_ms, key) => {
+                    let head = renewed_head(changes, key, expire_ms)?;
+                    self.install_row((DATA, key, Some(&head)), changes)?;
+                    put_rows += 1;
+                    for keys in &listeners {
+                        keys.note(key, index);
                     }
                 }
                 Change::Range(start, end) => {

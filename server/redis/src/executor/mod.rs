@@ -36,7 +36,9 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
-use strandline_replication::group::{Executor, Listener, NodeId, Progress, ReplyBuffer, Work};
+use strandline_replication::group::{
+    Executor, Listener, NodeId, Progress, ReplyBuffer, Work, mark_round_as_reading,
+};
 
 use blocked::{Blocked, Waiter};
 use host::UndeclaredReads;
@@ -57,7 +59,7 @@ use crate::commands::{BlockingRequest, Handler, Trait, numbers, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
-use crate::encoding::{ELEMENTS, key};
+use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
 use crate::memory::{Meter, Reservation};
 use crate::prefetch::Prefetch;
@@ -88,6 +90,10 @@ const BROADCAST_LEN_MAX: usize = 2 << 20;
 
 /// The rows of a longer round are freed when it is installed, and not only when the next one begins.
 const KEPT_ROUND_LEN_MAX: usize = 2 << 20;
+
+/// From this length on, a head whose expiry time alone has changed is not logged again. A shorter one
+/// costs less to send than the read with which each replica would replace it.
+const RENEWED_LEN_MIN: usize = 1024;
 
 /// The most users whose parsed permissions are kept.
 const USERS_MAX: usize = 64;
@@ -420,6 +426,8 @@ pub struct RedisExecutor {
     time_ms: u64,
     /// If the current round is written in parts, the number of its rows that they have passed.
     parted_rows: Option<usize>,
+    /// The bytes of the heads for which the last round has logged only an expiry time.
+    renewed_len: usize,
     blocked: Blocked,
     watches: Watches,
     /// The users of recent requests, by their description.
@@ -438,6 +446,7 @@ impl RedisExecutor {
             ended: None,
             serial: 0,
             time_ms: 0,
+            renewed_len: 0,
             parted_rows: None,
             blocked: Blocked::default(),
             watches: Watches::default(),
@@ -1289,7 +1298,7 @@ impl Executor for RedisExecutor {
         self.draft.publications = 0;
         self.draft.keep_until(self.last_round() + u64::from(self.draft.changes > 0), len);
 
-        let Draft { state, overlay, effects, changes, .. } = &mut self.draft;
+        let Draft { state, overlay, effects, changes, shared, .. } = &mut self.draft;
         let ended = self.ended.as_mut().expect("a round has begun");
         let has_growth = std::mem::take(&mut effects.has_growth);
         if std::mem::take(changes) == 0 {
@@ -1309,8 +1318,18 @@ impl Executor for RedisExecutor {
         }
 
         // The rows come next, because a mover needs those of a slot that this round seals.
+        let mut renewed_len = 0;
         for (keyspace, key, value) in overlay.changed(0) {
-            if !(has_parts && effects.is_new(keyspace, key)) {
+            // Only a replica can replace a value that it fails to read, so a standalone store logs it.
+            if let Some(head) = value.filter(|value| value.len() >= RENEWED_LEN_MIN)
+                && shared.is_replicated
+                && keyspace == DATA
+                && !overlay.has_new_value(key)
+            {
+                let (_, expire_ms) = Head::check(head).expect("the executor has encoded it");
+                Change::Renewal(expire_ms, key).push(entry);
+                renewed_len += head.len();
+            } else if !(has_parts && effects.is_new(keyspace, key)) {
                 Change::Row(keyspace, key, value).push(entry);
             }
         }
@@ -1325,7 +1344,18 @@ impl Executor for RedisExecutor {
             Change::Usage(slot, usage).push(entry);
         }
         effects.drain_into(entry, state);
+
+        // The cache of the log counts only the length of an entry, and not its spare room.
+        if renewed_len > 0 {
+            mark_round_as_reading(entry);
+            entry.shrink_to_fit();
+        }
+        self.renewed_len = renewed_len;
         true
+    }
+
+    fn take_unlogged_len(&mut self) -> usize {
+        std::mem::take(&mut self.renewed_len)
     }
 
     fn has_work(&self) -> bool {

@@ -244,6 +244,18 @@ fn a_full_disk_refuses_only_the_requests_that_add_data() {
     assert!(grows(&fixture.round(&[request("multi 0 set b 1")]).1[0]));
 }
 
+#[test]
+fn the_entry_of_a_renewal_keeps_no_room_for_the_value() {
+    let mut shared = Shared::default();
+    shared.is_replicated = true;
+    let mut fixture = Fixture::of(shared);
+    fixture.run(&format!("set session {}", "x".repeat(100_000)));
+
+    let (_, entries) = fixture.round(&[request("expire session 100")]);
+    assert!(entries[0].capacity() < 1000);
+    assert!(fixture.executor.take_unlogged_len() > 100_000);
+}
+
 struct SteppingAside;
 
 impl Host for SteppingAside {

@@ -351,7 +351,8 @@ impl Mover {
     }
 
     fn read_changed(&self, db: &Db, rows: &mut Rows) -> Result<()> {
-        let mut keys = self.capture.take(PIECE_ROWS_MAX).into_iter();
+        rows.enlarge(self.scale, 0);
+        let mut keys = self.capture.take(rows.count_max()).into_iter();
         // The view must be newer than the keys.
         let view = db.view();
         while !rows.is_full()

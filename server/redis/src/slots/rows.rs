@@ -74,8 +74,16 @@ impl Rows {
 
     pub(crate) fn is_full(&self) -> bool {
         let len_max = if self.is_small { SMALL_PIECE_LEN_MAX } else { PIECE_LEN_MAX };
-        let scale = if self.is_small { 1 } else { 1 + self.extra };
-        self.count >= scale * PIECE_ROWS_MAX || self.bytes.len() >= scale * len_max
+        self.count >= self.count_max() || self.bytes.len() >= self.scale() * len_max
+    }
+
+    /// Returns the most rows that the piece can have.
+    pub(crate) fn count_max(&self) -> usize {
+        self.scale() * PIECE_ROWS_MAX
+    }
+
+    fn scale(&self) -> usize {
+        if self.is_small { 1 } else { 1 + self.extra }
     }
 
     /// Adds a head or an element row, by its key in the source's engine.

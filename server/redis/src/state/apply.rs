@@ -703,7 +703,15 @@ impl<'a> Apply<'a> {
     /// Changes the expiry time of a live key. A time in the past deletes the key.
     pub fn set_expiry(&mut self, key: &KeyState, expire_ms: Option<u64>) -> Result {
         let Some(head) = key.live() else { return Ok(()) };
-        self.put_head(key, head.kind(), head.payload(), expire_ms)
+        let has_new_value = self.changes.overlay.has_new_value(&key.data_key)
+            && !canary::is_on(canary::RENEWAL_HIDES_WRITE);
+        self.put_head(key, head.kind(), head.payload(), expire_ms)?;
+
+        // A head with element rows is short, and gets another id if those have had to move.
+        if !has_new_value && head.elements_id().is_none() {
+            self.changes.overlay.mark_renewal(&key.data_key);
+        }
+        Ok(())
     }
 
     /// Moves a live value and its expiry time to a different key. Element rows are copied only if

@@ -16,8 +16,8 @@ use strandline_disk::canary;
 use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read, Result, Value};
 
 use super::rows::{KEYSPACE_COUNT, RowId, Rows, Version};
-use crate::encoding::ELEMENTS;
 use crate::encoding::number::{ordered, split_ordered};
+use crate::encoding::{DATA, ELEMENTS};
 
 /// An empty overlay keeps the room for this many rows.
 const KEPT_ROWS_MAX: usize = 2048;
@@ -105,6 +105,20 @@ impl Overlay {
     pub(crate) fn round_writes(&self, keyspace: KeyspaceId, key: &[u8]) -> u32 {
         let version = self.rows.find(keyspace, key).filter(|row| row.stamp >= self.round_stamp);
         version.map_or(0, |version| version.round_writes)
+    }
+
+    /// Returns whether the current round has changed more of a head than its expiry time.
+    pub(crate) fn has_new_value(&self, data_key: &[u8]) -> bool {
+        let version = self.rows.find(DATA, data_key);
+        version.is_some_and(|row| row.stamp >= self.round_stamp && !row.is_renewal.get())
+    }
+
+    /// Records that the head which has just been written differs only in its expiry time from the
+    /// one before this round. The next write to it, or a rollback, ends that.
+    pub(crate) fn mark_renewal(&mut self, data_key: &[u8]) {
+        let version = self.rows.find(DATA, data_key).expect("it has been written");
+        assert_eq!(version.stamp, self.stamp, "it has been written since the last savepoint");
+        version.is_renewal.set(version.value().is_some());
     }
 
     /// Iterates over the rows in a range that is not void.

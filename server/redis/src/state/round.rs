@@ -37,6 +37,7 @@ const READ_MANY: u8 = 15;
 const RANGE: u8 = 16;
 const SESSION_CLOSED: u8 = 17;
 const MARK: u8 = 18;
+const RENEWAL: u8 = 19;
 
 /// One change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +76,8 @@ pub enum Change<'a> {
     Read(u64, Option<&'a [u8]>),
     /// The token of a feed that takes the place of another one after this round.
     Mark(u64),
+    /// The new expiry time or 0, and the key of a head whose other bytes stay as they are.
+    Renewal(u64, &'a [u8]),
 }
 
 impl<'a> Change<'a> {
@@ -121,6 +124,7 @@ impl<'a> Change<'a> {
             Self::Read(token, Some(key)) => push(READ_KEY, &[token], &[key]),
             Self::Read(token, None) => push(READ_MANY, &[token], &[]),
             Self::Mark(token) => push(MARK, &[token], &[]),
+            Self::Renewal(expire_ms, key) => push(RENEWAL, &[expire_ms], &[key]),
         }
     }
 
@@ -176,6 +180,7 @@ impl<'a> Change<'a> {
             READ_KEY => Self::Read(take_varint(bytes)?, Some(take_sized(bytes)?)),
             READ_MANY => Self::Read(take_varint(bytes)?, None),
             MARK => Self::Mark(take_varint(bytes)?),
+            RENEWAL => Self::Renewal(take_varint(bytes)?, take_sized(bytes)?),
             _ => return None,
         })
     }
@@ -220,7 +225,7 @@ mod tests {
     #[test]
     fn changes_have_the_documented_layout() {
         let event = Event { class: EventClass::List, database: 1, name: "lpop", key: b"k" };
-        let cases: [(Change<'_>, &[u8]); 18] = [
+        let cases: [(Change<'_>, &[u8]); 19] = [
             (Change::Row(DATA, b"k", Some(b"v")), b"\x01\0\x01k\x01v"),
             (Change::Row(ELEMENTS, b"k", None), b"\x02\x03\x01k"),
             (Change::Counter(4, 300), b"\x03\x04\xac\x02"),
@@ -239,6 +244,7 @@ mod tests {
             (Change::Read(5, None), b"\x0f\x05"),
             (Change::Range(b"a", b"b"), b"\x10\x01a\x01b"),
             (Change::Mark(5), b"\x12\x05"),
+            (Change::Renewal(5, b"k"), b"\x13\x05\x01k"),
         ];
         for (change, expected) in cases {
             let mut command = Vec::new();

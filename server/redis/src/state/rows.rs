@@ -49,6 +49,8 @@ pub(super) struct Version {
     pub(super) stamp: u64,
     /// The number of writes to the row in the round of this one.
     pub(super) round_writes: u32,
+    /// Whether those writes have changed only the expiry time of a head.
+    pub(super) is_renewal: Cell<bool>,
 }
 
 impl Version {
@@ -56,7 +58,14 @@ impl Version {
     pub(super) fn new(key: &[u8], value: Option<[&[u8]; 2]>, stamp: u64) -> Self {
         let [first, second] = value.unwrap_or_default();
         let bytes = concat([key, first, second]);
-        Self { bytes, key_len: key.len(), is_deleted: value.is_none(), stamp, round_writes: 1 }
+        Self {
+            bytes,
+            key_len: key.len(),
+            is_deleted: value.is_none(),
+            stamp,
+            round_writes: 1,
+            is_renewal: Cell::new(false),
+        }
     }
 
     pub(super) fn key(&self) -> &[u8] {

@@ -171,7 +171,10 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
 
     let args = connection.input.args();
     let proxy = connection.state.proxy.as_deref()?;
-    let must_follow = proxy.must_follow_batch(scope(connection), command, args);
+
+    // An import has sorted its writes by their slots, so their order means nothing.
+    let must_follow = proxy.must_follow_batch(scope(connection), command, args)
+        && connection.client.identity().library != IMPORT_LIBRARY;
     if connection.is_collecting() || must_follow || runs_alone && proxy.has_batch() {
         return Some(Step::CommitFirst);
     }

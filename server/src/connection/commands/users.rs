@@ -23,6 +23,10 @@ use crate::proxy::encode_error;
 pub(super) const UNCONFIRMED: &str = "CLUSTERDOWN no majority of the nodes answers, so this node's \
      users and settings may be out of date; the command was not executed, try again";
 
+/// A node that has just started does not know how distant its peers are. In this time it connects to
+/// them and has its users confirmed, even with a round trip of 200 ms.
+const FIRST_CONFIRMATION_MAX: Duration = Duration::from_secs(3);
+
 const OTHER_USERS: &str = "CLUSTERDOWN this node and the leader have different users or settings; \
      the command was not executed, try again";
 
@@ -59,12 +63,15 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
         state.uses_forward_port() || command.runs_script() || command.flags.contains(&"blocking");
     let is_patient = is_job && command.has_data() && !state.is_proxied;
     let limit = if is_patient { server.job_timeout() } else { server.write_timeout() };
+    let is_starting = absence.is_none()
+        && !server.users.were_confirmed()
+        && server.started.elapsed() < FIRST_CONFIRMATION_MAX;
     if lanes::is_let_go(connection)
         && let Some(step) = connection.turn_away(id)
     {
         return Some(step);
     }
-    if may_wait && time_waited(connection) < limit * 2 / 3 {
+    if may_wait && (is_starting || time_waited(connection) < limit * 2 / 3) {
         connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
         return Some(Step::AwaitUsers);
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use strandline_node::platform::clock::Instant;
 use strandline_node::{Copies, GroupId, LogId};
 
@@ -78,9 +79,11 @@ impl LastWrites {
 /// Counts the copies of the least replicated of `writes`. Returns `None` if that is not known
 /// now.
 async fn copies(writes: &[(Arc<Store>, LogId)]) -> Option<Copies> {
+    let answers = join_all(writes.iter().map(|(store, write)| store.group().copies(*write))).await;
+
     let mut fewest = Copies { on_leader: true, replicas: usize::MAX };
-    for (store, write) in writes {
-        let copies = store.group().copies(*write).await?;
+    for ((store, write), copies) in writes.iter().zip(answers) {
+        let copies = copies?;
         let replicas = copies.replicas + store.role().copies_of(write.index);
         fewest.on_leader &= copies.on_leader;
         fewest.replicas = fewest.replicas.min(replicas);

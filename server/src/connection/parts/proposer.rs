@@ -83,7 +83,7 @@ impl Proposer {
     }
 
     /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request
-    /// has occupied the executor within the last `timeout`.
+    /// or a full link has delayed the group within the last `timeout`.
     async fn finished(
         &self,
         group: &GroupHandle,
@@ -97,7 +97,9 @@ impl Proposer {
                 return Some(run);
             }
             // A long stall caused by another connection counts as only one wait.
-            let is_excused = group.since_busy().is_some_and(|elapsed| elapsed < timeout);
+            let is_excused = group
+                .since_delayed(timeout + deadline.elapsed())
+                .is_some_and(|elapsed| elapsed < timeout);
             if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline && !is_excused {
                 break;
             }

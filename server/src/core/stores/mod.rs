@@ -26,7 +26,7 @@ pub(crate) use store::release_request;
 pub use store::{Deletion, Store};
 use watchdog::GRACE_TIME;
 pub(crate) use watchdog::{Sighting, Situation};
-pub(crate) use window::Flight;
+pub(crate) use window::{Flight, Turn};
 
 /// The interval at which a node that is closing its groups looks for slow requests.
 const SHUTDOWN_POLL: Duration = Duration::from_millis(10);

@@ -2,20 +2,19 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use strandline_disk::{Disk, SyncMethod};
 use strandline_engine::{Db, EntryHeader, EntryKind, View};
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
-use strandline_node::{GroupHandle, GroupId, MemberRole};
+use strandline_node::{GroupHandle, GroupId, MemberRole, Proposed};
 use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Executed, OPCODE_RELEASE};
 use strandline_redis::request::{self, Envelope};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::fitness::Fitness;
 use super::load::{Load, LoadMeter};
@@ -24,16 +23,30 @@ use super::window::Window;
 use super::{Role, admission_flags};
 use crate::sync::lock;
 
-/// How long housekeeping waits for one of its entries before it attends to its other duties.
+/// How long housekeeping waits for its entries before it attends to its other duties.
 const HOUSEKEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The bytes of large batches that have their turn: they wait for the [`Window`], are in it, or
-/// pause for the throttle.
-const LARGE_BATCHES_LEN_MAX: u32 = 8 << 20;
+/// Requests of housekeeping that have been proposed.
+pub(crate) struct Housekeeping<'a> {
+    proposed: Vec<Proposed>,
+    deadline: Instant,
+    /// The executor appends later, so a change of role must wait for the outcomes.
+    _appending: Option<MutexGuard<'a, ()>>,
+}
 
-/// Returns the permits that a large batch of `len` bytes takes. Two of any size fit at a time.
-fn large_batch_cost(len: usize) -> u32 {
-    u32::try_from(len).unwrap_or(u32::MAX).min(LARGE_BATCHES_LEN_MAX / 2)
+impl Housekeeping<'_> {
+    /// Waits for the requests, and returns for each whether it was executed.
+    pub(crate) fn wait(self) -> Vec<bool> {
+        let mut executed = Vec::new();
+        for proposed in self.proposed {
+            let outcome = proposed.wait(self.deadline.saturating_duration_since(Instant::now()));
+            if let Err(failure) = &outcome {
+                tracing::debug!(?failure, "housekeeping is postponed");
+            }
+            executed.push(outcome.is_ok());
+        }
+        executed
+    }
 }
 
 /// A backlog of rows that wait for deletion, as housekeeping has measured it.
@@ -69,8 +82,6 @@ pub struct Store {
     deletions: Mutex<(Vec<Deletion>, Instant)>,
     /// The time of the last progress of each running export, in microseconds of the steady clock.
     exports: Mutex<Vec<Weak<AtomicU64>>>,
-    /// One permit for each byte of [`LARGE_BATCHES_LEN_MAX`].
-    large_batches: Arc<Semaphore>,
     window: Arc<Window>,
     watchdog: Watchdog,
     fitness: Fitness,
@@ -89,7 +100,6 @@ impl Store {
     ) -> Store {
         let deletions = Mutex::new((Vec::new(), Instant::now()));
         let exports = Mutex::default();
-        let large_batches = Arc::new(Semaphore::new(LARGE_BATCHES_LEN_MAX as usize));
         let watchdog = Watchdog::default();
         Store {
             group,
@@ -100,7 +110,6 @@ impl Store {
             dir,
             deletions,
             exports,
-            large_batches,
             window: Arc::default(),
             watchdog,
             fitness: Fitness::default(),
@@ -124,18 +133,7 @@ impl Store {
         self.watchdog.look(self.redis.kill_switch.running(), Instant::now())
     }
 
-    /// Waits until a large batch of `len` bytes may be proposed.
-    pub(crate) async fn admit_large_batch(&self, len: usize) -> OwnedSemaphorePermit {
-        let permit = self.large_batches.clone().acquire_many_owned(large_batch_cost(len)).await;
-        permit.expect("the semaphore is never closed")
-    }
-
-    /// Admits a large batch of `len` bytes if it need not wait.
-    pub(crate) fn try_admit_large_batch(&self, len: usize) -> Option<OwnedSemaphorePermit> {
-        self.large_batches.clone().try_acquire_many_owned(large_batch_cost(len)).ok()
-    }
-
-    /// The window for the large batches that have been admitted.
+    /// The window for large batches.
     pub(crate) fn window(&self) -> Arc<Window> {
         self.window.clone()
     }
@@ -332,18 +330,20 @@ impl Store {
         self.group.propose(&release_request(0)).outcome().await.is_ok()
     }
 
-    /// Proposes a housekeeping request and waits for it. Returns false if it was not executed, or
-    /// if another node is responsible for housekeeping.
-    pub fn propose_housekeeping(&self, request: &[u8]) -> bool {
-        // The executor appends later, so a change of role must wait for the outcome.
-        let _appending = self.role.hold();
+    /// Proposes requests of housekeeping without waiting for them. Returns `None` unless this node
+    /// leads and [may clean up](Self::may_clean_up).
+    pub(crate) fn propose_housekeeping<'a>(
+        &self,
+        requests: impl Iterator<Item = &'a [u8]>,
+    ) -> Option<Housekeeping<'_>> {
+        let appending = self.role.hold();
         if !self.may_clean_up() || !self.group.status().is_leader {
-            return false;
+            return None;
         }
-        let outcome = self.group.propose(request).wait(HOUSEKEEPING_TIMEOUT);
-        outcome
-            .inspect_err(|failure| tracing::debug!(?failure, "housekeeping is postponed"))
-            .is_ok()
+
+        let proposed = requests.map(|request| self.group.propose(request)).collect();
+        let deadline = Instant::now() + HOUSEKEEPING_TIMEOUT;
+        Some(Housekeeping { proposed, deadline, _appending: appending })
     }
 
     /// Makes everything durable, stops the store's threads and releases the directory.

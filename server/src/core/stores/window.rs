@@ -7,12 +7,15 @@
 //! Its size follows the delay, as in TCP Vegas. While the window is smallest, it shows the time
 //! of a commit without a queue. The window holds what the group commits in about twice that time,
 //! which is enough to keep the slowest stage busy, whichever that is.
+//!
+//! A batch first takes a [`Turn`], which it keeps through the pause that a throttled store demands
+//! after the write. That bounds the bytes that are written before they are paid for.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_node::platform::clock::Instant;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::sync::lock;
 
@@ -28,13 +31,25 @@ const QUEUE_TIME_MIN: Duration = Duration::from_millis(10);
 const HALF_PAUSE: Duration = Duration::from_millis(1);
 
 /// The window of one group on one node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Window {
+    /// One permit for each byte of [`LEN_MAX`].
+    turns: Arc<Semaphore>,
     state: Mutex<State>,
     /// Held by the batch that is next. The others wait for it in their order.
     front: tokio::sync::Mutex<()>,
     freed: Notify,
 }
+
+impl Default for Window {
+    fn default() -> Self {
+        let turns = Arc::new(Semaphore::new(LEN_MAX));
+        Self { turns, state: Mutex::default(), front: ().into(), freed: Notify::new() }
+    }
+}
+
+/// The right of a batch to wait for room in a [`Window`].
+pub(crate) type Turn = OwnedSemaphorePermit;
 
 #[derive(Debug, Default)]
 struct State {
@@ -43,6 +58,8 @@ struct State {
     limit: usize,
     /// The time of the last batch in the smallest window, or of a faster one since.
     base: Duration,
+    /// When a batch was last committed.
+    committed_at: Option<Instant>,
 }
 
 impl State {
@@ -63,6 +80,8 @@ impl State {
 
     /// Learns from a batch of `len` bytes that was committed behind `ahead` others.
     fn adjust(&mut self, ahead: usize, len: usize, elapsed: Duration, time_max: Duration) {
+        self.committed_at = Some(Instant::now());
+
         // In a larger window, even the first batch may have shared its entry with later ones.
         let is_smallest =
             self.limit < LEN_MIN.max(2 * len) && (ahead == 0 || ahead + len <= LEN_MIN);
@@ -82,13 +101,39 @@ impl State {
     }
 }
 
-impl Window {
-    /// Waits until a batch of `len` bytes fits. Returns `None` if earlier batches are still waiting
-    /// at the `deadline`. The next one waits only for proposals, which have their own timeout.
-    pub(crate) async fn enter(self: Arc<Self>, len: usize, deadline: Instant) -> Option<Flight> {
-        // Two batches of any size can overlap, if they are fast enough.
-        let len = len.min(LEN_MAX / 2);
+/// Returns the bytes that a batch counts for. Two of any size can overlap, if they are fast enough.
+fn cost(len: usize) -> usize {
+    len.min(LEN_MAX / 2)
+}
 
+impl Window {
+    /// Whether a batch of `len` bytes would get its turn at once.
+    pub(crate) fn has_turn_for(&self, len: usize) -> bool {
+        self.turns.available_permits() >= cost(len)
+    }
+
+    /// Waits until a batch of `len` bytes fits. Returns `None` if it has no turn by `turn_deadline`,
+    /// or if earlier batches then keep it waiting for `patience`. The next one waits only for
+    /// proposals, which have their own timeout.
+    pub(crate) async fn enter(
+        self: Arc<Self>,
+        len: usize,
+        turn_deadline: Option<Instant>,
+        patience: Duration,
+    ) -> Option<(Turn, Flight)> {
+        let arrived = Instant::now();
+        let len = cost(len);
+        let turn =
+            self.turns.clone().acquire_many_owned(u32::try_from(len).expect("it is bounded"));
+        let turn = match turn_deadline {
+            Some(deadline) => tokio::time::timeout_at(deadline, turn).await.ok()?,
+            None => turn.await,
+        };
+        let turn = turn.expect("the semaphore is never closed");
+
+        // The wait for the turn counts only while nothing is committed. In an outage, all batches
+        // are thus refused together, and do not time out one after another.
+        let deadline = lock(&self.state).committed_at.unwrap_or(arrived).max(arrived) + patience;
         let _front = tokio::time::timeout_at(deadline, self.front.lock()).await.ok()?;
         if lock(&self.state).begins_second_half(len) {
             tokio::time::sleep(HALF_PAUSE).await;
@@ -96,7 +141,8 @@ impl Window {
 
         loop {
             if let Some(ahead) = lock(&self.state).enter(len) {
-                return Some(Flight { window: self.clone(), ahead, len, began: Instant::now() });
+                let flight = Flight { window: self.clone(), ahead, len, began: Instant::now() };
+                return Some((turn, flight));
             }
             self.freed.notified().await;
         }

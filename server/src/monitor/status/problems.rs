@@ -229,7 +229,9 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
             "Node {id} is being removed; `strandline cluster remove {id} --cancel` keeps it."
         );
     }
-    if let Some(sentence) = shortfall(snapshot).or_else(|| transition(snapshot)) {
+    if let Some(sentence) =
+        shortfall(snapshot).or_else(|| broken_link(snapshot)).or_else(|| transition(snapshot))
+    {
         return sentence;
     }
 
@@ -248,6 +250,15 @@ pub(super) fn summary(snapshot: &Snapshot) -> String {
                  cluster-tls-stage is {stage}."
             );
         }
+    }
+
+    let holders = || snapshot.nodes.iter().filter(|node| !node.is_proxy);
+    if holders().any(|node| !node.zone.is_empty())
+        && let Some(NodeStatus { id, .. }) = holders().find(|node| node.zone.is_empty())
+    {
+        return format!(
+            "All is well for now, but node {id} has no zone, although others have one."
+        );
     }
 
     let nodes = snapshot.nodes.len();
@@ -287,6 +298,21 @@ fn shortfall(snapshot: &Snapshot) -> Option<String> {
         group.copies(),
         group.copies_wanted
     ))
+}
+
+/// Describes two running nodes of which one does not hear the other. Without a third node between
+/// them, their groups have no majority.
+fn broken_link(snapshot: &Snapshot) -> Option<String> {
+    let reports =
+        || snapshot.nodes.iter().filter_map(|node| Some((node.id, node.report.as_ref()?)));
+    let is_heard = |id: &&u64| reports().any(|(_, report)| report.round_trips_us.contains_key(id));
+
+    reports().find_map(|(id, report)| {
+        let peer = report.unheard.iter().find(is_heard)?;
+        Some(format!(
+            "Node {id} does not hear node {peer}, although others do; check the network between them."
+        ))
+    })
 }
 
 /// Describes a passing state in which the cluster may not survive the failure of one more node.

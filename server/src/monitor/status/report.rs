@@ -24,6 +24,9 @@ use crate::monitor::ports;
 use crate::monitor::state::{Backlog, Certificate, Monitor};
 use crate::replicaof::Link;
 
+/// A shorter silence of a peer may be a pause, and not a broken link.
+const UNHEARD_AFTER: Duration = Duration::from_secs(3);
+
 /// Finding this reads several files.
 static CORES: LazyLock<usize> = LazyLock::new(thread::cores);
 
@@ -66,6 +69,9 @@ pub struct NodeReport {
     /// The round trip to each node that it hears, in microseconds.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub round_trips_us: BTreeMap<u64, u64>,
+    /// The nodes that it has not heard for some seconds.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unheard: Vec<u64>,
     /// Its `cluster-tls-stage`, if it has certificates but also accepts peers without TLS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_stage: Option<String>,
@@ -261,6 +267,8 @@ impl NodeReport {
             ..NodeReport::default()
         };
         let samples = observed.samples.clone();
+        let unheard = observed.unheard.iter().filter(|(_, since)| since.elapsed() >= UNHEARD_AFTER);
+        report.unheard = unheard.map(|(peer, _)| peer.0).collect();
         drop(observed);
 
         let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();

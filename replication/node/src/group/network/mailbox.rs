@@ -168,8 +168,8 @@ impl Mailbox {
 /// Whether an input can wait for the next pass of an idle driver.
 fn is_routine(input: &Input) -> bool {
     match input {
-        // Most changes of the map concern other groups.
-        Input::Map(_) => true,
+        // These mostly concern other groups.
+        Input::Map(_) | Input::Congested(_) => true,
         Input::Received(_, message) => message.is_routine(),
         _ => false,
     }

@@ -207,7 +207,9 @@ impl Dispatcher {
     fn dispatch(&self, peer: NodeId, event: PeerEvent<'_>) {
         match event {
             PeerEvent::Frame(frame) => match frame.kind {
-                FrameKind::Data | FrameKind::Reply | FrameKind::Urgent => self.deliver(peer, frame),
+                FrameKind::Data | FrameKind::Reply | FrameKind::Urgent | FrameKind::Routine => {
+                    self.deliver(peer, frame)
+                }
                 FrameKind::Control => {
                     self.calls.hear(peer);
                     self.control.step(ControlInput::Received(peer, frame.body));
@@ -219,6 +221,7 @@ impl Dispatcher {
                 self.control.step(ControlInput::Datagram(peer, payload.to_vec()));
             }
             PeerEvent::Connected => self.control.step(ControlInput::Connected(peer)),
+            PeerEvent::Congested => self.routes.broadcast(|_| Some(Input::Congested(peer))),
             PeerEvent::Ended(stripe, direction) => self.end(peer, stripe, direction),
         }
     }

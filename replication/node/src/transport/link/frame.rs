@@ -57,6 +57,9 @@ pub enum FrameKind {
     Reply = 2,
     /// A short message, such as a heartbeat, that overtakes queued data.
     Urgent = 3,
+    /// An urgent message of up to 255 bytes that is sent again and again. On the connection, a frame
+    /// of this kind is a compressed bundle of such messages.
+    Routine = 4,
     /// A message about the cluster as a whole. It overtakes queued data.
     Control = 6,
     /// A request or notification for one of the receiving node's services.
@@ -67,20 +70,20 @@ pub enum FrameKind {
 
 impl FrameKind {
     fn decode(number: u8) -> Option<FrameKind> {
-        use FrameKind::{Control, Data, Reply, Request, Response, Urgent};
-        let all = [Data, Reply, Urgent, Control, Request, Response];
+        use FrameKind::{Control, Data, Reply, Request, Response, Routine, Urgent};
+        let all = [Data, Reply, Urgent, Routine, Control, Request, Response];
         all.into_iter().find(|kind| *kind as u8 == number)
     }
 
     /// Whether such a frame may overtake queued frames. It is then never split into pieces.
     pub(crate) fn is_urgent(self) -> bool {
-        matches!(self, FrameKind::Urgent | FrameKind::Control)
+        matches!(self, FrameKind::Urgent | FrameKind::Routine | FrameKind::Control)
     }
 
     /// The longest body of such a frame.
     fn len_max(self) -> usize {
         match self {
-            FrameKind::Urgent => URGENT_LEN_MAX,
+            FrameKind::Urgent | FrameKind::Routine => URGENT_LEN_MAX,
             FrameKind::Control => CONTROL_LEN_MAX,
             _ => BODY_LEN_MAX,
         }
@@ -239,6 +242,11 @@ impl Opener {
     /// Creates a decoder with the key of its direction.
     pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Opener {
         Opener { sender: Sealer::new(key), leading: Vec::new(), pieces: Vec::new() }
+    }
+
+    /// Whether some pieces of a frame have arrived, but not its end.
+    pub(crate) fn has_pieces(&self) -> bool {
+        !self.pieces.is_empty()
     }
 
     /// Decodes the frame at the start of `bytes`, if it is complete.
@@ -402,7 +410,7 @@ mod tests {
     #[test]
     fn an_invalid_header_is_rejected_before_its_body_arrives() {
         for (header, expected) in [
-            ([0, 0, 0, 0, 4, 0, 0, 0], "kind is unknown"),
+            ([1, 0, 1, 0, FrameKind::Routine as u8, 0, 0, 0], "too long"),
             ([0, 0, 0, 0, 9, 0, 0, 0], "kind is unknown"),
             ([1, 0, 64, 0, Control as u8, 0, 0, 0], "too long"),
             ([1, 0, 1, 0, Urgent as u8, 0, 0, 0], "too long"),

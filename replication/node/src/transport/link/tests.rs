@@ -168,7 +168,7 @@ async fn a_silent_peer_times_out() {
 
     let ends = handshake(&identity(1, None), 2, &identity(2, None)).await;
     let [_silent, accepted] = ends.map(Result::unwrap);
-    let ended = receive(accepted.stream, Opener::new(None), |_, _| Ok(())).await;
+    let ended = receive(accepted.stream, Opener::new(None), |_, _| Ok(()), || {}).await;
     assert!(matches!(ended, Err(Error::Idle)), "{ended:?}");
 }
 
@@ -220,7 +220,7 @@ async fn a_replayed_handshake_is_rejected() {
 
 /// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v12/link.txt");
+    let text = include_str!("../../../testdata/format/v13/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {

@@ -13,7 +13,8 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::time::timeout;
 
-use super::frame::{Sealed, Sealer};
+use super::bundle::{Bundler, MESSAGES_MAX};
+use super::frame::{FrameKind, Sealed, Sealer};
 use super::{Error, Frame, KEEPALIVE_INTERVAL, PIECE_LEN, Result, Stream, io_error};
 use crate::transport::peers::Outgoing;
 
@@ -28,6 +29,7 @@ const PIECE_SENT_LEN: usize = 64 << 10;
 pub(crate) struct Writer {
     stream: WriteHalf<Stream>,
     sealer: Sealer,
+    bundler: Bundler,
     /// Sealed bytes that have not been written.
     buffer: Vec<u8>,
     /// The cost of the frames that have been sealed but not released from the queue's budget.
@@ -36,16 +38,20 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(super) fn new(stream: WriteHalf<Stream>, sealer: Sealer) -> Box<Writer> {
-        Box::new(Writer { stream, sealer, buffer: Vec::new(), leaving: 0 })
+        Box::new(Writer {
+            stream,
+            sealer,
+            bundler: Bundler::default(),
+            buffer: Vec::new(),
+            leaving: 0,
+        })
     }
 
-    /// Writes short frames without blocking, and returns whether they have left. Otherwise the
+    /// Takes and writes short frames without blocking, and returns whether they have left. Otherwise the
     /// link's task must send the rest, and it also finds the error if there was one.
-    pub(crate) fn write_now(&mut self, frames: impl Iterator<Item = Frame>) -> bool {
+    pub(crate) fn write_now(&mut self, frames: &mut Vec<Frame>) -> bool {
         assert_eq!(self.leaving, 0, "earlier frames have left");
-        for frame in frames {
-            self.add(&frame);
-        }
+        self.add_all(frames);
 
         let mut context = Context::from_waker(Waker::noop());
         let mut stream = Pin::new(&mut self.stream);
@@ -73,12 +79,13 @@ impl Writer {
     pub(super) async fn run(mut self: Box<Self>, outgoing: &Outgoing) -> Result<Infallible> {
         loop {
             outgoing.lend(self);
-            let frames = timeout(KEEPALIVE_INTERVAL, outgoing.take()).await.unwrap_or_default();
+            let mut frames = timeout(KEEPALIVE_INTERVAL, outgoing.take()).await.unwrap_or_default();
             self = outgoing.reclaim().ok_or(Error::Closed { operation: "send frames" })?;
 
             if frames.is_empty() {
                 self.buffer.extend(self.sealer.keepalive());
             }
+            self.add_routine(&mut frames);
             self.send(frames.into(), outgoing).await?;
         }
     }
@@ -164,8 +171,25 @@ impl Writer {
     }
 
     fn add_urgent(&mut self, outgoing: &Outgoing) {
-        for frame in &outgoing.take_urgent() {
-            self.add(frame);
+        self.add_all(&mut outgoing.take_urgent());
+    }
+
+    fn add_all(&mut self, frames: &mut Vec<Frame>) {
+        self.add_routine(frames);
+        for frame in frames.drain(..) {
+            self.add(&frame);
+        }
+    }
+
+    /// Takes the routine frames, and appends them to the buffer in bundles.
+    fn add_routine(&mut self, frames: &mut Vec<Frame>) {
+        let routine: Vec<_> =
+            frames.extract_if(.., |frame| frame.kind == FrameKind::Routine).collect();
+        self.leaving += routine.iter().map(Frame::cost).sum::<usize>();
+
+        for some in routine.chunks(MESSAGES_MAX) {
+            let bundle = self.bundler.pack(some);
+            self.buffer.extend(self.sealer.seal(&bundle, &bundle.body).around(&bundle.body));
         }
     }
 

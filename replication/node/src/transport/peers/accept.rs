@@ -166,9 +166,13 @@ async fn receive(mut link: Link, ended: Ended) -> link::Error {
         return error;
     }
 
+    let shared = ended.0.clone();
+    let peer = link.peer;
+    let on_congestion = move || (shared.inbox)(peer, PeerEvent::Congested);
+
     // The callback owns the guard, so that no frame follows the news of the connection's end.
     let delivery = Delivery::new(move |frame| ended.deliver(frame));
-    link.receive_into(|frame| delivery.push(frame)).await
+    link.receive_into(|frame| delivery.push(frame), on_congestion).await
 }
 
 /// Performs the handshake, and returns the link unless the connection was a call. A call counts as

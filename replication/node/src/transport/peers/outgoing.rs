@@ -53,7 +53,7 @@ impl Queue {
         let cost = frame.cost();
         let cost_max = match frame.kind {
             // Dropping heartbeats would cause an election.
-            FrameKind::Urgent | FrameKind::Control => 4 * QUEUE_BYTES_MAX,
+            FrameKind::Urgent | FrameKind::Routine | FrameKind::Control => 4 * QUEUE_BYTES_MAX,
             // A reply is never resent, and a client is waiting for it.
             FrameKind::Reply | FrameKind::Response => 2 * QUEUE_BYTES_MAX,
             FrameKind::Data | FrameKind::Request => QUEUE_BYTES_MAX,
@@ -76,7 +76,7 @@ impl Queue {
             return false;
         }
 
-        let has_left = writer.write_now(self.frames.drain(..));
+        let has_left = writer.write_now(&mut self.frames);
         if has_left {
             self.release(self.cost);
         }
