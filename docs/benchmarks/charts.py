@@ -473,6 +473,23 @@ def overview(rows):
     return table(["Strandline", "Peer", "Faster", "Level", "Slower", "Best", "Worst"], lines)
 
 
+def distance(rows):
+    """Returns a table of three nodes with a delay between them."""
+
+    def figures(row, side):
+        if row["workload"] == "failover":
+            return duration(1000 * row[f"{side}_count"])
+        return f"{row[f'{side}_ops_per_s']:,.0f}/s, {duration(row[f'{side}_p50_us'])}, {duration(row[f'{side}_p99_us'])}"
+
+    lines = []
+    for row in rows:
+        if "ratio_median" in row:
+            work = "Pause after a kill" if row["workload"] == "failover" else f"SET, {row['concurrency']} × 1"
+            ratio = "{}× ({} to {})".format(*(short(row[f"ratio_{name}"]) for name in ("median", "min", "max")))
+            lines.append([f"{row['delay_ms']} ms", work, figures(row, "ours"), figures(row, "peer"), ratio])
+    return table(["Round trip", "Work", "Strandline: rate, p50, p99", "etcd", "Ratio"], lines)
+
+
 def method(setup, bench):
     lines = []
     for part in setup.values():
@@ -494,7 +511,7 @@ def main():
         row | {"suite": part["command"].split()[1]}
         for name, part in setup.items()
         for row in load(name)
-        if "ratio_median" in row and name != "machine"
+        if "ratio_median" in row and name != "machine" and "delay_ms" not in row
     ]
     # The long parts come later, so they replace the same rows of the short ones.
     rows = list({(key_of(row), row["peer"]): row for row in rows}.values())
@@ -504,6 +521,7 @@ def main():
     blocks = {"overview": overview(peaks), "space": draw_space(rows), "bench": draw_bench(bench)}
     blocks["method"] = method(setup, bench)
     blocks["machine"] = ledgers(load("machine"))
+    blocks["distance"] = distance(load("zones") + load("regions"))
     if "scaling" in bench:
         blocks["scaling"] = scaling(bench["scaling"])
     blocks |= {name: sustained_stores(name, load(name)) for name in SUSTAINED_TITLES if name in setup}

@@ -32,6 +32,9 @@ pub struct Subject {
     /// The requests per second, if the load has a fixed rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<u32>,
+    /// The milliseconds that are added to each round trip between the nodes of a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay_ms: Option<u32>,
     /// The length of a value.
     pub value_bytes: usize,
 }
@@ -39,7 +42,7 @@ pub struct Subject {
 impl Subject {
     /// Creates a subject without pipelining or a fixed rate.
     pub fn new(workload: &'static str, concurrency: usize, value_bytes: usize) -> Subject {
-        Subject { workload, concurrency, pipeline: None, rate: None, value_bytes }
+        Subject { workload, concurrency, pipeline: None, rate: None, delay_ms: None, value_bytes }
     }
 }
 
@@ -325,8 +328,14 @@ mod tests {
 
     use super::*;
 
-    const SUBJECT: Subject =
-        Subject { workload: "put", concurrency: 8, pipeline: None, rate: None, value_bytes: 256 };
+    const SUBJECT: Subject = Subject {
+        workload: "put",
+        concurrency: 8,
+        pipeline: None,
+        rate: None,
+        delay_ms: None,
+        value_bytes: 256,
+    };
 
     fn score(name: &'static str, figures: &[f64]) -> Score {
         let turn = |&figure| Turn { ops_per_s: figure, counted: Some(figure), ..Turn::default() };

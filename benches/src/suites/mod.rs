@@ -33,7 +33,11 @@ enum Suite {
     /// Compare one server with Redis, Valkey and Kvrocks.
     Server,
     /// Compare three nodes with the floor, Valkey with replicas, etcd and a single node.
-    Cluster,
+    Cluster {
+        /// Add this many milliseconds to each round trip between the nodes. Clients stay near.
+        #[arg(long, value_parser = value_parser!(u32).range(1..=1000))]
+        delay_ms: Option<u32>,
+    },
     /// Compare a replicated state machine with the same on openraft, and with plain puts.
     Machine,
     /// Compare the write-ahead log with raft-engine and the raw disk.
@@ -98,7 +102,7 @@ impl Plan {
             Suite::Engine => engine::run(self, rows),
             Suite::Machine => machine::run(self, rows),
             Suite::Server => servers::single_node(self, rows),
-            Suite::Cluster => servers::cluster(self, rows),
+            Suite::Cluster { delay_ms } => servers::cluster(self, *delay_ms, rows),
             Suite::Sustained(args) => sustained::embedded(self, args, output),
             Suite::SustainedServer(args) => sustained::servers(self, args, output),
         }
@@ -127,7 +131,7 @@ impl Plan {
     }
 
     fn has_servers(&self) -> bool {
-        matches!(self.suite, Suite::Server | Suite::Cluster)
+        matches!(self.suite, Suite::Server | Suite::Cluster { .. })
     }
 
     /// Runs interleaved rounds. Strandline must be the first contestant.

@@ -1,6 +1,7 @@
 //! The `server` and `cluster` suites, which run the stores as separate processes.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Result;
 
@@ -118,9 +119,14 @@ fn missing_program(peer: &'static str, request: Request) -> Option<&'static str>
     }
 }
 
-pub(super) fn cluster(plan: &Plan, output: Output<'_>) -> Result<()> {
+pub(super) fn cluster(plan: &Plan, delay_ms: Option<u32>, output: Output<'_>) -> Result<()> {
+    if let Some(delay_ms) = delay_ms {
+        cluster::ROUND_TRIP.get_or_init(|| Duration::from_millis(delay_ms.into()));
+    }
+
     let subjects = CLUSTER_ROWS.map(|(workload, connections, rate)| Subject {
         rate,
+        delay_ms,
         ..Subject::new(workload, connections, VALUE_LEN)
     });
     match binary(plan) {
@@ -134,6 +140,20 @@ pub(super) fn cluster(plan: &Plan, output: Output<'_>) -> Result<()> {
         let peers = cluster::peers(subject.concurrency);
         plan.durable_writes(subject, cluster::THREE_NODES, &peers, |w| w, output)?;
     }
+    failover(plan, Subject { delay_ms, ..Subject::new("failover", 1, 0) }, output)
+}
+
+fn failover(plan: &Plan, subject: Subject, output: Output<'_>) -> Result<()> {
+    if !plan.filter.selects(&subject, "etcd") {
+        return Ok(());
+    }
+
+    output(if is_installed("etcd") {
+        let rounds = plan.interleave(&mut cluster::Failover::contestants(&plan.dir))?;
+        Row::counted(subject, &rounds, &rounds.scores[1], "ms without a write")
+    } else {
+        Row::skipped(subject, "etcd", "etcd is not installed")
+    });
     Ok(())
 }
 

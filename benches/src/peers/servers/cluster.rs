@@ -13,15 +13,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::etcd::Etcd;
 use super::floor::Floor;
 use super::process::free_addresses;
 use super::redis::peer_command;
+use super::relay::Relay;
 use crate::measure::process::Process;
+use crate::measure::rounds::{Contestant, Turn};
 use crate::measure::tally::Tally;
 use crate::peers::{Peer, strandline};
 use crate::workloads::network::{self, Client};
+use crate::workloads::store_dir;
 use crate::workloads::writes::{Opener, Shape, Store};
 
 const NODES: usize = 3;
@@ -30,6 +34,10 @@ const VALKEY: &str = "valkey-server";
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for asking one node whether it leads.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// A new cluster gets this long to measure its links before its leader is killed.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+/// The interval between the writes that look for the end of a failover.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A Strandline cluster of three nodes.
 pub const THREE_NODES: Opener =
@@ -37,6 +45,9 @@ pub const THREE_NODES: Opener =
 
 /// The Strandline server binary. It must be set before a cluster is opened.
 pub static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
+
+/// The round trip between the nodes of a cluster. Unless it is set, they talk directly.
+pub static ROUND_TRIP: OnceLock<Duration> = OnceLock::new();
 
 /// Returns the peers for a number of connections. A single Strandline node shows the cost of
 /// replication.
@@ -47,8 +58,13 @@ pub fn peers(connections: usize) -> [Peer; 4] {
         valkey.opener = Err("without other writers, WAITAOF takes up to a second");
     }
 
+    let mut floor = Peer::of(Opener { name: "floor", open: open_floor });
+    if ROUND_TRIP.get().is_some() {
+        floor.opener = Err("it has no links that can be delayed");
+    }
+
     [
-        Peer::of(Opener { name: "floor", open: open_floor }),
+        floor,
         valkey,
         Peer::program(Opener { name: "etcd", open: open_etcd }, "etcd is not installed"),
         Peer::of(Opener { name: "strandline-alone", open: |dir| open_strandline(dir, 1) }),
@@ -101,9 +117,34 @@ impl Store for Cluster {
     }
 }
 
-/// The running processes of a server or a cluster that speaks the Redis protocol.
+/// The addresses of one node.
+#[derive(Clone, Copy)]
+struct Ports {
+    client: SocketAddr,
+    /// Where it listens for its peers, and where they send.
+    peer: SocketAddr,
+    advertised: SocketAddr,
+}
+
+/// Chooses the addresses of `count` nodes, and starts their relays if they are to be distant.
+fn connect_nodes(count: usize) -> Result<(Vec<Ports>, Vec<Relay>)> {
+    let mut all = Vec::new();
+    let mut relays = Vec::new();
+    for &[client, peer, relay] in free_addresses(3 * count)?.as_chunks().0 {
+        let mut advertised = peer;
+        if let Some(round_trip) = ROUND_TRIP.get() {
+            relays.push(Relay::start(relay, peer, *round_trip / 2)?);
+            advertised = relay;
+        }
+        all.push(Ports { client, peer, advertised });
+    }
+    Ok((all, relays))
+}
+
+/// The running processes of a server or a cluster.
 pub(crate) struct Nodes {
-    _processes: Vec<Process>,
+    processes: Vec<Process>,
+    _relays: Vec<Relay>,
     addresses: Vec<SocketAddr>,
     leader: SocketAddr,
 }
@@ -111,24 +152,62 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts a single server or a cluster, and waits until it takes writes.
     pub(crate) fn strandline(program: &Path, dir: &Path, count: usize) -> Result<Nodes> {
-        let addresses = free_addresses(2 * count)?;
-        let (clients, peers) = addresses.split_at(count);
-        let entry =
-            |(client, peer): (&SocketAddr, &SocketAddr)| format!("{client}@{}", peer.port());
-        let members: Vec<String> = clients.iter().zip(peers).map(entry).collect();
+        let (ports, relays) = connect_nodes(count)?;
+        let entry = |node: &Ports| format!("{}@{}", node.client, node.advertised.port());
+        let members: Vec<String> = ports.iter().map(entry).collect();
+
         let mut processes = Vec::new();
-        for (id, client) in (1..).zip(clients) {
+        for (id, Ports { client, peer, .. }) in (1..).zip(&ports) {
             let mut command = Command::new(program);
             command.arg("serve").arg("--dir").arg(dir.join(format!("node-{id}")));
             command.args(["--listen", &client.to_string()]);
             if count > 1 {
-                command.args(["--join", &members.join(",")]);
+                command.args(["--join", &members.join(","), "--peer-listen", &peer.to_string()]);
             }
             processes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
         }
 
-        let leader = find_leader::<Resp>(clients)?;
-        Ok(Nodes { _processes: processes, addresses: clients.to_vec(), leader })
+        Nodes::elect::<Resp>(processes, relays, &ports)
+    }
+
+    /// Waits until the processes of a cluster have a leader.
+    fn elect<C: Client>(
+        processes: Vec<Process>,
+        relays: Vec<Relay>,
+        ports: &[Ports],
+    ) -> Result<Nodes> {
+        let addresses: Vec<_> = ports.iter().map(|node| node.client).collect();
+        let leader = find_leader::<C>(&addresses)?;
+        Ok(Nodes { processes, _relays: relays, addresses, leader })
+    }
+
+    /// Kills the leader, and returns the time until another node acknowledges a write.
+    fn fail_over<C: Client>(mut self) -> Result<Duration> {
+        std::thread::sleep(SETTLING_TIME);
+        let leader = find_leader::<C>(&self.addresses)?;
+        let at = self.addresses.iter().position(|node| *node == leader).expect("it is one of them");
+        self.addresses.remove(at);
+
+        let began = Instant::now();
+        drop(self.processes.remove(at));
+
+        // No attempt waits for another, because a write to the dead leader may get no answer.
+        network::block_on(ELECTION_TIMEOUT, async {
+            let mut attempts = JoinSet::new();
+            for &node in self.addresses.iter().cycle() {
+                attempts.spawn_local(async move {
+                    network::connect::<C>(node).await?.put(b"key", b"value").await?;
+                    anyhow::Ok(began.elapsed())
+                });
+                tokio::time::sleep(ATTEMPT_INTERVAL).await;
+
+                let ended = std::iter::from_fn(|| attempts.try_join_next());
+                if let Some(time) = ended.flatten().flatten().min() {
+                    return Ok(time);
+                }
+            }
+            bail!("there is no other node")
+        })
     }
 
     /// Starts Kvrocks, and waits until it takes writes.
@@ -138,7 +217,7 @@ impl Nodes {
         let process = Process::start(command, &dir.join("output"))?;
 
         let leader = find_leader::<Resp>(&addresses)?;
-        Ok(Nodes { _processes: vec![process], addresses, leader })
+        Ok(Nodes { processes: vec![process], _relays: Vec::new(), addresses, leader })
     }
 
     /// Returns the node that was elected first.
@@ -162,9 +241,40 @@ impl Nodes {
     }
 }
 
+/// Measures how many milliseconds writes stop after the leader of a new cluster is killed.
+pub struct Failover<'a> {
+    name: &'static str,
+    run: fn(&Path) -> Result<Duration>,
+    parent: &'a Path,
+}
+
+impl<'a> Failover<'a> {
+    /// Returns the contestants for Strandline and etcd, whose data is under `parent`.
+    pub fn contestants(parent: &'a Path) -> [Self; 2] {
+        let ours = |dir: &Path| Nodes::strandline(program(), dir, NODES)?.fail_over::<Resp>();
+        let theirs = |dir: &Path| start_etcd(dir)?.fail_over::<Etcd>();
+        [Self { name: "strandline", run: ours, parent }, Self { name: "etcd", run: theirs, parent }]
+    }
+}
+
+impl Contestant for Failover<'_> {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn turn(&mut self) -> Result<Turn> {
+        let dir = store_dir(self.name, self.parent)?;
+        let time = (self.run)(dir.path())?;
+        Ok(Turn { counted: Some(time.as_secs_f64() * 1e3), ..Turn::default() })
+    }
+}
+
+fn program() -> &'static Path {
+    PROGRAM.get().expect("the suite sets the program first")
+}
+
 fn open_strandline(dir: &Path, count: usize) -> Result<Box<dyn Store>> {
-    let program = PROGRAM.get().expect("the suite sets the program first");
-    let nodes = Nodes::strandline(program, dir, count)?;
+    let nodes = Nodes::strandline(program(), dir, count)?;
     let leader = nodes.leader;
     Ok(cluster::<Resp>(nodes, leader, &strandline::durable_by(dir)?))
 }
@@ -176,7 +286,9 @@ fn open_floor(dir: &Path) -> Result<Box<dyn Store>> {
 }
 
 fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
-    let addresses = free_addresses(NODES)?;
+    // Its clients and its replicas use the same port, but only the replicas go through the relay.
+    let (ports, relays) = connect_nodes(NODES)?;
+    let addresses: Vec<_> = ports.iter().map(|node| node.peer).collect();
     let mut nodes = Vec::new();
     for (id, address) in (1..).zip(&addresses) {
         let own = dir.join(format!("node-{id}"));
@@ -185,23 +297,28 @@ fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
         let mut command = peer_command(VALKEY, &own, address.port());
         command.args(["--repl-diskless-sync-delay", "0"]);
         if id > 1 {
-            command.args(["--replicaof", "127.0.0.1", &addresses[0].port().to_string()]);
+            command.args(["--replicaof", "127.0.0.1", &ports[0].advertised.port().to_string()]);
         }
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }
 
     // The first write waits for both replicas, so that no turn includes a full synchronization.
     let primary = find_leader::<Resp<2>>(&addresses[..1])?;
-    Ok(cluster::<Resp<1>>(nodes, primary, "fdatasync"))
+    Ok(cluster::<Resp<1>>((nodes, relays), primary, "fdatasync"))
 }
 
 fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
-    let addresses = free_addresses(2 * NODES)?;
-    let (clients, peers) = addresses.split_at(NODES);
+    let nodes = start_etcd(dir)?;
+    let leader = nodes.leader;
+    Ok(cluster::<Etcd>(nodes, leader, "fdatasync"))
+}
+
+fn start_etcd(dir: &Path) -> Result<Nodes> {
+    let (ports, relays) = connect_nodes(NODES)?;
     let members: Vec<String> =
-        (1..).zip(peers).map(|(id, peer)| format!("n{id}=http://{peer}")).collect();
+        (1..).zip(&ports).map(|(id, node)| format!("n{id}=http://{}", node.advertised)).collect();
     let mut nodes = Vec::new();
-    for (id, (client, peer)) in (1..).zip(clients.iter().zip(peers)) {
+    for (id, Ports { client, peer, advertised }) in (1..).zip(&ports) {
         let mut command = Command::new("etcd");
         // etcd also reads settings from the environment, so pass on only PATH.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -211,12 +328,12 @@ fn open_etcd(dir: &Path) -> Result<Box<dyn Store>> {
             command.args([format!("--listen-{kind}-urls"), format!("http://{address}")]);
         }
         command.args(["--advertise-client-urls", &format!("http://{client}")]);
-        command.args(["--initial-advertise-peer-urls", &format!("http://{peer}")]);
+        command.args(["--initial-advertise-peer-urls", &format!("http://{advertised}")]);
         command.args(["--initial-cluster", &members.join(","), "--initial-cluster-state", "new"]);
         nodes.push(Process::start(command, &dir.join(format!("output-{id}")))?);
     }
 
-    Ok(cluster::<Etcd>(nodes, find_leader::<Etcd>(clients)?, "fdatasync"))
+    Nodes::elect::<Etcd>(nodes, relays, &ports)
 }
 
 /// A connection that speaks the Redis protocol. Unless `REPLICAS` is 0, each write also waits with

@@ -6,6 +6,7 @@ mod etcd;
 mod floor;
 mod process;
 pub mod redis;
+mod relay;
 
 use std::path::PathBuf;
 use std::process::Command;
