@@ -111,7 +111,7 @@ impl MemoryBudget {
     }
 
     /// Changes the limit. The block cache shrinks at once, memtables as they are flushed, and
-    /// WAL buffers as they are written.
+    /// WAL buffers as they are written. Filters and indexes stay until their tables are replaced.
     pub fn set_limit(&self, limit: usize) {
         self.0.limit.store(limit, Ordering::Relaxed);
         self.0.blocks.set_capacity(limit / 2);

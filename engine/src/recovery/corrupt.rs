@@ -4,10 +4,10 @@
 //! return wrong data:
 //!
 //! - Reading a corrupt *block* always returns an error. The engine otherwise keeps working and
-//!   records it in [`Engine::corruption`].
+//!   records it in [`Engine::corruption`]. The same holds for metadata that is read after opening.
 //! - Data that fails to read [twice](strandline_disk::twice) counts as corrupt. A failed write
 //!   does not, because it says nothing about stored data.
-//! - If the manifest or a table's metadata is corrupt or missing, the engine opens *without
+//! - If opening finds the manifest or a table corrupt or missing, the engine opens *without
 //!   tables*, and every read fails. Nothing on disk changes until the checkpoint is installed. That
 //!   edit starts a new manifest, so a crash leaves either the corrupt state or the new one.
 //!

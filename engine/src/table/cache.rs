@@ -1,4 +1,4 @@
-//! The block cache: a bounded cache of verified, decompressed blocks and metadata pages.
+//! The block cache: a bounded cache of verified, decompressed blocks and pieces of metadata.
 //!
 //! The cache is split into shards, each with its own lock and its share of the capacity. A shard
 //! evicts with the CLOCK algorithm: a hit marks the block, and the hand clears marks until it finds
@@ -30,8 +30,8 @@ const SHARD_SIZE_MIN: usize = 512 << 10;
 /// The memory charged per block besides its bytes: the slot, the map entry and allocation headers.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// The metadata of tables may be pinned in one part in this many of the capacity.
-const PINNED_DIVISOR: usize = 4;
+/// The least share of the summaries. A cache that keeps nothing should not make every read long.
+const SUMMARIES_SHARE_MIN: usize = 64 << 10;
 
 /// The blocks of each priority may keep one part in this many of a shard.
 const SHARE_DIVISOR: usize = 8;
@@ -78,17 +78,25 @@ pub(crate) struct SharedBlocks {
     capacity: AtomicUsize,
     /// The total of all reservations, in bytes.
     reserved: AtomicUsize,
-    /// The part of `reserved` that is [`Pinned`].
-    pinned: AtomicUsize,
+    /// The part of `reserved` that is [`Pinned`] in each [`Share`].
+    pinned: [AtomicUsize; 3],
+}
+
+/// A part of the capacity for one kind of [metadata](super::metadata). Blocks use what is free.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Share {
+    Indexes,
+    Filters,
+    Summaries,
 }
 
 /// The reservation for table metadata that stays in memory.
 #[derive(Debug)]
-pub(super) struct Pinned(MemoryReservation);
+pub(super) struct Pinned(MemoryReservation, Share);
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        self.0.blocks.pinned.fetch_sub(self.0.bytes, Ordering::Relaxed);
+        self.0.blocks.pinned[self.1 as usize].fetch_sub(self.0.bytes, Ordering::Relaxed);
     }
 }
 
@@ -167,7 +175,7 @@ impl SharedBlocks {
             owner_next: AtomicU64::new(0),
             capacity: AtomicUsize::new(capacity),
             reserved: AtomicUsize::new(0),
-            pinned: AtomicUsize::new(0),
+            pinned: Default::default(),
         })
     }
 
@@ -185,11 +193,40 @@ impl SharedBlocks {
     }
 
     /// Reserves `bytes` for table metadata, unless its share of the capacity is used up.
-    pub(super) fn pin(self: &Arc<Self>, bytes: usize) -> Option<Pinned> {
-        let limit = self.capacity.load(Ordering::Relaxed) / PINNED_DIVISOR;
+    pub(super) fn pin(self: &Arc<Self>, share: Share, bytes: usize) -> Option<Pinned> {
+        let limit = self.limit_of(share);
         let grow = |pinned: usize| pinned.checked_add(bytes).filter(|total| *total <= limit);
-        self.pinned.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).ok()?;
-        Some(Pinned(self.reserve(bytes)))
+        let pinned = &self.pinned[share as usize];
+        pinned.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).ok()?;
+        Some(Pinned(self.reserve(bytes), share))
+    }
+
+    /// Reserves `bytes` for table metadata, even beyond its share.
+    pub(super) fn pin_anyway(self: &Arc<Self>, share: Share, bytes: usize) -> Pinned {
+        self.pinned[share as usize].fetch_add(bytes, Ordering::Relaxed);
+        Pinned(self.reserve(bytes), share)
+    }
+
+    /// Returns whether three quarters of a share would be free after pinning `bytes`.
+    pub(super) fn has_plenty(&self, share: Share, bytes: usize) -> bool {
+        self.pinned[share as usize].load(Ordering::Relaxed) + bytes <= self.limit_of(share) / 4
+    }
+
+    /// Returns the size of a share divided by its free part, which is at least 1.
+    pub(super) fn scarcity(&self, share: Share) -> usize {
+        let limit = self.limit_of(share);
+        let free = limit.saturating_sub(self.pinned[share as usize].load(Ordering::Relaxed));
+        limit.checked_div(free).unwrap_or(usize::MAX)
+    }
+
+    /// The shares leave 7/16 of the capacity. In a memory budget, WAL buffers take 4/16.
+    fn limit_of(&self, share: Share) -> usize {
+        let sixteenth = self.capacity.load(Ordering::Relaxed) / 16;
+        match share {
+            Share::Indexes => 4 * sixteenth,
+            Share::Filters => 3 * sixteenth,
+            Share::Summaries => SUMMARIES_SHARE_MIN.max(2 * sixteenth),
+        }
     }
 
     /// Returns the total of all reservations, in bytes.

@@ -68,11 +68,11 @@ impl Dump<'_> {
 
         match Parts::decode(self.file, 0, self.header) {
             Ok(parts) => {
-                for number in 0..parts.index.count() {
-                    let entry = parts.index.entry(&self.file[parts.index.entry_range(number)]);
-                    self.block(entry.extent);
-                    let key = shown(&self.file[entry.separator_key]);
-                    self.line(format_args!("  separator {key} @{}", entry.separator_index));
+                let entries = parts.index.entries();
+                for number in 0..entries.count() {
+                    self.block(entries.block(number).extent);
+                    let (key, index) = entries.separator(number);
+                    self.line(format_args!("  separator {} @{index}", shown(key)));
                 }
                 self.sections(&parts);
             }
@@ -160,7 +160,7 @@ impl Dump<'_> {
             self.line(format_args!("{offset} filter ({len} + {TRAILER_LEN} bytes): {shape}"));
         }
         let Extent { offset, len } = parts.footer.index;
-        let count = parts.index.count();
+        let count = parts.footer.block_count;
         self.line(format_args!(
             "{offset} block index ({len} + {TRAILER_LEN} bytes): {count} blocks"
         ));

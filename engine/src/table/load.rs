@@ -1,4 +1,4 @@
-//! Loads the blocks and metadata pages of a table: from the block cache, or else from the file.
+//! Loads the blocks and the metadata of a table: from the block cache, or else from the file.
 //!
 //! ```text
 //!   block cache --miss--> read into a new buffer --> verify --> decompress --> block cache
@@ -14,6 +14,7 @@ use strandline_disk::{ReadRequest, read_together};
 
 use super::cache::Usage;
 use super::format::trailer::{Compression, Extent};
+use super::metadata::Piece;
 use super::reader::Table;
 use crate::Result;
 
@@ -44,8 +45,8 @@ impl ReadMode {
 pub(super) enum Part {
     /// A data block.
     Block { number: usize, extent: Extent, compression: Compression },
-    /// A page of the [metadata](super::metadata).
-    Page(usize),
+    /// A piece of the [metadata](super::metadata).
+    Metadata(Piece),
 }
 
 /// The data that a read [without waiting](crate::View::without_waiting) did not find in memory.
@@ -55,7 +56,8 @@ pub(super) enum Part {
 #[derive(Clone)]
 pub struct Miss {
     pub(super) table: Arc<Table>,
-    pub(super) part: Part,
+    /// `None` if the table has yet to read its metadata as a whole.
+    pub(super) part: Option<Part>,
 }
 
 impl std::fmt::Debug for Miss {
@@ -81,15 +83,26 @@ impl Miss {
     /// The first error. The other data is loaded anyway.
     pub fn load_all(misses: &[Miss]) -> Result<()> {
         // Neighbouring keys miss the same block.
-        let place = |miss: &&Miss| (Arc::as_ptr(&miss.table), miss.range().start);
+        let place = |miss: &&Miss| {
+            (Arc::as_ptr(&miss.table), miss.part.map(|part| miss.table.cache_key(part)))
+        };
         let mut misses: Vec<_> = misses.iter().collect();
         let mut seen = std::collections::BTreeSet::new();
         misses.retain(|miss| seen.insert(place(miss)));
 
-        let reads: Vec<ReadRequest<'_>> =
-            misses.iter().map(|miss| miss.table.request(miss.range())).collect();
+        // The metadata of many tables would take too much memory at once.
         let mut outcome = Ok(());
-        for (Miss { table, part }, read) in misses.iter().zip(read_together(&reads)) {
+        let mut parts = Vec::new();
+        for Miss { table, part } in misses {
+            match part {
+                Some(part) => parts.push((table, *part)),
+                None => outcome = outcome.and(table.load_metadata()),
+            }
+        }
+
+        let reads: Vec<ReadRequest<'_>> =
+            parts.iter().map(|(table, part)| table.request(table.range_of(*part))).collect();
+        for ((table, part), read) in parts.iter().zip(read_together(&reads)) {
             let stored = read.map_err(|error| table.refused(error));
             match stored.and_then(|stored| table.decode(*part, stored)) {
                 Ok(bytes) => table.admit(*part, &bytes, Usage::Awaited),
@@ -105,6 +118,6 @@ impl Miss {
     }
 
     fn range(&self) -> Range<usize> {
-        self.table.range_of(self.part)
+        self.part.map_or_else(|| self.table.metadata_range(), |part| self.table.range_of(part))
     }
 }

@@ -5,6 +5,7 @@
 //! has to be repeated is therefore counted once.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use super::format::filter;
 use super::{ReadMode, Table};
@@ -26,6 +27,31 @@ pub(super) struct Lookup<'a> {
 impl<'a> Lookup<'a> {
     pub(super) fn new(full_key: &'a [u8], at: Index, mode: ReadMode) -> Self {
         Self { full_key, hash: filter::hash(full_key), at, mode, counts: ReadStats::default() }
+    }
+}
+
+/// Tracks whether the lookups in a table find their keys. Most do in the last level, where reading
+/// a page of the filter first would only add a disk read. Races between threads lose a count.
+#[derive(Debug, Default)]
+pub(super) struct Successes(AtomicU8);
+
+impl Successes {
+    const SCORE_MAX: u8 = 16;
+    /// A filter that rejects a key saves two reads, and its page serves many keys.
+    const FAILURE_WEIGHT: u8 = 4;
+
+    pub(super) fn are_usual(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > Self::FAILURE_WEIGHT
+    }
+
+    pub(super) fn record(&self, is_found: bool) {
+        let old = self.0.load(Ordering::Relaxed);
+        let new = if is_found { old + 1 } else { old.saturating_sub(Self::FAILURE_WEIGHT) };
+
+        // Skipping the redundant store keeps the cache line shared between cores.
+        if new != old && new <= Self::SCORE_MAX {
+            self.0.store(new, Ordering::Relaxed);
+        }
     }
 }
 

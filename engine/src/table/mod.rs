@@ -39,6 +39,7 @@ mod metadata;
 mod predecessor;
 mod read_ahead;
 mod reader;
+mod separators;
 mod tuning;
 mod verify;
 mod window;

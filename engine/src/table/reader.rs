@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use crossbeam_utils::CachePadded;
 use strandline_disk::{Disk, File, OpenMode, ReadRequest, canary, twice};
@@ -18,18 +18,18 @@ use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
 use super::format::filter::{self, Filter};
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_header};
-use super::format::index::{BlockEntry, BlockIndex};
+use super::format::index::{BlockEntry, BlockIndex, check_count};
+use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
-use super::format::{partition_point, properties};
 use super::load::{Miss, Part, ReadMode};
-use super::lookup::Lookup;
-use super::metadata::{Metadata, MetadataBytes};
+use super::lookup::{Lookup, Successes};
+use super::metadata::{Fetched, Metadata, Piece, relative};
 use super::read_ahead::ReadAhead;
 use super::window::Window;
-use super::{BlockCache, CachePriority, INGESTED, MemoryReservation, TableMeta, file_name};
+use super::{BlockCache, CachePriority, INGESTED, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
-use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len, compare};
+use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
@@ -44,9 +44,11 @@ pub(crate) struct Table {
     header: Header,
     meta: TableMeta,
     file: Arc<dyn File>,
-    filter: Option<Filter>,
-    index: BlockIndex,
-    metadata: Metadata,
+    block_count: usize,
+    /// The file offset at which the metadata starts.
+    blocks_end: usize,
+    /// Empty until the metadata has been read. Trimmed tables share it with their origin.
+    metadata: Arc<OnceLock<Metadata>>,
     cache: Arc<BlockCache>,
     /// The number that identifies this table's blocks in the cache.
     owner: u64,
@@ -58,8 +60,8 @@ pub(crate) struct Table {
     this: Weak<Table>,
     /// The blocks that were read before. Only a canary uses this.
     read_before: Mutex<BTreeSet<usize>>,
-    /// Charges the parts of `index` and `metadata` that are always in memory to the cache.
-    _index_memory: MemoryReservation,
+    /// Recorded only if the filter does not stay in memory.
+    successes: CachePadded<Successes>,
     /// The table that opened the file, if this one was [trimmed](Table::trimmed) from it.
     origin: Option<Arc<Table>>,
 }
@@ -68,8 +70,9 @@ impl Drop for Table {
     /// Frees the table's share of the cache for blocks that can still be read.
     fn drop(&mut self) {
         if *self.has_cached.get_mut() && self.origin.is_none() {
-            for number in 0..self.block_count() + self.metadata.page_count() {
-                self.cache.blocks.remove(self.cache_key(number));
+            let pieces = self.metadata.get().map_or(0, Metadata::piece_count);
+            for number in 0..self.block_count + pieces {
+                self.cache.blocks.remove((self.owner, number as u64));
             }
         }
     }
@@ -89,6 +92,18 @@ impl Table {
         meta: TableMeta,
         cache: Arc<BlockCache>,
     ) -> Result<Arc<Table>> {
+        Table::open_with(disk, dir, meta, cache, |_| true)
+    }
+
+    /// Like [`open`](Table::open), but asks `reads_metadata` with the length of the metadata. If
+    /// that declines, only the header and the footer are checked, and the rest at the first use.
+    pub(crate) fn open_with(
+        disk: &Arc<dyn Disk>,
+        dir: &Path,
+        meta: TableMeta,
+        cache: Arc<BlockCache>,
+        reads_metadata: impl FnOnce(usize) -> bool,
+    ) -> Result<Arc<Table>> {
         let path = dir.join(file_name(meta.id));
         let file = twice(|| disk.open(&path, OpenMode::Immutable))?;
         let read = |range| request(&*file, range).read();
@@ -107,37 +122,77 @@ impl Table {
         // The footer says where the metadata starts.
         let end = to_usize(size);
         let start = end.saturating_sub(FOOTER_LEN);
-        let footer = Footer::decode(&read(start..end)?, start, header);
-        let start = to_usize(footer.map_err(|corruption| corruption.of(&path))?.blocks_end());
-        let bytes = read(start..end)?;
-        let parts =
-            Parts::decode(&bytes, start, header).map_err(|corruption| corruption.of(&path))?;
-        if !parts.matches(&meta) {
-            let offset = parts.footer.properties.offset;
-            let expected = format!("as in the manifest: {meta:?}");
-            return Err(Corruption::new(offset, expected, format!("{:?}", parts.meta)).of(&path));
-        }
+        let corrupt = |corruption: Corruption| corruption.of(&path);
+        let footer = Footer::decode(&read(start..end)?, start, header).map_err(corrupt)?;
+        let block_count = check_count(footer.index, footer.block_count).map_err(corrupt)?;
 
-        let metadata = Metadata::new(start, bytes, &cache.blocks);
-        let index_memory =
-            parts.index.count() * size_of::<u64>() + metadata.page_count() * size_of::<u32>();
-        Ok(Arc::new_cyclic(|this| Table {
+        let table = Arc::new_cyclic(|this| Table {
             path,
             header,
             meta,
             file,
-            filter: parts.filter,
-            index: parts.index,
-            metadata,
+            block_count,
+            blocks_end: to_usize(footer.blocks_end()),
+            metadata: Arc::default(),
             owner: cache.blocks.owner(),
             has_cached: AtomicBool::new(false),
             read_ahead: CachePadded::default(),
             this: Weak::clone(this),
             read_before: Mutex::default(),
-            _index_memory: cache.blocks.reserve(index_memory),
+            successes: CachePadded::default(),
             cache,
             origin: None,
-        }))
+        });
+
+        // The table is not part of a state yet, so its corruption is not recorded.
+        if reads_metadata(table.metadata_range().len()) {
+            let bytes = table.request(table.metadata_range()).read()?;
+            table.keep_metadata(&bytes).map_err(|corruption| corruption.of(&table.path))?;
+        }
+        Ok(table)
+    }
+
+    /// Returns whether the metadata has been read.
+    pub(crate) fn has_metadata(&self) -> bool {
+        self.metadata.get().is_some()
+    }
+
+    /// Reads the metadata unless that has been done.
+    ///
+    /// # Errors
+    ///
+    /// If it is corrupt or cannot be read, which is recorded as for a block.
+    pub(crate) fn load_metadata(&self) -> Result<()> {
+        self.metadata(ReadMode::Background).map(|_| ())
+    }
+
+    /// Returns the metadata, and reads it first if necessary.
+    #[inline]
+    pub(super) fn metadata(&self, mode: ReadMode) -> Result<&Metadata> {
+        self.metadata.get().map_or_else(|| self.read_metadata(mode), Ok)
+    }
+
+    #[cold]
+    fn read_metadata(&self, mode: ReadMode) -> Result<&Metadata> {
+        // Even from the page cache, this takes too long for an event loop.
+        if mode == ReadMode::InMemory {
+            return Err(self.miss(None));
+        }
+        let bytes = self.read(self.metadata_range())?;
+        self.keep_metadata(&bytes).map_err(|corruption| self.corrupt(corruption))
+    }
+
+    /// Verifies the `bytes` after the last block, and keeps what the cache has room for.
+    fn keep_metadata(&self, bytes: &[u8]) -> std::result::Result<&Metadata, Corruption> {
+        let parts = Parts::decode(bytes, self.blocks_end, self.header)?;
+        let Parts { footer, meta, .. } = &parts;
+        let has_same_blocks = to_usize(footer.block_count) == self.block_count
+            && to_usize(footer.blocks_end()) == self.blocks_end;
+        if !has_same_blocks || !parts.matches(&self.meta) {
+            let expected = format!("as in the manifest: {:?}", self.meta);
+            return Err(Corruption::new(footer.properties.offset, expected, format!("{meta:?}")));
+        }
+        Ok(self.metadata.get_or_init(|| Metadata::new(bytes, &parts, &self.cache.blocks)))
     }
 
     /// Returns this table without the cells before the smallest key of `meta`. Both share the file
@@ -152,16 +207,16 @@ impl Table {
             header: self.header,
             meta,
             file: Arc::clone(&self.file),
-            filter: self.filter.clone(),
-            index: self.index.clone(),
-            metadata: self.metadata.clone(),
+            block_count: self.block_count,
+            blocks_end: self.blocks_end,
+            metadata: Arc::clone(&self.metadata),
             cache: Arc::clone(&self.cache),
             owner: self.owner,
             has_cached: AtomicBool::new(true),
             read_ahead: CachePadded::default(),
             this: Weak::clone(this),
             read_before: Mutex::default(),
-            _index_memory: self.cache.blocks.reserve(0),
+            successes: CachePadded::default(),
             origin: Some(origin),
         })
     }
@@ -192,17 +247,32 @@ impl Table {
             return Ok(None);
         }
 
-        let checks = u64::from(self.filter.is_some());
+        let metadata = self.metadata(mode)?;
+        let record = |is_found| {
+            if metadata.is_filter_paged() {
+                self.successes.record(is_found);
+            }
+        };
+        let passes = metadata.passes_filter(hash, |page| {
+            if self.successes.are_usual() {
+                return self.cached(page).map(Ok);
+            }
+            Some(self.fetch(page, mode))
+        })?;
+
+        let checks = u64::from(passes.is_some());
         lookup.counts.filter_checks += checks;
-        if !self.passes_filter(hash, mode)? {
+        if passes == Some(false) {
             lookup.counts.filter_rejections += checks;
+            record(false);
             return Ok(None);
         }
 
         // One block is enough. If older versions of the key continued in the next block, the
         // separator would be this block's last cell; see `index::separator`.
         let mut found = None;
-        if let Some(number) = self.find_block(full_key, at, mode)? {
+        let number = metadata.blocks_before(full_key, at, |piece| self.fetch(piece, mode))?;
+        if number < self.block_count {
             let search = |bytes: &_| search_block(bytes, full_key, at);
             let (searched, is_hit) = self.read_block(number, mode, &self.read_ahead, search)?;
             lookup.counts.count_block(is_hit);
@@ -217,6 +287,7 @@ impl Table {
         if found.is_none() {
             lookup.counts.filter_false_positives += checks;
         }
+        record(found.is_some());
         Ok(found)
     }
 
@@ -236,7 +307,8 @@ impl Table {
     /// Returns whether the filter admits a key in `range`. It can tell only if it holds a prefix
     /// that all of them have.
     pub(crate) fn may_hold_any(&self, range: &FullRange, mode: ReadMode) -> bool {
-        let len = self.filter.as_ref().and_then(|filter| filter.prefix_len(&range.start));
+        let filter = self.metadata(mode).ok().and_then(Metadata::filter);
+        let len = filter.and_then(|filter| filter.prefix_len(&range.start));
         let Some(prefix) = len.and_then(|len| range.common_prefix(len)) else { return true };
 
         // A filter that cannot be read rules nothing out.
@@ -254,8 +326,8 @@ impl Table {
     }
 
     fn passes_filter(&self, hash: u64, mode: ReadMode) -> Result<bool> {
-        let Some(filter) = &self.filter else { return Ok(true) };
-        Ok(filter.may_contain(&self.metadata_bytes(filter.line(hash), mode)?, hash))
+        let fetch = |page| Some(self.fetch(page, mode));
+        Ok(self.metadata(mode)?.passes_filter(hash, fetch)?.unwrap_or(true))
     }
 
     /// Returns a cursor over all cells that reads in the given mode.
@@ -265,7 +337,7 @@ impl Table {
 
     /// Returns the number of data blocks.
     pub(crate) fn block_count(&self) -> usize {
-        self.index.count()
+        self.block_count
     }
 
     pub(super) fn header(&self) -> Header {
@@ -327,7 +399,7 @@ impl Table {
     /// Returns the bytes that a block takes in the file, with an equal share of the metadata.
     pub(crate) fn stored_len(&self, number: usize) -> Result<usize> {
         let extent = self.block_entry(number, ReadMode::Cached)?.extent;
-        Ok(extent.with_trailer().len() + self.metadata.range().len() / self.block_count())
+        Ok(extent.with_trailer().len() + self.metadata_range().len() / self.block_count())
     }
 
     /// Estimates the bytes of the file before `key`.
@@ -359,13 +431,15 @@ impl Table {
         let block_len = self.meta.size.div_ceil(count as u64);
         let stride = to_usize(len / block_len).max(1);
 
+        let metadata = self.metadata(ReadMode::Cached)?;
+        let fetch = |piece| self.fetch(piece, ReadMode::Cached);
+
         let mut pieces = Vec::new();
         let mut total = 0;
         let mut first = self.find_block(start, Index(u64::MAX), ReadMode::Cached)?.unwrap_or(count);
         while first < count && total < len_max {
             let end = first.saturating_add(stride).min(count);
-            let separator = self.block_entry(end - 1, ReadMode::Cached)?.separator_key;
-            let mut key = self.metadata_bytes(separator, ReadMode::Cached)?.to_vec();
+            let mut key = metadata.separator_key(end - 1, &self.meta.largest, fetch)?;
             // A separator can be shorter than any full key.
             key.resize(key.len().max(KEYSPACE_LEN), 0);
 
@@ -429,16 +503,8 @@ impl Table {
             return Ok(None);
         }
 
-        // The heads usually decide. Separators are compared only where the heads are equal.
-        let pinned = self.metadata.pinned_from(self.index.entry_range(0).start);
-        let number = partition_point(self.index.candidates(key), |number| -> Result<bool> {
-            if let Some(section) = pinned {
-                return Ok(compare(self.index.separator(section, number), (key, index)).is_lt());
-            }
-            let entry = self.block_entry(number, mode)?;
-            let separator = self.metadata_bytes(entry.separator_key, mode)?;
-            Ok(compare((&separator, entry.separator_index), (key, index)).is_lt())
-        })?;
+        let fetch = |piece| self.fetch(piece, mode);
+        let number = self.metadata(mode)?.blocks_before(key, index, fetch)?;
         Ok((number < self.block_count()).then_some(number))
     }
 
@@ -466,8 +532,7 @@ impl Table {
         window: &mut Window,
         into: &mut Vec<u8>,
     ) -> Result<()> {
-        let BlockEntry { extent, compression, .. } =
-            self.block_entry(number, ReadMode::Uncached)?;
+        let BlockEntry { extent, compression } = self.block_entry(number, ReadMode::Uncached)?;
         let stored = window.read(self, extent.with_trailer())?;
         let section = self.check_block(stored, extent, compression)?;
         section.decode_into(into).map_err(|corruption| self.corrupt(corruption))
@@ -482,11 +547,11 @@ impl Table {
         read_ahead: &ReadAhead,
         read: impl Fn(&Arc<Vec<u8>>) -> T,
     ) -> Result<(T, bool)> {
-        if let Some(cached) = self.cache.blocks.read(self.cache_key(number), &read) {
+        if let Some(cached) = self.cache.blocks.read((self.owner, number as u64), &read) {
             return Ok(cached);
         }
 
-        let BlockEntry { extent, compression, .. } = self.block_entry(number, mode)?;
+        let BlockEntry { extent, compression } = self.block_entry(number, mode)?;
         self.read_ahead_of(number, extent, read_ahead);
         let block = self.load(Part::Block { number, extent, compression }, mode)?;
         Ok((read(&block), false))
@@ -502,21 +567,34 @@ impl Table {
 
     /// Returns the index entry of a block.
     pub(super) fn block_entry(&self, number: usize, mode: ReadMode) -> Result<BlockEntry> {
-        let bytes = self.metadata_bytes(self.index.entry_range(number), mode)?;
-        Ok(self.index.entry(&bytes))
+        self.metadata(mode)?.block(number, |piece| self.fetch(piece, mode))
     }
 
-    fn metadata_bytes(&self, range: Range<usize>, mode: ReadMode) -> Result<MetadataBytes<'_>> {
-        // One page serves many blocks, so even a compaction keeps it.
-        self.metadata.read(range, |page| {
-            let cached = self.cache.blocks.get(self.cache_key(self.block_count() + page));
-            cached.map_or_else(|| self.load(Part::Page(page), mode), Ok)
-        })
+    fn fetch(&self, piece: Piece, mode: ReadMode) -> Fetched {
+        // One piece serves many blocks, so even a compaction keeps it.
+        self.cached(piece).map_or_else(|| self.load(Part::Metadata(piece), mode), Ok)
     }
 
-    /// Returns the key of a block, or of a metadata page. Pages are numbered after the blocks.
-    fn cache_key(&self, number: usize) -> (u64, u64) {
+    fn cached(&self, piece: Piece) -> Option<Arc<Vec<u8>>> {
+        self.cache.blocks.get(self.cache_key(Part::Metadata(piece)))
+    }
+
+    /// Returns the key of `part` in the cache. Pieces of metadata are numbered after the blocks.
+    pub(super) fn cache_key(&self, part: Part) -> (u64, u64) {
+        let number = match part {
+            Part::Block { number, .. } => number,
+            Part::Metadata(piece) => self.block_count + self.loaded_metadata().number_of(piece),
+        };
         (self.owner, number as u64)
+    }
+
+    fn loaded_metadata(&self) -> &Metadata {
+        self.metadata.get().expect("only the metadata itself asks for a piece")
+    }
+
+    fn miss(&self, part: Option<Part>) -> Error {
+        let table = self.this.upgrade().expect("the caller holds the table");
+        Error::NotInMemory(Miss { table, part })
     }
 
     /// Reads `part` from the file, verifies it and adds it to the cache.
@@ -525,8 +603,7 @@ impl Table {
         let stored = if mode == ReadMode::InMemory {
             let mut stored = vec![0; range.len()];
             if !self.file.read_cached(&mut stored, range.start as u64) {
-                let table = self.this.upgrade().expect("the caller holds the table");
-                return Err(Error::NotInMemory(Miss { table, part }));
+                return Err(self.miss(Some(part)));
             }
             stored
         } else {
@@ -541,7 +618,15 @@ impl Table {
     /// Verifies the `stored` bytes of `part` and decompresses them.
     pub(super) fn decode(&self, part: Part, mut stored: Vec<u8>) -> Result<Arc<Vec<u8>>> {
         match part {
-            Part::Page(page) => self.check_page(page, &stored)?,
+            Part::Metadata(piece) => {
+                let metadata = self.loaded_metadata();
+                let range = metadata.stored_range(piece);
+                for page in metadata.pages_of(&range) {
+                    let bytes = stored.get(relative(&metadata.page_range(page), range.start));
+                    self.check_page(metadata, page, bytes.unwrap_or_default())?;
+                }
+                stored = metadata.extract(piece, &stored);
+            }
             Part::Block { number, extent, compression: Compression::None } => {
                 if !self.canary_skips_check(number) {
                     self.check_block(&stored, extent, Compression::None)?;
@@ -558,23 +643,18 @@ impl Table {
 
     /// Adds the decoded bytes of `part` to the cache.
     pub(super) fn admit(&self, part: Part, bytes: &Arc<Vec<u8>>, usage: Usage) {
-        let number = match part {
-            Part::Block { number, .. } => number,
-            Part::Page(page) => self.block_count() + page,
-        };
-
         // Every lookup reads the fields beside this flag, so it is written only once.
         if !self.has_cached.load(Ordering::Relaxed) {
             self.has_cached.store(true, Ordering::Relaxed);
         }
         let priority = self.priority_of(part, bytes).unwrap_or_default();
-        self.cache.blocks.insert(self.cache_key(number), bytes, usage, priority);
+        self.cache.blocks.insert(self.cache_key(part), bytes, usage, priority);
     }
 
     fn priority_of(&self, part: Part, bytes: &[u8]) -> Option<CachePriority> {
         let tuning = self.cache.tuning.get().filter(|tuning| tuning.rules().may_prioritize)?;
-        // The reads of all keyspaces need the pages, so no keyspace may crowd them out.
-        if matches!(part, Part::Page(_)) {
+        // The reads of all keyspaces need the metadata, so no keyspace may crowd it out.
+        if matches!(part, Part::Metadata(_)) {
             return Some(CachePriority::High);
         }
 
@@ -591,7 +671,7 @@ impl Table {
     pub(super) fn range_of(&self, part: Part) -> Range<usize> {
         match part {
             Part::Block { extent, .. } => extent.with_trailer(),
-            Part::Page(page) => self.metadata.page_range(page),
+            Part::Metadata(piece) => self.loaded_metadata().stored_range(piece),
         }
     }
 
@@ -622,10 +702,10 @@ impl Table {
         Ok(section)
     }
 
-    /// Verifies that a page of the metadata is as it was when the table was opened.
-    pub(super) fn check_page(&self, page: usize, stored: &[u8]) -> Result<()> {
-        let range = self.metadata.page_range(page);
-        let expected = self.metadata.checksum(page);
+    /// Verifies that a page of the metadata is as it was when it was first read.
+    pub(super) fn check_page(&self, metadata: &Metadata, page: usize, stored: &[u8]) -> Result<()> {
+        let range = metadata.page_range(page);
+        let expected = metadata.checksum(page);
         let found = crc32fast::hash(stored);
         if expected == found && stored.len() == range.len() {
             return Ok(());
@@ -633,9 +713,9 @@ impl Table {
         Err(self.corrupt(Corruption::checksum(range.start as u64, expected, found)))
     }
 
-    /// Returns the description of the metadata.
-    pub(super) fn metadata(&self) -> &Metadata {
-        &self.metadata
+    /// Returns the range of the file after the last block.
+    pub(super) fn metadata_range(&self) -> Range<usize> {
+        self.blocks_end..to_usize(self.meta.size)
     }
 
     /// Checks that `found` is the file's checksum in the manifest, and records corruption if not.
@@ -790,8 +870,14 @@ impl Parts {
         let lead = &meta.smallest[..common_prefix_len(&meta.smallest, &meta.largest)];
         let blocks = HEADER_LEN as u64..footer.blocks_end();
         let index_section = section(footer.index)?;
-        let index =
-            BlockIndex::decode(index_section, footer.index, footer.block_count, lead, blocks)?;
+        let index = BlockIndex::decode(
+            index_section,
+            footer.index,
+            footer.block_count,
+            header.has_groups(),
+            lead,
+            blocks,
+        )?;
         Ok(Self { footer, filter, index, meta })
     }
 }

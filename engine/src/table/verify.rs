@@ -34,8 +34,7 @@ impl Tail {
     }
 
     fn separator(&self, number: usize) -> (&[u8], Index) {
-        let entry = self.parts.index.entry(self.get(&self.parts.index.entry_range(number)));
-        (self.get(&entry.separator_key), entry.separator_index)
+        self.parts.index.entries().separator(number)
     }
 }
 
@@ -84,9 +83,12 @@ impl Table {
     ///
     /// If the range is empty or not within the file.
     pub(crate) fn read_verified(&self, range: Range<usize>) -> Result<(usize, Vec<u8>)> {
-        let metadata = self.metadata();
-        let blocks_end = metadata.range().start;
-        assert!(range.start < range.end && range.end <= metadata.range().end, "within the file");
+        let metadata = self.metadata(ReadMode::Cached)?;
+        let blocks_end = self.metadata_range().start;
+        assert!(
+            range.start < range.end && range.end <= self.metadata_range().end,
+            "within the file"
+        );
 
         // Find the sections, which tile the file: the header, the blocks, and the metadata pages.
         let first = partition_point(0..self.block_count(), |number| -> Result<bool> {
@@ -128,7 +130,7 @@ impl Table {
             self.check_block(stored(entry.extent.with_trailer()), entry.extent, entry.compression)?;
         }
         for page in pages {
-            self.check_page(page, stored(metadata.page_range(page)))?;
+            self.check_page(metadata, page, stored(metadata.page_range(page)))?;
         }
         Ok((whole.start, bytes))
     }
@@ -144,7 +146,7 @@ impl Table {
             return Err(self.wrong_size(size));
         }
 
-        let (start, bytes) = self.read_verified(self.metadata().range())?;
+        let (start, bytes) = self.read_verified(self.metadata_range())?;
         let parts = Parts::decode(&bytes, start, self.header());
         Ok(Tail { start, parts: parts.map_err(|corruption| self.corrupt(corruption))?, bytes })
     }
@@ -160,9 +162,9 @@ impl Table {
 
         let mut digest = Digest::default();
         let mut window = Window::default();
-        let index = &tail.parts.index;
+        let index = tail.parts.index.entries();
         for number in 0..index.count() {
-            let entry = index.entry(tail.get(&index.entry_range(number)));
+            let entry = index.block(number);
             let stored = window.read(self, entry.extent.with_trailer())?;
             visit(number, self.check_block(stored, entry.extent, entry.compression)?)?;
             checksum.update(stored);

@@ -50,7 +50,7 @@ impl Window {
     fn move_to(&mut self, table: &Table, range: Range<usize>) -> Result<()> {
         let is_sequential = (self.start..=self.end()).contains(&range.start);
         let wanted = if is_sequential { WINDOW_LEN_MAX.min(2 * self.bytes.len()) } else { 0 };
-        let blocks_end = table.metadata().range().start;
+        let blocks_end = table.metadata_range().start;
         let end = blocks_end.min(range.start + wanted);
         self.start = range.start;
 

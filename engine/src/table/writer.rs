@@ -20,9 +20,9 @@ use super::compressor::Compressor;
 use super::digest::Digest;
 use super::format::block::BlockBuilder;
 use super::format::filter::{self, FilterBuilder};
-use super::format::footer::{FOOTER_LEN, Footer, Header, encode_header};
-use super::format::index::IndexBuilder;
-use super::format::trailer::{self, Compression, Extent};
+use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, encode_header};
+use super::format::index::{GROUP_LEN, IndexBuilder};
+use super::format::trailer::{self, Compression, Extent, TRAILER_LEN};
 use super::format::{properties, zstd};
 use super::{KeyspaceOptions, TableId, TableMeta, TableOptions, file_name};
 use crate::table::pointer;
@@ -209,6 +209,12 @@ impl TableWriter {
     fn write_block(&mut self, next: Option<&[u8]>) -> Result<()> {
         self.block.finish(&mut self.encoded);
         let (stored, compression) = self.compressor.compress(&self.encoded);
+
+        // The header cannot change once it is in the file, and more groups may follow by then.
+        let fills_buffer = self.output.pending.len() + stored.len() + TRAILER_LEN >= WRITE_LEN;
+        if fills_buffer || self.index.count() == GROUP_LEN {
+            self.output.allow_groups();
+        }
         let extent = self.output.write_section(stored, compression, self.encoded.len())?;
         self.index.add(extent, compression, self.block.last(), next);
 
@@ -274,6 +280,15 @@ impl Output {
     /// Returns the file offset of the next byte.
     fn position(&self) -> u64 {
         self.written + self.pending.len() as u64
+    }
+
+    /// Raises the format version to one whose block index may have several groups.
+    fn allow_groups(&mut self) {
+        if !self.header.has_groups() {
+            assert_eq!(self.written, 0, "the header is still in the buffer");
+            self.header = self.header.with_groups();
+            self.pending[..HEADER_LEN].copy_from_slice(&encode_header(self.header));
+        }
     }
 
     fn write_plain(&mut self, section: &[u8]) -> Result<Extent> {

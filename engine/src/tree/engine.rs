@@ -26,7 +26,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
 use strandline_disk::Disk;
@@ -65,6 +65,9 @@ const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
 /// The number of [generations](Generation) of readers while a memtable fills. Each replaces the
 /// state, and a hot key keeps the versions of the last one or two.
 const GENERATIONS_PER_MEMTABLE: usize = 512;
+
+/// Opening reads at most this many bytes of filters and indexes, starting with level 0.
+const OPENING_METADATA_MAX: usize = 4 << 20;
 
 /// An LSM tree: a deterministic, ordered key-value state without a log or threads of its own.
 pub struct Engine {
@@ -114,6 +117,8 @@ pub struct Engine {
     /// The files of a state that was opened without tables, with their checkpoint names. Those that
     /// are intact need not be transferred again.
     pub(crate) reusable_files: Mutex<Vec<(String, PathBuf)>>,
+    /// The tables whose metadata opening has left to background work, the uppermost last.
+    unread: Mutex<Vec<Weak<Table>>>,
     /// Tables that the current version no longer has but that readers may still use.
     pub(crate) obsolete: Mutex<Vec<Arc<Table>>>,
     /// Tables that a manifest on disk may or may not name: those of failed edits, and those of a
@@ -134,8 +139,9 @@ impl std::fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Opens the engine in `dir`, creating it if necessary. Reads the manifest and the metadata of
-    /// each table, and removes files that the manifest does not name.
+    /// Opens the engine in `dir`, creating it if necessary. Reads the manifest and the header and
+    /// footer of each table, and removes files that the manifest does not name. Filters and indexes
+    /// beyond the first 4 MiB are read by [`work`](Engine::work), or at their first use.
     ///
     /// # Errors
     ///
@@ -173,9 +179,14 @@ impl Engine {
         // The options are kept, and must not keep the predecessor's tables open.
         let predecessor = options.predecessor.take();
         let cache = predecessor.as_ref().map_or_else(|| options.block_cache(), |old| old.cache());
+        let mut metadata_len = 0;
         let open = |meta: &TableMeta| {
+            let reads_metadata = |len: usize| {
+                metadata_len = len.saturating_add(metadata_len);
+                metadata_len <= OPENING_METADATA_MAX
+            };
             let known = predecessor.as_ref().and_then(|old| old.table(meta));
-            known.map_or_else(|| open_table(&disk, dir, meta, &cache), Ok)
+            known.map_or_else(|| open_table(&disk, dir, meta, &cache, reads_metadata), Ok)
         };
         let version = Arc::new(Version::open(contents, open)?);
         let engine = Self::of(disk, dir, options, (manifest, &names), cache, version);
@@ -197,6 +208,10 @@ impl Engine {
         let seen = names.iter().filter_map(|name| table_of_name(name));
         let unused = seen.map(|id| id.0.saturating_add(1)).max().unwrap_or(0);
         let next_table = Arc::new(AtomicU64::new(contents.next_table.max(unused)));
+
+        let unread = version.tables().filter(|table| !table.has_metadata());
+        let mut unread: Vec<_> = unread.map(Arc::downgrade).collect();
+        unread.reverse();
 
         let flushed = version.flushed;
         let confirmed = if manifest.is_confirmed() { flushed } else { Index(0) };
@@ -264,6 +279,7 @@ impl Engine {
             rebuilt: OnceLock::new(),
             scrub: Mutex::default(),
             reusable_files: Mutex::default(),
+            unread: Mutex::new(unread),
             obsolete: Mutex::default(),
             uncertain: Mutex::default(),
         }
@@ -664,7 +680,17 @@ impl Engine {
 
     /// Opens a finished table.
     pub(crate) fn open_table(&self, meta: &TableMeta) -> Result<Arc<Table>> {
-        open_table(&self.storage.disk, &self.storage.dir, meta, &self.cache)
+        open_table(&self.storage.disk, &self.storage.dir, meta, &self.cache, |_| true)
+    }
+
+    /// Reads the metadata of one table that opening has skipped. Returns false if none is left.
+    pub(crate) fn load_next_metadata(&self) -> bool {
+        let Some(table) = self.unread.lock().expect(LIST_LOCK).pop() else { return false };
+        if let Some(table) = table.upgrade() {
+            // The table records corruption, and its next reader tries again and gets the error.
+            let _ = table.load_metadata();
+        }
+        true
     }
 
     /// Creates a memtable that is charged to the memory budget, if there is one.
@@ -685,8 +711,10 @@ fn open_table(
     dir: &Path,
     meta: &TableMeta,
     cache: &Arc<BlockCache>,
+    reads_metadata: impl FnOnce(usize) -> bool,
 ) -> Result<Arc<Table>> {
-    Table::open(disk, dir, meta.clone(), Arc::clone(cache)).map_err(|error| match error {
+    let opened = Table::open_with(disk, dir, meta.clone(), Arc::clone(cache), reads_metadata);
+    opened.map_err(|error| match error {
         crate::Error::Wal(error) => {
             or_missing(&dir.join(crate::table::file_name(meta.id)), error).into()
         }

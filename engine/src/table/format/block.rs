@@ -369,7 +369,7 @@ fn head(key: &[u8], lead: usize) -> u32 {
     u32::from_le_bytes(padded(key, lead)).swap_bytes()
 }
 
-fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
+pub(in crate::table) fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
     loop {
         let low = number.to_le_bytes()[0] & 0x7f;
         number >>= 7;
@@ -382,7 +382,7 @@ fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
 }
 
 #[inline]
-fn read_varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
+pub(in crate::table) fn read_varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
     let first = *bytes.get(*at)?;
     *at += 1;
     if first < 0x80 {

@@ -18,7 +18,8 @@
 //! The header has the same layout in all format versions, so an older program reports a newer file
 //! as too new and not as corrupt. Version 2 differs from version 1 only in that its blocks may be
 //! compressed with zstd. A build without zstd therefore refuses such a table by its header.
-//! Versions 3 and 4 are like 1 and 2, but their filter may hold prefixes.
+//! Versions 3 and 4 are like 1 and 2, but their filter may hold prefixes. Versions 5 to 8 are like
+//! 1 to 4, but their block index is divided into groups.
 
 use std::path::Path;
 
@@ -37,7 +38,10 @@ const ZSTD_VERSION: u16 = 2;
 
 /// The amount by which the version is higher if the filter may hold prefixes.
 const PREFIXES_STEP: u16 = 2;
-const NEWEST_VERSION: u16 = ZSTD_VERSION + PREFIXES_STEP;
+
+/// The amount by which the version is higher if the block index is divided into groups.
+const GROUPS_STEP: u16 = 4;
+const NEWEST_VERSION: u16 = ZSTD_VERSION + PREFIXES_STEP + GROUPS_STEP;
 
 /// The length of the header, which is also the offset of the first block.
 pub(in crate::table) const HEADER_LEN: usize = 32;
@@ -90,12 +94,26 @@ impl Header {
         Self { version: self.version + PREFIXES_STEP, ..self }
     }
 
+    /// Allows the block index of a new table to have several groups.
+    pub(in crate::table) fn with_groups(self) -> Self {
+        Self { version: self.version + GROUPS_STEP, ..self }
+    }
+
     pub(in crate::table) fn has_prefixes(self) -> bool {
-        self.version > ZSTD_VERSION
+        self.has(PREFIXES_STEP)
+    }
+
+    pub(in crate::table) fn has_groups(self) -> bool {
+        self.has(GROUPS_STEP)
     }
 
     pub(in crate::table) fn has_zstd(self) -> bool {
-        [ZSTD_VERSION, ZSTD_VERSION + PREFIXES_STEP].contains(&self.version)
+        self.has(ZSTD_VERSION - PLAIN_VERSION)
+    }
+
+    /// Each step is a power of two.
+    fn has(self, step: u16) -> bool {
+        (self.version - PLAIN_VERSION) & step != 0
     }
 }
 
@@ -145,7 +163,7 @@ pub(in crate::table) fn decode_header(file: &[u8], path: &Path) -> Result<Header
     // Re-encoding checks the reserved bytes.
     let decoded = Header { id: TableId(Bytes(header).u64(HEADER_ID_AT)), version };
     if version < PLAIN_VERSION || encode_header(decoded) != *header {
-        let expected = "a format version from 1 to 4, and reserved bytes of 0";
+        let expected = "a format version from 1 to 8, and reserved bytes of 0";
         return Err(Corruption::new(0, expected, "other values").of(path));
     }
     if decoded.has_zstd() && !zstd::IS_AVAILABLE {
@@ -278,13 +296,13 @@ mod tests {
         let refused = decode_header(&foreign, path);
         assert!(matches!(refused, Err(crate::Error::Wal(Error::Foreign { .. }))));
         let mut newer = header;
-        newer[VERSION_AT] = 5;
+        newer[VERSION_AT] = 9;
         let refused = decode_header(&newer, path);
         assert!(matches!(refused, Err(crate::Error::Wal(Error::Corruption { .. }))));
         let crc = crc32fast::hash(&newer[..HEADER_CRC_AT]);
         newer[HEADER_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         let refused = decode_header(&newer, path);
-        let version = Error::FormatVersion { path: path.into(), known: 4, found: 5 };
+        let version = Error::FormatVersion { path: path.into(), known: 8, found: 9 };
         assert_eq!(refused.unwrap_err().to_string(), version.to_string());
     }
 }

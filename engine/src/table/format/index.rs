@@ -1,7 +1,8 @@
 //! The block index, which maps a position to the block that may hold it.
 //!
 //! ```text
-//! section: | entry | entry | ... | separator keys, one after the other |
+//! section: | group | group | ... |
+//! group:   | entry | entry | ... | separator keys, one after the other |
 //! entry:   0              8                 16        24           28            29   32
 //!          +--------------+-----------------+---------+------------+-------------+----+
 //!          | block offset | separator index | key end | stored len | compression | 0  |
@@ -10,22 +11,26 @@
 //!
 //! A block's *separator* is a position at or after its last cell and before the first cell of the
 //! next block, with the shortest possible key. It includes an index because the versions of one key
-//! can span several blocks. `key end` is relative to the first separator key.
+//! can span several blocks. `key end` is the total length of the separator keys up to this one.
 //!
-//! Only a *head* per block is always in memory: the eight bytes of its separator that follow the
-//! prefix common to all keys. Most searches need only the heads.
+//! A group has [`GROUP_LEN`] entries, so one short read is enough to search a part of the index.
+//! Before format version 5, the whole section is one group.
 
+use std::convert::Infallible;
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::corruption::Corruption;
+use super::partition_point;
 use super::trailer::{Compression, Extent};
 use crate::Index;
 use crate::types::bytes::Bytes;
-use crate::types::key::{common_prefix_len, padded};
+use crate::types::key::{common_prefix_len, compare};
 
 /// The length of an entry.
 pub(in crate::table) const ENTRY_LEN: usize = 32;
+
+/// The number of entries in each group but the last.
+pub(in crate::table) const GROUP_LEN: usize = 64;
 
 const OFFSET_AT: usize = 0;
 const SEPARATOR_INDEX_AT: usize = 8;
@@ -34,17 +39,24 @@ const STORED_LEN_AT: usize = 24;
 const COMPRESSION_AT: usize = 28;
 const RESERVED_AT: usize = 29;
 
-/// The index entry of one block.
-#[derive(Clone, Debug)]
+/// Where and how one block is stored.
+#[derive(Clone, Copy, Debug)]
 pub(in crate::table) struct BlockEntry {
     /// The location of the block.
     pub(in crate::table) extent: Extent,
     /// The compression of the block.
     pub(in crate::table) compression: Compression,
-    /// The range of the file that holds the key of its separator.
-    pub(in crate::table) separator_key: Range<usize>,
-    /// The index of its separator.
-    pub(in crate::table) separator_index: Index,
+}
+
+impl BlockEntry {
+    /// Decodes one of consecutive `entries`, unless it is malformed.
+    pub(in crate::table) fn decode(entries: &[u8], number: usize) -> Option<Self> {
+        let entry = &entries[number * ENTRY_LEN..][..ENTRY_LEN];
+        let len = Bytes(entry).u32(STORED_LEN_AT).into();
+        let extent = Extent { offset: Bytes(entry).u64(OFFSET_AT), len };
+        let compression = Compression::of_code(entry[COMPRESSION_AT])?;
+        (entry[RESERVED_AT..] == [0; 3]).then_some(Self { extent, compression })
+    }
 }
 
 /// Builds the block index of a table being written.
@@ -86,9 +98,16 @@ impl IndexBuilder {
     }
 
     /// Encodes the section.
-    pub(in crate::table) fn encode(mut self) -> Vec<u8> {
-        self.entries.append(&mut self.keys);
-        self.entries
+    pub(in crate::table) fn encode(self) -> Vec<u8> {
+        let mut section = Vec::with_capacity(self.len());
+        let mut keys_start = 0;
+        for entries in self.entries.chunks(GROUP_LEN * ENTRY_LEN) {
+            let keys_end = last_key_end(entries) as usize;
+            section.extend_from_slice(entries);
+            section.extend_from_slice(&self.keys[keys_start..keys_end]);
+            keys_start = keys_end;
+        }
+        section
     }
 }
 
@@ -106,20 +125,19 @@ fn separator<'a>(last: (&'a [u8], Index), next: &'a [u8]) -> (&'a [u8], Index) {
     }
 }
 
-/// The block index of an open table.
-#[derive(Clone, Debug)]
+/// A whole, validated block index.
+#[derive(Debug)]
 pub(in crate::table) struct BlockIndex {
-    /// The file offset of the section.
-    start: usize,
-    /// The length of the prefix that all keys of the table share.
+    /// All entries, and then all keys.
+    bytes: Vec<u8>,
+    count: usize,
     lead: usize,
-    /// For each block, the next eight bytes of its separator, as a number with the same order.
-    heads: Arc<[u64]>,
+    is_grouped: bool,
 }
 
 impl BlockIndex {
-    /// Validates a section of `count` entries whose checksum has been verified, and extracts the
-    /// heads. All keys must start with `lead`, and the blocks must exactly fill the range `blocks`.
+    /// Validates a section of `count` entries whose checksum has been verified. All keys must start
+    /// with `lead`, and the blocks must exactly fill the range `blocks`.
     ///
     /// # Errors
     ///
@@ -128,128 +146,134 @@ impl BlockIndex {
         section: &[u8],
         extent: Extent,
         count: u64,
+        has_groups: bool,
         lead: &[u8],
         blocks: Range<u64>,
     ) -> Result<Self, Corruption> {
-        let corruption = |at: usize, expected: &'static str| {
-            Corruption::new(extent.offset + at as u64, expected, "something else")
-        };
-        let keys_start = usize::try_from(count)
-            .ok()
-            .and_then(|count| count.checked_mul(ENTRY_LEN))
-            .filter(|&start| start <= section.len() && start > 0)
-            .ok_or_else(|| corruption(0, "as many entries as blocks"))?;
+        let corruption =
+            |expected: &'static str| Corruption::new(extent.offset, expected, "something else");
+        let count = check_count(extent, count)?;
+        let bytes = if has_groups { ungroup(section, count, 0) } else { Some(section.to_vec()) };
+        let bytes = bytes.ok_or_else(|| corruption("groups that fill the block index"))?;
+        let is_grouped = has_groups || count <= GROUP_LEN;
+        let index = Self { bytes, count, lead: lead.len(), is_grouped };
 
-        let mut heads = Vec::with_capacity(keys_start / ENTRY_LEN);
+        let all = index.entries();
         let mut block_offset = blocks.start;
-        for number in 0..keys_start / ENTRY_LEN {
-            let at = number * ENTRY_LEN;
-            let malformed = || corruption(at, "an entry of the block index");
-            let entry = decode_entry(&section[entry_range(0, number)], keys_start)
-                .filter(|_| section[at + RESERVED_AT..at + ENTRY_LEN] == [0; 3])
-                .ok_or_else(malformed)?;
-            let separator = section.get(entry.separator_key).ok_or_else(malformed)?;
+        for number in 0..count {
+            let entry = BlockEntry::decode(all.entries, number).zip(all.key(number));
+            let (entry, key) = entry.ok_or_else(|| corruption("an entry of the block index"))?;
             let end = entry.extent.end().filter(|_| entry.extent.offset == block_offset);
-            block_offset =
-                end.ok_or_else(|| corruption(at, "a block adjacent to the previous one"))?;
+            block_offset = end.ok_or_else(|| corruption("a block adjacent to the previous one"))?;
             // Searches skip the common prefix, so it must be checked here.
-            if !separator.starts_with(lead) {
-                return Err(corruption(at, "a separator with the table's common prefix"));
+            if !key.starts_with(lead) {
+                return Err(corruption("a separator with the table's common prefix"));
             }
-            heads.push(head(separator, lead.len()));
         }
 
         if block_offset != blocks.end {
-            let expected = "a last block that ends where the data blocks end";
-            return Err(corruption(keys_start - ENTRY_LEN, expected));
+            return Err(corruption("a last block that ends where the data blocks end"));
         }
-        let keys_end = Bytes(section).u64(keys_start - ENTRY_LEN + KEY_END_AT);
-        if usize::try_from(keys_end).ok() != Some(section.len() - keys_start) {
-            return Err(corruption(keys_start, "separator keys that fill the section"));
+        if last_key_end(all.entries) != all.keys.len() as u64 {
+            return Err(corruption("separator keys that fill the section"));
         }
-
-        let start = extent.range().expect("the section was read").start;
-        Ok(Self { start, lead: lead.len(), heads: heads.into() })
+        Ok(index)
     }
 
-    /// Returns the number of blocks.
+    pub(in crate::table) fn entries(&self) -> Entries<'_> {
+        let (entries, keys) = self.bytes.split_at(self.count * ENTRY_LEN);
+        Entries::new(entries, keys, 0)
+    }
+
+    /// Returns the length of the prefix that all keys of the table share.
+    pub(in crate::table) fn lead(&self) -> usize {
+        self.lead
+    }
+
+    /// Returns whether no group in the file has more than [`GROUP_LEN`] entries.
+    pub(in crate::table) fn is_grouped(&self) -> bool {
+        self.is_grouped
+    }
+}
+
+/// Consecutive entries of a validated index with their keys. They are numbered from 0.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::table) struct Entries<'a> {
+    entries: &'a [u8],
+    keys: &'a [u8],
+    /// The total length of the keys of earlier entries.
+    keys_before: u64,
+}
+
+impl<'a> Entries<'a> {
+    pub(in crate::table) fn new(entries: &'a [u8], keys: &'a [u8], keys_before: u64) -> Self {
+        Self { entries, keys, keys_before }
+    }
+
     pub(in crate::table) fn count(&self) -> usize {
-        self.heads.len()
+        self.entries.len() / ENTRY_LEN
     }
 
-    /// Returns the range of the file that [`entry`](Self::entry) needs for block `number`.
-    pub(in crate::table) fn entry_range(&self, number: usize) -> Range<usize> {
-        assert!(number < self.count(), "the block exists");
-        entry_range(self.start, number)
+    pub(in crate::table) fn block(&self, number: usize) -> BlockEntry {
+        BlockEntry::decode(self.entries, number).expect("every entry was validated")
     }
 
-    /// Decodes an entry from the verified bytes of its [range](Self::entry_range).
-    pub(in crate::table) fn entry(&self, bytes: &[u8]) -> BlockEntry {
-        let keys_start = self.start + self.count() * ENTRY_LEN;
-        decode_entry(bytes, keys_start).expect("every entry was validated")
+    pub(in crate::table) fn separator(&self, number: usize) -> (&'a [u8], Index) {
+        let index = Bytes(self.entries).u64(number * ENTRY_LEN + SEPARATOR_INDEX_AT);
+        (self.key(number).expect("every entry was validated"), Index(index))
     }
 
-    /// Returns the separator of a block from the verified bytes of the whole `section`. It decodes
-    /// much less than [`entry`](Self::entry).
-    pub(in crate::table) fn separator<'a>(
-        &self,
-        section: &'a [u8],
-        number: usize,
-    ) -> (&'a [u8], Index) {
-        let (entries, keys) = section.split_at(self.count() * ENTRY_LEN);
-        let field = |number: usize, at: usize| Bytes(entries).u64(number * ENTRY_LEN + at);
-        let key_end =
-            |number| usize::try_from(field(number, KEY_END_AT)).expect("it was validated");
-
-        let key_start = number.checked_sub(1).map_or(0, key_end);
-        (&keys[key_start..key_end(number)], Index(field(number, SEPARATOR_INDEX_AT)))
+    pub(in crate::table) fn key_end(&self, number: usize) -> u64 {
+        Bytes(self.entries).u64(number * ENTRY_LEN + KEY_END_AT)
     }
 
-    /// Returns the blocks whose separators have the same head as `key`. Earlier separators are
-    /// below `key`, and later ones above it. `key` must start with the prefix that all keys share.
-    pub(in crate::table) fn candidates(&self, key: &[u8]) -> Range<usize> {
-        let wanted = head(key, self.lead);
-        let low = self.heads.partition_point(|&head| head < wanted);
-        match self.heads.get(low) {
-            Some(&head) if head == wanted => {
-                low..low + self.heads[low..].partition_point(|&head| head == wanted)
-            }
-            _ => low..low,
-        }
+    /// Returns the number of separators before a position.
+    pub(in crate::table) fn count_before(&self, key: &[u8], index: Index) -> usize {
+        let is_before = |number| Ok(compare(self.separator(number), (key, index)).is_lt());
+        let Ok(count) = partition_point::<Infallible>(0..self.count(), is_before);
+        count
+    }
+
+    fn key(&self, number: usize) -> Option<&'a [u8]> {
+        let end = |number| usize::try_from(self.key_end(number) - self.keys_before).ok();
+        self.keys.get(number.checked_sub(1).map_or(Some(0), end)?..end(number)?)
     }
 }
 
-/// Returns eight bytes of `key` after `lead`, as a number with the same order.
-fn head(key: &[u8], lead: usize) -> u64 {
-    u64::from_le_bytes(padded(key, lead)).swap_bytes()
+/// Returns the footer's `count` of blocks, if the index at `extent` can have that many entries.
+pub(in crate::table) fn check_count(extent: Extent, count: u64) -> Result<usize, Corruption> {
+    let fits = (1..=extent.len / ENTRY_LEN as u64).contains(&count);
+    let corruption = || Corruption::new(extent.offset, "as many entries as blocks", "fewer");
+    usize::try_from(count).ok().filter(|_| fits).ok_or_else(corruption)
 }
 
-/// Returns the range of an entry in a section at `start`. It includes the previous entry, whose key
-/// ends where this one's begins.
-fn entry_range(start: usize, number: usize) -> Range<usize> {
-    start + number.saturating_sub(1) * ENTRY_LEN..start + (number + 1) * ENTRY_LEN
+/// Joins consecutive `groups` of `count` entries in total into one, unless they are malformed.
+pub(in crate::table) fn ungroup(
+    mut groups: &[u8],
+    count: usize,
+    mut keys_before: u64,
+) -> Option<Vec<u8>> {
+    let mut joined = Vec::with_capacity(groups.len());
+    joined.resize(count * ENTRY_LEN, 0);
+
+    for first in (0..count).step_by(GROUP_LEN) {
+        let entries = groups.split_off(..GROUP_LEN.min(count - first) * ENTRY_LEN)?;
+        joined[first * ENTRY_LEN..][..entries.len()].copy_from_slice(entries);
+
+        let keys_len = last_key_end(entries).checked_sub(keys_before)?;
+        joined.extend_from_slice(groups.split_off(..usize::try_from(keys_len).ok()?)?);
+        keys_before += keys_len;
+    }
+    groups.is_empty().then_some(joined)
 }
 
-/// Decodes the bytes of an [`entry_range`]. The separator keys begin at `keys_start`.
-fn decode_entry(bytes: &[u8], keys_start: usize) -> Option<BlockEntry> {
-    let (previous, entry) = bytes.split_last_chunk::<ENTRY_LEN>()?;
-    let key_end =
-        |entry| usize::try_from(Bytes(entry).u64(KEY_END_AT)).ok()?.checked_add(keys_start);
-    let key_start = if previous.is_empty() { keys_start } else { key_end(previous)? };
-
-    let fields = Bytes(entry);
-    Some(BlockEntry {
-        extent: Extent { offset: fields.u64(OFFSET_AT), len: u64::from(fields.u32(STORED_LEN_AT)) },
-        compression: Compression::of_code(entry[COMPRESSION_AT])?,
-        separator_key: key_start..key_end(entry)?,
-        separator_index: Index(fields.u64(SEPARATOR_INDEX_AT)),
-    })
+fn last_key_end(entries: &[u8]) -> u64 {
+    Bytes(entries).u64(entries.len() - ENTRY_LEN + KEY_END_AT)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::key::compare;
 
     #[test]
     fn separator_sorts_between_its_blocks() {
@@ -279,16 +303,9 @@ mod tests {
             index.add(block, Compression::None, (separator, Index(1)), None);
             let section = index.encode();
             let extent = Extent { offset: 132, len: section.len().try_into().unwrap() };
-            let decoded = BlockIndex::decode(&section, extent, 1, b"ab", 32..block.end().unwrap());
+            let decoded =
+                BlockIndex::decode(&section, extent, 1, true, b"ab", 32..block.end().unwrap());
             assert_eq!(decoded.is_ok(), is_valid);
-        }
-    }
-
-    #[test]
-    fn key_heads_sort_like_their_keys() {
-        let keys: [&[u8]; 6] = [b"x", b"x\0\x01", b"xa", b"xabcdefgh", b"xabcdefgz", b"x\xff"];
-        for pair in keys.windows(2) {
-            assert!(head(pair[0], 1) <= head(pair[1], 1), "{pair:?}");
         }
     }
 }

@@ -15,15 +15,17 @@ use crate::types::keyspace::Keyspaces;
 
 const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format");
 
-const GOLDEN: [(TableId, Compression, bool); 5] = [
+const GOLDEN: [(TableId, Compression, bool); 6] = [
     (TableId(1), Compression::None, true),
     (TableId(2), Compression::None, false),
     (TableId(3), Compression::Lz4, true),
     (TableId(4), Compression::Zstd, true),
     (WITH_PREFIXES, Compression::None, true),
+    (WITH_GROUPS, Compression::None, true),
 ];
 
 const WITH_PREFIXES: TableId = TableId(5);
+const WITH_GROUPS: TableId = TableId(6);
 
 /// Gives the first keyspace a filter of prefixes.
 fn tuning() -> Arc<Tuning> {
@@ -42,10 +44,15 @@ fn tuning() -> Arc<Tuning> {
 fn golden_path(id: TableId, compression: Compression) -> PathBuf {
     let version = if compression == Compression::Zstd { "v2" } else { "v1" };
     let version = if id == WITH_PREFIXES { "v3" } else { version };
+    let version = if id == WITH_GROUPS { "v5" } else { version };
     Path::new(GOLDEN_DIR).join(version).join(file_name(id))
 }
 
-fn golden_cells() -> Model {
+fn golden_cells(id: TableId) -> Model {
+    if id == WITH_GROUPS {
+        return numbered_cells(66);
+    }
+
     let mut model = Model::new();
     let mut add = |keyspace, key: &[u8], index, kind, value: Vec<u8>| {
         model.insert((full_key(KeyspaceId(keyspace), key), Reverse(Index(index))), (kind, value));
@@ -66,10 +73,11 @@ fn golden_cells() -> Model {
 
 fn written(id: TableId, compression: Compression, filters: bool) -> (TableMeta, Vec<u8>) {
     let tuning = (id == WITH_PREFIXES).then(tuning);
+    let block_size = if id == WITH_GROUPS { 1 } else { 256 };
     encode(
         id,
-        &golden_cells(),
-        &TableOptions { block_size: 256, compression, filters, tuning, ..TableOptions::default() },
+        &golden_cells(id),
+        &TableOptions { block_size, compression, filters, tuning, ..TableOptions::default() },
     )
 }
 
@@ -93,7 +101,7 @@ fn golden_tables_are_read_and_reproduced() {
         let text = std::fs::read_to_string(golden.with_extension("txt")).unwrap();
         assert_eq!(inspect(&disk, &path(id)).unwrap(), text);
         let table = open(&disk, &TableMeta { size: bytes.len() as u64, ..meta }, 1 << 20).unwrap();
-        assert!(!any_read_fails(&table, &golden_cells()));
+        assert!(!any_read_fails(&table, &golden_cells(id)));
     }
 }
 

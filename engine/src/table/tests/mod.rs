@@ -22,6 +22,7 @@ mod corruption;
 mod crash;
 mod golden;
 mod model;
+mod partitions;
 mod window;
 
 const DIR: &str = "/t";
@@ -45,6 +46,12 @@ fn cells(model: &Model) -> impl DoubleEndedIterator<Item = Cell<'_>> {
         kind: *kind,
         value,
     })
+}
+
+/// Returns `count` small cells with one version each.
+fn numbered_cells(count: u64) -> Model {
+    let place = |number| (format!("\0\0\0\x01k{}", number * 7).into(), Reverse(Index(number)));
+    (1..=count).map(|number| (place(number), (CellKind::Put, b"v".to_vec()))).collect()
 }
 
 fn random_key(random: &mut Random) -> Vec<u8> {

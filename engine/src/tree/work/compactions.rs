@@ -184,11 +184,14 @@ impl Engine {
         self.run_part(slot, budget)
     }
 
-    /// Runs one slice of the next compaction that has a part to spare.
+    /// Runs one slice of the next compaction that has a part to spare. If no compaction is
+    /// running, it reads metadata that opening has skipped.
     fn run_part(&self, slot: usize, budget: usize) -> Result<Worked> {
         let mut jobs = self.compactions.running();
         if jobs.is_empty() {
-            return Ok(Worked::Idle);
+            // The caller of a manual compaction has the last slot, and need not wait for this.
+            let has_read = slot < self.slots && self.load_next_metadata();
+            return Ok(if has_read { Worked::Done } else { Worked::Idle });
         }
         let first = self.compactions.turn.fetch_add(1, Ordering::Relaxed) % jobs.len();
         jobs.rotate_left(first);

@@ -1,0 +1,162 @@
+//! Counts the disk reads of stores that are much larger than their memory.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_disk::simulated::{Random, SimulatedDisk};
+use strandline_engine::{Batch, Engine, Error, Index, MemoryBudget, Options, Read, Worked};
+
+use crate::common::{DIR, KEYSPACE, files};
+
+/// Four pairs with values of this length fill a block.
+const VALUE_LEN: usize = 940;
+
+type KeyShape = fn(u64) -> Vec<u8>;
+
+fn nested(number: u64) -> Vec<u8> {
+    format!("t{}/orders/{number}", number % 20).into()
+}
+
+fn open(disk: &SimulatedDisk, limit: usize) -> (Engine, MemoryBudget) {
+    let budget = MemoryBudget::new(limit);
+    let options = Options { memory_budget: Some(budget.clone()), ..Options::default() };
+    (Engine::open(disk.mount(), Path::new(DIR), options).unwrap(), budget)
+}
+
+fn work(engine: &Engine) {
+    while engine.work(engine.applied()).unwrap() == Worked::Done {}
+}
+
+/// Adds `keys` as one run, with a flush for each `chunk_len` of them.
+fn add_run(disk: &SimulatedDisk, keys: impl Iterator<Item = Vec<u8>>, chunk_len: usize) {
+    let (engine, _) = open(disk, 1 << 30);
+    let mut keys: Vec<_> = keys.collect();
+    keys.sort();
+
+    let mut random = Random::new(1);
+    let mut value = [0; VALUE_LEN];
+    for keys in keys.chunks(chunk_len) {
+        let mut batch = Batch::new();
+        for key in keys {
+            random.fill(&mut value);
+            batch.put(KEYSPACE, key, &value).unwrap();
+        }
+        engine.apply(Index(engine.applied().0 + 1), &batch);
+        engine.seal(Vec::new());
+        work(&engine);
+    }
+}
+
+/// Returns the disk reads of 1,000 gets of random keys.
+fn reads(disk: &SimulatedDisk, engine: &Engine, shape: KeyShape, count: u64, exist: bool) -> u64 {
+    let mut random = Random::new(2);
+    let before = disk.counters();
+    for _ in 0..1000 {
+        assert_eq!(engine.get(KEYSPACE, &shape(random.below(count))).unwrap().is_some(), exist);
+    }
+
+    let reads = disk.counters().reads - before.reads;
+    let bytes = disk.counters().bytes_read - before.bytes_read;
+    println!("{reads} reads, {bytes} bytes");
+    assert!(bytes <= reads * (8 << 10), "the reads are short");
+    reads
+}
+
+#[test]
+fn a_cold_get_takes_one_read_with_any_shape_of_key() {
+    let shapes: [KeyShape; 4] = [
+        |number| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes().repeat(2),
+        |number| format!("user:{number}").into(),
+        nested,
+        |number| format!("{}/{}/{number}", number % 3, "folder/".repeat(20)).into(),
+    ];
+    for shape in shapes {
+        let disk = SimulatedDisk::new(1);
+        add_run(&disk, (0..8000).map(shape), 2000);
+        add_run(&disk, (0..8000).step_by(20).map(shape), 2000);
+
+        // The proportion of 15 GiB to 1 GiB.
+        let (engine, _) = open(&disk, disk.used() as usize / 15);
+        assert!(reads(&disk, &engine, shape, 8000, true) <= 1020);
+    }
+}
+
+#[test]
+fn with_1024_times_more_data_than_memory_a_get_takes_one_read_more() {
+    const COUNT: u64 = 140_000;
+    let disk = SimulatedDisk::new(1);
+    add_run(&disk, (0..COUNT).map(nested), 35_000);
+    add_run(&disk, (0..COUNT).step_by(21).map(nested), 35_000);
+
+    let (engine, budget) = open(&disk, disk.used() as usize / 1024);
+    assert!(reads(&disk, &engine, nested, COUNT, true) <= 2100);
+    let usage = budget.usage();
+    assert!(usage.total() <= budget.limit() / 2, "memtables keep their half: {usage:?}");
+    assert!(usage.block_cache >= budget.limit() / 16, "{usage:?}");
+    assert!(reads(&disk, &engine, nested, 1, true) <= 2, "a hot key is cached");
+
+    // Lookups that fail go back to reading the filter, and not the index and a block.
+    let absent = |number| [nested(number), vec![0]].concat();
+    assert!(reads(&disk, &engine, absent, COUNT, false) <= 1100);
+}
+
+fn long(number: u64) -> Vec<u8> {
+    format!("{number:030000}").into()
+}
+
+/// Returns a store with 12 MB of indexes.
+fn store_of_long_keys() -> Arc<SimulatedDisk> {
+    let disk = SimulatedDisk::new(1);
+    add_run(&disk, (0..400).map(long), 50);
+    disk
+}
+
+#[test]
+fn opening_leaves_most_metadata_to_readers_and_background_work() {
+    let disk = store_of_long_keys();
+    let before = disk.counters().bytes_read;
+    let (engine, _) = open(&disk, 64 << 20);
+    let opening = disk.counters().bytes_read - before;
+    assert!(opening < 6 << 20, "{opening}");
+
+    let misses = |number| {
+        let mut misses = 0;
+        loop {
+            let before = disk.counters().reads;
+            let outcome = engine.view().without_waiting().get(KEYSPACE, &long(number));
+            assert_eq!(disk.counters().reads, before, "the read itself used the disk");
+            let Err(Error::NotInMemory(miss)) = outcome else {
+                assert!(outcome.unwrap().is_some());
+                return misses;
+            };
+            miss.load().unwrap();
+            misses += 1;
+        }
+    };
+    assert_eq!([399, 398].map(misses), [2, 1]);
+    work(&engine);
+    assert!((0..390).step_by(25).all(|number| misses(number) == 1));
+}
+
+#[test]
+fn corrupt_metadata_that_opening_has_skipped_is_reported_like_a_corrupt_block() {
+    let disk = store_of_long_keys();
+    let last = files(&disk, ".table").into_iter().max().unwrap();
+    let len = disk.visible_content(&last).unwrap().len() as u64;
+    disk.flip_bit(&last, 8 * (len - 70_000));
+
+    for is_reader_first in [false, true] {
+        let (engine, _) = open(&disk, 64 << 20);
+        assert!(engine.corruption().is_none());
+        if is_reader_first {
+            engine.get(KEYSPACE, &long(399)).unwrap_err();
+        } else {
+            work(&engine);
+        }
+
+        assert!(engine.corruption().unwrap().to_string().contains(last.to_str().unwrap()));
+        engine.get(KEYSPACE, &long(399)).unwrap_err();
+        assert!(engine.get(KEYSPACE, &long(300)).unwrap().is_some());
+        assert!(!engine.verify().is_clean());
+    }
+}
