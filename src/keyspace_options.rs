@@ -103,7 +103,8 @@ impl PerKeyspace {
 /// ```
 impl Options {
     /// Sets the compression of a keyspace, in the files that are written from now on. Files with
-    /// any compression stay readable.
+    /// any compression stay readable, and [`compact_range`](crate::Keyspace::compact_range)
+    /// converts them.
     ///
     /// The default is LZ4, and with the feature `zstd` that codec for the last level. Without the
     /// feature, opening refuses [`Compression::Zstd`].

@@ -239,7 +239,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     }
 
     /// Rewrites the tables that hold `range`, to free the space of deleted and overwritten values
-    /// now. It blocks until that is done, while other threads can read and write.
+    /// now, and to apply a changed compression or prefix filter to old data. It blocks until that
+    /// is done, while other threads can read and write.
     ///
     /// Compaction also runs by itself, so most programs never call this. Data that an open
     /// snapshot, transaction or iterator can see is kept. In a replicated store, this compacts only

@@ -326,6 +326,8 @@ pub(crate) struct ManualCompaction {
     pub first_new_table: TableId,
     /// The share of garbage that may stay in value files.
     pub garbage_percent_max: u32,
+    /// The value files to rewrite even if they have no garbage.
+    pub value_files: BTreeSet<TableId>,
 }
 
 /// Returns the next task of a manual compaction. It rewrites the range into the last level.

@@ -109,6 +109,10 @@ pub(crate) fn pick_manual(
         .or_else(|| picker::pick_manual(&version.shape(), manual, options, claims))
         .or_else(|| dead_values(version))
         .or_else(|| rewrite_values(version, &wanted, false))
+        .or_else(|| {
+            let mut files = version.values.tables().map(|file| file.meta());
+            Some(picker::rewrite(VALUES, files.find(|file| manual.value_files.contains(&file.id))?))
+        })
 }
 
 /// Removes value files that hold only garbage without reading them, which works on a full disk. As

@@ -1,5 +1,6 @@
 //! Operations that a program requests explicitly: checkpoints, compaction and size estimates.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +9,7 @@ use strandline_disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::picker::ManualCompaction;
-use crate::table::TableId;
+use crate::table::{TableId, needs_recompression};
 use crate::types::key::FullRange;
 use crate::{Db, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir, state_dir};
 
@@ -52,12 +53,32 @@ impl Db {
     }
 
     /// Flushes the store and compacts every table that overlaps `range` down to the last level.
-    /// The calling thread works on it together with the background threads. Open views keep the files that they read.
+    /// It also rewrites the value files in which the range has another compression than its
+    /// keyspace now asks for. The calling thread works on it together with the background threads.
+    /// Open views keep the files that they read.
     ///
     /// # Errors
     ///
     /// If the disk is full or fails, or if a table is corrupt.
     pub fn compact_range(&self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
+        // This comes first, so that value files which only hold garbage are not read.
+        let mut manual = self.compact_tables(keyspace, range)?;
+
+        let engine = &self.inner.engine;
+        let wanted = engine.storage.options.compression_of(&manual.range.start);
+        let mut files: Vec<_> = engine.state().version.values.tables().cloned().collect();
+        files.retain(|file| file.meta().id < manual.first_new_table);
+        for file in files {
+            if needs_recompression(&file, &manual.range, wanted)? {
+                manual.value_files.insert(file.meta().id);
+            }
+        }
+
+        if manual.value_files.is_empty() { Ok(()) } else { self.compact_manually(&manual) }
+    }
+
+    /// Flushes the store and compacts the tables of `range`. Returns the request that it has met.
+    fn compact_tables(&self, keyspace: KeyspaceId, range: &Range) -> Result<ManualCompaction> {
         self.flush()?;
         let engine = &self.inner.engine;
         let manual = ManualCompaction {
@@ -65,8 +86,10 @@ impl Db {
             flushed: engine.flushed(),
             first_new_table: TableId(engine.storage.next_table.load(Ordering::Relaxed)),
             garbage_percent_max: engine.options.garbage_percent_max,
+            value_files: BTreeSet::new(),
         };
-        self.compact_manually(&manual)
+        self.compact_manually(&manual)?;
+        Ok(manual)
     }
 
     /// Flushes the store, and frees some of the garbage that compaction tolerates even on a full
@@ -82,7 +105,7 @@ impl Db {
         let tables: u64 = before.levels.iter().map(|level| level.bytes).sum();
         if before.obsolete_bytes > tables / 100 {
             for keyspace in keyspaces {
-                self.compact_range(*keyspace, &Range::all())?;
+                self.compact_tables(*keyspace, &Range::all())?;
             }
         }
 
@@ -96,6 +119,7 @@ impl Db {
                 flushed: Index(0),
                 first_new_table: TableId(0),
                 garbage_percent_max: (percent - 1).max(1),
+                value_files: BTreeSet::new(),
             })?;
         }
         Ok(self.stats().0.stored_bytes() < before.stored_bytes())

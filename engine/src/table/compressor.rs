@@ -8,6 +8,10 @@ use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_outpu
 
 use super::format::trailer::Compression;
 use super::format::zstd;
+use super::window::Window;
+use super::{ReadMode, Table};
+use crate::Result;
+use crate::types::key::FullRange;
 
 /// One more block is skipped for this many failures in a row.
 const FAILURES_PER_SKIP: usize = 4;
@@ -63,6 +67,45 @@ impl Compressor {
             Compression::Zstd => zstd::compress(block, &mut self.output),
         }
     }
+}
+
+/// Returns whether `wanted` would change how a block of `table` with keys in `range` is stored.
+///
+/// # Errors
+///
+/// If the table is corrupt or cannot be read.
+pub(crate) fn needs_recompression(
+    table: &Table,
+    range: &FullRange,
+    wanted: Compression,
+) -> Result<bool> {
+    if !range.overlaps(&table.meta().smallest, &table.meta().largest) {
+        return Ok(false);
+    }
+
+    let mut compressor = Compressor::new(wanted);
+    let mut window = Window::default();
+    let mut block = Vec::new();
+    for number in table.blocks_of(range)? {
+        let stored = table.block_entry(number, ReadMode::Background)?.compression;
+        if stored == wanted {
+            continue;
+        }
+
+        // A file does not record whether compression was turned off or has failed.
+        table.copy_block(number, &mut window, &mut block)?;
+        if compressor.compress(&block).1 == stored {
+            continue;
+        }
+
+        // The first and the last block may belong to other keyspaces.
+        let mut is_in_range = false;
+        table.visit_block(number, |cell| is_in_range |= range.contains(cell.key))?;
+        if is_in_range {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 #[cfg(test)]

@@ -57,6 +57,7 @@ use crate::types::key::CellKind;
 
 pub use cache::MemoryReservation;
 pub(crate) use cache::{BlockCache, SharedBlocks};
+pub(crate) use compressor::needs_recompression;
 pub(crate) use cursor::TableCursor;
 pub use dump::inspect;
 pub(crate) use format::filter::hash;
@@ -203,6 +204,13 @@ impl TableOptions {
         let uses_zstd = is_last && self.allows_zstd && format::zstd::IS_AVAILABLE;
         let compression = if uses_zstd { Compression::Zstd } else { self.compression };
         Self { compression, ..self.clone() }
+    }
+
+    /// Returns the compression for the keyspace of `full_key`.
+    pub(crate) fn compression_of(&self, full_key: &[u8]) -> Compression {
+        let has_zstd = self.allows_zstd && format::zstd::IS_AVAILABLE;
+        let own = self.tuning.as_ref().and_then(|tuning| tuning.options_of(full_key).compression);
+        own.filter(|own| *own != Compression::Zstd || has_zstd).unwrap_or(self.compression)
     }
 }
 

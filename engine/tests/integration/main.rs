@@ -5,6 +5,7 @@
 mod cold_reads;
 #[path = "../common/mod.rs"]
 mod common;
+mod keyspace_options;
 mod large_stores;
 mod moving;
 mod regressions;
