@@ -289,6 +289,67 @@ fn a_familiar_tagged_enum_does_not_vouch_for_one_that_would_be_misread() {
     check(Adjacent::Numbers(vec![1]), Adjacent::Amounts(vec![Number::Whole(1)]));
 }
 
+/// Returns the encoding of `value`, after checking that it is read back and never changes.
+fn stored<V>(value: V) -> Vec<u8>
+where
+    V: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
+{
+    let encode = || AsValue::<V>::to_value(&value).unwrap().into_owned();
+    let first = encode();
+    make_familiar(&value);
+    assert_eq!(encode(), first);
+
+    // The second form is that of earlier versions, with each byte as a number.
+    for bytes in [first.clone(), rmp_serde::to_vec_named(&value).unwrap()] {
+        assert_eq!(rmp_serde::from_slice::<V>(&bytes).unwrap(), value);
+    }
+    first
+}
+
+/// Regression: each byte from 128 on took two.
+#[test]
+fn bytes_in_a_typed_value_take_their_own_size() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum File {
+        Photo { hash: [u8; 32], pixels: Option<Box<[u8]>> },
+    }
+
+    assert_eq!(stored(vec![1_u8, 200]), [0xc4, 2, 1, 200]);
+    assert_eq!(stored(vec![1_u16, 200]), [0x92, 1, 0xcc, 200]);
+    assert_eq!(stored(vec![[200_u8; 32]; 10]).len(), 341);
+    assert_eq!(stored(vec![vec![], vec![200_u8; 1000]]).len(), 1005);
+    let photo = File::Photo { hash: [200; 32], pixels: Some([200; 1000].into()) };
+    assert_eq!(stored(photo).len(), 1057);
+}
+
+#[test]
+fn bytes_stay_numbers_where_serde_could_not_unpack_them() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Text(String),
+        Bytes(Vec<u8>),
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Tagged {
+        Blob { bytes: Vec<u8>, id: [u8; 2] },
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Flat {
+        #[serde(flatten)]
+        rest: BTreeMap<String, Vec<u8>>,
+    }
+
+    for bytes in [vec![], b"text".to_vec(), vec![200]] {
+        stored(Untagged::Bytes(bytes.clone()));
+        stored(Tagged::Blob { bytes: bytes.clone(), id: [1, 200] });
+        stored(Flat { rest: [("bytes".into(), bytes)].into() });
+    }
+}
+
 #[test]
 fn a_value_is_hashed_and_ordered_like_its_bytes() {
     let db = Db::temporary().unwrap();

@@ -1,5 +1,8 @@
 //! A serializer that passes everything on, and reports the [paths](super::value) of the parts that
 //! one value of a type can have and another can lack.
+//!
+//! It also *packs* vectors and arrays of `u8` into binary strings. Serde presents them as numbers,
+//! of which MessagePack stores half in two bytes. The decoder accepts both forms.
 
 use std::any::type_name;
 
@@ -26,12 +29,14 @@ pub(super) struct Place<'a> {
     path: u64,
     /// Whether the part is all that a `Some` has. MessagePack has no bytes for that `Some`.
     is_in_some: bool,
+    /// Whether bytes are packed in the part.
+    packs: bool,
     findings: &'a Findings,
 }
 
 impl<'a> Place<'a> {
-    pub(super) fn root(path: u64, findings: &'a Findings) -> Self {
-        Self { path, is_in_some: false, findings }.visited()
+    pub(super) fn root(path: u64, packs: bool, findings: &'a Findings) -> Self {
+        Self { path, is_in_some: false, packs, findings }.visited()
     }
 
     #[inline]
@@ -54,7 +59,10 @@ impl<'a> Place<'a> {
     /// Returns the place of the fields that follow `field`. A tagged enum looks like a struct, but
     /// each of its variants needs paths of its own.
     #[inline]
-    fn after<T: ?Sized>(self, field: &T) -> Self {
+    fn after<T: ?Sized>(mut self, field: &T) -> Self {
+        // Serde decodes what follows an internal tag from a copy, which cannot unpack bytes.
+        self.packs &= type_name::<T>() != "str";
+
         if self.is_internal_tag::<T>() {
             let address = std::ptr::from_ref(field).addr();
             self.step(address as u64).step(size_of_val(field) as u64).visited()
@@ -79,11 +87,24 @@ impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
     #[inline]
     fn serialize<S: Serializer>(&self, inner: S) -> Result<S::Ok, S::Error> {
         match self.1.findings.decoy_for(self.1.path) {
+            None if self.1.packs && name_of::<T>().starts_with("[u8; ") => {
+                // `postcard` encodes a `u8` as itself, and an array without its length.
+                let bytes = postcard::to_stdvec(self.0).map_err(S::Error::custom)?;
+                self.1.findings.note_packed_bytes();
+                inner.serialize_bytes(&bytes)
+            }
             None => self.0.serialize(Tracer::new(inner, self.1)),
             Some(Decoy::Bool) => inner.serialize_bool(true),
             Some(Decoy::Float) => inner.serialize_f64(0.5),
         }
     }
+}
+
+/// Returns the name of a type, or of the one that it refers to.
+#[inline]
+fn name_of<T: ?Sized>() -> &'static str {
+    let name = type_name::<T>();
+    name.strip_prefix("&").unwrap_or(name)
 }
 
 /// Wraps a serializer, or one of its states within a compound value.
@@ -220,13 +241,24 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result<S::Ok, S::Error> {
         let elements = elements.into_iter();
         let (least, most) = elements.size_hint();
-        let mut inner = self.inner.serialize_seq(most.filter(|most| *most == least))?;
 
         let place = self.place.step(0);
         let mut elements = elements.peekable();
         if elements.peek().is_some() {
             place.visited();
         }
+
+        // An empty sequence has no path that would have it read back, so it is not packed.
+        if place.packs && name_of::<I::Item>() == "u8" && elements.peek().is_some() {
+            let mut bytes = Vec::with_capacity(least);
+            for element in elements {
+                bytes.push(postcard::to_slice(&element, &mut [0]).map_err(S::Error::custom)?[0]);
+            }
+            place.findings.note_packed_bytes();
+            return self.inner.serialize_bytes(&bytes);
+        }
+
+        let mut inner = self.inner.serialize_seq(most.filter(|most| *most == least))?;
         for element in elements {
             ser::SerializeSeq::serialize_element(&mut inner, &Traced(&element, place))?;
         }
