@@ -9,7 +9,8 @@
 //!    [under load](super::speed). The first is leveled compaction with dynamic level sizes, and the
 //!    second is tiered compaction, which writes each byte about a third as often.
 //! 3. When too many cells are obsolete, all levels are merged into the last. Too many is a sixteenth
-//!    of the live cells in a store that has time, and half of them under load.
+//!    of the live cells in a store that has time, and half of them under load. A store that is
+//!    [mostly read](super::speed::ReadSurplus) merges them in any case.
 //! 4. Tables that delete much of the data below them are merged with it. Tombstones are small, so
 //!    size alone would never trigger that.
 //!
@@ -109,6 +110,8 @@ pub(crate) struct Load {
     pub obsolete_cells: u64,
     /// Whether the disk is full or nearly so.
     pub is_short_of_space: bool,
+    /// Whether readers would gain more from a single run than the merge costs.
+    pub is_mostly_read: bool,
 }
 
 /// Returns the most urgent task that `claims` admit, if there is one.
@@ -133,7 +136,7 @@ pub(crate) fn pick(
     let urgent = close_gap(shape, claims)
         .and_then(|task| claims.admit_urgent(shape, task))
         .or_else(|| is_level_0_due(&shape[0], options).then(level_0).flatten())
-        .or_else(|| claims.admit_urgent(shape, pick_obsolete(shape, load, options, claims)?))
+        .or_else(|| claims.admit_urgent(shape, pick_full_merge(shape, load, options, claims)?))
         .or_else(|| free_spans(shape, claims).into_iter().find_map(by_size));
 
     urgent
@@ -254,8 +257,9 @@ fn close_gap(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
     })
 }
 
-/// Returns the next task towards merging all levels, if too many cells are obsolete.
-fn pick_obsolete(
+/// Returns the next task towards merging all levels, if too many cells are obsolete or the store is
+/// mostly read.
+fn pick_full_merge(
     shape: &Shape<'_>,
     load: Load,
     options: &Options,
@@ -275,7 +279,8 @@ fn pick_obsolete(
     let percent = (OBSOLETE_DIVIDEND / load.size_ratio).min(OBSOLETE_PERCENT_MAX);
     let tolerated =
         ((files - share(files)) / 100 * percent).max((total - freed) / OBSOLETE_DIVISOR);
-    if freed <= tolerated.max(OBSOLETE_BYTES_MIN) {
+    let is_for_readers = load.is_mostly_read && !load.is_short_of_space;
+    if freed <= tolerated.max(OBSOLETE_BYTES_MIN) && !is_for_readers {
         return None;
     }
 
@@ -496,10 +501,18 @@ mod tests {
     use crate::compaction::speed::{SIZE_RATIO_MAX, SIZE_RATIO_MIN};
     use crate::types::key::full_key;
 
-    const QUIET: Load =
-        Load { size_ratio: SIZE_RATIO_MAX, obsolete_cells: 0, is_short_of_space: false };
-    const BUSY: Load =
-        Load { size_ratio: SIZE_RATIO_MIN, obsolete_cells: 0, is_short_of_space: false };
+    const QUIET: Load = Load {
+        size_ratio: SIZE_RATIO_MAX,
+        obsolete_cells: 0,
+        is_short_of_space: false,
+        is_mostly_read: false,
+    };
+    const BUSY: Load = Load {
+        size_ratio: SIZE_RATIO_MIN,
+        obsolete_cells: 0,
+        is_short_of_space: false,
+        is_mostly_read: false,
+    };
 
     /// A table with its level.
     type Placed = (usize, TableMeta);

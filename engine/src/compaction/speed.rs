@@ -82,6 +82,39 @@ impl Speed {
     }
 }
 
+/// Measures by how much reads have outweighed writes since the last flush.
+///
+/// A *visit* is a reader's look at a filter or a block, and costs about as much as merging a cell.
+/// Once there have been as many as the store has cells, merging all runs is worth its cost, unless
+/// writers would soon add new ones.
+#[derive(Default)]
+pub(crate) struct ReadSurplus {
+    surplus: u64,
+    /// The totals at the last look.
+    visits: u64,
+    written: u64,
+}
+
+impl ReadSurplus {
+    /// Each written byte cancels this many visits, so a small write cancels hundreds of lookups.
+    const VISITS_PER_BYTE: u64 = 32;
+    /// Fewer visits do not pay for the syncs of a merge.
+    const SURPLUS_MIN: u64 = 100_000;
+
+    /// Takes the totals of visits and of bytes written to memtables. Returns whether readers have
+    /// paid for a merge of so many `cells`.
+    pub(crate) fn pays_for(&mut self, cells: u64, visits: u64, written: u64) -> bool {
+        let gained = visits.saturating_sub(self.visits);
+        let lost = written.saturating_sub(self.written).saturating_mul(Self::VISITS_PER_BYTE);
+        *self = Self { surplus: (self.surplus + gained).saturating_sub(lost), visits, written };
+        self.surplus >= cells.max(Self::SURPLUS_MIN)
+    }
+
+    pub(crate) fn note_flush(&mut self) {
+        self.surplus = 0;
+    }
+}
+
 fn per_second(bytes: u64, time: Duration) -> u64 {
     let rate = u128::from(bytes) * 1_000_000 / time.as_micros().max(1);
     u64::try_from(rate).unwrap_or(u64::MAX)

@@ -100,3 +100,50 @@ fn statistics_wait_for_no_background_work() {
     let manifest = engine.manifest();
     assert_eq!(engine.stats().manifest, manifest.number());
 }
+
+/// Starts with three runs, and looks up 60,000 keys if `reads` is set. Returns the number of runs
+/// afterwards, and the bytes that compaction has written meanwhile.
+fn serve(reads: bool, writes_per_1000: u64) -> (usize, u64) {
+    let mut store = Store::with(Options::default());
+    for run in 0..3 {
+        for number in (run..900).step_by(3) {
+            store.put(0, number, 20);
+        }
+        store.settle();
+    }
+
+    let before = store.engine.stats().compaction_written_bytes;
+    for round in 0..60 {
+        for number in (0..1000).filter(|_| reads) {
+            assert!(store.engine.get(KEYSPACE, &key(number % 900)).unwrap().is_some());
+        }
+        for number in 0..writes_per_1000 {
+            store.put(0, round * writes_per_1000 + number, 20);
+        }
+        work_all(&store.engine).unwrap();
+    }
+    let runs = store.engine.state().version.runs().len();
+    let outcome = (runs, store.engine.stats().compaction_written_bytes - before);
+
+    // Earlier reads do not pay for another merge.
+    if outcome.0 == 1 {
+        store.put(0, 5, 20);
+        store.settle();
+        assert_eq!(store.engine.state().version.runs().len(), 2);
+    }
+    store.check();
+    outcome
+}
+
+#[test]
+fn a_store_that_is_only_read_merges_its_runs() {
+    assert_eq!(serve(false, 0), (3, 0));
+    assert_eq!(serve(true, 0).0, 1);
+}
+
+#[test]
+fn readers_add_no_writes_to_a_mixed_workload() {
+    for writes_per_1000 in [5, 50] {
+        assert_eq!(serve(true, writes_per_1000), serve(false, writes_per_1000));
+    }
+}

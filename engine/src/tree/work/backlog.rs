@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
 use crate::compaction::picker::Load;
-use crate::compaction::speed::{SIZE_RATIO_MIN, Speed};
+use crate::compaction::speed::{ReadSurplus, SIZE_RATIO_MIN, Speed};
 use crate::compaction::{Compaction, Progress, purge};
 use crate::manifest::LEVELS;
 use crate::manifest::version::Version;
@@ -18,6 +18,7 @@ use crate::{Engine, Result};
 /// The measurements of background work. Writers read the atomics, which change once in a slice.
 pub(crate) struct Gauges {
     speed: Mutex<Speed>,
+    read_surplus: Mutex<ReadSurplus>,
     /// The total size of the memtables that have been flushed.
     flushed_memory: AtomicU64,
     /// The estimated number of cells in tables that newer ones have replaced or deleted.
@@ -33,6 +34,7 @@ impl Gauges {
     pub(crate) fn new(version: &Version, now: Duration) -> Gauges {
         Gauges {
             speed: Mutex::new(Speed::new(now)),
+            read_surplus: Mutex::default(),
             flushed_memory: AtomicU64::new(0),
             obsolete_cells: AtomicU64::new(guess_obsolete_cells(version)),
             level_0_progress: AtomicU64::new(0),
@@ -50,6 +52,7 @@ impl Gauges {
     }
 
     pub(super) fn note_flush(&self, memtable_size: usize, obsolete_cells: u64) {
+        self.read_surplus.lock().expect(LIST_LOCK).note_flush();
         self.flushed_memory.fetch_add(memtable_size as u64, Ordering::Relaxed);
         self.obsolete_cells.fetch_add(obsolete_cells, Ordering::Relaxed);
     }
@@ -152,7 +155,13 @@ impl Engine {
 
         // Writers that are held back would write faster than the measured rate.
         let size_ratio = if self.pressure().0 > 0 { SIZE_RATIO_MIN } else { size_ratio };
+
+        let mut surplus = self.gauges.read_surplus.lock().expect(LIST_LOCK);
+        let reads = self.cache.reads.sum();
+        let visits = reads.filter_rejections + reads.block_cache_hits + reads.block_cache_misses;
+        let cells = newer_cells(&state.version).saturating_add(state.version.cells[LEVELS - 1]);
         Load {
+            is_mostly_read: surplus.pays_for(cells, visits, written),
             size_ratio,
             obsolete_cells: self.gauges.obsolete_cells(&state.version),
             is_short_of_space: self.gauges.is_short_of_space.load(Ordering::Relaxed),

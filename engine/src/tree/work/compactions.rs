@@ -57,8 +57,9 @@ pub(crate) struct Compactions {
 
 #[derive(Default)]
 pub(in crate::tree) struct Picking {
-    /// The number of the last version that had nothing to start, and the rounded size ratio.
-    idle_at: Option<(u64, u64)>,
+    /// The number of the last version that had nothing to start, the rounded size ratio, and
+    /// whether the store was mostly read.
+    idle_at: Option<(u64, u64, bool)>,
     /// The number of manual compactions in progress.
     manual: usize,
     /// The last merge that one of them has started.
@@ -304,7 +305,7 @@ impl Engine {
             let number = self.install(edit, &tables, |state| state.version.number)?;
 
             // Picking walks all tables. A step frees no claim, so only its garbage can cause work.
-            if let Some((idle_number, _)) = &mut picking.idle_at
+            if let Some((idle_number, ..)) = &mut picking.idle_at
                 && *idle_number + 1 == number
                 && !has_garbage
             {
@@ -413,7 +414,7 @@ impl Engine {
         }
 
         let load = self.load();
-        let now = Some((version.number, load.size_ratio / 100));
+        let now = Some((version.number, load.size_ratio / 100, load.is_mostly_read));
         let has_room = running.len() < if is_short { SCARCE_RUNNING_MAX } else { RUNNING_MAX };
 
         if self.is_compaction_corrupt() && picking.idle_at != now {
