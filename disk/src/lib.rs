@@ -124,6 +124,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Creates a hard link `to` for the file `from`.
     fn link(&self, from: &Path, to: &Path) -> Result<()>;
     /// Makes earlier changes to the entries of `dir` durable.
+    #[track_caller]
     fn sync_dir(&self, dir: &Path) -> Result<()>;
     /// Locks the file `path` exclusively until the guard is dropped, creating it if necessary.
     ///
@@ -203,6 +204,7 @@ pub trait File: Any + Send + Sync + fmt::Debug {
         self.sync()
     }
     /// Makes the file's length and all earlier writes to it durable.
+    #[track_caller]
     fn sync(&self) -> Result<()>;
     /// Returns the length in bytes.
     fn len(&self) -> Result<u64>;

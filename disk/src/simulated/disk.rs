@@ -1,6 +1,7 @@
 //! The implementation of [`Disk`] for [`SimulatedDisk`].
 
 use std::io;
+use std::panic::Location;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use super::fault::Operation;
 use super::file::{SimulatedFile, SimulatedLock};
 use super::names::FileId;
 use super::queue::SimulatedQueue;
-use super::state::{Call, DiskState, lock_state};
+use super::state::{Call, DiskState, announce_sync, lock_state};
 use crate::{Disk, File, Lock, OpenMode, Profile, SyncMethod, Volume, WriteQueue, io_error};
 use crate::{Error, Result, canary};
 
@@ -139,6 +140,8 @@ impl Disk for SimulatedDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
+        announce_sync(&self.state, self.generation, Some(Location::caller()));
+
         let call = self.call(Operation::SyncDirectory, dir);
         let mut state = lock_state(&self.state);
         if let Some(fault) = state.begin(call, &[])? {

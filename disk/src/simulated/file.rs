@@ -2,12 +2,13 @@
 
 use std::io;
 use std::ops::Range;
+use std::panic::Location;
 use std::path::PathBuf;
 
 use super::content::Content;
 use super::fault::{self, Operation};
 use super::names::FileId;
-use super::state::{Call, DiskState, Shared, bounded, lock_state, to_u64};
+use super::state::{Call, DiskState, Shared, announce_sync, bounded, lock_state, to_u64};
 use crate::{File, Lock, OpenMode, Result, io_error};
 
 /// An open file. It counts as a user, which keeps an unlinked file alive, and stops working after a
@@ -107,6 +108,7 @@ impl File for SimulatedFile {
     }
 
     fn sync(&self) -> Result<()> {
+        announce_sync(&self.state, Some(self.generation), Some(Location::caller()));
         self.sync_with(Content::sync)
     }
 

@@ -85,6 +85,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -162,11 +163,24 @@ impl SimulatedDisk {
         state.apply_orphaned_writes(true);
         state.end_process();
         state.queues.clear();
+        state.watcher = None;
         state.plan.clear();
         state.failure_burst = (0, 0);
         state.fills_at = None;
         state.collect_all();
         Arc::new(SimulatedDisk { state: Arc::new(Mutex::new(state)), generation: None })
+    }
+
+    /// Calls `watcher` before each sync with the code that asks for it, and before each durable
+    /// write with `None`. A crash can lose the most at those moments, so they are the ones at which
+    /// to [`fork`](SimulatedDisk::fork).
+    ///
+    /// This replaces an earlier watcher, and changes no random decision. A fork has no watcher.
+    pub fn watch_syncs(
+        &self,
+        watcher: impl Fn(&SimulatedDisk, Option<&'static Location<'static>>) + Send + Sync + 'static,
+    ) {
+        lock_state(&self.state).watcher = Some(Arc::new(watcher));
     }
 
     /// Simulates a power cut and a reboot. Unsynced changes survive at random, and all handles and

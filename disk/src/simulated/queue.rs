@@ -9,7 +9,7 @@ use super::disk::DEPTH_MAX;
 use super::fault::{self, Fault, Operation};
 use super::file::SimulatedFile;
 use super::names::FileId;
-use super::state::{Call, DiskState, Shared, lock_state, to_u64};
+use super::state::{Call, DiskState, Shared, announce_sync, lock_state, to_u64};
 use crate::{Buffer, Completion, DurableWrite, Submitted, WriteQueue, io_error};
 use crate::{Error, Result};
 
@@ -214,6 +214,8 @@ impl SimulatedQueue {
 
 impl WriteQueue for SimulatedQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
+        announce_sync(&self.state, Some(self.generation), None);
+
         let mut state = lock_state(&self.state);
         self.start(&mut state, &write).unwrap_or_else(|error| Submitted::Done(Err(error)))
     }

@@ -11,9 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
+use std::panic::Location;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::SimulatedDisk;
 use super::content::Content;
 use super::fault::{self, Counters, Fault, Operation, Survival};
 use super::image::SECTOR;
@@ -40,6 +42,24 @@ pub(super) type Shared = Arc<Mutex<DiskState>>;
 /// Locks the state. Poisoning is ignored so that one failing test thread causes only one panic.
 pub(super) fn lock_state(shared: &Shared) -> MutexGuard<'_, DiskState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// See [`SimulatedDisk::watch_syncs`].
+type Watcher = Arc<dyn Fn(&SimulatedDisk, Option<&'static Location<'static>>) + Send + Sync>;
+
+/// Tells the watcher that a running process is about to sync. The state must not be locked.
+pub(super) fn announce_sync(
+    shared: &Shared,
+    generation: Option<u64>,
+    caller: Option<&'static Location<'static>>,
+) {
+    let state = lock_state(shared);
+    let watcher = state.watcher.clone().filter(|_| state.check_alive(generation).is_ok());
+    drop(state);
+
+    if let Some(watcher) = watcher {
+        watcher(&SimulatedDisk { state: Arc::clone(shared), generation: None }, caller);
+    }
 }
 
 /// One call of an operation.
@@ -109,6 +129,7 @@ pub(super) struct DiskState {
     /// The required alignment of durable writes, in bytes.
     pub(super) alignment: usize,
     pub(super) counters: Counters,
+    pub(super) watcher: Option<Watcher>,
     /// A hash of all operations so far.
     hash: u64,
     /// The number of events so far, which drives the simulated clock.
@@ -149,6 +170,7 @@ impl DiskState {
             losable_writes: VecDeque::new(),
             alignment: ALIGNMENT_MAX,
             counters: Counters::default(),
+            watcher: None,
             hash: seed,
             events: 0,
             write_speed: None,

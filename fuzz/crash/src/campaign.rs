@@ -1,9 +1,11 @@
 //! The command of the fuzzer: runs random programs on a simulated disk, and prints the result.
 //!
 //! Each processor takes the next seed until the time is up or a program fails. Of several failures
-//! the one with the earliest seed is reported, so the result does not depend on the scheduling.
+//! the one with the earliest seed is reported. The programs share the counts by which they choose
+//! their aimed crashes. That choice depends on the scheduling, so a replay names its crash.
 //! Nothing is written to a real disk.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 use strandline_toolkit::error::Result;
 use strandline_toolkit::{interrupt, outln, progress_bar};
 
-use crate::{Failure, FailureKind, Program, TIMEOUT, Tally};
+use crate::{Aim, Coverage, Failure, FailureKind, Program, TIMEOUT, Tally};
 
 /// The flags of the crash fuzzer.
 #[derive(Debug, Args)]
@@ -28,6 +30,9 @@ pub struct CampaignArgs {
     /// Stop after this many programs, if the time is not up before.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     programs: Option<u64>,
+    /// Try only the aimed crash with this number, to replay a failure.
+    #[arg(long, requires = "seed", conflicts_with = "ignore_fsync")]
+    crash: Option<usize>,
     /// Simulate a disk that ignores fsync, to see the fuzzer find a real loss.
     #[arg(long)]
     ignore_fsync: bool,
@@ -41,6 +46,7 @@ pub struct CampaignArgs {
 struct Campaign {
     programs: u64,
     tally: Tally,
+    coverage: Arc<Coverage>,
     /// Each failure, after the number of its program in the campaign.
     failures: Vec<(u64, Failure)>,
 }
@@ -84,11 +90,22 @@ fn ends_search(args: &CampaignArgs, failure: &Failure) -> bool {
         || matches!(failure.kind, FailureKind::LostWrite | FailureKind::Panic | FailureKind::Hang)
 }
 
+fn program(args: &CampaignArgs, seed: u64, coverage: &Arc<Coverage>) -> Program {
+    let program = Program::from_seed(seed);
+    match args.crash {
+        // On such a disk, any power cut shows the loss.
+        _ if args.ignore_fsync => program.ignoring_fsync(true),
+        Some(number) => program.aiming(Aim::Number(number)),
+        None => program.aiming(Aim::LeastTried(Arc::clone(coverage))),
+    }
+}
+
 fn explore(args: &CampaignArgs, first_seed: u64) -> Campaign {
     let started = Instant::now();
     let time = Duration::from_secs(args.seconds);
     let next = AtomicU64::new(0);
     let has_failed = AtomicBool::new(false);
+    let coverage = Arc::default();
     let bar = progress_bar(args.json);
     bar.set_length(args.seconds);
 
@@ -102,8 +119,8 @@ fn explore(args: &CampaignArgs, first_seed: u64) -> Campaign {
             bar.set_position(started.elapsed().as_secs());
             bar.set_message(format!("{} programs", HumanCount(number)));
 
-            let program = Program::from_seed(first_seed.wrapping_add(number));
-            let (tally, failure) = crate::run(&program.ignoring_fsync(args.ignore_fsync), TIMEOUT);
+            let program = program(args, first_seed.wrapping_add(number), &coverage);
+            let (tally, failure) = crate::run(&program, TIMEOUT);
             let is_final = failure.as_ref().is_some_and(|failure| ends_search(args, failure));
             has_failed.fetch_or(is_final, Ordering::Relaxed);
             campaign.programs += 1;
@@ -113,7 +130,7 @@ fn explore(args: &CampaignArgs, first_seed: u64) -> Campaign {
         campaign
     };
 
-    let mut all = Campaign::default();
+    let mut all = Campaign { coverage: Arc::clone(&coverage), ..Campaign::default() };
     std::thread::scope(|scope| {
         let count = std::thread::available_parallelism().map_or(1, usize::from);
         for worker in (0..count).map(|_| scope.spawn(work)).collect::<Vec<_>>() {
@@ -128,8 +145,16 @@ fn explore(args: &CampaignArgs, first_seed: u64) -> Campaign {
 }
 
 fn reduce(args: &CampaignArgs, command: &str, seed: u64, failure: Failure) -> Finding {
-    let program = Program::from_seed(seed).ignoring_fsync(args.ignore_fsync);
-    let original_steps = program.lines().len();
+    let program = program(args, seed, &Arc::default());
+    let original_steps = program.lines().len() + usize::from(failure.crash.is_some());
+    let flag = match &failure.crash {
+        Some(crash) => format!(" --crash {}", crash.number),
+        None if args.ignore_fsync => " --ignore-fsync".into(),
+        None => String::new(),
+    };
+    if !args.json {
+        outln!("shrinking the failure of seed {seed}: {}", failure.kind);
+    }
 
     let bar = progress_bar(args.json).with_message("shrinking a failure");
     bar.enable_steady_tick(Duration::from_millis(200));
@@ -140,14 +165,14 @@ fn reduce(args: &CampaignArgs, command: &str, seed: u64, failure: Failure) -> Fi
     std::panic::set_hook(hook);
     bar.finish_and_clear();
 
-    let flag = if args.ignore_fsync { " --ignore-fsync" } else { "" };
     let replay = format!("{command} --seed {seed} --programs 1{flag}");
     Finding { seed, failure, steps: program.lines(), original_steps, replay }
 }
 
 /// Returns each count with its name in the JSON and its label in the table.
-fn counts(campaign: &Campaign) -> [(&'static str, &'static str, u64); 13] {
+fn counts(campaign: &Campaign) -> [(&'static str, &'static str, u64); 19] {
     let tally = &campaign.tally;
+    let (places_tried, places_reached) = campaign.coverage.places();
     [
         ("programs", "programs", campaign.programs),
         ("steps", "steps", tally.steps),
@@ -162,6 +187,12 @@ fn counts(campaign: &Campaign) -> [(&'static str, &'static str, u64); 13] {
         ("corruptions_reported", "  stores that reported it", tally.corruptions_reported),
         ("reads", "reads compared with the model", tally.reads),
         ("recoveries", "recoveries compared with it", tally.recoveries),
+        ("backups", "stores backed up and restored", tally.backups),
+        ("repairs", "logs repaired", tally.repairs),
+        ("aimed_crashes", "aimed crashes", tally.aimed_crashes),
+        ("aimed_kills", "  a kill and then a power cut", tally.aimed_kills),
+        ("places_reached", "places in the code reached", places_reached),
+        ("places_tried", "  tried with an aimed crash", places_tried),
     ]
 }
 

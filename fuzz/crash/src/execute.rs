@@ -16,6 +16,7 @@ use strandline::{
 };
 use strandline_disk::simulated::{Fault, Survival};
 
+use crate::aim::{self, Recorder, Store};
 use crate::cursor::check_cursor;
 use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
@@ -25,6 +26,7 @@ use crate::program::{
     Corruption, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
     TWINS, Write, bounds, quoted,
 };
+use crate::target::{Aim, AimedCrash};
 
 /// The most snapshots that are open at once.
 const SNAPSHOTS_MAX: usize = 3;
@@ -42,9 +44,25 @@ const EVERYTHING: Range = (Bound::Unbounded, Bound::Unbounded);
 ///
 /// The first promise that the store breaks.
 pub fn run_here(program: &Program, tally: &mut Tally) -> std::result::Result<(), Failure> {
+    execute(program, tally, &|_| {})
+}
+
+/// Like [`run_here`], and calls `announce` before each aimed crash.
+pub(crate) fn execute(
+    program: &Program,
+    tally: &mut Tally,
+    announce: &dyn Fn(AimedCrash),
+) -> std::result::Result<(), Failure> {
+    let machine = Machine::new(&program.setup);
+    let is_aimed = !matches!(program.aim, Aim::Off);
+    let recorder = is_aimed.then(|| Recorder::of_sample(machine.disk(), "these steps"));
+
     let mut runner = Runner {
         setup: program.setup,
-        machine: Machine::new(&program.setup),
+        machine,
+        recorder,
+        promise_before_call: Store::new(program.setup, Model::new(), false),
+        faults_before_call: 0,
         model: Model::new(),
         db: None,
         snapshots: Vec::new(),
@@ -55,7 +73,7 @@ pub fn run_here(program: &Program, tally: &mut Tally) -> std::result::Result<(),
         has_reported_corruption: false,
         tally,
     };
-    let outcome = runner.run(program);
+    let outcome = runner.run(program).and_then(|()| runner.aim(&program.aim, announce));
     runner.machine.finish(runner.tally);
     runner.tally.corruptions_reported += u64::from(runner.has_reported_corruption);
 
@@ -72,6 +90,11 @@ type Handles = BTreeMap<String, Handle>;
 struct Runner<'a> {
     setup: Setup,
     machine: Machine,
+    /// `None` in a program without aimed crashes.
+    recorder: Option<Recorder>,
+    /// The promise and the number of injected faults when the running call began.
+    promise_before_call: Store,
+    faults_before_call: u64,
     model: Model,
     /// `None` once corruption keeps the store from opening.
     db: Option<Db>,
@@ -104,6 +127,7 @@ impl Runner<'_> {
             self.tally.steps += 1;
             let outcome = self.step(db, step);
             self.tolerate(outcome)?;
+            self.end_call(None);
             if self.machine.disk().is_down() || self.model.is_uncertain() {
                 self.recover(&[])?;
             }
@@ -124,6 +148,39 @@ impl Runner<'_> {
             self.check_checkpoint(number)?;
         }
         Ok(())
+    }
+
+    /// Returns what a crash at this moment may leave.
+    fn promise(&self) -> Store {
+        Store::new(self.setup, self.model.clone(), self.had_power_cut)
+    }
+
+    /// Tells the recorder what a crash since the last call of this may leave. A recovery forgets
+    /// versions, so it passes the promise from `before` it.
+    fn end_call(&mut self, before: Option<Store>) {
+        let after = self.promise();
+        let Some(recorder) = &mut self.recorder else { return };
+        let disk = self.machine.disk();
+        let faults = disk.counters().faults;
+
+        // A call that fails may undo a change which a crash would keep, and the model never sees.
+        if faults > self.faults_before_call || self.machine.is_corrupt() || disk.is_down() {
+            recorder.discard_call();
+        } else {
+            let during = before.unwrap_or_else(|| after.or_as_old_as(&self.promise_before_call));
+            recorder.end_call(during, after.clone());
+        }
+
+        self.faults_before_call = faults;
+        self.promise_before_call = after;
+    }
+
+    fn aim(&mut self, aim: &Aim, announce: &dyn Fn(AimedCrash)) -> Result {
+        let Some(mut moments) = self.recorder.take().map(Recorder::finish) else { return Ok(()) };
+        if !self.machine.is_corrupt() {
+            moments.extend(aim::maintain(self.promise(), self.machine.disk(), self.tally)?);
+        }
+        aim::try_crashes(&moments, aim, self.setup.disk_seed, self.tally, announce)
     }
 
     fn step(&mut self, db: Db, step: &Step) -> Result {
@@ -199,6 +256,7 @@ impl Runner<'_> {
         self.snapshots.clear();
         self.reader = None;
         self.db = None;
+        self.end_call(None);
 
         let mut faults = faults.iter();
         loop {
@@ -207,7 +265,10 @@ impl Runner<'_> {
                 self.machine.plan(*planned);
             }
 
+            let before = self.promise();
             let outcome = self.open_and_compare();
+            self.end_call(Some(before));
+
             let has_failed = outcome.is_err();
             self.tolerate(outcome)?;
             if self.machine.disk().is_down() {
@@ -332,7 +393,7 @@ impl Runner<'_> {
         };
         ensure(found == version.state, describe)?;
         if position != version.position {
-            return Err(Failure { kind: FailureKind::LostCommit, message: describe() }.into());
+            return Err(Failure::new(FailureKind::LostCommit, describe()).into());
         }
         Ok(())
     }
@@ -468,6 +529,8 @@ impl Runner<'_> {
 
     /// Lets time pass. Deleting the keys that have expired then changes nothing that can be read.
     fn idle(&mut self, db: &Db) -> Result {
+        // The copies of the disk so far have the earlier time.
+        self.end_call(None);
         self.machine.idle();
         self.model.age();
         let readers = self.reader.iter_mut().map(|(_, version)| version);
@@ -856,7 +919,7 @@ impl Runner<'_> {
 }
 
 fn unexpected(error: &Error) -> Failure {
-    Failure { kind: FailureKind::UnexpectedError, message: error.to_string() }
+    Failure::new(FailureKind::UnexpectedError, error.to_string())
 }
 
 fn checkpoint_path(number: usize) -> String {

@@ -13,6 +13,7 @@ use crate::program::{
     Corruption, CorruptionKind, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range,
     Setup, Step, TTLS, Write,
 };
+use crate::target::Aim;
 
 /// The limit on steps, which bounds the time of a run.
 const STEPS_MAX: usize = 200;
@@ -64,7 +65,7 @@ impl Program {
         while !generator.choices.is_empty() && steps.len() < STEPS_MAX {
             steps.push(generator.step());
         }
-        Program { setup, first_fault: None, steps }
+        Program { setup, first_fault: None, steps, aim: Aim::Off }
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A [`Program`] is a list of calls of the public API, mixed with faults of the simulated disk.
 //! [`run`] executes it, and compares every answer and every recovered state with a model.
-//! [`shrink`] reduces a failing program to the steps that matter.
+//! [`shrink`] reduces a failing program to the steps that matter. With an [`Aim`], a program also
+//! crashes copies of its disk at chosen places.
 //!
 //! ```text
 //! seed (`strandline fuzz`) ─┐                    ┌─▶ Db on a simulated disk ─┐
@@ -14,6 +15,7 @@
 
 #![deny(clippy::print_stdout)]
 
+mod aim;
 pub mod campaign;
 mod choices;
 mod cursor;
@@ -25,15 +27,20 @@ mod model;
 mod outcome;
 mod program;
 mod shrink;
+mod target;
 
 use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use strandline_disk::sync::lock;
 
 pub use choices::Choices;
 pub use execute::run_here;
 pub use outcome::{Failure, FailureKind, Tally};
 pub use program::Program;
 pub use shrink::shrink;
+pub use target::{Aim, AimedCrash, Coverage, Target};
 
 /// A program takes well under a second, so one that takes this long hangs even on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,15 +50,23 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub fn run(program: &Program, timeout: Duration) -> (Tally, Option<Failure>) {
     let (sender, receiver) = channel();
     let program = program.clone();
+    let last_crash = Arc::new(Mutex::new(None));
+    let announced = Arc::clone(&last_crash);
+
     let thread = std::thread::spawn(move || {
         let mut tally = Tally::default();
-        let failure = run_here(&program, &mut tally).err();
+        let announce = |crash| *lock(&announced) = Some(Box::new(crash));
+        let failure = execute::execute(&program, &mut tally, &announce).err();
         // The receiver is gone after a timeout.
         let _ = sender.send((tally, failure));
     });
 
-    let (kind, message) = match receiver.recv_timeout(timeout) {
-        Ok(outcome) => return outcome,
+    let outcome = receiver.recv_timeout(timeout);
+    let crash = lock(&last_crash).take();
+    let (kind, message) = match outcome {
+        Ok((tally, failure)) => {
+            return (tally, failure.map(|failure| Failure { crash, ..failure }));
+        }
         Err(RecvTimeoutError::Timeout) => {
             (FailureKind::Hang, format!("the program did not end within {timeout:?}"))
         }
@@ -62,5 +77,5 @@ pub fn run(program: &Program, timeout: Duration) -> (Tally, Option<Failure>) {
             (FailureKind::Panic, text.unwrap_or_default().to_owned())
         }
     };
-    (Tally::default(), Some(Failure { kind, message }))
+    (Tally::default(), Some(Failure { kind, message, crash }))
 }

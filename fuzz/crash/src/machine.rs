@@ -44,7 +44,7 @@ impl Machine {
         }
     }
 
-    pub(crate) fn disk(&self) -> &SimulatedDisk {
+    pub(crate) fn disk(&self) -> &Arc<SimulatedDisk> {
         &self.disk
     }
 
@@ -194,7 +194,7 @@ fn count(crash: Fault, is_torn: bool, tally: &mut Tally) -> bool {
     is_power_cut
 }
 
-fn options(setup: &Setup) -> Options {
+pub(crate) fn options(setup: &Setup) -> Options {
     let options = Db::options()
         .durability(setup.durability)
         .memtable_size(setup.memtable_size)

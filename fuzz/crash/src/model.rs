@@ -199,7 +199,7 @@ impl Version {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Model {
     /// The version that reads must see.
     current: Rc<Version>,
@@ -226,6 +226,11 @@ impl Model {
 
     pub(crate) fn durable(&self) -> u64 {
         self.durable
+    }
+
+    /// Returns a model in which no commit after `position` has to survive a power cut.
+    pub(crate) fn durable_to(&self, position: u64) -> Model {
+        Model { durable: self.durable.min(position), ..self.clone() }
     }
 
     /// Iterates over the current version and all that led to it, newest first.
@@ -306,13 +311,13 @@ impl Model {
             // With a kind of its own, shrinking cannot turn a lost key into this.
             let kind =
                 if state == found { FailureKind::LostCommit } else { FailureKind::LostWrite };
-            return Err(Failure { kind, message });
+            return Err(Failure::new(kind, message));
         }
         let Some(version) = at(position).filter(|version| version.state == *found) else {
             let unknown = || "that commit was refused, or was gone at an earlier opening".into();
             let reason = at(position).map_or_else(unknown, |known| known.state.difference(found));
             let message = format!("{recovered}, but {reason}");
-            return Err(Failure { kind: FailureKind::WrongAnswer, message });
+            return Err(Failure::new(FailureKind::WrongAnswer, message));
         };
 
         *self = Model { current: Rc::clone(version), durable: position, uncertain: Vec::new() };

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::target::AimedCrash;
+
 /// A broken promise of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
@@ -9,6 +11,14 @@ pub struct Failure {
     pub kind: FailureKind,
     /// The expected and the actual result.
     pub message: String,
+    /// The aimed crash after which it happened, if any.
+    pub crash: Option<Box<AimedCrash>>,
+}
+
+impl Failure {
+    pub(crate) fn new(kind: FailureKind, message: String) -> Failure {
+        Failure { kind, message, crash: None }
+    }
 }
 
 /// The promises that a program checks.
@@ -69,12 +79,26 @@ impl From<Failure> for Stop {
     }
 }
 
+/// For calls that no fault hits.
+pub(crate) trait OrFail<T> {
+    /// Turns any error into a failure that names the `action`.
+    fn or_fail(self, action: &str) -> Result<T>;
+}
+
+impl<T, E: fmt::Display> OrFail<T> for std::result::Result<T, E> {
+    fn or_fail(self, action: &str) -> Result<T> {
+        self.map_err(|error| {
+            Failure::new(FailureKind::UnexpectedError, format!("cannot {action}: {error}")).into()
+        })
+    }
+}
+
 /// Fails with a wrong answer unless `holds`.
 pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result {
     if holds {
         return Ok(());
     }
-    Err(Failure { kind: FailureKind::WrongAnswer, message: message() }.into())
+    Err(Failure::new(FailureKind::WrongAnswer, message()).into())
 }
 
 /// Counts of what programs have done. Faults count only if they took effect.
@@ -104,6 +128,14 @@ pub struct Tally {
     pub corruptions: u64,
     /// Programs in which the store reported such corruption.
     pub corruptions_reported: u64,
+    /// Stores that were backed up and restored.
+    pub backups: u64,
+    /// Corrupt logs that were repaired.
+    pub repairs: u64,
+    /// Crashes of copies of the disk. The counts above include nothing that follows those.
+    pub aimed_crashes: u64,
+    /// Those of them that were a kill, followed by a power cut.
+    pub aimed_kills: u64,
     /// The sum of the hashes of all disk operations, which is equal for equal runs.
     pub fingerprint: u64,
 }
@@ -122,6 +154,10 @@ impl std::ops::AddAssign for Tally {
         self.refused_when_full += other.refused_when_full;
         self.corruptions += other.corruptions;
         self.corruptions_reported += other.corruptions_reported;
+        self.backups += other.backups;
+        self.repairs += other.repairs;
+        self.aimed_crashes += other.aimed_crashes;
+        self.aimed_kills += other.aimed_kills;
         self.fingerprint = self.fingerprint.wrapping_add(other.fingerprint);
     }
 }

@@ -10,6 +10,8 @@ use std::time::Duration;
 use strandline::Durability;
 use strandline_disk::simulated::{Fault, Random, Survival};
 
+use crate::target::Aim;
+
 /// The keyspace that always exists.
 pub(crate) const DEFAULT: &str = "default";
 /// The keyspace whose keys can expire.
@@ -35,6 +37,7 @@ pub struct Program {
     /// A fault that is planned before the store is created.
     pub(crate) first_fault: Option<Planned>,
     pub(crate) steps: Vec<Step>,
+    pub(crate) aim: Aim,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -215,6 +218,12 @@ impl Program {
         self
     }
 
+    /// Adds aimed crashes. They do not change what the steps do.
+    #[must_use]
+    pub fn aiming(self, aim: Aim) -> Self {
+        Program { aim, ..self }
+    }
+
     /// Replaces the program's crashes, I/O errors and corruption by one `fault`, which follows this
     /// many I/O operations. A test can thus try each fault at each operation.
     #[must_use]
@@ -239,7 +248,11 @@ impl Program {
         let steps = self.steps.iter().map(Step::to_string);
         let last = "cut the power, reopen the store and compare it with the model".to_owned();
         let first = self.first_fault.iter().map(Planned::to_string);
-        first.chain([self.setup.to_string()]).chain(steps).chain([last]).collect()
+        let aimed = match &self.aim {
+            Aim::Only(Some(target)) => Some(format!("on a copy of the disk {target}")),
+            _ => None,
+        };
+        first.chain([self.setup.to_string()]).chain(steps).chain([last]).chain(aimed).collect()
     }
 }
 

@@ -4,7 +4,7 @@
 use strandline::Durability;
 
 use crate::program::{DEFAULT, Edit, Program, Setup, Step, Write};
-use crate::{Failure, FailureKind, TIMEOUT, run};
+use crate::{Aim, Failure, FailureKind, TIMEOUT, run};
 
 /// The most programs that are tried. Most are much shorter than the original.
 const ATTEMPTS_MAX: usize = 2000;
@@ -14,7 +14,15 @@ const SHORT_VALUE_LEN: usize = 8;
 /// Returns a smaller program and its failure, which is of the same kind or a lost write.
 ///
 /// Once `should_stop` returns true, the smallest program so far is returned.
-pub fn shrink(program: Program, failure: Failure, should_stop: fn() -> bool) -> (Program, Failure) {
+pub fn shrink(
+    mut program: Program,
+    failure: Failure,
+    should_stop: fn() -> bool,
+) -> (Program, Failure) {
+    if !matches!(program.aim, Aim::Off) {
+        program.aim = Aim::Only(failure.crash.as_ref().map(|crash| crash.target));
+    }
+
     // Every attempt that reproduced a hang would wait for the timeout and abandon a thread.
     let attempts = if failure.kind == FailureKind::Hang { 0 } else { ATTEMPTS_MAX };
     let mut shrinker = Shrinker { program, failure, attempts, should_stop };

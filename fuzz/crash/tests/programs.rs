@@ -2,9 +2,9 @@
 //!
 //! Canaries are switched on for the whole process, so the tests take turns.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crash_fuzzer::{FailureKind, Program, TIMEOUT, Tally, run, shrink};
+use crash_fuzzer::{Aim, FailureKind, Program, TIMEOUT, Tally, run, shrink};
 use strandline_disk::simulated::Fault;
 
 fn take_turn() -> MutexGuard<'static, ()> {
@@ -66,6 +66,42 @@ fn a_seed_always_gives_the_same_disk_operations() {
         let program = Program::from_seed(seed);
         assert_eq!(run(&program, TIMEOUT), run(&program, TIMEOUT), "seed {seed}");
     }
+}
+
+#[test]
+fn aimed_crashes_do_not_change_what_the_steps_do() {
+    let _turn = take_turn();
+    for seed in 0..4 {
+        let plain = pass(seed, Program::from_seed(seed));
+        let aimed = pass(seed, Program::from_seed(seed).aiming(Aim::LeastTried(Arc::default())));
+        assert!(aimed.aimed_crashes > 0, "seed {seed}");
+        assert_eq!(aimed.fingerprint, plain.fingerprint, "seed {seed}");
+    }
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn a_failure_that_needs_an_aimed_crash_replays_by_its_number_and_shrinks() {
+    use strandline_disk::canary;
+
+    let _turn = take_turn();
+    canary::switch_on(canary::NO_DIRECTORY_SYNC_AFTER_RENAME);
+    let aim = Aim::LeastTried(Arc::default());
+    let outcome = (0..500).find_map(|seed| {
+        let program = Program::from_seed(seed).aiming(aim.clone());
+        let found = run(&program, TIMEOUT).1?;
+        let program = program.aiming(Aim::Number(found.crash.as_ref()?.number));
+        let replayed = run(&program, TIMEOUT).1;
+        let (shrunk, failure) = shrink(program.clone(), found.clone(), || false);
+        Some((found, replayed, program, shrunk, failure))
+    });
+    canary::switch_on(0);
+
+    let (found, replayed, program, shrunk, failure) = outcome.expect("an aimed crash fails");
+    println!("{shrunk}{failure}");
+    assert_eq!(replayed, Some(found));
+    assert!(shrunk.lines().len() < program.lines().len(), "{shrunk}");
+    assert_eq!(run(&shrunk, TIMEOUT).1, None, "it also fails without the canary");
 }
 
 #[test]

@@ -22,6 +22,9 @@ fn every_kind_of_fault_is_tried_and_survived() {
     for name in ["torn_power_cuts", "kills", "crashes_in_recovery", "io_errors", "corruptions"] {
         assert!(found[name].as_u64() > Some(0), "{name}: {found}");
     }
+    for name in ["backups", "repairs", "aimed_kills", "places_tried"] {
+        assert!(found[name].as_u64() > Some(0), "{name}: {found}");
+    }
 }
 
 #[test]

@@ -1,0 +1,107 @@
+//! Collects copies of a disk, each with the promise that a crash at that moment must keep.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+
+use strandline_disk::SimulatedDisk;
+use strandline_disk::sync::lock;
+
+use crate::outcome::Result;
+use crate::target::{Event, Site};
+
+/// The guarantee that a disk must keep through a crash.
+pub(crate) trait Promise {
+    /// Checks a disk that has crashed.
+    fn check(&self, disk: &Arc<SimulatedDisk>) -> Result;
+
+    /// Continues as a user would after a kill, and tells `recorder` what that promises.
+    fn resume(&self, disk: &Arc<SimulatedDisk>, recorder: &mut Recorder) -> Result;
+}
+
+/// A copy of a disk that has not crashed yet.
+pub(crate) struct Moment {
+    pub site: Site,
+    pub disk: Arc<SimulatedDisk>,
+    pub promise: Rc<dyn Promise>,
+}
+
+pub(crate) struct Recorder {
+    disk: Arc<SimulatedDisk>,
+    watcher: Arc<Mutex<Watcher>>,
+    moments: Vec<Moment>,
+}
+
+/// The part of a recorder that the disk calls.
+struct Watcher {
+    site: Site,
+    /// The number of visits to each place, unless the disk is copied at all of them.
+    visits: Option<BTreeMap<Site, u32>>,
+    /// The copies from the running call, whose outcome is not known yet.
+    copies: Vec<(Site, Arc<SimulatedDisk>)>,
+}
+
+impl Watcher {
+    fn visit(&mut self, disk: &SimulatedDisk, event: Event) {
+        let last = std::mem::replace(&mut self.site.before, event);
+        if !matches!((last, event), (Event::Sync(a), Event::Sync(b)) if a.file() == b.file()) {
+            self.site.after = last;
+        }
+
+        if let Some(visits) = &mut self.visits {
+            let count = visits.entry(self.site).or_default();
+            *count += 1;
+            if !count.is_power_of_two() {
+                return;
+            }
+        }
+        self.copies.push((self.site, disk.fork(disk.operations())));
+    }
+}
+
+impl Recorder {
+    /// Starts to copy the disk at every moment.
+    pub(crate) fn of_all(disk: &Arc<SimulatedDisk>, activity: &'static str) -> Recorder {
+        let site = Site { activity, after: Event::Return, before: Event::Return };
+        let watcher = Arc::new(Mutex::new(Watcher { site, visits: None, copies: Vec::new() }));
+
+        let weak = Arc::downgrade(&watcher);
+        disk.watch_syncs(move |disk, caller| {
+            if let Some(watcher) = weak.upgrade() {
+                lock(&watcher).visit(disk, caller.map_or(Event::DurableWrite, Event::Sync));
+            }
+        });
+        Recorder { disk: Arc::clone(disk), watcher, moments: Vec::new() }
+    }
+
+    /// Starts to copy the disk at visits 1, 2, 4, 8 and so on to each place, which bounds the memory.
+    pub(crate) fn of_sample(disk: &Arc<SimulatedDisk>, activity: &'static str) -> Recorder {
+        let recorder = Recorder::of_all(disk, activity);
+        lock(&recorder.watcher).visits = Some(BTreeMap::new());
+        recorder
+    }
+
+    /// Ends a call, with the promises that hold `during` it and `after` it.
+    pub(crate) fn end_call<P: Promise + 'static>(&mut self, during: P, after: P) {
+        self.keep_copies(Rc::new(during));
+        lock(&self.watcher).visit(&self.disk, Event::Return);
+        self.keep_copies(Rc::new(after));
+    }
+
+    /// Ends a call whose promise is not known.
+    pub(crate) fn discard_call(&mut self) {
+        let mut watcher = lock(&self.watcher);
+        watcher.copies.clear();
+        watcher.site.before = Event::Return;
+    }
+
+    fn keep_copies(&mut self, promise: Rc<dyn Promise>) {
+        for (site, disk) in lock(&self.watcher).copies.drain(..) {
+            self.moments.push(Moment { site, disk, promise: Rc::clone(&promise) });
+        }
+    }
+
+    pub(crate) fn finish(self) -> Vec<Moment> {
+        self.moments
+    }
+}

@@ -1,0 +1,136 @@
+//! The promise of a store: it opens, with a version of the model that has every durable commit.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline::testing::TestDisk;
+use strandline::{Db, Durability};
+use strandline_disk::SimulatedDisk;
+use strandline_engine::{self as engine, DbOptions, KeyspaceId};
+
+use super::recorder::{Promise, Recorder};
+use crate::machine::{STORE, options};
+use crate::model::{Model, State};
+use crate::outcome::{OrFail, Result};
+use crate::program::{DEFAULT, Edit, Filler, Setup, Write};
+
+/// The length of the values that are written. With tiny files, about seven fill a segment.
+const VALUE_LEN: usize = 5000;
+/// The most writes that follow the recovery from a kill.
+const WRITES_AFTER_KILL_MAX: usize = 10;
+
+#[derive(Clone)]
+pub(crate) struct Store {
+    setup: Setup,
+    model: Model,
+    /// The position up to which commits must survive a kill.
+    acknowledged: u64,
+}
+
+impl Store {
+    pub(crate) fn new(setup: Setup, model: Model, had_power_cut: bool) -> Store {
+        let acknowledged = if had_power_cut { model.durable() } else { model.current().position };
+        Store { setup, model, acknowledged }
+    }
+
+    /// Returns the promise that holds on the way from `earlier` to this one.
+    pub(crate) fn or_as_old_as(&self, earlier: &Store) -> Store {
+        let acknowledged = self.acknowledged.min(earlier.acknowledged);
+        Store { acknowledged, ..self.durable_to(earlier.model.durable()) }
+    }
+
+    pub(super) fn setup(&self) -> Setup {
+        self.setup
+    }
+
+    pub(super) fn position(&self) -> u64 {
+        self.model.current().position
+    }
+
+    /// Returns the promise that only the commits up to `position` must survive.
+    pub(super) fn durable_to(&self, position: u64) -> Store {
+        Store::new(self.setup, self.model.durable_to(position), true)
+    }
+
+    /// Opens the store and compares it with the model, which continues from the version found.
+    pub(super) fn open(&mut self, disk: &Arc<SimulatedDisk>) -> Result<Db> {
+        self.open_at(disk, STORE)
+    }
+
+    pub(super) fn open_at(&mut self, disk: &Arc<SimulatedDisk>, path: &str) -> Result<Db> {
+        let db = TestDisk::new(Arc::clone(disk)).open_with(path, &options(&self.setup))?;
+        self.model.recover(db.position().0, &State::of(&db, self.setup.has_types)?, true)?;
+        Ok(db)
+    }
+
+    pub(super) fn check_at(&self, disk: &Arc<SimulatedDisk>, path: &str) -> Result {
+        let _db = self.clone().open_at(disk, path)?;
+        // This saves the time of closing the store.
+        disk.kill();
+        Ok(())
+    }
+
+    /// Makes one durable commit.
+    pub(super) fn write(&mut self, db: &engine::Db) -> Result {
+        let (key, value) = self.next_pair();
+        db.put(KeyspaceId::DEFAULT, &key, &value).or_fail("write").map(drop)
+    }
+
+    /// Adds a durable commit to the model, and returns the pair that the caller must write.
+    fn next_pair(&mut self) -> (Vec<u8>, Vec<u8>) {
+        let key = format!("later {}", self.position()).into_bytes();
+        let value = Filler { len: VALUE_LEN, seed: self.position() };
+        let write = Write { keyspace: DEFAULT, edit: Edit::Put(key.clone(), value) };
+
+        self.model.acknowledge(self.model.state().after(&[write]));
+        self.model.sync();
+        (key, value.bytes())
+    }
+}
+
+impl Promise for Store {
+    fn check(&self, disk: &Arc<SimulatedDisk>) -> Result {
+        self.check_at(disk, STORE)
+    }
+
+    fn resume(&self, disk: &Arc<SimulatedDisk>, recorder: &mut Recorder) -> Result {
+        let mut store = self.clone();
+        let newest = disk.unsynced_operations().pop();
+        store.model.sync_to(self.acknowledged);
+        let db = store.open(disk)?;
+        recorder.end_call(self.clone(), store.clone());
+
+        for _ in 0..WRITES_AFTER_KILL_MAX {
+            let before = store.position();
+            let (key, value) = store.next_pair();
+            let mut batch = db.batch();
+            batch.put(&db, key, value)?;
+            batch.set_durability(Durability::Disk);
+            batch.commit()?;
+            recorder.end_call(store.durable_to(before), store.clone());
+
+            // A file that the killed process has left unsynced may come into use only later.
+            if newest.is_none_or(|newest| !disk.unsynced_operations().contains(&newest)) {
+                break;
+            }
+        }
+
+        disk.kill();
+        Ok(())
+    }
+}
+
+/// Opens a closed store without the library, as the server and the command line do.
+pub(super) fn open_engine(disk: &SimulatedDisk) -> Result<engine::Db> {
+    engine::Db::open_on_disk(disk.mount(), Path::new(STORE), engine_options()).or_fail("open")
+}
+
+/// Returns options with small segments, and without threads or random ids.
+pub(super) fn engine_options() -> DbOptions {
+    let mut options = DbOptions { background: false, ..DbOptions::default() };
+    options.wal.new_log_id = 1;
+    options.wal.segment_size = 64 << 10;
+    options.wal.preallocated_segments = 1;
+    options.wal.group_size_max = 8 << 10;
+    options
+}
