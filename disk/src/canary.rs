@@ -406,3 +406,32 @@ pub const fn is_on(_number: u8) -> bool {
 pub fn switch_on(number: u8) {
     ON.store(number, std::sync::atomic::Ordering::Relaxed);
 }
+
+/// Whether the calling sync is to do nothing, for `.ci/steps/missing-syncs`.
+///
+/// `STRANDLINE_TEST_SKIP_SYNC` names such calls as `FILE:LINE`, with commas between them. While it
+/// is set, each call is printed when it is first reached. This needs the feature `canary`, even with
+/// debug assertions, and applies only to a disk that `is_simulated`.
+#[inline]
+#[track_caller]
+pub fn skips_sync(is_simulated: impl FnOnce() -> bool) -> bool {
+    use std::collections::BTreeMap;
+    use std::panic::Location;
+    use std::sync::{LazyLock, Mutex};
+
+    static NAMED: LazyLock<Option<String>> =
+        LazyLock::new(|| std::env::var("STRANDLINE_TEST_SKIP_SYNC").ok());
+    static REACHED: Mutex<BTreeMap<&Location<'_>, bool>> = Mutex::new(BTreeMap::new());
+
+    if !cfg!(feature = "canary") {
+        return false;
+    }
+    let Some(named) = NAMED.as_ref().filter(|_| is_simulated()) else { return false };
+
+    let caller = Location::caller();
+    *crate::sync::lock(&REACHED).entry(caller).or_insert_with(|| {
+        let call = format!("{}:{}", caller.file(), caller.line());
+        eprintln!("reached the sync at {call}");
+        named.split(',').any(|name| name == call)
+    })
+}

@@ -140,6 +140,9 @@ impl Disk for SimulatedDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
+        if canary::skips_sync(|| true) {
+            return Ok(());
+        }
         announce_sync(&self.state, self.generation, Some(Location::caller()));
 
         let call = self.call(Operation::SyncDirectory, dir);

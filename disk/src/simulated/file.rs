@@ -9,7 +9,7 @@ use super::content::Content;
 use super::fault::{self, Operation};
 use super::names::FileId;
 use super::state::{Call, DiskState, Shared, announce_sync, bounded, lock_state, to_u64};
-use crate::{File, Lock, OpenMode, Result, io_error};
+use crate::{File, Lock, OpenMode, Result, canary, io_error};
 
 /// An open file. It counts as a user, which keeps an unlinked file alive, and stops working after a
 /// crash.
@@ -108,6 +108,9 @@ impl File for SimulatedFile {
     }
 
     fn sync(&self) -> Result<()> {
+        if canary::skips_sync(|| true) {
+            return Ok(());
+        }
         announce_sync(&self.state, Some(self.generation), Some(Location::caller()));
         self.sync_with(Content::sync)
     }

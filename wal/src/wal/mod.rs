@@ -4,7 +4,7 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk, RealDisk, canary};
+use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk, RealDisk, SyncMethod, canary};
 
 use crate::driver::Shared;
 use crate::format::frame::GROUP_HEADER_LEN;
@@ -183,7 +183,12 @@ impl Wal {
     /// # Errors
     ///
     /// As for [`wait`](Wal::wait).
+    #[track_caller]
     pub fn sync(&self) -> Result<()> {
+        let method = || self.shared.disk.profile().sync_method;
+        if canary::skips_sync(|| method() == SyncMethod::Simulated) {
+            return Ok(());
+        }
         self.shared.drain()
     }
 
