@@ -1,7 +1,7 @@
-//! What a table keeps in memory of the end of its file: the filter and the block index.
+//! Keeps the filter and the block index of a table in memory, as far as they fit.
 //!
 //! These sections take about 2% of a table, so those of a large store do not fit in memory. They
-//! are read and verified as a whole once. What then stays depends on the room in three
+//! are read and verified as a whole once. The part that stays depends on the room in three
 //! [shares](Share) of the block cache:
 //!
 //! | share | contents | without room |
