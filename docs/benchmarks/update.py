@@ -26,8 +26,8 @@ COMMANDS = {
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
     "cluster": "compare cluster --concurrency 1,64 --peer floor,valkey-server,etcd --rounds 3 --seconds 1",
-    "zones": "compare cluster --delay-ms 2 --workload set,failover --peer etcd --rounds 5 --seconds 2",
-    "regions": "compare cluster --delay-ms 30 --workload set,failover --peer etcd --rounds 5 --seconds 2",
+    "zones": "compare cluster --delay-ms 2 --workload set,failover --peer etcd --rounds 3 --seconds 1",
+    "regions": "compare cluster --delay-ms 30 --workload set,failover --peer etcd --rounds 3 --seconds 1",
     "machine": "compare machine --rounds 3 --seconds 3",
     # The rows of the README's chart, in rounds that are long enough for flushes and compactions.
     "long-engine": "compare engine --workload read,range,ycsb-a --peer fjall,rocksdb --rounds 3 --seconds 10",
