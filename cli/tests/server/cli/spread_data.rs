@@ -163,10 +163,18 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
     cluster.run(0, "spread s: --trial 0");
     std::io::copy(&mut replica.0, &mut std::io::sink()).unwrap();
 
-    // The first write may still arrive in a snapshot.
-    for value in ["1", "2"] {
-        cluster.client(2).run(&[&format!("set s:late {value}")]);
-        copy.client().await_answer("get s:late", value);
+    // The first writes may still arrive in a snapshot. Every group gets some, because a stream that
+    // has yet to notice the last move would fail the end of the export.
+    let (mut writer, mut reader) = (cluster.client(2), copy.client());
+    for factor in [2, 1] {
+        let mut pairs: Vec<_> = (1..=200).map(|n| (format!("s:{n}"), n * factor)).collect();
+        pairs.extend([("home".to_owned(), factor), ("s:late".to_owned(), 3 - factor)]);
+        for (key, value) in &pairs {
+            writer.run(&[&format!("set {key} {value}")]);
+        }
+        for (key, value) in &pairs {
+            reader.await_answer(&format!("get {key}"), &value.to_string());
+        }
     }
     export.end(Signal::INT, 0);
     assert_filled(&mut copy.client(), 1);
