@@ -150,6 +150,8 @@ pub const RESERVE_SPENT_ON_GROWTH: u8 = 95;
 pub const RESERVE_NOT_HELD: u8 = 96;
 /// A leader ignores the reports of followers whose disks are full.
 pub const FULL_FOLLOWERS_IGNORED: u8 = 97;
+/// A full follower stores all that its leader has sent before the report of the full disk arrives.
+pub const FULL_FOLLOWER_TAKES_ALL: u8 = 186;
 /// The target of a slot move opens the slots without the last changed rows.
 pub const OPENED_BEFORE_TAIL: u8 = 59;
 /// The source of a slot move reopens sealed slots because the target does not answer.

@@ -160,9 +160,8 @@ impl Reserve {
     pub fn admit(&self, len: u64) -> bool {
         // The bytes are written to the log first and then to a table.
         let len = len.saturating_mul(2);
-        let charge = i64::try_from(len).unwrap_or(i64::MAX);
-        if !self.is_full() && self.allowance.fetch_sub(charge, Ordering::Relaxed) < charge {
-            self.measure();
+        if !self.is_full() {
+            self.expect_growth(len);
         }
 
         // The write that fills the disk may cross the limit, but must leave most of the reserve.
@@ -172,6 +171,15 @@ impl Reserve {
             self.borrowed.fetch_add(len, Ordering::Relaxed);
         }
         is_admitted || canary::is_on(canary::RESERVE_SPENT_ON_GROWTH)
+    }
+
+    /// Counts `len` bytes that are about to be written, and measures again if the last result may no
+    /// longer hold for them. Another program can have filled the volume since then.
+    pub fn expect_growth(&self, len: u64) {
+        let charge = i64::try_from(len).unwrap_or(i64::MAX);
+        if self.allowance.fetch_sub(charge, Ordering::Relaxed) < charge {
+            self.measure();
+        }
     }
 
     /// Returns the room beyond `need` bytes for data that is copied before its original is deleted,

@@ -399,6 +399,7 @@ const CANARIES: &[(u8, u64, Checker)] = &[
     (canary::LEAVING_NODE_FORWARDS, 1, |_| member_rules::write_on_a_leaving_node()),
     (canary::NOTICE_HELD_FROM_CLIENT, 1, |_| member_rules::hold_notices()),
     (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
+    (canary::FULL_FOLLOWER_TAKES_ALL, 1, full_disks::outrun_the_report_of_a_follower),
     (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
     (canary::SLOW_VOTERS_IGNORED, 1, |_| common::throttling::follow_a_slow_voter()),
     (canary::STALLED_ENTRIES_KEPT, 1, full_disks::a_stalled_follower_learns_of_a_new_leader),

@@ -742,7 +742,8 @@ impl RaftReplica {
             // While the log accepts nothing the message is dropped, as a network might drop it.
             _ if core.pipeline.is_stalled()
                 || self.receiver.waits_for_log()
-                || self.tail_repair.has_new_entries() => {}
+                || self.tail_repair.has_new_entries()
+                || self.full_disks.declines(core, &message) => {}
             _ => self.dispatch(from, message, output)?,
         }
         Ok(())

@@ -14,6 +14,9 @@
 //! snapshot when so much has been deleted that one fits. Withholding looks like message loss to
 //! Raft, so none of this affects safety.
 //!
+//! More than the reserve can arrive before a report takes effect, so a follower drops what does not
+//! fit meanwhile. It stores what the leader still sends afterwards, because the quorum needs that.
+//!
 //! Only the entries themselves show whether they add data, so the leader reads an append before it
 //! withholds it. It then pauses that follower. Raft would otherwise read the same entries again for
 //! every answer to a heartbeat, from the disk once they have left the cache.
@@ -21,16 +24,20 @@
 use std::collections::BTreeMap;
 
 use strandline_disk::canary;
+use strandline_disk::reserve::Reserve;
 use strandline_engine::Index;
 
 use crate::consensus::Progress;
-use crate::message::Body;
+use crate::message::{Body, Message};
 use crate::replica_core::Core;
 use crate::snapshot::receive::Receiver;
-use crate::{MemberRole, Output, PeerState, ReplicaId};
+use crate::{MemberRole, Output, PeerState, ReplicaId, Term};
 
 /// A report is forgotten after this many election timeouts.
 const REPORT_TIMEOUTS: u64 = 2;
+
+/// A follower writes each entry to its log and then to a table.
+const COPIES: u64 = 2;
 
 /// The last report of a follower whose disk is full.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +53,8 @@ pub(super) struct FullDisks {
     reports: BTreeMap<ReplicaId, Report>,
     /// For each follower, the index before the last append that paused it.
     withheld_after: BTreeMap<ReplicaId, u64>,
+    /// On a follower, the term and the tick since which appends have not fitted.
+    declining_since: Option<(Term, u64)>,
     ticks: u64,
 }
 
@@ -62,10 +71,35 @@ impl FullDisks {
             && let Some(reserve) = core.db().reserve()
             && (reserve.is_full() || is_log_stuck(core) || is_snapshot_too_large)
         {
-            let room = if is_log_stuck(core) { 0 } else { reserve.room() };
-            let report = Body::DiskFull { room, spare: reserve.spare() };
+            let report = Body::DiskFull { room: room(core, reserve), spare: reserve.spare() };
             core.send(leader, report, output);
         }
+    }
+
+    /// Returns whether a follower must drop this message, because it has no room for the entries
+    /// and the leader may not know that yet.
+    pub(super) fn declines(&mut self, core: &Core, message: &Message) -> bool {
+        let Body::Append { entries, .. } = &message.body else { return false };
+        let Some(reserve) = core.db().reserve() else { return false };
+
+        let needed = entries.iter().map(|entry| COPIES * entry.len() as u64).sum();
+        reserve.expect_growth(needed);
+        if !reserve.is_full() {
+            self.declining_since = None;
+            return false;
+        }
+        if !entries.iter().any(|entry| core.db().may_grow(entry)) {
+            return false;
+        }
+        if needed <= room(core, reserve) || canary::is_on(canary::FULL_FOLLOWER_TAKES_ALL) {
+            self.declining_since = None;
+            return false;
+        }
+
+        // A new leader has seen no report.
+        self.declining_since.take_if(|(term, _)| *term < message.term);
+        let (_, since) = *self.declining_since.get_or_insert((message.term, self.ticks));
+        self.ticks - since < core.election_timeouts(1)
     }
 
     pub(super) fn receive(&mut self, core: &Core, from: ReplicaId, room: u64, spare: u64) {
@@ -112,9 +146,8 @@ impl FullDisks {
 
     /// The followers that lack the room for their backlog, unless the quorum needs one of them.
     fn left_behind(&self, core: &Core) -> Vec<Progress> {
-        // A follower writes each entry to its log and then to a table.
         let lacks_room = |peer: &Progress| {
-            let needed = core.log().bytes_after(peer.matched).saturating_mul(2);
+            let needed = core.log().bytes_after(peer.matched).saturating_mul(COPIES);
             self.reports.get(&peer.id).is_some_and(|report| needed > report.room)
         };
         if is_quorum_without(core, lacks_room) {
@@ -142,6 +175,14 @@ impl FullDisks {
         let peers = self.left_behind(core).into_iter().filter(fits);
         peers.map(|peer| (peer.id, Index(peer.matched))).collect()
     }
+}
+
+/// The bytes that a follower may spend on more entries. Those in its log need their tables first.
+fn room(core: &Core, reserve: &Reserve) -> u64 {
+    if is_log_stuck(core) {
+        return 0;
+    }
+    reserve.room().saturating_sub(core.log().bytes_after(core.applier.flushed().0))
 }
 
 /// Whether entries wait for a segment that does not fit, although some space may be left.

@@ -87,7 +87,7 @@ impl Retention {
 
         let share = core.db().reserve().map_or(u64::MAX, |reserve| reserve.log_share());
         let mut len_max = core.options.retention_bytes_max.min(share);
-        if lacks_room(&log) && !core.options.is_witness {
+        if (lacks_room(&log) || needs_room_for_snapshot(core)) && !core.options.is_witness {
             // Entries kept for peers must not block writes. If all disks were full, no new leader
             // could even append its first entry.
             len_max = len_max.min(log.live_bytes / 2);
@@ -195,6 +195,11 @@ impl Throttle {
 /// Whether the log is out of space and has no trimmed segments that are about to be freed.
 fn lacks_room(log: &Stats) -> bool {
     log.is_full && log.segments_held <= log.segments_read
+}
+
+/// Whether a follower has begun to spend the space that it keeps for a snapshot.
+fn needs_room_for_snapshot(core: &Core) -> bool {
+    !core.consensus.is_leader() && core.db().reserve().is_some_and(|reserve| reserve.room() == 0)
 }
 
 /// Whether more than half of the log is kept only for `pin`.

@@ -32,6 +32,12 @@ fn round(cluster: &mut Cluster) {
     cluster.round();
     for node in cluster.nodes.values() {
         node.disk.advance_clock(Duration::from_millis(50));
+    }
+    work(cluster);
+}
+
+fn work(cluster: &Cluster) {
+    for node in cluster.nodes.values() {
         let db = node.replica.as_ref().unwrap().db();
         for _ in 0..4 {
             let _ = db.work();
@@ -50,14 +56,19 @@ fn idle(cluster: &mut Cluster) {
     }
 }
 
+fn propose(cluster: &mut Cluster, leader: u64, batch: &Batch) -> u64 {
+    cluster.token += 1;
+    let token = cluster.token;
+    cluster.proposed.insert(token, vec![batch.encoded().to_vec()]);
+    cluster.step(leader, Event::Propose { token, entries: vec![batch.as_entry().to_vec()] });
+    token
+}
+
 /// Commits a batch. Returns false if it is refused for lack of space.
 fn write(cluster: &mut Cluster, batch: &Batch) -> bool {
     for _ in 0..200 {
         let leader = cluster.leader().unwrap_or(1);
-        cluster.token += 1;
-        let token = cluster.token;
-        cluster.proposed.insert(token, vec![batch.encoded().to_vec()]);
-        cluster.step(leader, Event::Propose { token, entries: vec![batch.as_entry().to_vec()] });
+        let token = propose(cluster, leader, batch);
 
         match cluster.refusal(leader, token) {
             Some(Refusal::DiskFull) => return false,
@@ -75,10 +86,15 @@ fn write(cluster: &mut Cluster, batch: &Batch) -> bool {
     panic!("no leader accepts writes");
 }
 
-fn put(cluster: &mut Cluster, key: u64) -> bool {
+fn random_put(cluster: &mut Cluster, key: u64) -> Batch {
     let (mut batch, mut value) = (Batch::new(), vec![0; VALUE_LEN]);
     cluster.random.fill(&mut value);
     batch.put(KeyspaceId::DEFAULT, format!("{key:08}").as_bytes(), &value).unwrap();
+    batch
+}
+
+fn put(cluster: &mut Cluster, key: u64) -> bool {
+    let batch = random_put(cluster, key);
     write(cluster, &batch)
 }
 
@@ -111,6 +127,34 @@ pub fn spend_the_reserve_of_a_follower(seed: u64) {
 
     delete_all(&mut cluster);
     disk.set_capacity(Some(disk.used() + VALUE_LEN as u64));
+    idle(&mut cluster);
+    cluster.converge();
+}
+
+/// Lets another program fill the disk of a follower, which gets more than its reserve before the
+/// leader hears of that. Deleting the data must still be enough to get it out.
+pub fn outrun_the_report_of_a_follower(seed: u64) {
+    let mut cluster = start(&[3], seed);
+    assert!((0..200).all(|key| put(&mut cluster, key)));
+    idle(&mut cluster);
+
+    let disk = cluster.disk(3).clone();
+    disk.set_capacity(Some(disk.used()));
+
+    // Reports go with ticks, and none passes here.
+    for key in 200..400 {
+        let batch = random_put(&mut cluster, key);
+        propose(&mut cluster, 1, &batch);
+        cluster.exchange();
+        cluster.exchange();
+        work(&cluster);
+    }
+    let reserve = cluster.replica(3).db().reserve().unwrap();
+    reserve.measure();
+    assert!(reserve.spare() > 8 * VALUE_LEN as u64, "only {} bytes are left", reserve.spare());
+
+    idle(&mut cluster);
+    delete_all(&mut cluster);
     idle(&mut cluster);
     cluster.converge();
 }

@@ -64,6 +64,12 @@ fn a_follower_that_awaits_a_snapshot_does_not_stand_in_for_a_full_one() {
     assert_eq!(cluster.refusal(leader, token), Some(Refusal::DiskFull));
 }
 
+/// Regression test: the follower spent its whole reserve, and then had no room for any snapshot.
+#[test]
+fn a_follower_keeps_its_reserve_until_the_leader_has_its_report() {
+    full_disks::outrun_the_report_of_a_follower(1);
+}
+
 #[test]
 fn a_snapshot_that_cannot_fit_leaves_the_reserve_alone() {
     full_disks::offer_too_large_a_snapshot(1);
