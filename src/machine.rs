@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
 use crate::keys::typed::fields::lost_field;
+use crate::keys::typed::value;
 use crate::store::Store;
 #[cfg(feature = "simulation")]
 use crate::store::raft::format::encode_failure;
@@ -190,8 +191,7 @@ impl<M: Machine> MachineHandle<M> {
     }
 
     fn decode(command: &Command) -> Result<M::Reply> {
-        rmp_serde::from_slice(command.reply()?)
-            .map_err(|error| Error::UnreadableReply(message(error)))
+        value::decode(command.reply()?).map_err(|error| Error::UnreadableReply(message(error)))
     }
 }
 
@@ -248,7 +248,7 @@ fn apply<M: Machine>(
 /// would be told that something was done which was not.
 fn decode_command<C: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<C, CommandError> {
     let unrecognized = |reason: &dyn Display| CommandError::Unrecognized(message(reason));
-    let command = rmp_serde::from_slice(bytes).map_err(|error| unrecognized(&error))?;
+    let command = value::decode(bytes).map_err(|error| unrecognized(&error))?;
     let kept = rmp_serde::to_vec_named(&command).map_err(|error| unrecognized(&error))?;
 
     match lost_field(bytes, &kept).map_err(|error| unrecognized(&error))? {

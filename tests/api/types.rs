@@ -2,12 +2,15 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ffi::CString;
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline::{AsKey, AsValue, Db, Error, KEY_LEN_MAX, KeyType, Keyspace, VALUE_LEN_MAX};
+use strandline::{
+    AsKey, AsValue, Db, Error, KEY_LEN_MAX, KeyType, Keyspace, VALUE_LEN_MAX, ValueType,
+};
 
 use crate::{PATIENCE, copy_dir};
 
@@ -289,6 +292,10 @@ fn a_familiar_tagged_enum_does_not_vouch_for_one_that_would_be_misread() {
     check(Adjacent::Numbers(vec![1]), Adjacent::Amounts(vec![Number::Whole(1)]));
 }
 
+fn read<V: ValueType>(bytes: &[u8]) -> Result<V::Owned, Error> {
+    V::decode_value(bytes.to_vec().into(), "values")
+}
+
 /// Returns the encoding of `value`, after checking that it is read back and never changes.
 fn stored<V>(value: V) -> Vec<u8>
 where
@@ -301,7 +308,7 @@ where
 
     // The second form is that of earlier versions, with each byte as a number.
     for bytes in [first.clone(), rmp_serde::to_vec_named(&value).unwrap()] {
-        assert_eq!(rmp_serde::from_slice::<V>(&bytes).unwrap(), value);
+        assert_eq!(read::<V>(&bytes).unwrap(), value);
     }
     first
 }
@@ -314,16 +321,16 @@ fn bytes_in_a_typed_value_take_their_own_size() {
         Photo { hash: [u8; 32], pixels: Option<Box<[u8]>> },
     }
 
-    assert_eq!(stored(vec![1_u8, 200]), [0xc4, 2, 1, 200]);
+    assert_eq!(stored(vec![1_u8, 200]), [0xd5, 127, 1, 200]);
     assert_eq!(stored(vec![1_u16, 200]), [0x92, 1, 0xcc, 200]);
-    assert_eq!(stored(vec![[200_u8; 32]; 10]).len(), 341);
-    assert_eq!(stored(vec![vec![], vec![200_u8; 1000]]).len(), 1005);
+    assert_eq!(stored(vec![[200_u8; 32]; 10]).len(), 351);
+    assert_eq!(stored(vec![vec![], vec![200_u8; 1000]]).len(), 1006);
     let photo = File::Photo { hash: [200; 32], pixels: Some([200; 1000].into()) };
-    assert_eq!(stored(photo).len(), 1057);
+    assert_eq!(stored(photo).len(), 1059);
 }
 
 #[test]
-fn bytes_stay_numbers_where_serde_could_not_unpack_them() {
+fn bytes_are_packed_in_tagged_untagged_and_flattened_parts() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     #[serde(untagged)]
     enum Untagged {
@@ -343,11 +350,111 @@ fn bytes_stay_numbers_where_serde_could_not_unpack_them() {
         rest: BTreeMap<String, Vec<u8>>,
     }
 
-    for bytes in [vec![], b"text".to_vec(), vec![200]] {
-        stored(Untagged::Bytes(bytes.clone()));
-        stored(Tagged::Blob { bytes: bytes.clone(), id: [1, 200] });
-        stored(Flat { rest: [("bytes".into(), bytes)].into() });
+    for bytes in [vec![], b"text".to_vec(), vec![200; 1000]] {
+        let len_max = bytes.len() + 30;
+        assert!(stored(Untagged::Bytes(bytes.clone())).len() < len_max);
+        assert!(stored(Tagged::Blob { bytes: bytes.clone(), id: [1, 200] }).len() < len_max);
+        assert!(stored(Flat { rest: [("bytes".into(), bytes)].into() }).len() < len_max);
     }
+}
+
+/// Regression: a shorter array got the first bytes.
+#[test]
+fn bytes_of_another_length_are_refused() {
+    let packed = stored([1_u8, 2, 3]);
+    let array = vec![0x93, 1, 2, 3];
+    let binary = vec![0xc4, 3, 1, 2, 3];
+
+    for bytes in [packed, array, binary] {
+        assert_eq!(read::<[u8; 3]>(&bytes).unwrap(), [1, 2, 3]);
+        assert_eq!(read::<Vec<u8>>(&bytes).unwrap(), [1, 2, 3]);
+
+        assert!(matches!(read::<[u8; 2]>(&bytes), Err(Error::WrongType { .. })));
+        assert!(read::<[u8; 4]>(&bytes).is_err());
+        assert!(read::<Option<(u8, u8)>>(&bytes).is_err());
+        for len in 0..bytes.len() {
+            assert!(read::<Vec<u8>>(&bytes[..len]).is_err());
+        }
+    }
+}
+
+/// Regression: they were refused, taken for text, or dropped with an optional part.
+#[test]
+fn packed_bytes_are_read_by_a_later_version_of_their_type() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct File {
+        bytes: Vec<u8>,
+        hash: [u8; 2],
+        /// This type writes a binary string itself.
+        name: CString,
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Flat<T> {
+        kind: String,
+        #[serde(flatten)]
+        rest: T,
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Tagged {
+        File(File),
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Text(String),
+        Bytes(Vec<u8>),
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Old {
+        kind: String,
+        bytes: Vec<u8>,
+        hash: [u8; 2],
+        name: CString,
+    }
+
+    let file = || File { bytes: vec![200], hash: [1, 2], name: c"tide".into() };
+    let File { bytes, hash, name } = file();
+    let old = stored(Old { kind: "File".into(), bytes, hash, name });
+    assert_eq!(read::<Flat<File>>(&old).unwrap().rest, file());
+    assert_eq!(read::<Flat<Option<File>>>(&old).unwrap().rest, Some(file()));
+    assert_eq!(read::<Tagged>(&old).unwrap(), Tagged::File(file()));
+
+    let old = stored(b"a".to_vec());
+    assert_eq!(read::<Untagged>(&old).unwrap(), Untagged::Bytes(vec![97]));
+    assert_eq!(read::<Vec<Option<u64>>>(&old).unwrap(), [Some(97)]);
+    assert!(read::<String>(&old).is_err());
+}
+
+#[test]
+fn no_other_part_is_taken_for_packed_bytes() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(rename = "_ExtStruct")]
+    struct Extension((i8, CString));
+
+    // The bytes D4 7F start a packed sequence.
+    let bits = 0xd47f_d47f_d47f_d4d4_u64;
+    stored((bits, 127, bits as u32, 127, bits as u16, 127, bits as u8, 127, [200_u8]));
+    stored((bits as i64, 127, bits as i32, 127, bits as i16, 127, bits as i8, 127, [200_u8]));
+    stored((f64::from_bits(bits), 127, f32::from_bits(bits as u32), 127, (), true, -1, [200_u8]));
+
+    for len in [1, 2, 4, 8, 16, 0xd4, 0x1d4] {
+        let binary = CString::new([0xd4, 0x7f].repeat(len)).unwrap();
+        let map: BTreeMap<usize, ()> = (127..127 + len).map(|key| (key, ())).collect();
+        stored((binary.clone(), "é".repeat(len), vec![127_u16; len], map, vec![200_u8; len]));
+        stored((Extension((1, binary.clone())), [200_u8]));
+
+        make_familiar(&Extension((1, binary.clone())));
+        assert!(AsValue::<Extension>::to_value(&Extension((127, binary))).is_err());
+    }
+
+    let long = (vec![127_u16; 0x1_00d4], "é".repeat(40_000), vec![200_u8; 70_000]);
+    let bytes = AsValue::<(Vec<u16>, String, Vec<u8>)>::to_value(&long).unwrap();
+    assert!(read::<(Vec<u16>, String, Vec<u8>)>(&bytes).unwrap() == long);
 }
 
 #[test]

@@ -4,9 +4,10 @@
 pub(crate) mod fields;
 mod key_decoder;
 mod key_encoder;
+mod packing;
 mod probe;
 mod tracer;
-mod value;
+pub(crate) mod value;
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -31,7 +32,7 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
     type Owned = V;
 
     fn decode_value(value: Value, keyspace: &str) -> Result<V> {
-        rmp_serde::from_slice(&value).map_err(|error| wrong_type(keyspace, error))
+        value::decode(&value).map_err(|error| wrong_type(keyspace, error))
     }
 }
 

@@ -1,5 +1,7 @@
 //! A deserializer that passes everything on, and notices a type that may let the data decide what
 //! it decodes. Such a type calls `deserialize_any`, or ignores a part that was stored.
+//!
+//! It also refuses a sequence of which the type reads only the start.
 
 use std::fmt;
 
@@ -93,7 +95,19 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Probe<'_, V> {
 
     compounds! {
         visit_some(Deserializer) visit_newtype_struct(Deserializer)
-        visit_seq(SeqAccess) visit_map(MapAccess) visit_enum(EnumAccess)
+        visit_map(MapAccess) visit_enum(EnumAccess)
+    }
+
+    /// `rmp_serde` checks the length of an array, but not of a binary string that is read as one.
+    fn visit_seq<S: SeqAccess<'de>>(self, mut source: S) -> Result<V::Value, S::Error> {
+        let value = self.0.visit_seq(Probe(&mut source, self.1))?;
+
+        match source.size_hint() {
+            None | Some(0) => Ok(value),
+            Some(left) => Err(de::Error::custom(format_args!(
+                "the length of a sequence exceeds that of its type by {left}"
+            ))),
+        }
     }
 }
 

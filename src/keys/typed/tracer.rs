@@ -1,14 +1,14 @@
 //! A serializer that passes everything on, and reports the [paths](super::value) of the parts that
 //! one value of a type can have and another can lack.
 //!
-//! It also *packs* vectors and arrays of `u8` into binary strings. Serde presents them as numbers,
-//! of which MessagePack stores half in two bytes. The decoder accepts both forms.
+//! It also [packs](super::packing) vectors and arrays of `u8`.
 
 use std::any::type_name;
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
 
+use super::packing::pack;
 use super::value::{Decoy, Findings, MISREAD};
 
 /// The steps of a path other than names and positions.
@@ -29,14 +29,12 @@ pub(super) struct Place<'a> {
     path: u64,
     /// Whether the part is all that a `Some` has. MessagePack has no bytes for that `Some`.
     is_in_some: bool,
-    /// Whether bytes are packed in the part.
-    packs: bool,
     findings: &'a Findings,
 }
 
 impl<'a> Place<'a> {
-    pub(super) fn root(path: u64, packs: bool, findings: &'a Findings) -> Self {
-        Self { path, is_in_some: false, packs, findings }.visited()
+    pub(super) fn root(path: u64, findings: &'a Findings) -> Self {
+        Self { path, is_in_some: false, findings }.visited()
     }
 
     #[inline]
@@ -59,10 +57,7 @@ impl<'a> Place<'a> {
     /// Returns the place of the fields that follow `field`. A tagged enum looks like a struct, but
     /// each of its variants needs paths of its own.
     #[inline]
-    fn after<T: ?Sized>(mut self, field: &T) -> Self {
-        // Serde decodes what follows an internal tag from a copy, which cannot unpack bytes.
-        self.packs &= type_name::<T>() != "str";
-
+    fn after<T: ?Sized>(self, field: &T) -> Self {
         if self.is_internal_tag::<T>() {
             let address = std::ptr::from_ref(field).addr();
             self.step(address as u64).step(size_of_val(field) as u64).visited()
@@ -87,11 +82,10 @@ impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
     #[inline]
     fn serialize<S: Serializer>(&self, inner: S) -> Result<S::Ok, S::Error> {
         match self.1.findings.decoy_for(self.1.path) {
-            None if self.1.packs && name_of::<T>().starts_with("[u8; ") => {
+            None if name_of::<T>().starts_with("[u8; ") => {
                 // `postcard` encodes a `u8` as itself, and an array without its length.
                 let bytes = postcard::to_stdvec(self.0).map_err(S::Error::custom)?;
-                self.1.findings.note_packed_bytes();
-                inner.serialize_bytes(&bytes)
+                pack(&bytes, inner)
             }
             None => self.0.serialize(Tracer::new(inner, self.1)),
             Some(Decoy::Bool) => inner.serialize_bool(true),
@@ -223,6 +217,10 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         name: Name,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
+        // The program's own extension may have the type of a packed sequence.
+        if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME {
+            self.place.findings.note_dependence_on_data();
+        }
         self.inner.serialize_newtype_struct(name, &Traced(value, self.place))
     }
 
@@ -248,14 +246,13 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
             place.visited();
         }
 
-        // An empty sequence has no path that would have it read back, so it is not packed.
-        if place.packs && name_of::<I::Item>() == "u8" && elements.peek().is_some() {
+        // An empty sequence is shorter as an array.
+        if name_of::<I::Item>() == "u8" && elements.peek().is_some() {
             let mut bytes = Vec::with_capacity(least);
             for element in elements {
                 bytes.push(postcard::to_slice(&element, &mut [0]).map_err(S::Error::custom)?[0]);
             }
-            place.findings.note_packed_bytes();
-            return self.inner.serialize_bytes(&bytes);
+            return pack(&bytes, self.inner);
         }
 
         let mut inner = self.inner.serialize_seq(most.filter(|most| *most == least))?;

@@ -22,6 +22,7 @@ use rmp_serde::decode::Error as DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::packing::unpack;
 use super::probe::Probe;
 use super::tracer::{Place, Traced, extend};
 use super::unstorable;
@@ -58,7 +59,6 @@ pub(super) struct Findings {
     /// Whether the data, and not only the type, decides how the value is decoded.
     depends_on_data: Cell<bool>,
     is_opaque: Cell<bool>,
-    has_packed_bytes: Cell<bool>,
     /// Whether an earlier value of this type was opaque, so that a string may be a tag.
     expects_tags: bool,
     /// The path of the last unit variant.
@@ -86,11 +86,6 @@ impl Findings {
 
     pub(super) fn note_dependence_on_data(&self) {
         self.depends_on_data.set(true);
-    }
-
-    #[inline]
-    pub(super) fn note_packed_bytes(&self) {
-        self.has_packed_bytes.set(true);
     }
 
     pub(super) fn note_opaque_part(&self) {
@@ -144,41 +139,36 @@ fn remember(path: u64) {
     free.unwrap_or(&slots[path as usize % slots.len()]).store(path, Ordering::Relaxed);
 }
 
+/// Decodes a value, which another version of `V` may have written.
+pub(crate) fn decode<V: DeserializeOwned>(bytes: &[u8]) -> Result<V, DecodeError> {
+    probe(bytes, &Findings::default())
+}
+
+fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, DecodeError> {
+    let bytes = unpack(bytes);
+    V::deserialize(Probe(&mut rmp_serde::Deserializer::from_read_ref(&*bytes), findings))
+}
+
 /// Encodes something that stands for a `V`.
 pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     value: &(impl Serialize + ?Sized),
 ) -> Result<Vec<u8>> {
-    encode_with::<V>(value, true)
-}
-
-/// `packs` says whether to try packing bytes. Each of the two forms has paths of its own.
-fn encode_with<V: Serialize + DeserializeOwned + 'static>(
-    value: &(impl Serialize + ?Sized),
-    packs: bool,
-) -> Result<Vec<u8>> {
-    let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let plain_root = hasher.hash_one((TypeId::of::<V>(), packs));
+    let plain_root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
     let opaque = extend(plain_root, HAS_OPAQUE_PART);
     let expects_tags = is_proven(opaque);
     let root = if expects_tags { extend(opaque, 0) } else { plain_root };
 
     let findings = Findings { expects_tags, ..Findings::default() };
-    let bytes = trace(value, root, packs, &findings)?;
+    let bytes = trace(value, root, &findings)?;
     if !findings.depends_on_data.get() && findings.new_paths.borrow().is_empty() {
         return Ok(bytes);
     }
 
-    match read_back::<V>(value, &bytes, packs, &findings) {
-        // An opaque part cannot unpack bytes.
-        Err(_) if findings.has_packed_bytes.get() => return encode_with::<V>(value, false),
-        outcome => outcome?,
-    }
-
+    read_back::<V>(value, &bytes, &findings)?;
     let is_opaque = findings.is_opaque.get();
     if is_opaque && !expects_tags {
         remember(opaque);
-    } else if !findings.depends_on_data.get() && (!is_opaque || run_trial::<V>(value, root, packs))
-    {
+    } else if !findings.depends_on_data.get() && (!is_opaque || run_trial::<V>(value, root)) {
         for paths in findings.new_paths.take() {
             remember(paths);
         }
@@ -187,35 +177,26 @@ fn encode_with<V: Serialize + DeserializeOwned + 'static>(
 }
 
 #[inline]
-fn trace(
-    value: &(impl Serialize + ?Sized),
-    root: u64,
-    packs: bool,
-    findings: &Findings,
-) -> Result<Vec<u8>> {
+fn trace(value: &(impl Serialize + ?Sized), root: u64, findings: &Findings) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(CAPACITY);
-    let traced = Traced(value, Place::root(root, packs, findings));
+    let traced = Traced(value, Place::root(root, findings));
     rmp_serde::encode::write_named(&mut bytes, &traced).map_err(unstorable)?;
     Ok(bytes)
 }
 
 /// Tries the first part that is not known to be strict. Returns true if there is none.
-fn run_trial<V: DeserializeOwned>(
-    value: &(impl Serialize + ?Sized),
-    root: u64,
-    packs: bool,
-) -> bool {
+fn run_trial<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
     for decoy in [Decoy::Bool, Decoy::Float] {
         let findings =
             Findings { expects_tags: true, decoy: Some(decoy).into(), ..Findings::default() };
-        let Ok(bytes) = trace(value, root, packs, &findings) else { break };
+        let Ok(bytes) = trace(value, root, &findings) else { break };
         let Some(path) = findings.replaced.get() else { return true };
         if is_proven(extend(path, LENIENT)) {
             break;
         }
 
         // An untagged enum reports instead that no variant matches.
-        let is_strict = match rmp_serde::from_slice::<V>(&bytes) {
+        let is_strict = match decode::<V>(&bytes) {
             Err(DecodeError::Syntax(message)) => message.starts_with("invalid type"),
             outcome => matches!(outcome, Err(DecodeError::TypeMismatch(_))),
         };
@@ -232,12 +213,10 @@ fn run_trial<V: DeserializeOwned>(
 fn read_back<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + ?Sized),
     bytes: &[u8],
-    packs: bool,
     findings: &Findings,
 ) -> Result<()> {
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-    let read = V::deserialize(Probe(&mut decoder, findings)).map_err(unstorable)?;
-    let again = trace(&read, 0, packs, &Findings::default())?;
+    let read: V = probe(bytes, findings).map_err(unstorable)?;
+    let again = trace(&read, 0, &Findings::default())?;
 
     // `postcard` cannot encode a flattened struct, for which the first comparison must do.
     let before = postcard::to_stdvec(value).unwrap_or_default();

@@ -72,7 +72,7 @@ pub(super) struct Audit {
 }
 
 fn show<T: DeserializeOwned + Debug>(bytes: &[u8]) -> String {
-    match rmp_serde::from_slice::<T>(bytes) {
+    match crate::keys::typed::value::decode::<T>(bytes) {
         Ok(value) => format!("{value:?}").chars().take(SHOWN_LEN_MAX).collect(),
         Err(error) => format!("<{error}>"),
     }
