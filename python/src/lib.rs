@@ -370,11 +370,11 @@ impl Store {
     }
 
     fn batch(&self) -> Batch {
-        Batch(Some(self.db.batch()).into(), self.waiting)
+        Batch(Some(Writes::Batch(Box::new(self.db.batch()))).into(), self.waiting)
     }
 
-    fn ingest(&self) -> Ingestion {
-        Ingestion(Some(self.db.ingest()).into(), self.waiting)
+    fn ingest(&self) -> Batch {
+        Batch(Some(Writes::Ingestion(Box::new(self.db.ingest()))).into(), self.waiting)
     }
 
     fn snapshot(&self, py: Python<'_>) -> Result<Snapshot> {
@@ -661,16 +661,23 @@ impl Sizes {
 }
 
 #[pyclass(frozen)]
-struct Batch(Mutex<Option<strandline::Batch>>, Waiting);
+struct Batch(Mutex<Option<Writes>>, Waiting);
 
-impl Batch {
-    fn with(
-        &self,
-        py: Python<'_>,
-        work: impl FnOnce(&mut strandline::Batch) -> strandline::Result<()> + Send,
-    ) -> Result<()> {
-        py.detach(|| Ok(work(lock(&self.0).as_mut().ok_or(Failure::Ended)?)?))
-    }
+/// To Python, an ingestion is a batch without a limit on its size.
+enum Writes {
+    Batch(Box<strandline::Batch>),
+    Ingestion(Box<strandline::Ingestion>),
+}
+
+/// Evaluates an expression with either kind of [`Writes`] of a [`Batch`], without the GIL.
+macro_rules! with_writes {
+    ($batch:expr, $py:expr, |$writes:ident| $body:expr) => {
+        $py.detach(|| match &mut *lock(&$batch.0) {
+            Some(Writes::Batch($writes)) => Ok($body?),
+            Some(Writes::Ingestion($writes)) => Ok($body?),
+            None => Err(Failure::Ended),
+        })
+    };
 }
 
 #[pymethods]
@@ -684,68 +691,29 @@ impl Batch {
         ttl: Option<f64>,
     ) -> Result<()> {
         let ttl = ttl.map(seconds).transpose()?;
-        self.with(py, |batch| match ttl {
-            Some(ttl) => batch.put_with_ttl(&keyspace.0, key, value, ttl),
-            None => batch.put(&keyspace.0, key, value),
+        with_writes!(self, py, |writes| match ttl {
+            Some(ttl) => writes.put_with_ttl(&keyspace.0, key, value, ttl),
+            None => writes.put(&keyspace.0, key, value),
         })
     }
 
     fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
-        self.with(py, |batch| batch.delete(&keyspace.0, &key))
+        with_writes!(self, py, |writes| writes.delete(&keyspace.0, &key))
     }
 
     fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        self.with(py, |batch| batch.delete_range(&keyspace.0, limits(range)))
+        with_writes!(self, py, |writes| writes.delete_range(&keyspace.0, limits(range)))
     }
 
     fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
-        let batch = py.detach(|| lock(&self.0).take()).ok_or(Failure::Ended)?;
-        if commits { self.1.run(py, || batch.commit().map(drop)) } else { Ok(()) }
-    }
-}
-
-#[pyclass(frozen)]
-struct Ingestion(Mutex<Option<strandline::Ingestion>>, Waiting);
-
-impl Ingestion {
-    fn with(
-        &self,
-        py: Python<'_>,
-        work: impl FnOnce(&mut strandline::Ingestion) -> strandline::Result<()> + Send,
-    ) -> Result<()> {
-        py.detach(|| Ok(work(lock(&self.0).as_mut().ok_or(Failure::Ended)?)?))
-    }
-}
-
-#[pymethods]
-impl Ingestion {
-    fn put(
-        &self,
-        py: Python<'_>,
-        keyspace: &Keyspace,
-        key: Bytes,
-        value: Bytes,
-        ttl: Option<f64>,
-    ) -> Result<()> {
-        let ttl = ttl.map(seconds).transpose()?;
-        self.with(py, |ingestion| match ttl {
-            Some(ttl) => ingestion.put_with_ttl(&keyspace.0, key, value, ttl),
-            None => ingestion.put(&keyspace.0, key, value),
-        })
-    }
-
-    fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
-        self.with(py, |ingestion| ingestion.delete(&keyspace.0, &key))
-    }
-
-    fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        self.with(py, |ingestion| ingestion.delete_range(&keyspace.0, limits(range)))
-    }
-
-    /// Discarding it can wait too, because it drops the staged data.
-    fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
-        let ingestion = py.detach(|| lock(&self.0).take()).ok_or(Failure::Ended)?;
-        self.1.run(py, move || if commits { ingestion.commit().map(drop) } else { Ok(()) })
+        match py.detach(|| lock(&self.0).take()).ok_or(Failure::Ended)? {
+            Writes::Batch(batch) if commits => self.1.run(py, move || batch.commit().map(drop)),
+            Writes::Batch(_) => Ok(()),
+            // Discarding it can wait too, because it drops the staged data.
+            Writes::Ingestion(ingestion) => {
+                self.1.run(py, move || if commits { ingestion.commit().map(drop) } else { Ok(()) })
+            }
+        }
     }
 }
 
@@ -862,8 +830,7 @@ impl Transaction {
 mod _native {
     #[pymodule_export]
     use super::{
-        Batch, Cursor, Feed, Ingestion, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction,
-        restore,
+        Batch, Cursor, Feed, Keyspace, Node, Pairs, Sizes, Snapshot, Store, Transaction, restore,
     };
 
     #[pymodule_export]
