@@ -1,7 +1,7 @@
 //! Deliberate bugs that the tests must detect. They are compiled in only with debug assertions or
 //! the `canary` feature.
 //!
-//! Each constant is the number of a row in `docs/internals/canaries.md`. `switch_on` enables one
+//! `docs/internals/canaries.md` says how to check them and to add one. `switch_on` enables one
 //! for the whole process. In a release build, [`is_on`] is the constant `false` and costs nothing.
 
 /// Whether canaries are compiled in. A release build of the server then fails, unless the server's
