@@ -29,18 +29,47 @@ pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Returns any error of the disk. The file then has either its old or its new contents.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = temporary_of(path);
-    match disk.remove(&temporary) {
-        Err(error) if error.is_not_found() => {}
-        other => other?,
-    }
+    remove_if_present(disk, &temporary)?;
     let file = disk.open(&temporary, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
-    disk.rename(&temporary, path)?;
-    if !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_RENAME) {
-        disk.sync_dir(parent_of(path))?;
+    if canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_RENAME) {
+        return disk.rename(&temporary, path);
     }
-    Ok(())
+    rename_durably(disk, &temporary, path)
+}
+
+/// Renames a file or directory within its directory, so that no power cut undoes it.
+///
+/// # Errors
+///
+/// Returns any error of the disk. It then has either of the two names.
+///
+/// # Panics
+///
+/// If the paths are in different directories.
+pub fn rename_durably(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
+    assert_eq!(parent_of(from), parent_of(to), "only one directory is synced");
+    disk.rename(from, to)?;
+    disk.sync_dir(parent_of(to))
+}
+
+/// Removes the file at `path`, if there is one, so that no power cut brings it back.
+///
+/// # Errors
+///
+/// Returns any error of the disk. The file may then still exist.
+pub fn remove_durably(disk: &dyn Disk, path: &Path) -> Result<()> {
+    // A missing file needs the sync too, because a killed process may have removed it.
+    remove_if_present(disk, path)?;
+    disk.sync_dir(parent_of(path))
+}
+
+fn remove_if_present(disk: &dyn Disk, path: &Path) -> Result<()> {
+    match disk.remove(path) {
+        Err(error) if error.is_not_found() => Ok(()),
+        other => other,
+    }
 }
 
 fn temporary_of(path: &Path) -> PathBuf {

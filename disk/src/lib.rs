@@ -66,7 +66,7 @@ pub mod simulated;
 #[doc(hidden)]
 pub mod sync;
 
-pub use atomic_file::replace_file;
+pub use atomic_file::{remove_durably, rename_durably, replace_file};
 pub use budget::{IoBudget, Pacer};
 pub use buffer::Buffer;
 pub use durable_writes::{write_all, write_now};

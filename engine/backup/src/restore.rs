@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, Lock, OpenMode, replace_file};
+use strandline_disk::{Disk, Lock, OpenMode, remove_durably, replace_file};
 use strandline_engine::{
     Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, InstallProgress,
     KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
@@ -230,8 +230,7 @@ impl Restore {
         }
         // From here on the mark may be gone, so the data must stay.
         self.is_finished = true;
-        self.disk.remove(&self.dir.join(RESTORING_FILE))?;
-        Ok(self.disk.sync_dir(&self.dir)?)
+        Ok(remove_durably(&*self.disk, &self.dir.join(RESTORING_FILE))?)
     }
 }
 

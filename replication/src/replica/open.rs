@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::Disk;
+use strandline_disk::{Disk, rename_durably};
 use strandline_engine::{Commit, Db, GroupId, Index, StateMachine};
 use strandline_wal::{Recovery, Tail, Wal};
 
@@ -109,8 +109,7 @@ pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf>
     for number in 1..=ASIDE_MAX {
         let path = own.with_extension(format!("aside-{number}"));
         if !disk.exists(&path)? {
-            disk.rename(&own, &path)?;
-            disk.sync_dir(&GroupId::parent_dir(dir))?;
+            rename_durably(disk, &own, &path)?;
             return Ok(path);
         }
     }
