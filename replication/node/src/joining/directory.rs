@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
-use strandline_disk::{Disk, Lock, replace_file};
+use strandline_disk::{Disk, Lock, remove_durably, replace_file};
 use strandline_engine::{Db, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
@@ -158,8 +158,7 @@ impl Directory {
     fn remove_markers(&self) -> Result<()> {
         for path in [ID_FILE, RESTORED_FILE].map(|name| self.path.join(name)) {
             if self.disk.exists(&path).map_err(storage)? {
-                self.disk.remove(&path).map_err(storage)?;
-                self.disk.sync_dir(&self.path).map_err(storage)?;
+                remove_durably(&*self.disk, &path).map_err(storage)?;
             }
         }
         Ok(())

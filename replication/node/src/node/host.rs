@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_disk::Disk;
+use strandline_disk::{Disk, rename_durably};
 use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{Application, GroupId};
@@ -248,8 +248,7 @@ fn delete(dir: &Path, group: GroupId) {
     let path = group.dir(dir);
     let rename = || {
         let disk = disk::open_plain(dir)?;
-        disk.rename(&path, &path.with_extension(DELETED))?;
-        disk.sync_dir(&GroupId::parent_dir(dir))
+        rename_durably(&*disk, &path, &path.with_extension(DELETED))
     };
 
     let deleted = finish_deletions(dir)

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
+use strandline_disk::remove_durably;
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, DEFAULT_DATABASE, Rule, SlotSet, UnsupportedVersion,
@@ -174,8 +175,7 @@ impl Layout {
     /// If the disk fails.
     pub fn forget(self, dir: &Path) -> strandline_engine::Result<()> {
         let disk = disk::open_plain(dir)?;
-        disk.remove(&dir.join(RESTORED_FILE))?;
-        Ok(disk.sync_dir(dir)?)
+        Ok(remove_durably(&*disk, &dir.join(RESTORED_FILE))?)
     }
 
     /// Encodes the layout for a restored directory.

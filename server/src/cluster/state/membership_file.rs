@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_disk::{Disk, replace_file};
+use strandline_disk::{Disk, remove_durably, replace_file};
 use strandline_node::GroupId;
 use strandline_node::platform::disk;
 use strandline_replication::cluster::{MAP_FILE, SlotSet};
@@ -68,8 +68,8 @@ impl MembershipFile {
         };
         if std::mem::take(&mut membership.is_resetting) {
             unless_missing(disk::remove_dir_all(&GroupId::parent_dir(dir)))?;
-            unless_missing(file.disk.remove(&dir.join(MAP_FILE)).map_err(disk::to_io))?;
-            file.disk.sync_dir(dir).map_err(disk::to_io)?;
+            // The groups were in the same directory, so this makes their removal durable too.
+            remove_durably(&*file.disk, &dir.join(MAP_FILE)).map_err(disk::to_io)?;
         }
         file.save(&membership)?;
         Ok((file, membership))

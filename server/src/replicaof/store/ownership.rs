@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use strandline_disk::Disk;
+use strandline_disk::{Disk, remove_durably};
 use strandline_engine::{Db, Error, Result, group_dir, log_dir};
 use strandline_node::backup::{DatabaseLayout, Layout, prepare_founder};
 use strandline_node::platform::disk;
@@ -86,8 +86,7 @@ pub(crate) fn convert_to_founder(store: &Store, dir: &Path) -> strandline_node::
 
     let unmark = || -> Result<()> {
         let disk = disk::open_plain(dir)?;
-        disk.remove(&group_dir(dir).join(STATE_FILE))?;
-        Ok(disk.sync_dir(&group_dir(dir))?)
+        Ok(remove_durably(&*disk, &group_dir(dir).join(STATE_FILE))?)
     };
     Ok(unmark()?)
 }
