@@ -119,7 +119,7 @@ pub use machine::{Machine, MachineHandle};
 pub use options::Options;
 pub use statistics::Statistics;
 #[doc(hidden)]
-pub use store::journal::paths as journal_files;
+pub use store::journal::{backups as journal_backups, discard as discard_journal};
 pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     ThrottleCause, VALUE_LEN_MAX, Value,

@@ -10,7 +10,7 @@
 //! original. Tables and the manifest cannot be repaired; the directory must then be restored from a
 //! backup.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -147,7 +147,11 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         report.log_corruptions.push(Corruption::of(error.duplicate())?);
     }
 
-    let journal = if report.salvage.cut.is_some() { journal_backups(&store)? } else { Vec::new() };
+    let journal = if report.salvage.cut.is_some() {
+        strandline::journal_backups(&*store.disk, &store.dir)?
+    } else {
+        Vec::new()
+    };
     let consents = !is_short || args.lose_from.is_some_and(|from| from <= needed.0);
     if args.apply && consents && report.peer.is_none() && report.salvage.is_needed() {
         let is_known = found.flushed.is_some() && !is_state_corrupt;
@@ -157,10 +161,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         let may_cut =
             report.salvage.cut.zip(lose_from).is_some_and(|(cut, from)| cut.first >= from);
         if may_cut && report.salvage.blocked_reason.is_none() {
-            for (from, to) in &journal {
-                store.disk.rename(from, to)?;
-            }
-            store.disk.sync_dir(&store.dir)?;
+            strandline::discard_journal(&*store.disk, &store.dir)?;
         }
 
         store.release_log();
@@ -183,20 +184,6 @@ fn repair(args: &RepairArgs) -> Result<Report> {
     report.salvage.backups.extend(journal);
     report.other_corruptions = found.other_corruptions;
     Ok(report)
-}
-
-/// Returns the files of the library's journal, each with a name under which the library ignores it.
-///
-/// The journal continues the log at its old end. After a cut it would bring discarded entries back,
-/// or prove that entries are missing, and the store would then refuse to open.
-fn journal_backups(store: &OfflineStore) -> Result<Vec<(PathBuf, PathBuf)>> {
-    let mut backups = Vec::new();
-    for path in strandline::journal_files(&*store.disk, &store.dir)? {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let kept = store.dir.join(format!("discarded-{name}.aside-1"));
-        backups.push((path, kept));
-    }
-    Ok(backups)
 }
 
 /// Returns the shell command that moves the tables out of the way.

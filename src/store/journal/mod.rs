@@ -283,12 +283,39 @@ impl Written {
     }
 }
 
-/// Lists the files of the journal in `dir`.
+/// Lists the files of the journal in `dir`, each with the name under which a repair keeps it.
 ///
 /// # Errors
 ///
 /// If the directory cannot be read.
-pub fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
+pub fn backups(disk: &dyn Disk, dir: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
+    let mut backups = Vec::new();
+    for path in paths(disk, dir)? {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let kept = dir.join(format!("discarded-{name}.aside-1"));
+        backups.push((path, kept));
+    }
+    Ok(backups)
+}
+
+/// Durably sets the journal in `dir` aside. A repair must do so before it cuts the WAL.
+///
+/// The journal continues the WAL at its old end. After a cut it would bring discarded entries back,
+/// or prove that entries are missing, and the store would then refuse to open.
+///
+/// # Errors
+///
+/// If the disk fails.
+pub fn discard(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    for (from, to) in backups(disk, dir)? {
+        disk.rename(&from, &to)?;
+    }
+    // This is needed without any files too: a repair may have been killed after the renames.
+    Ok(disk.sync_dir(dir)?)
+}
+
+/// Lists the files of the journal in `dir`.
+pub(crate) fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
     let names = disk.list(dir)?.into_iter().filter(|name| name.starts_with(PREFIX));
     Ok(names.map(|name| dir.join(name)).collect())
 }

@@ -1,14 +1,15 @@
 //! The repair of a corrupt WAL, as by `strandline repair`.
 //!
 //! A repair loses no more than its plan says, keeps a copy of each file that it changes, and can be
-//! run again after a crash.
+//! run again after a crash. If it cuts the WAL, the journal of unsynced writes never comes back.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use strandline::{discard_journal, journal_backups};
 use strandline_disk::simulated::Random;
-use strandline_disk::{ALIGNMENT_MAX, SimulatedDisk};
+use strandline_disk::{ALIGNMENT_MAX, SimulatedDisk, replace_file};
 use strandline_engine::log_dir;
 use strandline_wal::{Lsn, Salvage};
 
@@ -21,6 +22,8 @@ use crate::outcome::{OrFail, Result, Tally, ensure};
 const WRITES_MAX: usize = 14;
 /// A bit is flipped within this many bytes from the start of a block, where the headers are.
 const HEADER_LEN: usize = 48;
+/// A file of the journal, as a killed process leaves it behind.
+const JOURNAL: &str = "unsynced-v3-00000000-00000000-0";
 
 #[derive(Clone)]
 struct Repair {
@@ -34,6 +37,10 @@ struct Repair {
 
 impl Repair {
     fn apply(&self, disk: &SimulatedDisk) -> Result {
+        if self.lose_from.is_some() && plan(disk, self.needed)?.cut.is_some() {
+            discard_journal(disk, Path::new(STORE))?;
+        }
+
         let dir = log_dir(Path::new(STORE));
         Salvage::apply(disk, &dir, self.needed, self.lose_from).or_fail("repair").map(drop)
     }
@@ -43,6 +50,11 @@ impl Promise for Repair {
     fn check(&self, disk: &Arc<SimulatedDisk>) -> Result {
         if !self.is_finished {
             self.apply(disk)?;
+        }
+
+        if self.lose_from.is_some() {
+            let journal = journal_backups(&**disk, Path::new(STORE))?;
+            ensure(journal.is_empty(), || "the journal has outlived a cut of the WAL".into())?;
         }
 
         let copies = files(disk, "aside");
@@ -90,6 +102,10 @@ pub(super) fn damage_and_repair(
     }
 
     let lose_from = plan.cut.map(|cut| cut.first);
+    if lose_from.is_some() {
+        replace_file(&**disk, &Path::new(STORE).join(JOURNAL), &[]).or_fail("leave a journal")?;
+    }
+
     let store = store.durable_to(lose_from.map_or(u64::MAX, |first| first.0 - 1));
     let mut originals = files(disk, "segment");
     originals.retain(|(path, _)| plan.backups.iter().any(|(from, _)| from == path));
