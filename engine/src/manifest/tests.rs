@@ -187,6 +187,70 @@ fn missing_current_is_an_error_unless_the_directory_is_unused() {
 }
 
 #[test]
+fn a_table_or_a_long_unreadable_manifest_proves_that_current_was_lost() {
+    for name in [file_name(TableId(1)), manifest_name(1)] {
+        let disk = SimulatedDisk::new(1);
+        disk.create_dir_all(Path::new(DIR)).unwrap();
+        replace_file(&*disk, &Path::new(DIR).join(&name), &[7; 4096]).unwrap();
+        assert!(matches!(open(&disk), Err(Error::Wal(Corruption { .. }))), "{name}");
+    }
+}
+
+#[test]
+fn header_fields_are_checked_even_if_the_checksum_matches() {
+    let limit = replay::NUMBER_MAX;
+    let valid =
+        Header { version: FORMAT_VERSION, base_records: 1, number: limit, first_sequence: limit };
+    assert_eq!(Header::decode(&path(1), &valid.encode()).unwrap(), valid);
+
+    let with_reserved_byte = |offset: usize| {
+        let mut bytes = valid.encode();
+        bytes[offset] = 1;
+        let crc = crc32fast::hash(&bytes[..HEADER_LEN - 4]);
+        bytes[HEADER_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    };
+    for bytes in [
+        with_reserved_byte(10),
+        with_reserved_byte(35),
+        Header { number: limit + 1, ..valid }.encode(),
+        Header { first_sequence: limit + 1, ..valid }.encode(),
+        Header { first_sequence: 0, ..valid }.encode(),
+    ] {
+        assert!(matches!(Header::decode(&path(1), &bytes), Err(Corruption { .. })), "{bytes:?}");
+    }
+}
+
+#[test]
+fn only_a_full_disk_postpones_the_rewrite_on_opening() {
+    let disk = filled();
+    disk.set_full(true);
+    assert!(!open(&disk).unwrap().is_confirmed());
+
+    let disk = filled();
+    disk.fail_writes_from(disk.operations() + 1, 1);
+    open(&disk).unwrap_err();
+}
+
+#[test]
+fn a_missing_manifest_is_corruption_but_an_unreadable_one_is_an_error_of_the_disk() {
+    let disk = filled();
+    disk.make_unreadable(&path(1), 0);
+    assert!(matches!(open(&disk), Err(Error::Wal(error)) if error.is_unreadable()));
+
+    disk.lose(&path(1));
+    assert!(matches!(open(&disk), Err(Error::Wal(Corruption { .. }))));
+}
+
+#[test]
+fn current_with_a_wrong_checksum_is_corruption() {
+    let disk = filled();
+    let last_digit = encode_current(1).len() as u64 - 2;
+    disk.flip_bit(&Path::new(DIR).join(CURRENT), 8 * last_digit);
+    assert!(matches!(open(&disk), Err(Error::Wal(Corruption { .. }))));
+}
+
+#[test]
 fn a_failed_sync_is_final_but_a_full_disk_is_not() {
     for fault in [Fault::Eio, Fault::Enospc] {
         let disk = filled();

@@ -248,7 +248,26 @@ mod tests {
     use crate::format::record::{Kind, encode_header};
     use crate::format::segment::{GROUPS_START, SegmentId};
     use crate::recovery::window::Window;
+    use crate::{Options, Wal};
     use strandline_disk::{Disk, OpenMode, SimulatedDisk};
+
+    /// A salvage needs the hash chain at the place where a lost header has truncated the segment.
+    #[test]
+    fn a_scan_stops_at_the_given_end_although_valid_groups_follow() {
+        let disk = SimulatedDisk::new(1);
+        let dir = Path::new("/log");
+        let options = Options { background: false, new_log_id: 7, ..Options::default() };
+        let (wal, _) = Wal::open(disk.mount(), dir, options).unwrap();
+        for _ in 0..4 {
+            wal.wait(wal.append(b"record").unwrap()).unwrap();
+        }
+
+        let segment = Segment::open(&*disk, dir, SegmentId(1)).unwrap();
+        let header = SegmentHeader::initial(7, segment.len);
+        for end in (1..=5).map(Lsn) {
+            assert_eq!(scan(&mut Window::new().groups(&segment, &header), Some(end)).end.next, end);
+        }
+    }
 
     /// Regression: extra bytes after a group's last record passed recovery and then failed when
     /// read.

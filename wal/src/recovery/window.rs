@@ -247,4 +247,21 @@ mod tests {
         }
         assert_eq!(window.bytes_read, LEN as u64);
     }
+
+    #[test]
+    fn an_advancing_window_retains_data_up_to_its_limit() {
+        let disk = SimulatedDisk::new(1);
+        let id = SegmentId(1);
+        let file = disk.open(Path::new(&id.file_name()), OpenMode::Create).unwrap();
+        file.allocate(2 * KEPT_LEN).unwrap();
+        let segment = Segment::open(&*disk, Path::new(""), id).unwrap();
+
+        let mut window = Window::of_len(4096);
+        window.bytes(&segment, BLOCK_LEN, 1);
+        window.keep_back_to(BLOCK_LEN);
+        for (distance, is_held) in [(KEPT_LEN, true), (KEPT_LEN + BLOCK_LEN, false)] {
+            window.bytes(&segment, BLOCK_LEN + distance, 1);
+            assert_eq!(window.held(&segment, BLOCK_LEN..2 * BLOCK_LEN).is_some(), is_held);
+        }
+    }
 }

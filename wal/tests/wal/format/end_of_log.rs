@@ -161,6 +161,18 @@ fn a_misdirected_header_or_footer_hides_no_group() {
     }
 }
 
+#[test]
+fn by_default_a_suspect_tail_is_fenced_without_an_append() {
+    let disk = flipped(&killed(2, small()), 2, IN_BODY);
+    let (wal, recovery) = recover(&disk, small()).unwrap();
+    assert_eq!(suspect_from(&recovery), Some(Lsn(2)));
+    wal.close().unwrap();
+
+    lose_unsynced(&disk);
+    let (wal, recovery) = recover(&disk, small()).unwrap();
+    assert_eq!((recovery.tail, wal.last()), (Tail::Clean, Lsn(1)));
+}
+
 /// A fence has nothing to do if an append has already invalidated the suspect tail. It also works
 /// if there is not enough space to preallocate every segment.
 #[test]
