@@ -1,7 +1,7 @@
 """Removes each sync in turn. A test must then fail, unless unnoticed-syncs.toml says why none does.
 
-The syncs are found in the source, so one that no test reaches is reported too. The programs need the
-feature `canary`, with which a simulated disk skips the call that STRANDLINE_TEST_SKIP_SYNC names.
+The syncs are found in the source, so one that no test reaches is reported too. With the feature
+`canary` or debug assertions, a simulated disk skips the call that STRANDLINE_TEST_SKIP_SYNC names.
 """
 
 import argparse
@@ -21,7 +21,7 @@ TESTS = re.compile(r'^#\[cfg\(test\)\]\n(?:pub\S* )?mod \w+ \{.*?^\}', re.M | re
 CALL = re.compile(r'\.sync\(\)|\.sync_dir\(')
 REACHED = re.compile(r'^reached the sync at (\S+)')
 # A run is stopped at its first failure, to save the time of shrinking it or of finding more.
-FAILED = re.compile(r'^shrinking the failure of (.*)|^(seed \d+ in profile \S+) FAILED')
+FAILED = re.compile(r'^shrinking the failure of (.*)|^(seed \d+ in profile \S+) FAILED|^test (\S+) \.\.\. FAILED')
 
 
 def find_syncs():
@@ -53,13 +53,21 @@ def run(command, skipped):
         for line in process.stdout:
             if failed := FAILED.match(line):
                 process.kill()
-                return failed[1] or failed[2], reached
+                return failed[failed.lastindex], reached
             reached.update(REACHED.findall(line))
             output.append(line)
 
     if process.returncode != 0:
         sys.exit(f'{"".join(output[-20:])}`{command}` ended with {process.returncode}, skipping "{skipped}"')
     return None, reached
+
+
+def prepare(tool, command):
+    """Checks that the command passes with all syncs, and adds those that it reaches."""
+    failure, reached = run(command, '')
+    if failure or not reached:
+        sys.exit(f'`{command}` fails with all syncs: {failure or "it runs nothing, or lacks the feature canary"}')
+    return tool, command, reached
 
 
 def remove(call, tools):
@@ -81,23 +89,21 @@ def main():
     # This is a default run on two slow processors, as a count that is the same on every machine.
     parser.add_argument('--fuzzer', default='target/release/strandline fuzz --seed 1 --programs 300 --seconds 3600')
     parser.add_argument('--simulator', default='target/release/strandline-simulator --from 1 --seeds 300 --profile all')
+    # Without a choice of packages, cargo reuses what `cargo test` has built.
+    parser.add_argument('--tests', default='cargo test --locked --tests --')
     arguments = parser.parse_args()
 
     syncs = find_syncs()
-    listed = {name: kind for kind, names in tomllib.loads(LIST.read_text()).items() for name in names}
-    problems = [f'{name} is listed, but does not exist' for name in listed.keys() - syncs.values()]
+    tables = tomllib.loads(LIST.read_text())
+    tests = tables.pop('tested')
+    listed = {name: kind for kind, names in tables.items() for name in names}
+    problems = [f'{name} is listed, but does not exist' for name in (listed | tests).keys() - syncs.values()]
 
     # An empty command leaves its tool out.
-    tools = []
-    for tool in ('fuzzer', 'simulator'):
-        if command := getattr(arguments, tool):
-            failure, reached = run(command, '')
-            if failure or not reached:
-                sys.exit(f'`{command}` fails with all syncs: {failure or "it lacks the feature canary"}')
-            tools.append((tool, command, reached))
-
-            unknown = [call for call in reached - syncs.keys() if call.split('/')[0] in FOLDERS]
-            problems += [f'{call} was not found in the source' for call in unknown if not IGNORED.search(call)]
+    tools = [prepare(tool, command) for tool in ('fuzzer', 'simulator') if (command := getattr(arguments, tool))]
+    for _, _, reached in tools:
+        unknown = [call for call in reached - syncs.keys() if call.split('/')[0] in FOLDERS]
+        problems += [f'{call} was not found in the source' for call in unknown if not IGNORED.search(call)]
 
     counts = collections.Counter()
     for call, name in syncs.items():
@@ -105,8 +111,11 @@ def main():
         if not re.search(arguments.pattern, name) or (kind and arguments.unlisted):
             continue
 
-        # The simulator is slow, so it does not repeat what the fuzzer confirms about a listed sync.
         reaching = [tool for tool in tools if call in tool[2]]
+        if name in tests and arguments.tests:
+            reaching = [prepare('tests', f'{arguments.tests} --show-output {tests[name]}')]
+
+        # The simulator is slow, so it does not repeat what the fuzzer confirms about a listed sync.
         is_caught, outcome = remove(call, reaching[:1] if kind else reaching)
         print(f'{name} ({call.split(":")[1]}): {outcome}' + (f'; listed as {kind}' if kind else ''), flush=True)
         counts['caught' if is_caught else kind or 'unexplained'] += 1

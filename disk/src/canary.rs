@@ -412,8 +412,8 @@ pub fn switch_on(number: u8) {
 /// Whether the calling sync is to do nothing, for `.ci/steps/missing-syncs`.
 ///
 /// `STRANDLINE_TEST_SKIP_SYNC` names such calls as `FILE:LINE`, with commas between them. While it
-/// is set, each call is printed when it is first reached. This needs the feature `canary`, even with
-/// debug assertions, and applies only to a disk that `is_simulated`.
+/// is set, each call is printed when it is first reached. Like a canary, this needs the feature
+/// `canary` or debug assertions. It applies only to a disk that `is_simulated`.
 #[inline]
 #[track_caller]
 pub fn skips_sync(is_simulated: impl FnOnce() -> bool) -> bool {
@@ -425,7 +425,7 @@ pub fn skips_sync(is_simulated: impl FnOnce() -> bool) -> bool {
         LazyLock::new(|| std::env::var("STRANDLINE_TEST_SKIP_SYNC").ok());
     static REACHED: Mutex<BTreeMap<&Location<'_>, bool>> = Mutex::new(BTreeMap::new());
 
-    if !cfg!(feature = "canary") {
+    if !cfg!(any(feature = "canary", debug_assertions)) {
         return false;
     }
     let Some(named) = NAMED.as_ref().filter(|_| is_simulated()) else { return false };

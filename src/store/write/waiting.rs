@@ -126,3 +126,31 @@ pub(crate) fn block_on<T>(timeout: Duration, future: impl Future<Output = T>) ->
         std::thread::park_timeout(timeout.checked_sub(began.elapsed())?);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+    use strandline_wal::Options;
+
+    use super::*;
+
+    #[test]
+    fn a_write_survives_a_power_cut_after_the_periodic_sync() {
+        let disk = SimulatedDisk::new(1);
+        let open = || {
+            let options = Options { background: false, ..Options::default() };
+            Wal::open(disk.mount(), "/log".as_ref(), options).unwrap().0
+        };
+        let wal = open();
+        let synced = Arc::new(Event::new());
+        let listener = synced.listen();
+
+        wal.append(b"entry").unwrap();
+        let timer = PeriodicSync::new(wal.clone(), Duration::from_millis(1), synced).unwrap();
+        timer.cover(5);
+        block_on(Duration::from_secs(120), listener).expect("the timer runs");
+
+        disk.power_cut_losing(0..u64::MAX);
+        assert_eq!(open().last().0, 1);
+    }
+}

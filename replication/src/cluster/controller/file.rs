@@ -270,6 +270,44 @@ mod tests {
         assert_eq!(open(), record(3));
     }
 
+    /// Opens a file whose record 3 is only in the page cache, on a full disk, and cuts the power.
+    fn assert_opening_makes_durable(disk: &SimulatedDisk, dir: &Path) {
+        disk.set_full(true);
+        let file = MapFile::open(disk.mount(), dir, ClusterVersion::FIRST).unwrap().unwrap();
+        assert_eq!(file.record, record(3));
+
+        disk.power_cut_losing(0..u64::MAX);
+        assert_eq!(read(disk, dir).unwrap(), Some(record(3)));
+    }
+
+    #[test]
+    fn an_unsynced_rename_becomes_durable_on_a_full_disk() {
+        let dir = Path::new("/node");
+        let (disk, _) = saved(1, dir);
+        replace_file(&*disk, &dir.join("new"), &encode(&record(3)).repeat(2)).unwrap();
+        disk.rename(&dir.join("new"), &dir.join(MAP_FILE)).unwrap();
+
+        assert_opening_makes_durable(&disk, dir);
+    }
+
+    #[test]
+    fn an_unsynced_record_becomes_durable_on_a_disk_too_full_to_overwrite() {
+        let dir = Path::new("/node");
+        let (disk, _) = saved(1, dir);
+        let file = disk.open(&dir.join(MAP_FILE), OpenMode::Write).unwrap();
+        file.write_at(&encode(&record(3)), 0).unwrap();
+
+        // A trial finds the first write in place, which is the operation before the first sync.
+        let trial = disk.fork(1);
+        let (sender, writes) = std::sync::mpsc::channel();
+        trial.watch_syncs(move |disk, _| sender.send(disk.operations()).unwrap());
+        assert_opening_makes_durable(&trial, dir);
+
+        disk.fail_at(writes.try_recv().unwrap(), Fault::Enospc);
+        assert_opening_makes_durable(&disk, dir);
+        assert_eq!(disk.counters().faults, 1);
+    }
+
     #[test]
     fn a_fault_at_any_point_of_a_save_leaves_the_old_record_or_the_new_one() {
         let dir = Path::new("/node");

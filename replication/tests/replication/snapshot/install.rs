@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use strandline_disk::simulated::Fault;
 use strandline_replication::{Body, Event, MemberRole, SnapshotBody};
 
 use crate::common;
@@ -44,8 +45,7 @@ fn a_snapshot_survives_crashes_of_either_side() {
         cluster.rounds(usize::try_from(rounds).unwrap());
         let victim = if seed % 3 == 0 { leader } else { away };
         let operations = cluster.disk(victim).operations();
-        let fault = strandline_disk::simulated::Fault::PowerCut;
-        cluster.disk(victim).fail_at(operations + 1 + seed % 40, fault);
+        cluster.disk(victim).fail_at(operations + 1 + seed % 40, Fault::PowerCut);
         while cluster.nodes[&victim].stopped.is_none() {
             fill(&mut cluster, leader, 1);
         }
@@ -61,30 +61,37 @@ fn a_snapshot_survives_crashes_of_either_side() {
     assert!(installed * u64::try_from(common::stride()).unwrap() > 20, "{installed}");
 }
 
+/// Like [`left_behind`], for a former leader of whose last log writes only `ended` have completed.
+fn left_behind_with_hanging_writes(ended: u32) -> (Cluster, u64, u64) {
+    let mut cluster = cluster(4);
+    let away = cluster.elect();
+    fill(&mut cluster, away, 3);
+    cluster.converge();
+    cluster.hangs = away;
+    cluster.isolate(away);
+    for at in 0..100_u8 {
+        cluster.propose(away, &[&[at]]);
+    }
+    for _ in 0..ended {
+        cluster.disk(away).complete_one();
+        cluster.step(away, Event::LogMoved);
+    }
+    let before = cluster.status(away);
+    let leader = cluster.await_successor(away);
+    while cluster.status(leader).first <= before.committed {
+        fill(&mut cluster, leader, 1);
+    }
+    cluster.heal();
+    (cluster, leader, away)
+}
+
 /// The snapshot resets the log while writes hang. If its `Ready` waited for those writes, it would
 /// be reported so late that raft-rs panics.
 #[test]
 fn a_snapshot_is_installed_while_log_writes_hang() {
     for ended in 0..4 {
-        let mut cluster = cluster(4);
-        let away = cluster.elect();
-        fill(&mut cluster, away, 3);
-        cluster.converge();
-        cluster.hangs = away;
-        cluster.isolate(away);
-        for at in 0..100_u8 {
-            cluster.propose(away, &[&[at]]);
-        }
-        for _ in 0..ended {
-            cluster.disk(away).complete_one();
-            cluster.step(away, Event::LogMoved);
-        }
+        let (mut cluster, leader, away) = left_behind_with_hanging_writes(ended);
         let before = cluster.status(away);
-        let leader = cluster.await_successor(away);
-        while cluster.status(leader).first <= before.committed {
-            fill(&mut cluster, leader, 1);
-        }
-        cluster.heal();
         cluster.until("the snapshot is installed", |cluster| {
             cluster.status(away).applied > before.applied
         });
@@ -97,6 +104,26 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
         cluster.reopen(away, true);
         cluster.converge();
     }
+}
+
+/// Raft restarts in order to forget the snapshot, and must then know every entry of the WAL.
+#[test]
+fn an_installation_that_fills_the_disk_keeps_the_entries_in_flight() {
+    let (mut cluster, _, away) = left_behind_with_hanging_writes(0);
+    let before = cluster.status(away);
+    cluster.disk(away).watch_syncs(|disk, caller| {
+        let is_installing = caller.is_some_and(|caller| caller.file().ends_with("install.rs"));
+        if is_installing && disk.counters().faults == 0 {
+            disk.fail_at(disk.operations() + 1, Fault::Enospc);
+        }
+    });
+
+    cluster.until("the installation fails", |cluster| cluster.disk(away).counters().faults > 0);
+    let status = cluster.status(away);
+    assert_eq!((status.applied, status.last), (before.applied, before.last));
+
+    cluster.hangs = 0;
+    cluster.converge();
 }
 
 /// The snapshot must list the new member, and the leader hears from it again and again meanwhile.

@@ -418,6 +418,24 @@ mod tests {
     }
 
     #[test]
+    fn content_that_counts_as_saved_on_a_full_disk_survives_a_power_failure() {
+        let disk = SimulatedDisk::new(1);
+        let mut file = state_file(disk.clone()).unwrap();
+        let start = disk.operations();
+        file.save(content(1)).unwrap();
+        let operations = disk.operations() - start;
+
+        // A failed save has reached the disk. The one that undoes it fails at its last operation.
+        replace_file(&*disk, &file.path, &encode(&content(2))).unwrap();
+        disk.fail_at(disk.operations() + operations, Fault::Enospc);
+        file.save(content(1)).unwrap_err();
+        assert!(file.is_saved());
+
+        disk.power_cut_losing(0..u64::MAX);
+        assert_eq!(state_file(disk).unwrap().get(), &content(1));
+    }
+
+    #[test]
     fn the_golden_file_is_read_and_written() {
         let golden = include_str!("../../../testdata/format/v1/replication-state.txt");
         let mut bytes = Vec::new();

@@ -63,3 +63,15 @@ fn closing_on_a_full_disk_fails_only_if_the_marker_needs_a_segment() {
         assert_eq!(DATA.read(&reopened, 1).unwrap(), FULL_SEGMENT + count);
     }
 }
+
+#[test]
+fn a_removed_log_stays_removed_after_a_power_cut() {
+    let (disk, wal) = create(1, small());
+    wal.append(b"record").unwrap();
+    wal.close().unwrap();
+    drop(wal);
+
+    drop(strandline_wal::remove(&*disk, Path::new(DIR)).unwrap());
+    lose_unsynced(&disk);
+    assert_eq!(open(&disk, small()).last(), Lsn(0));
+}
