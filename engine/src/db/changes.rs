@@ -4,6 +4,7 @@ use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use crate::types::batch::LARGE_BATCH_LEN;
 use crate::types::key::{FullRange, KEYSPACE_LEN, full_key};
 use crate::types::keyspace_entry;
 use crate::types::pending::merge_pending;
@@ -22,8 +23,15 @@ pub struct Changes<'a> {
     start: usize,
     /// Built on demand, because most entries read nothing after they have written.
     overlay: RefCell<Overlay>,
+    deferred: Option<Deferred>,
+}
+
+/// An effect of an entry that is not among the operations in its batch.
+pub(crate) enum Deferred {
     /// The argument of [`change_keyspaces`](Changes::change_keyspaces).
-    keyspace_command: Option<Vec<u8>>,
+    KeyspaceCommand(Vec<u8>),
+    /// The length of a large argument of [`put_command_end`](Changes::put_command_end).
+    CommandEnd(usize),
 }
 
 /// A new value, or `None` for a deletion.
@@ -66,7 +74,7 @@ impl<'a> Changes<'a> {
     pub fn new(base: &'a dyn Read, batch: &'a mut Batch) -> Self {
         let start = batch.encoded().len();
         let overlay = RefCell::new(Overlay { indexed_len: start, ..Overlay::default() });
-        Self { base, batch, start, overlay, keyspace_command: None }
+        Self { base, batch, start, overlay, deferred: None }
     }
 
     /// Sets `key` to `value`.
@@ -111,6 +119,29 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
+    /// Like [`put_batch`](Changes::put_batch) for the last bytes of the entry's command, but does
+    /// not copy a large batch. This is only for [`StateMachine::apply`](crate::StateMachine::apply).
+    ///
+    /// The entry must not otherwise write the keys of that batch, read them afterwards, delete a
+    /// range or change keyspaces.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`put_batch`](Changes::put_batch). A large batch is decoded only afterwards.
+    ///
+    /// # Panics
+    ///
+    /// On a second call with a large batch for one entry.
+    pub fn put_command_end(&mut self, encoded: &[u8]) -> Result<()> {
+        if !(LARGE_BATCH_LEN..=crate::BATCH_LEN_MAX).contains(&encoded.len()) {
+            return self.put_batch(encoded);
+        }
+
+        assert!(self.deferred.is_none(), "an entry defers at most one effect");
+        self.deferred = Some(Deferred::CommandEnd(encoded.len()));
+        Ok(())
+    }
+
     /// Changes keyspaces, given the command of a `KEYSPACE` entry. This is only for
     /// [`StateMachine::apply`](crate::StateMachine::apply).
     ///
@@ -125,14 +156,14 @@ impl<'a> Changes<'a> {
     ///
     /// On a second call for one entry.
     pub fn change_keyspaces(&mut self, command: &[u8]) -> Result<()> {
-        assert!(self.keyspace_command.is_none(), "an entry changes at most one keyspace");
+        assert!(self.deferred.is_none(), "an entry defers at most one effect");
         keyspace_entry::decode(command)?;
-        self.keyspace_command = Some(command.to_vec());
+        self.deferred = Some(Deferred::KeyspaceCommand(command.to_vec()));
         Ok(())
     }
 
-    pub(crate) fn into_keyspace_command(self) -> Option<Vec<u8>> {
-        self.keyspace_command
+    pub(crate) fn into_deferred(self) -> Option<Deferred> {
+        self.deferred
     }
 
     fn has_writes(&self) -> bool {

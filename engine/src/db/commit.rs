@@ -26,11 +26,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use strandline_disk::canary;
 use strandline_wal::{Lsn, Reader, Records, Wal};
 
-use crate::db::changes::Changes;
+use crate::db::changes::{Changes, Deferred};
 use crate::db::pipeline::{Pipeline, Slot};
 use crate::memtable::Memtable;
+use crate::table::ReadMode;
 use crate::tree::engine::Engine;
 use crate::tree::view::View;
+use crate::types::batch::LARGE_BATCH_LEN;
 use crate::types::fragment::{self, Join};
 use crate::types::keyspace_entry::{self, Decoded};
 use crate::types::read::{Pair, Range, Read};
@@ -476,7 +478,17 @@ impl Applier {
         if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
             engine.publish(index, entry.command);
         } else {
-            self.execute(engine, &entry, deletions)?;
+            let end_len = self.execute(engine, &entry, deletions)?;
+
+            // A joined command becomes the batch, or else is freed before the memtable grows.
+            if let Some(len) = end_len {
+                engine.stage(index, &self.batch);
+                let bytes = joined.map_or_else(|| payload.to_vec(), |(_, command)| command);
+                self.batch = Batch::from_end(bytes, len)?;
+            } else {
+                drop(joined);
+            }
+            self.apply_batch(engine, index);
         }
         self.is_mid_entry = false;
         self.log_len += payload.len();
@@ -500,19 +512,25 @@ impl Applier {
 
         let join = Join::decode(entry.command)?;
         let mut deletions = Batch::new();
-        let command = join.take_stored(&AtApplied::new(engine), &mut deletions)?;
+        let mut view = engine.view();
+        if join.len as usize >= LARGE_BATCH_LEN {
+            // The fragments are never read again, and would displace much of the block cache.
+            view = view.with_mode(ReadMode::Uncached);
+        }
+        let command = join.take_stored(&view, &mut deletions)?;
         Ok(Some(((join, command), deletions)))
     }
 
-    /// Computes the writes of an entry and applies them to the engine, together with the
-    /// `deletions` of its fragments.
+    /// Collects the writes of an entry in `batch`, and stages the `deletions` of its fragments. If
+    /// the end of its command has further writes, returns their length.
     fn execute(
         &mut self,
         engine: &Engine,
         entry: &Entry<'_>,
         mut deletions: Option<Batch>,
-    ) -> Result<()> {
+    ) -> Result<Option<usize>> {
         let index = entry.index;
+        let mut end_len = None;
         self.batch.clear();
         match entry.header.kind {
             // Without a term, it is not the first entry of a leader.
@@ -534,10 +552,12 @@ impl Applier {
                 let mut changes = Changes::new(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(entry, &mut changes))??;
 
-                if let Some(command) = changes.into_keyspace_command()
-                    && self.keeps_state
-                {
-                    self.change_keyspaces(engine, index, &command, deletions.take())?;
+                match changes.into_deferred().filter(|_| self.keeps_state) {
+                    Some(Deferred::KeyspaceCommand(command)) => {
+                        self.change_keyspaces(engine, index, &command, deletions.take())?;
+                    }
+                    Some(Deferred::CommandEnd(len)) => end_len = Some(len),
+                    None => {}
                 }
             }
         }
@@ -548,11 +568,15 @@ impl Applier {
         if let Some(deletions) = &deletions {
             engine.stage(index, deletions);
         }
-        engine.apply(index, &self.batch);
+        Ok(end_len)
+    }
+
+    fn apply_batch(&mut self, engine: &Engine, index: Index) {
         if self.batch.encoded().len() > REUSED_BATCH_LEN_MAX {
-            self.batch = Batch::new();
+            engine.apply_owned(index, std::mem::take(&mut self.batch));
+        } else {
+            engine.apply(index, &self.batch);
         }
-        Ok(())
     }
 
     /// Executes a keyspace command, together with the writes that its entry has made.

@@ -597,7 +597,7 @@ impl Table {
         Error::NotInMemory(Miss { table, part })
     }
 
-    /// Reads `part` from the file, verifies it and adds it to the cache.
+    /// Reads `part` from the file, verifies it and adds it to the cache if `mode` allows.
     fn load(&self, part: Part, mode: ReadMode) -> Result<Arc<Vec<u8>>> {
         let range = self.range_of(part);
         let stored = if mode == ReadMode::InMemory {
@@ -611,7 +611,9 @@ impl Table {
         };
 
         let bytes = self.decode(part, stored)?;
-        self.admit(part, &bytes, Usage::Unmarked);
+        if mode != ReadMode::Uncached || matches!(part, Part::Metadata(_)) {
+            self.admit(part, &bytes, Usage::Unmarked);
+        }
         Ok(bytes)
     }
 

@@ -47,6 +47,7 @@ use crate::tree::work::SLOTS_DEFAULT;
 use crate::tree::work::backlog::Gauges;
 use crate::tree::work::compactions::Compactions;
 use crate::tree::work::flushes::Flushes;
+use crate::types::batch::LARGE_BATCH_LEN;
 use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
 use crate::types::keyspace_entry::Renaming;
@@ -65,6 +66,9 @@ const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
 /// The number of [generations](Generation) of readers while a memtable fills. Each replaces the
 /// state, and a hot key keeps the versions of the last one or two.
 const GENERATIONS_PER_MEMTABLE: usize = 512;
+
+/// A large batch is freed in this many steps. Each moves the rest to the start of its buffer.
+const LARGE_BATCH_PARTS: usize = 8;
 
 /// Opening reads at most this many bytes of filters and indexes, starting with level 0.
 const OPENING_METADATA_MAX: usize = 4 << 20;
@@ -337,6 +341,26 @@ impl Engine {
         self.advance(&self.state(), index, &mut generation);
     }
 
+    /// Like [`apply`](Engine::apply), but frees a large batch while the memtable grows.
+    pub(crate) fn apply_owned(&self, index: Index, mut ops: Batch) {
+        // A range deletion decides which of the operations before it are inserted.
+        let is_point = |op: Op<'_>| !matches!(op.kind, OpKind::DeleteRange { .. });
+        if ops.encoded().len() < LARGE_BATCH_LEN || !ops.ops().all(is_point) {
+            return self.apply(index, &ops);
+        }
+
+        let mut generation = self.applier.lock().expect("an earlier apply panicked");
+        assert!(index > self.applied(), "entries are applied in order, each once");
+
+        let part_len = ops.encoded().len() / LARGE_BATCH_PARTS;
+        while !ops.is_empty() {
+            let (count, len) = ops.front(part_len);
+            self.insert_ops(index, ops.ops().take(count));
+            ops.free_front(count, len);
+        }
+        self.advance(&self.state(), index, &mut generation);
+    }
+
     /// Returns the memtable for the rows of an entry that is about to be appended, unless writers
     /// are more than a memtable ahead of the applier.
     pub(crate) fn memtable_with_room(&self) -> Option<Arc<Memtable>> {
@@ -402,12 +426,15 @@ impl Engine {
     }
 
     fn insert(&self, index: Index, ops: &Batch) {
-        if ops.is_empty() {
-            return;
+        if !ops.is_empty() {
+            self.insert_ops(index, ops.ops());
         }
+    }
+
+    fn insert_ops<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>> + Clone) {
         let state = self.state();
-        state.dead_ranges.invalidate(index, ops.ops());
-        let ops = ops.ops().filter(|op| state.keyspaces.is_live(op.keyspace));
+        state.dead_ranges.invalidate(index, ops.clone());
+        let ops = ops.filter(|op| state.keyspaces.is_live(op.keyspace));
         if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
             self.apply_with_ranges(index, ops);
         } else {

@@ -237,7 +237,11 @@ impl View {
     /// ```
     #[must_use]
     pub fn without_waiting(&self) -> View {
-        let state = Arc::new(State { mode: ReadMode::InMemory, ..State::clone(&self.state) });
+        self.with_mode(ReadMode::InMemory)
+    }
+
+    pub(crate) fn with_mode(&self, mode: ReadMode) -> View {
+        let state = Arc::new(State { mode, ..State::clone(&self.state) });
         View::new(state.into(), self.index)
     }
 

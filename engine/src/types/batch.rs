@@ -27,6 +27,9 @@ const OP_HEADER_LEN: usize = 13;
 /// The maximum length of a range's bound, which may be the successor of the longest key.
 const BOUND_LEN_MAX: usize = KEY_LEN_MAX + 1;
 
+/// From this many bytes on, applying a batch takes extra steps to avoid a second copy in memory.
+pub(crate) const LARGE_BATCH_LEN: usize = 16 << 20;
+
 /// One operation in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Op<'a> {
@@ -171,15 +174,41 @@ impl Batch {
     /// [`Error::Malformed`] if the bytes are not a valid batch. The batch is then empty.
     pub fn load(&mut self, encoded: &[u8]) -> Result<()> {
         self.clear();
-        let mut count = 0;
-        for op in Batch::decode(encoded) {
-            op?;
-            count += 1;
-        }
+        let count = count_ops(encoded)?;
         self.bytes.extend_from_slice(&EntryHeader::of_kind(EntryKind::BATCH).encode());
         self.bytes.extend_from_slice(encoded);
         self.count = count;
         Ok(())
+    }
+
+    /// Like [`load`](Batch::load) for the last `len` of `bytes`, but takes over their memory.
+    pub(crate) fn from_end(mut bytes: Vec<u8>, len: usize) -> Result<Batch> {
+        let start = bytes.len() - len;
+        let count = count_ops(&bytes[start..])?;
+
+        // Without this, making room for the header would double the capacity.
+        bytes.reserve_exact(ENTRY_HEADER_LEN.saturating_sub(start));
+        bytes.splice(..start, EntryHeader::of_kind(EntryKind::BATCH).encode());
+        Ok(Batch { bytes, count })
+    }
+
+    /// Returns the number and the bytes of the operations that start in the first `len` bytes.
+    pub(crate) fn front(&self, len: usize) -> (usize, usize) {
+        let encoded = self.encoded();
+        let mut count = 0;
+        let mut end = 0;
+        while end < len.min(encoded.len()) {
+            end += decode_op(encoded, end).expect("a batch holds what it encoded").1;
+            count += 1;
+        }
+        (count, end)
+    }
+
+    /// Removes the first `count` operations, which take `encoded_len` bytes, and frees their memory.
+    pub(crate) fn free_front(&mut self, count: usize, encoded_len: usize) {
+        self.bytes.drain(ENTRY_HEADER_LEN..ENTRY_HEADER_LEN + encoded_len);
+        self.bytes.shrink_to_fit();
+        self.count -= count;
     }
 
     /// Returns the number of operations.
@@ -236,6 +265,10 @@ impl Batch {
             Some(decoded.map(|(op, _)| op))
         })
     }
+}
+
+fn count_ops(encoded: &[u8]) -> Result<usize> {
+    Batch::decode(encoded).try_fold(0, |count, op| op.map(|_| count + 1))
 }
 
 fn check_key(key: &[u8]) -> Result<()> {

@@ -185,7 +185,7 @@ impl RequestApplier {
         if verdict != DONE {
             return Ok(verdict);
         }
-        changes.put_batch(batch)?;
+        changes.put_command_end(batch)?;
 
         let is_faulty = canary::is_on(canary::RECENT_DELETIONS_IGNORED);
         let ops = engine::Batch::decode(batch).flatten();

@@ -93,8 +93,7 @@ impl Host for RealHost {
     }
 
     fn submit(&self, _: u64, entries: Vec<Vec<u8>>, waiter: Waiter) {
-        let entries: Vec<&[u8]> = entries.iter().map(Vec::as_slice).collect();
-        let _needs_flush = self.group.submit(&entries, waiter);
+        let _needs_flush = self.group.submit_owned(entries, waiter);
     }
 
     fn flush(&self) {

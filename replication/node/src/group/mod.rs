@@ -172,6 +172,24 @@ impl GroupHandle {
         assert!(!entries.is_empty(), "a proposal has at least one entry");
         match &self.inner.kind {
             Kind::Local(local) => local.submit(entries, waiter),
+            Kind::Replicated(replicated) => {
+                replicated.submit(entries.iter().map(|entry| entry.to_vec()).collect(), waiter)
+            }
+        }
+    }
+
+    /// Like [`submit`](Self::submit), but a replicated group does not copy the entries.
+    ///
+    /// # Panics
+    ///
+    /// If `entries` is empty.
+    #[must_use = "the proposal may not be sent until the group is flushed"]
+    pub fn submit_owned(&self, entries: Vec<Vec<u8>>, waiter: Waiter) -> bool {
+        assert!(!entries.is_empty(), "a proposal has at least one entry");
+        match &self.inner.kind {
+            Kind::Local(local) => {
+                local.submit(&Vec::from_iter(entries.iter().map(Vec::as_slice)), waiter)
+            }
             Kind::Replicated(replicated) => replicated.submit(entries, waiter),
         }
     }

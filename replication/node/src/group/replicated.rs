@@ -149,8 +149,7 @@ impl Replicated {
         })
     }
 
-    pub(super) fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
-        let entries = entries.iter().map(|entry| entry.to_vec()).collect();
+    pub(super) fn submit(&self, entries: Vec<Vec<u8>>, waiter: Waiter) -> bool {
         let mut proposals = lock(&self.proposals);
         proposals.push(Proposal { entries, waiter });
         if proposals.len() >= PROPOSALS_PER_FLUSH {
