@@ -22,6 +22,7 @@ use std::cell::OnceCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_wal::{Lsn, Reader, Records, Wal};
@@ -37,8 +38,8 @@ use crate::types::fragment::{self, Join};
 use crate::types::keyspace_entry::{self, Decoded};
 use crate::types::read::{Pair, Range, Read};
 use crate::{
-    Batch, CheckpointInstall, Entry, EntryKind, Error, Index, KeyspaceId, Result, StateMachine,
-    Value,
+    Batch, CheckpointInstall, Entry, EntryKind, Error, Index, IngestSource, KeyspaceId, Result,
+    StateMachine, Value,
 };
 
 /// Within a large group commit, results are published after this many entries. The first writers
@@ -53,6 +54,21 @@ const LOG_PER_MEMTABLE: usize = 16;
 const GROUP_OVERHEAD: usize = 4 << 10;
 /// The buffer of a larger batch is freed, because no memory budget covers it.
 const REUSED_BATCH_LEN_MAX: usize = 64 << 10;
+
+/// An ingestion that has found the disk full pauses for this time, plus a multiple of the time that
+/// its attempt took. Each attempt may fill the disk for the other stores too.
+const INGESTION_PAUSE: Duration = Duration::from_secs(1);
+const INGESTION_PAUSE_FACTOR: u32 = 4;
+
+/// An ingestion that waits for disk space. The state machine has executed its entry already.
+struct Postponed {
+    index: Index,
+    command: Vec<u8>,
+    /// The other writes of the entry.
+    writes: Batch,
+    /// The time of the next attempt, by the disk's clock.
+    due: Duration,
+}
 
 /// A `JOIN` entry, and the command that its fragments make up.
 type Joined = (Join, Vec<u8>);
@@ -91,6 +107,7 @@ pub(super) struct Applier {
     /// Whether the state machine has started an entry that has not taken effect. Its state then
     /// matches no index and must not be saved.
     is_mid_entry: bool,
+    postponed: Option<Postponed>,
     /// The error that stopped the store.
     failed: Option<Error>,
 }
@@ -124,6 +141,7 @@ impl Committer {
             sealed: false,
             has_held_back: false,
             is_mid_entry: false,
+            postponed: None,
             failed: None,
         };
         Ok(Self {
@@ -200,10 +218,11 @@ impl Committer {
             return Err(corruption.into());
         }
         applier.limit = applier.limit.max(index);
-        while !self.engine.stalled() {
+        while applier.may_continue(&self.engine) {
             match applier.apply_some(&self.engine) {
                 Ok(true) => {}
                 Ok(false) => break,
+                Err(error) if error.is_full() && applier.postponed.is_some() => break,
                 // The store does not stop: a checkpoint will replace the state, and the entry is
                 // either included in it or applied again.
                 Err(error) if self.engine.corruption().is_some() => return Err(error),
@@ -239,6 +258,7 @@ impl Committer {
         self.engine.finish_install(install)?;
         applier.unfinished = None;
         applier.reader = None;
+        applier.postponed = None;
         if applier.limit != Index(u64::MAX) {
             // The replica reports its commit index again, which may at first be lower.
             applier.limit = install.index();
@@ -347,6 +367,9 @@ impl Committer {
         let mut applier = self.lock();
         if applier.is_mid_entry {
             applier.check()?;
+            if applier.postponed.is_some() {
+                return Err(Error::DiskFull { dir: self.engine.storage.dir.clone() });
+            }
             let reason = "the state machine is in the middle of a failed entry and cannot be saved";
             return Err(Error::Stopped { reason: reason.into() });
         }
@@ -365,6 +388,15 @@ impl Committer {
 }
 
 impl Applier {
+    /// Whether a replica may apply its next entry now.
+    fn may_continue(&self, engine: &Engine) -> bool {
+        match &self.postponed {
+            // A stall may be due to the memtable that only the next attempt flushes.
+            Some(postponed) => engine.storage.disk.now() >= postponed.due,
+            None => !engine.stalled(),
+        }
+    }
+
     /// Applies the next run of records from the WAL. Returns false if there were none.
     fn apply_some(&mut self, engine: &Engine) -> Result<bool> {
         if self.limit <= engine.applied() {
@@ -399,7 +431,11 @@ impl Applier {
             }
 
             let slot = self.pipeline.take_durable(Index(lsn.0));
-            let has_sealed = self.apply(engine, Index(lsn.0), record.payload, slot.as_ref())?;
+            let applied = self.apply(engine, Index(lsn.0), record.payload, slot.as_ref());
+            if applied.is_err() && self.postponed.is_some() {
+                self.unfinished = Some(records.clone());
+            }
+            let has_sealed = applied?;
             if has_sealed && engine.is_overrun() {
                 // Apply the rest after a flush has freed memory.
                 is_overrun = true;
@@ -455,6 +491,13 @@ impl Applier {
     ) -> Result<bool> {
         if index <= engine.applied() {
             return Ok(false);
+        }
+        if let Some(postponed) = self.postponed.take() {
+            assert_eq!(postponed.index, index, "no entry passes a postponed one");
+            self.batch = postponed.writes;
+            self.change_keyspaces(engine, index, &postponed.command, None)?;
+            self.is_mid_entry = false;
+            return Ok(true);
         }
         let entry = Entry::decode(index, payload)?;
 
@@ -592,13 +635,13 @@ impl Applier {
             writes.push(op)?;
         }
 
-        let command = keyspace_entry::decode(command)?;
-        if !matches!(command, Decoded::Ingest(_)) {
+        let decoded = keyspace_entry::decode(command)?;
+        if !matches!(decoded, Decoded::Ingest(_)) {
             // The change of the catalogue makes the index visible, so the writes go first.
             engine.stage(index, &writes);
         }
 
-        match command {
+        match decoded {
             Decoded::Create(name) => engine.create_keyspace(index, name).map(drop),
             // Dropping a keyspace that does not exist has no effect, on every replica.
             Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
@@ -606,12 +649,38 @@ impl Applier {
                 dropped => dropped,
             },
             Decoded::Rename(renaming) => engine.rename_keyspaces(index, &renaming),
-            Decoded::Ingest(ingest) => {
-                self.sealed = true;
-                self.log_len = 0;
-                engine.ingest(index, ingest.source, &writes, self.machine.state())
+            Decoded::Ingest(ingest) => self.ingest(engine, index, (command, ingest.source), writes),
+        }
+    }
+
+    /// Makes one attempt at an ingestion. If it fails for lack of space, a replica postpones it.
+    fn ingest(
+        &mut self,
+        engine: &Engine,
+        index: Index,
+        (command, source): (&[u8], IngestSource<'_>),
+        writes: Batch,
+    ) -> Result<()> {
+        self.sealed = true;
+        self.log_len = 0;
+        let is_replica = self.limit != Index(u64::MAX);
+        let began = engine.storage.disk.now();
+
+        match engine.ingest(index, source, &writes, self.machine.state()) {
+            Ok(()) => engine.is_ingestion_postponed.store(false, Ordering::Relaxed),
+            Err(error) if !is_replica || !error.is_full() => return Err(error),
+            Err(error) => {
+                if engine.postpone_ingestion(index)? {
+                    let now = engine.storage.disk.now();
+                    let took = now.saturating_sub(began);
+                    let due = now + INGESTION_PAUSE + took * INGESTION_PAUSE_FACTOR;
+                    self.postponed =
+                        Some(Postponed { index, command: command.into(), writes, due });
+                    return Err(error);
+                }
             }
         }
+        Ok(())
     }
 
     /// Returns whether the full memtable stays active for the rows of entries after `applied`. They

@@ -4,6 +4,7 @@
 //! manifest names them, only the WAL tells them from the orphans that opening removes.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use strandline_disk::{Disk, OpenMode, canary};
 use strandline_wal::{Lsn, Wal};
@@ -79,7 +80,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// If the disk is full or fails. Unlike a failure of that entry, this leaves the store running.
+    /// If the disk is full or fails. The store keeps running.
     pub fn prepare_ingestion(&self, staging: KeyspaceId) -> Result<()> {
         self.inner.engine.prepare_ingestion(staging)?;
         self.flush_before_ingestion()
@@ -111,6 +112,12 @@ impl Db {
     /// that the store writes.
     pub fn ingestion_progress(&self) -> Option<u64> {
         self.inner.engine.ingestion_progress()
+    }
+
+    /// Returns whether this replica applies nothing, because its next entry is an ingestion that
+    /// has found the disk full. Later calls of [`commit`](Db::commit) try again.
+    pub fn is_ingestion_postponed(&self) -> bool {
+        self.inner.engine.is_ingestion_postponed.load(Ordering::Relaxed)
     }
 
     /// Returns the index of the applied entry that has ingested the rows staged in `staging`.

@@ -14,8 +14,8 @@ use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
 impl Db {
     /// Marks all entries up to `index` as committed and applies those that are durable.
     ///
-    /// Returns the applied index. It lags behind `index` while flushes cannot keep up, and the
-    /// caller should then call again later.
+    /// Returns the applied index. It lags behind `index` while flushes cannot keep up or an
+    /// ingestion lacks disk space, and the caller should then call again later.
     ///
     /// # Errors
     ///

@@ -121,7 +121,10 @@ impl Db {
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
         let len = lengths.sum::<usize>();
         let joined: usize = payloads.iter().map(|payload| joined_len(payload.as_ref())).sum();
-        if reserve.admit((len + joined) as u64) && self.has_room_for_segments(len) {
+        if !self.is_ingestion_postponed()
+            && reserve.admit((len + joined) as u64)
+            && self.has_room_for_segments(len)
+        {
             return Ok(());
         }
 

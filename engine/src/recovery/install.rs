@@ -19,6 +19,7 @@ use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::replay::replay;
 use crate::recovery::checkpoint::MANIFEST_NAME;
 use crate::table::{TableId, TableMeta};
+use crate::tree::engine::LIST_LOCK;
 use crate::types::key::FullRange;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::garbage::Usage;
@@ -219,6 +220,7 @@ impl Engine {
         let tables = edit.tables();
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         let mut next_memtable = self.next_memtable.lock().expect("an earlier seal panicked");
+        let postponed = self.state().ingested().map(|ingested| ingested.tables.clone());
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
@@ -232,6 +234,8 @@ impl Engine {
             state.applied_min = index;
             self.gauges.note_checkpoint(&state.version);
         })?;
+        self.obsolete.lock().expect(LIST_LOCK).extend(postponed.unwrap_or_default());
+        self.is_ingestion_postponed.store(false, Ordering::Relaxed);
 
         if corruption.is_some() {
             self.clear_corruption(was_without_tables);

@@ -97,6 +97,8 @@ pub struct Engine {
     pub(crate) is_restoring: AtomicBool,
     /// Whether the entry that is being applied ingests data.
     pub(crate) is_ingesting: AtomicBool,
+    /// Whether that entry has found the disk full, and has not succeeded since.
+    pub(crate) is_ingestion_postponed: AtomicBool,
     pub(crate) preparations: super::ingest::Preparations,
     pub(crate) flushes: Flushes,
     pub(crate) compactions: Compactions,
@@ -269,6 +271,7 @@ impl Engine {
             confirmed: AtomicU64::new(confirmed.0),
             is_restoring: AtomicBool::new(false),
             is_ingesting: AtomicBool::new(false),
+            is_ingestion_postponed: AtomicBool::new(false),
             preparations: Mutex::default(),
             flushes: Flushes::default(),
             compactions: Compactions::default(),

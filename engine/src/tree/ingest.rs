@@ -8,6 +8,9 @@
 //!
 //! Later entries wait for this one, so the tables of staged rows are normally *prepared* before it is
 //! proposed. They are only a cache: after a restart they are orphans, and the entry writes them again.
+//!
+//! If the disk is full, a replica *postpones* the entry and makes further attempts. Its flush does
+//! not run between them, because a replica's applied index may move only while it applies entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -126,7 +129,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the disk fails or the data is corrupt. No later entry may then be applied.
+    /// If the disk fails or the data is corrupt. No later entry may then be applied, unless this
+    /// one is [postponed](Engine::postpone_ingestion) and a further call succeeds.
     pub(crate) fn ingest(
         &self,
         index: Index,
@@ -135,10 +139,27 @@ impl Engine {
         machine_state: Vec<u8>,
     ) -> Result<()> {
         self.is_ingesting.store(true, Ordering::Relaxed);
-        let added = self.add_ingested(index, source, writes, machine_state);
+        let added = self.seal_ingested(index, source, writes, machine_state);
+        let added = added.and_then(|()| self.flush_through(index));
         self.is_ingesting.store(false, Ordering::Relaxed);
         self.discard_preparations();
         added
+    }
+
+    /// Keeps the entry at `index` from taking effect until the next call of
+    /// [`ingest`](Engine::ingest). Returns false if another thread has completed its flush.
+    pub(crate) fn postpone_ingestion(&self, index: Index) -> Result<bool> {
+        let _guard = self.storage.lock_for_changes()?;
+        let _flushes = self.flushes.suspend();
+        let is_postponed = self.flushed() < index;
+        self.is_ingestion_postponed.store(is_postponed, Ordering::Relaxed);
+        Ok(is_postponed)
+    }
+
+    /// Whether a postponed ingestion is between two attempts.
+    pub(super) fn is_ingestion_paused(&self) -> bool {
+        self.is_ingestion_postponed.load(Ordering::Relaxed)
+            && !self.is_ingesting.load(Ordering::Relaxed)
     }
 
     /// See [`Db::ingestion_progress`](crate::Db::ingestion_progress).
@@ -147,14 +168,21 @@ impl Engine {
         is_ingesting.then(|| self.storage.next_table.load(Ordering::Relaxed))
     }
 
-    fn add_ingested(
+    /// Writes the tables and hands them to a sealed memtable, unless an earlier attempt has.
+    fn seal_ingested(
         &self,
         index: Index,
         source: IngestSource<'_>,
         writes: &Batch,
         machine_state: Vec<u8>,
     ) -> Result<()> {
-        let mut keyspaces = Keyspaces::clone(&self.state().keyspaces);
+        let state = self.state();
+        if state.version.flushed >= index || state.ingested().is_some() {
+            return Ok(());
+        }
+        let mut keyspaces = Keyspaces::clone(&state.keyspaces);
+        drop(state);
+
         let mut sorter = self.sorter();
         let mut edit = Edit::default();
         match source {
@@ -190,6 +218,10 @@ impl Engine {
 
         sorter.release();
         self.seal_before(Ingested { index, tables, range_tombstones }, keyspaces, machine_state);
+        Ok(())
+    }
+
+    fn flush_through(&self, index: Index) -> Result<()> {
         while self.flushed() < index {
             if self.flush_work(index)? == Worked::Idle {
                 std::thread::sleep(PAUSE);

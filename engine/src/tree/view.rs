@@ -10,7 +10,7 @@ use std::sync::Arc;
 use arc_swap::Guard;
 use strandline_disk::Pacer;
 
-use crate::compaction::flush::Sealed;
+use crate::compaction::flush::{Ingested, Sealed};
 use crate::compaction::merge_cursor::MergeCursor;
 use crate::manifest::version::Version;
 use crate::memtable::{Generation, Memtable};
@@ -131,6 +131,11 @@ impl State {
     /// Returns the index of the last entry before the active memtable.
     pub(crate) fn last_sealed(&self) -> Index {
         self.sealed.first().map_or(self.version.flushed, |sealed| sealed.last)
+    }
+
+    /// Returns the ingestion that takes effect when the newest sealed memtable is flushed.
+    pub(crate) fn ingested(&self) -> Option<&Ingested> {
+        self.sealed.first()?.ingested.as_ref()
     }
 
     /// Returns the memory of the sealed memtables, in bytes.

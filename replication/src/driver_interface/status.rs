@@ -74,8 +74,8 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
     /// The snapshot that is being received.
     pub receiving: Option<Transfer>,
-    /// Whether the disk lacks space for an incoming snapshot next to the current state. The
-    /// transfer is retried.
+    /// Whether the disk lacks space for an incoming snapshot next to the current state, or for the
+    /// tables of an ingestion. Both are retried.
     pub lacks_room: bool,
     /// Whether this leader refuses to add data because too many followers have a full disk.
     pub is_quorum_full: bool,

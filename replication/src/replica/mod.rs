@@ -436,7 +436,7 @@ impl RaftReplica {
             has_lease: self.reads.lease.is_held(&self.core),
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
-            lacks_room: self.receiver.lacks_room(),
+            lacks_room: self.receiver.lacks_room() || self.db().is_ingestion_postponed(),
             is_quorum_full: self.is_quorum_full(),
             unusable_snapshot: self.receiver.unusable(applier.applied()),
             membership: membership.clone(),

@@ -69,7 +69,7 @@ impl FullDisks {
         if self.ticks.is_multiple_of(u64::from(core.options.heartbeat_ticks))
             && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
             && let Some(reserve) = core.db().reserve()
-            && (reserve.is_full() || is_log_stuck(core) || is_snapshot_too_large)
+            && (reserve.is_full() || is_stuck(core) || is_snapshot_too_large)
         {
             let report = Body::DiskFull { room: room(core, reserve), spare: reserve.spare() };
             core.send(leader, report, output);
@@ -179,10 +179,15 @@ impl FullDisks {
 
 /// The bytes that a follower may spend on more entries. Those in its log need their tables first.
 fn room(core: &Core, reserve: &Reserve) -> u64 {
-    if is_log_stuck(core) {
+    if is_stuck(core) {
         return 0;
     }
     reserve.room().saturating_sub(core.log().bytes_after(core.applier.flushed().0))
+}
+
+/// Whether a follower can make no use of more entries until it has more space.
+fn is_stuck(core: &Core) -> bool {
+    is_log_stuck(core) || core.db().is_ingestion_postponed()
 }
 
 /// Whether entries wait for a segment that does not fit, although some space may be left.

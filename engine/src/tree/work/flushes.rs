@@ -109,6 +109,9 @@ impl Engine {
         let Some(oldest) = state.sealed.last().filter(|oldest| oldest.last <= synced) else {
             return Ok(None);
         };
+        if oldest.ingested.is_some() && self.is_ingestion_paused() {
+            return Ok(None);
+        }
         self.manifest().check()?;
 
         let id = self.offer_work();

@@ -370,6 +370,9 @@ impl Driver {
 
         self.health.report_heartbeats(now, !self.member.is_leader() || self.is_heard(&status));
         if self.member.is_leader() {
+            if self.member.replica().db().is_ingestion_postponed() {
+                self.health.report_disk_full();
+            }
             let log = self.member.replica().db().log().stats();
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
                 tracing::warn!(%reason, "this node is transferring leadership");

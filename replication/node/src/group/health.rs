@@ -54,7 +54,7 @@ pub(super) struct Health {
     durable: Option<(u64, Instant)>,
     /// The first check of those in a row that found the node's heartbeats stopped.
     unheard_since: Option<Instant>,
-    /// Whether a proposal was refused for lack of space since the last check.
+    /// Whether a proposal or an ingestion has lacked space since the last check.
     was_disk_full: bool,
     memory_checked: Option<Instant>,
     is_low_on_memory: bool,
@@ -100,8 +100,8 @@ impl Health {
 
         if status.lacks_room && !self.logged_no_room {
             tracing::error!(
-                "the leader's snapshot does not fit on this disk beside the node's own state; free \
-                 some space, and the transfer will resume"
+                "the leader's snapshot or an ingestion does not fit on this disk beside the node's \
+                 own state; free some space, and it will resume"
             );
         }
         self.logged_no_room = status.lacks_room;

@@ -32,7 +32,7 @@ use strandline_replication::{
 };
 
 pub use recorder::{
-    AcceptedEntry, Applied, BEFORE_APPLY, IDLE, Recorder, command, options, set, voters,
+    AcceptedEntry, Applied, BEFORE_APPLY, IDLE, KEYSPACES, Recorder, command, options, set, voters,
 };
 
 pub const DIR: &str = "/store";

@@ -15,6 +15,9 @@ pub type Applied = Arc<Mutex<BTreeMap<u64, (u64, Vec<u8>)>>>;
 /// A command that starts with this writes nothing.
 pub const IDLE: &[u8] = b"idle";
 
+/// A command that starts with this also has the effect of the keyspace command that follows.
+pub const KEYSPACES: &[u8] = b"keyspaces";
+
 thread_local! {
     /// Called once, before the next command that this thread applies.
     pub static BEFORE_APPLY: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
@@ -44,6 +47,9 @@ impl StateMachine for Recorder {
         }
         if entry.command.starts_with(IDLE) {
             return Ok(());
+        }
+        if let Some(command) = entry.command.strip_prefix(KEYSPACES) {
+            changes.change_keyspaces(command)?;
         }
         self.count += 1;
         let value = [entry.index.0.to_le_bytes(), self.count.to_le_bytes()].concat();
