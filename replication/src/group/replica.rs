@@ -47,6 +47,11 @@ const CONGESTION_US: u64 = 300_000;
 /// the data of other groups keeps arriving from its node.
 const CONGESTED_ELECTION_US: u64 = 3_000_000;
 
+/// That timeout also applies once this many bytes of one entry are logged, and for this long after
+/// its last fragment. All nodes then apply and flush it at once, which delays their heartbeats.
+const HEAVY_ENTRY_LEN: usize = 4 << 20;
+const HEAVY_ENTRY_US: u64 = 10_000_000;
+
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
 const ROUND_TOKEN: u64 = 1 << 62;
 
@@ -200,6 +205,8 @@ pub struct GroupMember {
     now: Now,
     /// Until this time, a link between this member and its leader or a follower counts as congested.
     congested_until_us: u64,
+    /// Until this time, a large entry of the current leader may keep the nodes busy.
+    heavy_until_us: u64,
     /// Proposals that wait for a membership change to end, or for the log to preallocate space.
     held: Vec<Queued>,
     /// The executor's rounds that wait for the same.
@@ -273,6 +280,7 @@ impl GroupMember {
             tick_us: config.tick_us,
             now: Now::default(),
             congested_until_us: 0,
+            heavy_until_us: 0,
             held: Vec::new(),
             rounds: VecDeque::new(),
             fragmenter,
@@ -299,6 +307,7 @@ impl GroupMember {
         self.appended_len = 0;
         self.replica.set_time(now.steady_us);
         let first_message = effects.messages.len();
+        let fragments_len = self.replica.fragments_len();
         let ends_pass = matches!(input, Input::Tick | Input::Flush);
 
         self.broadcasts.deliver(self.shared.execution().map(Arc::as_ref), effects);
@@ -306,6 +315,9 @@ impl GroupMember {
         self.handle(input, effects);
         if ends_pass {
             self.advance_stop(effects);
+        }
+        if self.replica.fragments_len() > fragments_len.max(HEAVY_ENTRY_LEN) {
+            self.heavy_until_us = now.steady_us + HEAVY_ENTRY_US;
         }
 
         self.notices.filter(&mut effects.messages, first_message);
@@ -363,6 +375,7 @@ impl GroupMember {
                 let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
                 if is_gone && let Some(leader) = self.replica.leader() {
                     self.congested_until_us = 0;
+                    self.heavy_until_us = 0;
                     self.step_replica(Event::Lost(leader), effects);
                 }
             }
@@ -451,8 +464,8 @@ impl GroupMember {
         self.handover.set_election_us(ticks * self.tick_us);
         self.follower.set_election_ticks(ticks);
 
-        // An election would not help, because the next leader would fill the same link.
-        if self.now.steady_us < self.congested_until_us {
+        // An election would not help, because the next leader would have the same load.
+        if self.now.steady_us < self.congested_until_us.max(self.heavy_until_us) {
             self.replica
                 .adapt_election_timeout(|_| ticks.max(CONGESTED_ELECTION_US / self.tick_us));
         }
@@ -991,6 +1004,7 @@ impl GroupMember {
                 }
                 Outcome::RoleChanged { role, term, leader } => {
                     self.role = role;
+                    self.heavy_until_us = 0;
                     self.term = term.0;
                     self.follow_role();
                     self.forwarding.lead(self.led_term());

@@ -222,6 +222,11 @@ impl RaftReplica {
         Index(self.core.log().last_fragmented())
     }
 
+    /// The bytes of an incomplete large entry that the log has so far.
+    pub(crate) fn fragments_len(&self) -> usize {
+        self.core.log().fragments_len()
+    }
+
     /// Sets the current time in microseconds, for leases and [`fresh_us`](RaftReplica::fresh_us).
     ///
     /// Read the clock after an event has arrived and call this before stepping it. The clock must

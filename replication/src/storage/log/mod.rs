@@ -51,6 +51,8 @@ pub(crate) struct Log {
     last: u64,
     /// The last `FRAGMENT` or `JOIN` entry that was seen since the log was opened, or 0.
     last_fragmented: u64,
+    /// The bytes of the fragments since the last entry that has joined or discarded any.
+    fragments_len: usize,
     /// The last entry that reads stored fragments or rows when it is applied, or 0.
     last_reading: u64,
     /// The total size of all entries seen since the log was opened.
@@ -131,6 +133,7 @@ impl Log {
         self.terms = terms;
         self.cache.clear();
         self.marks.clear();
+        self.fragments_len = 0;
         self.memberships.clear();
         self.cursors.borrow_mut().clear();
     }
@@ -160,6 +163,11 @@ impl Log {
     /// an upper bound.
     pub(crate) fn last_fragmented(&self) -> u64 {
         self.last_fragmented
+    }
+
+    /// The bytes of the fragments at the end of the log that no entry has joined or discarded.
+    pub(crate) fn fragments_len(&self) -> usize {
+        self.fragments_len
     }
 
     /// Whether an entry after `applied` may take much longer to apply than its length suggests.
@@ -245,6 +253,11 @@ impl Log {
         }
         if matches!(header.kind, EntryKind::NOOP | EntryKind::JOIN | READING_ROUND) {
             self.last_reading = index;
+        }
+        match header.kind {
+            EntryKind::FRAGMENT => self.fragments_len += command.len(),
+            EntryKind::JOIN | EntryKind::DISCARD | EntryKind::NOOP => self.fragments_len = 0,
+            _ => {}
         }
 
         self.terms.push(index, header.term);

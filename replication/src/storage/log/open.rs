@@ -30,6 +30,7 @@ impl Log {
             batch_len_max: APPEND_LEN_MAX.min(options.wal.segment_size / 4),
             last: db.flushed().0,
             last_fragmented: 0,
+            fragments_len: 0,
             last_reading: 0,
             bytes: 0,
             marks: VecDeque::new(),

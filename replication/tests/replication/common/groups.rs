@@ -200,7 +200,10 @@ impl Groups {
     }
 
     pub fn propose(&mut self, id: u64, keys: &[&[u8]]) {
-        let entries = keys.iter().map(|key| command(key)).collect();
+        self.propose_entries(id, keys.iter().map(|key| command(key)).collect());
+    }
+
+    pub fn propose_entries(&mut self, id: u64, entries: Vec<Vec<u8>>) {
         let sink = self.completions.clone();
         let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
         self.step(id, Input::Propose(vec![Proposal { entries, waiter }]));

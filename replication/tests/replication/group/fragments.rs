@@ -1,9 +1,9 @@
 //! Large entries are logged in fragments. Node 1 leads at first.
 
-use strandline_engine::{KeyspaceId, Range, Read};
+use strandline_engine::{Batch, KeyspaceId, Range, Read};
 use strandline_replication::Body;
 use strandline_replication::cluster::Mode;
-use strandline_replication::group::{Failure, PeerMessage};
+use strandline_replication::group::{Failure, Input, NodeId, PeerMessage};
 
 use crate::common::groups::Groups;
 
@@ -89,6 +89,41 @@ fn a_deposed_leader_refuses_its_large_entry_and_the_next_term_discards_the_fragm
     groups.apart.clear();
     groups.settle();
     assert!((1..=3).all(|id| !groups.has(id, LARGE) && stored_fragments(&groups, id) == 0));
+}
+
+#[test]
+fn a_leader_may_pause_after_a_heavy_entry_but_is_replaced_if_it_hangs_or_ends() {
+    let mut batch = Batch::new();
+    batch.put(KeyspaceId::DEFAULT, b"key", &vec![7; 5 << 20]).unwrap();
+    let leader_after = |groups: &mut Groups, rounds: usize| {
+        for _ in 0..rounds {
+            for member in groups.running.values_mut() {
+                member.follow_round_trips(&Default::default());
+            }
+            groups.rounds(1);
+        }
+        groups.leader().unwrap()
+    };
+
+    for has_ended in [false, true] {
+        let mut groups = Groups::start_with(3, &[], Mode::default(), |options| {
+            options.db.wal.segment_size = 8 << 20;
+            options.db.engine.memtable_size = 32 << 20;
+        });
+        groups.transfer(1);
+        groups.rounds(10);
+        groups.propose_entries(1, vec![batch.as_entry().into()]);
+        groups.until("it is applied", |groups| (1..=3).all(|id| groups.has(id, b"key")));
+
+        groups.frozen.insert(1);
+        assert_eq!(leader_after(&mut groups, 100), 1);
+        if has_ended {
+            for id in [2, 3] {
+                groups.step(id, Input::Disconnected(NodeId(1)));
+            }
+        }
+        assert_ne!(leader_after(&mut groups, if has_ended { 50 } else { 600 }), 1);
+    }
 }
 
 #[test]
