@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use indicatif::HumanCount;
 use serde_json::{Value, json};
-use strandline_toolkit::error::Result;
+use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::{interrupt, outln, progress_bar};
 
 use crate::{Aim, Coverage, Failure, FailureKind, Program, TIMEOUT, Tally};
@@ -67,6 +67,15 @@ pub fn run(args: &CampaignArgs, command: &str) -> Result<bool> {
     let started = Instant::now();
     let campaign = explore(args, seed);
     let took = started.elapsed();
+
+    // An outdated replay must not look like a bug that has been fixed.
+    if let Some(number) = args.crash
+        && campaign.tally.aimed_crashes == 0
+        && campaign.failures.is_empty()
+    {
+        interrupt::check()?;
+        return Err(Error::Usage { reason: format!("seed {seed} has no crash {number}") });
+    }
 
     let rank = |(number, failure): &&(u64, Failure)| (!ends_search(args, failure), *number);
     let first = campaign.failures.iter().min_by_key(rank).cloned();

@@ -15,3 +15,12 @@ fn the_printed_command_replays_a_loss() {
     let (_, flags) = found.split_once("cargo run --release -p crash-fuzzer -- ").unwrap();
     assert_eq!(find_loss(flags), found);
 }
+
+#[test]
+fn the_replay_of_a_crash_that_does_not_exist_fails() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_crash-fuzzer"));
+    let output = command.args("--seed 1 --programs 1 --crash 999999".split(' ')).output().unwrap();
+
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("has no crash 999999"), "{output:?}");
+}
