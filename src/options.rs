@@ -110,6 +110,7 @@ impl Options {
     /// can fall that far behind. They take their own size on disk, and each fsync adds up to 4 KiB.
     /// With the default of 0, commits can be trimmed as soon as they are flushed. In a replicated
     /// store, a commit of more than 2 MiB counts once for each MiB, and begins at the first of them.
+    /// A replica that is short of disk space keeps fewer.
     pub fn retain_commits(mut self, count: u64) -> Self {
         self.engine.retained_entries = count;
         self

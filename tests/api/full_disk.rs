@@ -239,3 +239,23 @@ fn an_ingestion_is_refused_if_another_replica_has_no_room_for_it() {
     load_patiently(&db, &db, 0..100);
     check(&other, 0..100);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_replica_that_falls_behind_names_its_full_disk() {
+    let Some(volume) = Volume::mount() else { return };
+    let cluster = Cluster::unfounded(3);
+    let impatient = cluster.options(3).request_timeout(Duration::from_secs(3));
+    let small = Node::open(volume.0.path().join("node"), impatient).unwrap();
+    let nodes = [cluster.node(1), cluster.node(2), small];
+    let [db, _other, full] =
+        nodes.each_ref().map(|node| node.store("default", &Db::options()).unwrap());
+
+    load_patiently(&db, &db, 0..100);
+    let mut filler = std::fs::File::create(volume.0.path().join("filler")).unwrap();
+    std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
+    load_patiently(&db, &db, 100..8000);
+
+    let error = full.get(key(0)).unwrap_err();
+    assert!(error.to_string().contains("this node's disk is full"), "{error}");
+}

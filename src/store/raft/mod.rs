@@ -118,12 +118,27 @@ impl ReplicatedLog {
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     pub(crate) fn catch_up(&self, max_age: Duration) -> Result<()> {
         // The host has its own timeout.
-        block_on(Duration::MAX, self.host().catch_up(max_age)).ok_or(Error::Closed)?
+        block_on(Duration::MAX, self.host().catch_up(max_age))
+            .ok_or(Error::Closed)?
+            .map_err(|error| self.mention_full_disk(error))
     }
 
     /// Waits until this node has every acknowledged write, without blocking.
     pub(crate) async fn catch_up_async(&self) -> Result<()> {
-        self.host().catch_up(Duration::ZERO).await
+        self.host().catch_up(Duration::ZERO).await.map_err(|error| self.mention_full_disk(error))
+    }
+
+    /// A replica that falls behind for lack of space times out like one that is cut off.
+    fn mention_full_disk(&self, error: Error) -> Error {
+        let db = self.host().db();
+        let is_full =
+            || db.is_ingestion_postponed() || db.reserve().is_some_and(|reserve| reserve.is_full());
+        match error {
+            Error::Unavailable(reason) if is_full() => Error::Unavailable(format!(
+                "this node's disk is full, so it has fallen behind, or else {reason}"
+            )),
+            error => error,
+        }
     }
 
     /// Returns the request in an applied entry that follows `position`, if it had an effect.
