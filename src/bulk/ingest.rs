@@ -474,7 +474,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let db = open_replicated(dir.path());
         let group = db.store().replica().unwrap().host();
-        assert_eq!(group.since_busy(), None);
+        assert_eq!(group.since_delayed(std::time::Duration::MAX), None);
 
         // The replica notices an ingestion only if one of its ticks meets it.
         wait_until(|| {
@@ -483,7 +483,7 @@ mod tests {
                 ingestion.put(&db, key.to_string(), [7; 500]).unwrap();
             }
             ingestion.commit().unwrap();
-            group.since_busy().is_some()
+            group.since_delayed(std::time::Duration::MAX).is_some()
         });
     }
 }

@@ -100,7 +100,8 @@ impl NodeOptions {
     }
 
     /// Sets how long a request waits for a leader and for its outcome. A write can wait as long
-    /// again for earlier ones. The default is 10 s, and the maximum is one day.
+    /// again for earlier ones, and 30 s on a full link. The default is 10 s, and the maximum is one
+    /// day.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.group.request_timeout = timeout.min(Duration::from_secs(24 * 3600));
         self

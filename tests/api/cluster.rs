@@ -1,5 +1,6 @@
 //! The directories and addresses of a cluster in this process.
 
+use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -88,6 +89,24 @@ pub(crate) fn store(node: &Node, name: &str) -> Db {
 
 pub(crate) fn voters(db: &Db) -> Vec<u64> {
     db.group().unwrap().status().unwrap().voters
+}
+
+/// Passes the TCP connections for `address` on to the returned address, each at up to 100 kB/s.
+pub(crate) fn slow_link(address: &str) -> SocketAddr {
+    let forward = |mut dialer: &TcpStream, mut node: &TcpStream| loop {
+        let mut bytes = [0; 2000];
+        let len = dialer.read(&mut bytes)?;
+        if len == 0 {
+            return Ok(());
+        }
+
+        node.write_all(&bytes[..len])?;
+        std::thread::sleep(Duration::from_micros(10 * len as u64));
+    };
+
+    let destination = unused_address();
+    relay(TcpListener::bind(address).unwrap(), destination, forward, pass_through);
+    destination
 }
 
 /// Passes the TCP connections for one address on to another, and can cut them.

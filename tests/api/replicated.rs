@@ -8,7 +8,7 @@ use strandline::replicated::{self, Node, NodeOptions};
 use strandline::{Change, Db, Error, Position, Result, Value};
 
 use crate::changes::drain;
-use crate::cluster::{Cluster, Relay, store, unused_address, voters};
+use crate::cluster::{Cluster, Relay, slow_link, store, unused_address, voters};
 use crate::{PATIENCE, keys, wait_for};
 
 fn number(value: Option<Value>) -> u64 {
@@ -215,6 +215,21 @@ fn a_node_that_has_left_one_store_returns_with_an_empty_directory() {
 
     third.checkpoint(cluster.dir(0)).unwrap();
     assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "key");
+}
+
+/// Regression: the write got `Unknown` after ten seconds, although its data was still flowing.
+#[test]
+#[ignore = "slow"]
+fn a_write_outlasts_the_request_timeout_on_a_full_link() {
+    let cluster = Cluster::new(3);
+    let nodes = [1, 2, 3].map(|id| {
+        let address = &cluster.peers[id as usize - 1];
+        let options = NodeOptions::new(address, &cluster.peers.join(","));
+        cluster.open_with(id, options.listen(slow_link(address).to_string())).unwrap()
+    });
+    wait_for(|| nodes[0].put("small", "").ok());
+
+    nodes[leader(&nodes[0]) as usize - 1].put("large", vec![7; 1_100_000]).unwrap();
 }
 
 /// Regression: the feed noticed the gap only after the next write.

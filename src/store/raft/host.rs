@@ -34,7 +34,8 @@ pub(crate) trait Host: Send + Sync {
     /// Returns the leader, unless the replica has failed.
     fn leadership(&self) -> Result<Leadership>;
 
-    fn since_busy(&self) -> Option<Duration>;
+    /// Returns how long ago a slow request or a full link last delayed a write that has `waited`.
+    fn since_delayed(&self, waited: Duration) -> Option<Duration>;
     /// Returns whether an error has stopped the replica.
     fn has_stopped(&self) -> bool;
     fn is_removed(&self) -> bool;
@@ -141,8 +142,8 @@ impl Host for RealHost {
         })
     }
 
-    fn since_busy(&self) -> Option<Duration> {
-        self.group.since_busy()
+    fn since_delayed(&self, waited: Duration) -> Option<Duration> {
+        self.group.since_delayed(waited)
     }
 
     fn has_stopped(&self) -> bool {

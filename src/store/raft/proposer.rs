@@ -336,7 +336,7 @@ impl Proposer {
         if waited >= self.timeout + SLOW_COMMAND_WAIT && state.jobs.iter().any(is_command) {
             return waited;
         }
-        self.host.since_busy().map_or(waited, |since_busy| waited.min(since_busy))
+        self.host.since_delayed(waited).map_or(waited, |since| waited.min(since))
     }
 
     /// Prepares the next attempt after a setback, or fails the writes that cannot succeed in time.

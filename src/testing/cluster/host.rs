@@ -145,7 +145,7 @@ impl Host for SimulatedHost {
         Ok(*lock(&self.leadership))
     }
 
-    fn since_busy(&self) -> Option<Duration> {
+    fn since_delayed(&self, _waited: Duration) -> Option<Duration> {
         None
     }
 
