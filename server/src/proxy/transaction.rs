@@ -206,10 +206,8 @@ fn slots_of(mut scope: Scope<'_>, bytes: &[u8]) -> (Slots, bool) {
 /// Returns whether a command can hand a job to a waiting client, or a message to a subscriber.
 pub(super) fn may_notify(command: &Command, args: Args<'_>) -> bool {
     let command = numbered::inner_command(command, args).map_or(command, |(inner, _)| inner);
-    let adds_to_list = matches!(
-        command.name,
-        "lpush" | "rpush" | "lpushx" | "rpushx" | "linsert" | "lmove" | "rpoplpush"
-    );
+    let adds_to_list = matches!(command.name, "lpush" | "rpush" | "lpushx" | "rpushx" | "linsert")
+        || matches!(command.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush");
     let fills_key = matches!(command.name, "rename" | "renamenx" | "copy" | "move" | "sort")
         || command.name.starts_with('z') && command.name.ends_with("store");
     let adds_job = adds_to_list || fills_key || matches!(command.name, "xadd" | "zadd" | "zincrby");
