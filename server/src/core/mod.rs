@@ -684,7 +684,7 @@ impl Core {
 
     /// Estimates the election timeout of the slowest group. On slow disks, a group reaches it by
     /// doubling its timeout.
-    fn election_timeout(&self) -> Duration {
+    pub(crate) fn election_timeout(&self) -> Duration {
         let configured = Duration::from_millis(self.live.election_ms.load(Ordering::Relaxed));
         let commit = Duration::from_micros(self.live.commit_us.load(Ordering::Relaxed));
         configured.max(election_timeout_for(commit))

@@ -61,11 +61,15 @@ const LET_GO_AFTER: Duration = Duration::from_secs(4);
 /// Keeps the verdicts on the node and on its replicas up to date. It never returns.
 pub(super) async fn watch(monitor: Arc<Monitor>) {
     let core = &monitor.core;
-    let election = Duration::from_millis(core.config().election_ms);
-    let mut judge = Judge { hold: HOLD_MIN.max(election * HOLD_ELECTIONS), ..Judge::default() };
+    let mut judge = Judge::default();
     let mut last = Instant::now();
 
     loop {
+        // A longer hold must not make a node ready again that is still impaired.
+        if judge.impaired.is_zero() {
+            judge.hold = HOLD_MIN.max(core.election_timeout() * HOLD_ELECTIONS);
+        }
+
         judge.follow_stores(core);
         let answers = exchange::ask(core, judge.stranded()).await;
         let passed = std::mem::replace(&mut last, Instant::now()).elapsed().min(ROUND_MAX);
