@@ -32,7 +32,7 @@ pub(crate) struct SetArgs {
     /// Change only the groups of this database.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["groups_per_node", "rebuild_after_ms"])]
     database: Option<String>,
-    /// The number of groups of a sharded database that each node leads.
+    /// The number of groups of a sharded or spread database that each node leads.
     #[arg(long, group = "change", value_name = "N")]
     groups_per_node: Option<u64>,
     /// How long a node may be down before its replicas are rebuilt on other nodes.

@@ -9,7 +9,7 @@
 //!                                                |        |
 //!                      registers each proposal   |        | ApplyTask, run on any thread
 //!                                                v        v
-//!                                             Shared <--- GroupMachine ---> the user's Application
+//!                                             Shared <--- GroupMachine ---> Application
 //!                                                              |
 //!                                                              +---> Completion, to the proposer
 //! ```

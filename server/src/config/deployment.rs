@@ -34,7 +34,7 @@ impl Config {
     }
 
     /// Returns the most bytes of different names that the clients may subscribe to. In a cluster,
-    /// they must fit into one response to another node.
+    /// the other nodes hold a copy of them.
     pub(crate) fn channel_names_len_max(&self) -> usize {
         match self.deployment() {
             Deployment::Standalone => usize::MAX,

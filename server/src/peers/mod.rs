@@ -5,7 +5,7 @@
 //! | a [`call()`] | one typed [`Request`] and its response | the caller gets an error |
 //! | a [`Stream`] | messages in both directions, in order | it ends on both nodes |
 //!
-//! Neither sends anything twice. That is up to the caller, under the policy of [`Retry`]. See
+//! Repeating a request is up to the caller, under the policy of [`Retry`]. See
 //! `docs/format/peer-protocol.md` for the encoding.
 
 mod call;

@@ -125,6 +125,7 @@ impl Fault {
     /// Returns the flags that all nodes need in a run with this fault.
     pub(super) fn flags(self) -> &'static str {
         match self {
+            // The slow links drop the datagrams with which the nodes would measure their distance.
             Fault::Distant => "--election-ms 1500 --write-timeout-ms 3000",
             Fault::Lag | Fault::LargeValues => "--write-timeout-ms 20000",
             Fault::Corrupt => "--retention-bytes-max 16mb --scrub-rate 1gb",
