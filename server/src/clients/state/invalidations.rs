@@ -186,6 +186,11 @@ impl ClientState {
         let Some(user) = self.login.user() else { return };
         tracker.hide_forbidden_keys(user, &client.inbox, &mut own);
 
+        // The user may have lost the right to these names in a change that has not arrived yet.
+        if !own.is_empty() && !self.login.is_reliable(core) {
+            own = vec![Invalidation::All];
+        }
+
         let Some(id) = tracker.options.redirect else {
             if is_resp3 {
                 for message in &own {
