@@ -116,7 +116,9 @@ impl Batches {
 
     /// Starts a batch for the waiting reads and returns its context, unless one is in flight.
     pub(super) fn start(&mut self, start: BatchStart) -> Option<Vec<u8>> {
-        if self.batch.is_some() {
+        // A batch without reads gives way, so that a refresh costs no read a further round trip.
+        if self.batch.as_ref().is_some_and(|batch| !batch.tokens.is_empty() || !self.has_waiting())
+        {
             return None;
         }
         self.batches += 1;
@@ -214,6 +216,18 @@ mod tests {
         assert_ne!(first, second);
         assert_eq!(reads.confirm(Index(8), &first), None);
         assert_eq!((reads.take_unconfirmed(), reads.count()), (vec![11], 0));
+    }
+
+    #[test]
+    fn a_read_replaces_a_refresh_and_does_not_use_its_answer() {
+        let mut reads = Batches::new(ReplicaId(1), 5);
+        let refresh = reads.start(at(100)).unwrap();
+        assert_eq!(reads.start(at(105)), None);
+
+        reads.push(10);
+        let own = reads.start(at(110)).unwrap();
+        assert_eq!(reads.confirm(Index(7), &refresh), None);
+        assert_eq!(reads.confirm(Index(8), &own), Some(at(110)));
     }
 
     #[test]

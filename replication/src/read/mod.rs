@@ -85,7 +85,7 @@ impl Reads {
         let now_us = core.now_us();
         let is_leader = consensus.is_leader();
         let is_new_leader = is_leader && !consensus.has_committed_in_term();
-        if !self.batches.has_waiting() && (is_leader || !self.batches.needs_refresh(now_us)) {
+        if !self.batches.has_waiting() && !self.batches.needs_refresh(now_us) {
             return;
         }
 

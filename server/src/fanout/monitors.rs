@@ -15,12 +15,12 @@ use strandline_node::platform::clock::Randomness;
 use strandline_node::{Node, NodeId};
 use strandline_redis::clients::{Broker, Subscriber};
 use strandline_redis::resp::{Args, Protocol, Reply};
+use strandline_replication::cluster::Health;
 use tokio::time::sleep;
 
 use crate::clients::state::{Task, pubsub};
 use crate::clients::{Context, Result, coded_error};
 use crate::core::Core;
-use crate::core::routing::peers::running_peers;
 use crate::peers::{ANSWER_MAX, Answers, Purpose, Service, Stream, while_up};
 
 /// The interval at which a monitor looks for further nodes.
@@ -61,6 +61,14 @@ async fn send_lines(mut subscriber: Subscriber, stream: Stream) -> Option<()> {
     }
 }
 
+/// Returns the other nodes that may be serving clients, even if this one does not hear them.
+fn serving_peers(core: &Core) -> Vec<NodeId> {
+    let own = core.node().map(Node::id);
+    let routing = core.routing();
+    let peers = routing.map().into_iter().flat_map(|map| map.nodes.keys().copied());
+    peers.filter(|id| Some(*id) != own && routing.liveness().health(*id) != Health::Down).collect()
+}
+
 /// Passes the lines of all nodes to the client `id`, and cuts it off when some may be missing.
 async fn follow(core: Arc<Core>, streams: Vec<Stream>, broker: Arc<Broker>, id: u64) {
     let pass_on = async |stream: &Stream| {
@@ -72,7 +80,7 @@ async fn follow(core: Arc<Core>, streams: Vec<Stream>, broker: Arc<Broker>, id: 
 
     let is_followed = |peer: &NodeId| streams.iter().any(|stream| stream.peer() == *peer);
     let outgrown = async {
-        while running_peers(&core).iter().all(is_followed) {
+        while serving_peers(&core).iter().all(is_followed) {
             sleep(CHECK_INTERVAL).await;
         }
     };
@@ -102,7 +110,7 @@ pub(crate) async fn monitor(
         let feed = MonitorFeed { database: database.to_owned() };
         while_up(node, peer, ANSWER_MAX, core.streams.open(node, peer, feed)).await
     };
-    let streams = Answers::gather(running_peers(core), open).await;
+    let streams = Answers::gather(serving_peers(core), open).await;
     if let Some(peer) = streams.silent {
         return Err(coded_error(format!("TRYAGAIN node {peer} does not report its commands")));
     }
