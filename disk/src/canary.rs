@@ -382,6 +382,8 @@ pub const FLUSHED_HEAD_MOVED: u8 = 178;
 pub const SUBSCRIPTION_CONFIRMED_EARLY: u8 = 217;
 /// A subscriber stays connected although a message for it may have been lost.
 pub const MESSAGE_GAP_IGNORED: u8 = 218;
+/// A subscriber stays connected although its node does not hear a publisher's.
+pub const CUT_LINK_IGNORED: u8 = 187;
 /// A new leader removes a voter at once, because it has not heard from it yet.
 pub const REMOVAL_WITHOUT_GRACE: u8 = 219;
 /// Only the new expiry time of a key is logged, although its value has changed in the same round.

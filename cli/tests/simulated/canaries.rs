@@ -21,6 +21,7 @@ const CANARIES: &[(u8, &str, &str, &str)] = &[
     (REMOVAL_WITHOUT_GRACE, "removed", "distant leader", "took "),
     (SUBSCRIPTION_CONFIRMED_EARLY, "subscriptions", "once it is confirmed", "expected news 1"),
     (MESSAGE_GAP_IGNORED, "subscriptions", "was lost", "message news later"),
+    (CUT_LINK_IGNORED, "subscriptions", "stays cut", "message news later"),
     (EARLY_RESPONSE_DROPPED, "links", "dial it later", "took "),
     (USERS_ACKNOWLEDGED_EARLY, "access", "revoked user", "dir /data"),
     (RENEWAL_HIDES_WRITE, "traffic", "same round", "expected 6000"),

@@ -9,7 +9,8 @@
 //! A sender numbers its messages for each node, and repeats the last number regularly. A node that
 //! finds a gap disconnects its subscribers, so that they know that they have missed something. The
 //! end of a [stream](crate::peers::Stream) would not tell them apart from those who have missed
-//! nothing, and every node that stops would disconnect the subscribers of all others.
+//! nothing, and every node that stops would disconnect the subscribers of all others. No numbers arrive
+//! over a link that stays cut, so a sender that only other nodes hear counts as a gap too.
 //!
 //! A leader can be replaced before it has sent the messages of a committed entry. The numbers do
 //! not show that, so its successor announces the position of the last message that it has skipped
@@ -22,7 +23,7 @@
 //! covered those rounds may have missed one, and disconnects its subscribers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -30,10 +31,11 @@ use strandline_disk::canary;
 use strandline_node::platform::clock::{self, Randomness};
 use strandline_node::{GroupId, Index, Node, NodeId};
 use strandline_redis::clients::{Outlet, Topic};
+use strandline_replication::cluster::Health;
 
 use super::state::ClusterState;
 use crate::core::{Core, Store};
-use crate::peers::{Bytes, notify, requests, serve};
+use crate::peers::{Answers, Bytes, call, notify, requests, serve, while_up};
 use crate::sync::lock;
 
 /// The group, the index and the number of a message within its entry. The group is 0 for a message
@@ -49,12 +51,18 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// While nothing changes, the reports are repeated only once in this many intervals.
 const IDLE_INTERVALS: u32 = 10;
 
+/// Subscribers are cut off whenever a node has been unheard but not down for this many intervals. A
+/// node that has stopped is known to be down much sooner.
+const UNHEARD_INTERVALS: u32 = 25;
+
 /// The run of a sender, which differs after each start, and the messages that it has sent to a node.
 type Count = [u64; 2];
 
 requests! {
     /// Brings a notice, which `count` includes. A node that is down or too slow misses it.
     struct Relayed { count: Count, notice: Notice } -> ();
+    /// Asks what the node has sent to the caller so far, if anything.
+    struct RelayedCount {} -> Option<Count>;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -88,6 +96,24 @@ pub(crate) fn publish(cluster: &ClusterState, database: &str, channel: &[u8], pa
         lock(&cluster.relay).send(node, message, false);
     }
     cluster.core.broker_of(database).publish(Topic::Channel, channel, payload);
+}
+
+/// Waits until the messages that the running nodes have sent so far have arrived, or are known to be
+/// lost.
+pub(crate) async fn catch_up(cluster: &ClusterState) {
+    let Some(node) = cluster.core.node() else { return };
+    let Some(map) = node.map() else { return };
+
+    let wait_for = |peer| {
+        while_up(node, peer, Duration::ZERO, async move {
+            let count = call(node, peer, &RelayedCount {}).await.ok()?;
+            let [run, sent] = count.filter(|[_, sent]| *sent > 0)?;
+            let is_reached = |last: &Count| last[0] == run && last[1] >= sent;
+            cluster.relayed.until(|own| own.counts.get(&peer).is_some_and(is_reached)).await;
+            Some(())
+        })
+    };
+    Answers::gather(map.nodes.keys().copied().collect(), wait_for).await;
 }
 
 /// The sending side of a node. Its lock keeps the messages in the order of their numbers.
@@ -194,14 +220,22 @@ impl Sender {
     }
 }
 
-/// Reveals the losses that no later message would: of this node's last messages, and of the last
-/// messages of the leaders that it has replaced.
+/// Reveals the losses that no later message would: of this node's last messages, of the last
+/// messages of the leaders that it has replaced, and on a link that stays cut.
 async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
     let mut reported = Vec::new();
     let mut skipped_intervals = 0;
+    let mut unheard_intervals = 0;
     loop {
         tokio::time::sleep(COUNT_INTERVAL).await;
         let Some(cluster) = cluster.upgrade() else { return };
+
+        let has_unheard = node.liveness().nodes.values().any(|one| *one == Health::Suspected);
+        unheard_intervals = if has_unheard { unheard_intervals + 1 } else { 0 };
+        if unheard_intervals == UNHEARD_INTERVALS && !canary::is_on(canary::CUT_LINK_IGNORED) {
+            cut_off(&cluster.core);
+            unheard_intervals = 0;
+        }
 
         let mut led = Vec::new();
         for store in cluster.core.stores() {
@@ -232,15 +266,17 @@ async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
 pub(crate) fn listen(cluster: &Arc<ClusterState>, node: &Node) {
     node.spawn(reveal_losses(Arc::downgrade(cluster), node.clone()));
 
-    let receiver = Mutex::new(Receiver::default());
-    serve(node, &cluster.core, move |core, from, relayed| {
-        lock(&receiver).receive(core, from, relayed)
+    serve(node, cluster, |cluster, from, relayed: Relayed| {
+        cluster.relayed.update(|receiver| receiver.receive(&cluster.core, from, relayed));
+    });
+    serve(node, cluster, |cluster, from, RelayedCount {}| {
+        lock(&cluster.relay).counts.get(&from).copied()
     });
 }
 
 /// The last count from each node, and the last position from each group.
-#[derive(Default)]
-struct Receiver {
+#[derive(Debug, Default)]
+pub(super) struct Receiver {
     counts: BTreeMap<NodeId, Count>,
     newest: BTreeMap<u64, Position>,
     /// For each group, the round up to which any loss of a message has been noticed.

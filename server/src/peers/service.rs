@@ -20,6 +20,7 @@ pub(crate) enum Service {
     LogMark = 147,
     IsFollowing = 148,
     Relayed = 149,
+    RelayedCount = 150,
 
     // core/routing/peers.rs
     ListClients = 160,

@@ -13,10 +13,10 @@ use strandline_node::{GroupId, NodeId};
 use strandline_redis::moves::Progress;
 use tokio::sync::oneshot;
 
-use super::relay::Sender;
+use super::relay::{Receiver, Sender};
 use super::users::{Change, Outcome};
 use crate::core::Core;
-use crate::sync::lock;
+use crate::sync::{Watched, lock};
 
 pub(crate) use forming::Forming;
 pub(crate) use hints::Hints;
@@ -34,6 +34,8 @@ pub struct ClusterState {
     room_waits: Mutex<BTreeMap<GroupId, (NodeId, Instant)>>,
     /// The messages of sharded databases that this node has sent or skipped.
     pub(super) relay: Mutex<Sender>,
+    /// Those that it has received.
+    pub(super) relayed: Watched<Receiver>,
     /// The changes of the users that wait for `users_turn`. Each connection has at most one.
     pub(super) user_changes: Mutex<Vec<(Change, oneshot::Sender<Outcome>)>>,
     /// Held while this node stores such changes.
@@ -51,6 +53,7 @@ impl ClusterState {
             moves: Mutex::default(),
             room_waits: Mutex::default(),
             relay: Mutex::default(),
+            relayed: Watched::default(),
             user_changes: Mutex::default(),
             users_turn: tokio::sync::Mutex::default(),
             has_caught_up: AtomicBool::new(false),

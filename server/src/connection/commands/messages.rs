@@ -107,6 +107,8 @@ pub(in crate::connection) async fn begin_series(connection: &mut Connection) {
     let _ = timeout(server.write_timeout(), earlier_messages).await;
     if state.route.is_direct() {
         let _ = connection.make_readable().await;
+    } else if state.route.is_sharded() {
+        let _ = timeout(server.write_timeout(), relay::catch_up(&server.cluster)).await;
     }
 
     let series = Series {
@@ -192,11 +194,16 @@ fn must_follow(connection: &Connection, command: &Command) -> Option<Pending> {
     let Connection { server, client, state, .. } = connection;
     let publishes = command.has(Trait::Publishes);
     let may_publish = publishes || command.runs_script() || command.has(Trait::Commits);
+    let is_counted_elsewhere = if state.route.is_direct() {
+        !publishes && state.route.get().is_some_and(|store| !store.is_leader())
+    } else {
+        state.proxy.is_some()
+    };
     let has_events = || command.may_write() && server.broker.flags() != NotifyFlags::default();
 
     if state.is_proxied {
         None
-    } else if publishes && state.proxy.is_some() && !state.route.is_direct() {
+    } else if may_publish && is_counted_elsewhere {
         // Another node may count the receivers.
         Some(Pending::Announcement)
     } else if may_publish || command.name == "pubsub" || has_events() {
