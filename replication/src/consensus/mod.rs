@@ -85,6 +85,8 @@ pub(crate) struct Consensus {
     base_ticks: u64,
     /// The election timeout in effect. The timer counts `base_ticks` out of this many ticks.
     stretched_ticks: u64,
+    /// Whether a round trip takes so long that campaigns would often overlap.
+    is_distant: bool,
     /// Grows by `base_ticks` with each tick, and pays `stretched_ticks` for one that counts.
     tick_credit: u64,
     /// A witness has the longest election timeout, so that other voters campaign first.
@@ -107,7 +109,10 @@ pub(crate) struct Consensus {
 /// The ticks between the campaigns of replicas that suspect their leader. This lets one save its
 /// vote and request others before the next starts.
 const STAGGER_TICKS: u64 = 2;
-/// Distant replicas campaign this fraction of their election timeout apart, which is a round trip.
+/// Replicas are distant if they need this fraction of the configured election timeout. By default,
+/// that is a round trip of about 12 ms.
+const DISTANT_DIVISOR: u64 = 3;
+/// They campaign this fraction of their election timeout apart, which is at least a round trip.
 const DISTANT_STAGGER_DIVISOR: u64 = 4;
 /// A replica that is stalled for this many election timeouts assumes that another one leads.
 const STALL_TIMEOUTS: u64 = 5;
@@ -178,6 +183,7 @@ impl Consensus {
             seed: options.seed,
             base_ticks: u64::from(options.election_ticks),
             stretched_ticks: u64::from(options.election_ticks),
+            is_distant: false,
             tick_credit: 0,
             is_witness: options.is_witness,
             suspicion: None,
@@ -207,7 +213,7 @@ impl Consensus {
             (true, _) => self.base_ticks - 1,
             (false, Some((_, more))) => more,
             // Random timeouts would often end within a round trip of each other, and split the vote.
-            (false, None) if is_following && self.is_stretched() => self.stagger_ticks(),
+            (false, None) if is_following && self.is_distant => self.stagger_ticks(),
             (false, None) => timeout_jitter(self.seed, raft.term, raft.state) % self.base_ticks,
         };
         if raft.leader_id != 0 {
@@ -227,7 +233,7 @@ impl Consensus {
         let raft = &self.node.raft;
         let voters = raft.prs().conf().voters().ids();
         let before = voters.iter().filter(|id| *id != raft.leader_id && *id < self.id).count();
-        let interval = if self.is_stretched() {
+        let interval = if self.is_distant {
             self.base_ticks.div_ceil(DISTANT_STAGGER_DIVISOR)
         } else {
             STAGGER_TICKS
@@ -243,10 +249,7 @@ impl Consensus {
     /// Sets the election timeout to `ticks`, unless the configured one is longer.
     pub(crate) fn stretch_election_timeout(&mut self, ticks: u64) {
         self.stretched_ticks = ticks.max(self.base_ticks);
-    }
-
-    fn is_stretched(&self) -> bool {
-        self.stretched_ticks > self.base_ticks
+        self.is_distant = ticks * DISTANT_DIVISOR >= self.base_ticks;
     }
 
     /// Injects the canaries that would otherwise need a change to raft-rs.
