@@ -638,11 +638,13 @@ impl Connection {
                 _ => false,
             };
 
-            // The time behind a large write or a script must not be missing for the election.
+            // The time behind slow work or a full link must not be missing for the election.
             if is_transient
                 && extensions < EXTENSIONS_MAX
                 && !canary::is_on(canary::SLOW_WORK_USES_UP_RETRIES)
-                && group.since_busy().is_some_and(|since| since < began.elapsed())
+                && group
+                    .since_delayed(first_began.elapsed())
+                    .is_some_and(|since| since < began.elapsed())
             {
                 extensions += 1;
                 began = Instant::now();
