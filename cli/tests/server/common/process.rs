@@ -139,7 +139,6 @@ pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
             let defaults = Config::default();
             command.args(["--election-ms", &defaults.election_ms.to_string()]);
             command.args(["--stall-max-ms", &defaults.stall_max_ms.to_string()]);
-            command.args(["--write-timeout-ms", &defaults.write_timeout_ms.to_string()]);
         }
     });
 
