@@ -48,41 +48,34 @@
 //! recognizes retries. Most programs should use it.
 
 pub mod cluster;
-mod consensus;
-mod driver_interface;
-pub mod election_rules;
 mod error;
 #[cfg(test)]
 mod golden;
 pub mod group;
 mod ids;
-mod membership;
-mod message;
-mod options;
-mod read;
-mod recovery;
-mod replica;
-mod replica_core;
-mod replicated_state;
-mod snapshot;
-mod storage;
+mod raft;
 
-pub use consensus::CommitGate;
-pub use driver_interface::applier::{Applied, ApplyTask};
-pub use driver_interface::event::{Event, Outcome, Output};
-pub use driver_interface::refusal::Refusal;
-pub use driver_interface::status::{Participation, PeerState, PeerStatus, Role, Status, Transfer};
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use ids::{ReplicaId, Term};
-pub use membership::{Member, MemberRole, Membership, MembershipChange};
-pub use message::codec::{decode, decode_shared, encode};
-pub use message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
-pub use options::{LeaseOptions, Options};
-pub use replica::RaftReplica;
-pub use replica::found::{found_group, replication_state_len, restored_directory};
-pub use replica::open::{SetAside, identity, set_aside};
-pub use snapshot::staging::{Staging, Wrote};
+pub use raft::consensus::CommitGate;
+pub use raft::driver_interface::applier::{Applied, ApplyTask};
+pub use raft::driver_interface::event::{Event, Outcome, Output};
+pub use raft::driver_interface::refusal::Refusal;
+pub use raft::driver_interface::status::{
+    Participation, PeerState, PeerStatus, Role, Status, Transfer,
+};
+pub use raft::membership::{Member, MemberRole, Membership, MembershipChange};
+pub use raft::message::codec::{decode, decode_shared, encode};
+pub use raft::message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
+pub use raft::options::{LeaseOptions, Options};
+pub use raft::replica::RaftReplica;
+pub use raft::replica::found::{found_group, replication_state_len, restored_directory};
+pub use raft::replica::open::{SetAside, identity, set_aside};
+pub use raft::snapshot::staging::{Staging, Wrote};
 
-pub use storage::hard_state::{HardState, RecoveryStatus, inspect_hard_state, stored_replica};
+pub use raft::election_rules;
+pub use raft::storage::hard_state::{
+    HardState, RecoveryStatus, inspect_hard_state, stored_replica,
+};
 pub use strandline_engine::Index;

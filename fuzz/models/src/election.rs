@@ -1,6 +1,6 @@
 //! The election rules for replicas that lose data, in a group of three voters.
 //!
-//! The rules are stated in `replication/src/recovery/rejoin.rs`, and the model calls the functions
+//! The rules are stated in `replication/src/raft/recovery/rejoin.rs`, and the model calls the functions
 //! that a replica uses to apply them. The rest is Raft with two kinds of fault: a replica restarts
 //! without any suffix of its log, or loses its disk. The cluster map gives a new disk a new id, so
 //! to this group of voters the replica is gone for ever.

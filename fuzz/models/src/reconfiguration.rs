@@ -1,6 +1,6 @@
 //! The election rules for replicas that lose data while the membership changes.
 //!
-//! The rules are stated in `replication/src/recovery/rejoin.rs`, and the model calls the functions
+//! The rules are stated in `replication/src/raft/recovery/rejoin.rs`, and the model calls the functions
 //! that a replica uses to apply them. [`election`](crate::election) covers several terms with fixed
 //! voters. This model covers one leader that changes the voters, and the election that follows,
 //! which may start at any moment. It has the same two faults.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::mode::message::KINDS as MODE_KINDS;
 use super::{Backlog, Failure, GroupId, LogId, ModeMessage, Refusal};
-use crate::message::fields::{Field, Reader, put_len, put_slice, put_words};
+use crate::raft::message::fields::{Field, Reader, put_len, put_slice, put_words};
 use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
 
 const RAFT: u8 = 1;

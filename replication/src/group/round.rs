@@ -12,7 +12,7 @@
 
 use strandline_engine::{EntryHeader, EntryKind, Error, Result};
 
-pub use crate::storage::log::READING_ROUND;
+pub use crate::raft::storage::log::READING_ROUND;
 
 /// The kind of these entries, unless it is [`READING_ROUND`].
 pub const ROUND: EntryKind = EntryKind(22);

@@ -78,7 +78,8 @@ impl Player {
             ["progress"] => self.await_progress(),
             ["finish"] => self.finish(),
             ["play", path] => {
-                let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/processes").join(path);
+                let path =
+                    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/processes").join(path);
                 let text = std::fs::read_to_string(path).unwrap();
                 for test in parse(&text).iter().flat_map(Test::runs) {
                     Player::new(self.scenario.names.clone()).play_test(&test);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::Hop;
 use crate::group::message::take_count;
 use crate::group::{NodeId, PeerMessage};
-use crate::message::fields::{Reader, put_slice, put_words};
+use crate::raft::message::fields::{Reader, put_slice, put_words};
 use crate::{Body, Envelope, ReplicaId, Result, Term};
 
 const RELAY: u8 = 16;

@@ -1,0 +1,1413 @@
+//! [`GroupMember`]: a replica that accepts requests on any node.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_disk::{Disk, canary};
+use strandline_engine::{Entry, EntryHeader};
+
+use super::broadcasts::Broadcasts;
+use super::forwarding::Forwarding;
+use super::fragments::{APPLY_US_MAX, Fragmenter, Source, Step};
+use super::handover::{Duties, Handover, Probe};
+use super::mode::{ModeLayer, ModeStatus, Timing};
+use super::notices::Notices;
+use super::proposals::Forwarded;
+use super::reconciler::{self, PlanFollower};
+use super::throttle::GroupThrottle;
+use super::time::LeaderClock;
+use super::{
+    Accepted, AdminCommand, Application, Copies, Execution, Failure, GroupMachine, LogId,
+    ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter,
+    keyspace_entries,
+};
+use crate::cluster::planner::LeaderAdvice;
+use crate::cluster::{ClusterMap, MapChange, RoundTrips, election_timeout_for};
+use crate::{
+    Applied, ApplyTask, Body, CommitGate, Error, Event, Index, Options, Outcome, Output,
+    RaftReplica, ReplicaId, Result, Role,
+};
+
+/// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
+/// that no other proposal is refused because of its size.
+const OFFER_LEN_MAX: usize = 64 << 10;
+
+/// A step appends no further proposal after this many bytes, so that it cannot delay a heartbeat.
+const STEP_LEN_MAX: usize = 4 << 20;
+
+/// A step appends no further fragment after this many bytes. Each is also copied for every peer
+/// before the next heartbeat leaves, and a large write keeps all processors busy meanwhile.
+const STEP_FRAGMENTS_LEN_MAX: usize = 1 << 20;
+
+/// A report of congestion applies for this long, which outlasts a retransmission by TCP.
+const CONGESTION_US: u64 = 300_000;
+
+/// The election timeout while a link is congested. A leader that hangs is still replaced, although
+/// the data of other groups keeps arriving from its node.
+const CONGESTED_ELECTION_US: u64 = 3_000_000;
+
+/// That timeout also applies once this many bytes of one entry are logged, and for this long after
+/// its last fragment. All nodes then apply and flush it at once, which delays their heartbeats.
+const HEAVY_ENTRY_LEN: usize = 4 << 20;
+const HEAVY_ENTRY_US: u64 = 10_000_000;
+
+/// This bit marks the token of a read that confirms a round. The other bits are its serial number.
+const ROUND_TOKEN: u64 = 1 << 62;
+
+/// The settings of a [`GroupMember`] beyond those of its replica.
+#[derive(Clone, Debug)]
+pub struct GroupConfig {
+    /// The nodes that are known at startup, including this one.
+    pub nodes: NodeList,
+    /// The interval between ticks in microseconds.
+    pub tick_us: u64,
+}
+
+/// An event for a [`GroupMember`].
+///
+/// A driver works in *passes*. It steps all inputs that are ready and ends the pass with `Flush`,
+/// or with `Tick` if one is due. Proposals, reads and replies wait for the end of the pass, so
+/// that a busy replica handles them in batches.
+#[derive(Debug)]
+pub enum Input {
+    /// Ends a pass, and advances logical time.
+    Tick,
+    /// Ends a pass. Also needed whenever the log's durable position has moved, and at the time that
+    /// [`GroupMember::flush_due_us`] returns.
+    Flush,
+    /// Writes from this node's clients. Each waiter is completed at most once.
+    Propose(Vec<Proposal>),
+    /// A round that [`Execution::run`] has emitted.
+    Round(Round),
+    /// Asks for a linearizable read. The answer appears in [`Effects::results`].
+    Read {
+        /// Identifies the request.
+        token: u64,
+    },
+    /// Asks which nodes have an entry on disk. The answer appears in [`Effects::copies`], unless a
+    /// message is lost.
+    Wait {
+        /// Identifies the request.
+        token: u64,
+        /// The entry.
+        entry: LogId,
+    },
+    /// An operator's request. It succeeds in [`Effects::results`] once the transfer has started.
+    Admin {
+        /// Identifies the request. Reads and commands must use different tokens.
+        token: u64,
+        /// The request.
+        command: AdminCommand,
+    },
+    /// A message from an authenticated peer.
+    Received(NodeId, PeerMessage),
+    /// A version of the cluster map. It is ignored unless it is newer than the last one.
+    Map(Arc<ClusterMap>),
+    /// The nodes that this node's failure detector now suspects.
+    Suspected(BTreeSet<NodeId>),
+    /// Which nodes have the links to lead the group. It holds until the next such input.
+    Advice(LeaderAdvice),
+    /// The [`PeerMessage::Forward`] with this id was certainly not sent.
+    NotSent(u64),
+    /// The connection to a peer has closed, so its process has probably ended.
+    Disconnected(NodeId),
+    /// The connection from a peer has closed, so its latest messages may be lost.
+    Interrupted(NodeId),
+    /// There is no connection to this peer. A driver reports that of the leader before each tick.
+    Unconnected(NodeId),
+    /// Data is arriving from this peer, and its heartbeats or their answers may be waiting behind it.
+    Congested(NodeId),
+    /// The node is about to stop, so the member passes on the leadership whenever it has it.
+    Resign,
+    /// Starts the shutdown. The driver keeps stepping until [`GroupMember::may_close`] is true.
+    Stop,
+    /// The task from [`Effects::apply`] has run.
+    Applied(Applied),
+    /// An event that is passed to the replica unchanged, such as [`Event::KeepFresh`].
+    Replica(Event),
+}
+
+/// The work that a step leaves for the driver, which must empty every field.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// Messages to send, in order.
+    pub messages: Vec<(NodeId, PeerMessage)>,
+    /// Changes to propose for the cluster map. The replica learns their outcome only from a later
+    /// map, and repeats a change that it still wants.
+    pub map_changes: Vec<MapChange>,
+    /// Committed entries to apply, on any thread.
+    pub apply: Option<ApplyTask>,
+    /// The results of reads and operator commands, by token.
+    pub results: Vec<(u64, Result<(), Refusal>)>,
+    /// The results of [`Input::Wait`], by token. `None` means that no leader can tell at present.
+    pub copies: Vec<(u64, Option<Copies>)>,
+    /// The replica's other outcomes, such as role changes, for logging and checking.
+    pub outcomes: Vec<Outcome>,
+    /// Whether a proposal was refused because this node's disk is full.
+    pub is_disk_full: bool,
+    /// Whether this replica has missed a broadcast. It gets no later one until this is reset, which
+    /// must happen before the next message is stepped.
+    pub has_missed_broadcast: bool,
+    /// A peer that does not seem to hear this node. The connection to it should be replaced.
+    pub redial: Option<NodeId>,
+}
+
+/// A proposal that has not been appended or forwarded yet.
+#[derive(Debug)]
+struct Queued {
+    proposal: Proposal,
+    /// For a proposal that a peer forwarded, the only term in which it may be appended.
+    term: Option<u64>,
+}
+
+impl Queued {
+    fn source(&self) -> Source {
+        let client = self.proposal.waiter.tag.client;
+        if self.term.is_some() { Source::Peer(NodeId(client)) } else { Source::Client(client) }
+    }
+}
+
+/// Consecutive proposals that are appended together.
+#[derive(Default)]
+struct Offer {
+    entries: Vec<Vec<u8>>,
+    len: usize,
+    /// The number of entries in each proposal, and its waiter.
+    waiters: Vec<(u64, Waiter)>,
+}
+
+/// One node's member of a replicated group. It adds forwarding, reply delivery, the leader's clock
+/// and the cluster map to a [`RaftReplica`].
+pub struct GroupMember {
+    replica: RaftReplica,
+    shared: Arc<Shared>,
+    nodes: Arc<NodeList>,
+    map: Option<Arc<ClusterMap>>,
+    suspected: BTreeSet<NodeId>,
+    mode: ModeLayer,
+    follower: PlanFollower,
+    forwarding: Forwarding,
+    broadcasts: Broadcasts,
+    notices: Notices,
+    handover: Handover,
+    keyspaces: Vec<String>,
+    role: Role,
+    term: u64,
+    leader: Option<NodeId>,
+    /// The term in which this leader last proposed the machine's missing keyspaces.
+    prepared_term: u64,
+    /// The last term in which a request has [triggered](super::Executor::trigger) the executor.
+    triggered_term: Option<u64>,
+    clock: LeaderClock,
+    throttle: GroupThrottle,
+    tick_us: u64,
+    now: Now,
+    /// Until this time, a link between this member and its leader or a follower counts as congested.
+    congested_until_us: u64,
+    /// Until this time, a large entry of the current leader may keep the nodes busy.
+    heavy_until_us: u64,
+    /// Proposals that wait for a membership change to end, or for the log to preallocate space.
+    held: Vec<Queued>,
+    /// The executor's rounds that wait for the same.
+    rounds: VecDeque<Round>,
+    fragmenter: Fragmenter,
+    /// The progress of the ingestion that is being applied, and when it last changed.
+    ingestion: (Option<u64>, u64),
+    /// The bytes that the current step has appended.
+    appended_len: usize,
+    /// Reads that wait for the end of the pass or for the leader's time.
+    reads: Vec<u64>,
+    /// The first error of the current step.
+    error: Option<Error>,
+    output: Output,
+}
+
+impl GroupMember {
+    /// Opens or creates the replica in `dir`. `options.seed` must differ each time.
+    ///
+    /// # Errors
+    ///
+    /// As for [`RaftReplica::open`].
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        mut options: Options,
+        config: GroupConfig,
+        machine: Box<dyn Application>,
+    ) -> Result<Self> {
+        options.prefers_snapshots |= machine.may_refuse_old_commands();
+        let keyspaces = machine.keyspaces().iter().map(|(name, _)| (*name).to_owned()).collect();
+        let shared = Arc::new(Shared::default());
+        let machine = Box::new(GroupMachine::new(machine, shared.clone()));
+
+        let election_us = config.tick_us * u64::from(options.election_ticks);
+        let seed = options.seed;
+        let group_id = options.db.group;
+        let timing =
+            Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
+        let mode = ModeLayer::new(options.db.group, timing);
+        let follower = PlanFollower::new(options.db.group, options.election_ticks);
+        let needs_map = options.starts_dormant;
+        let fragmenter = Fragmenter::new(options.fragment_len);
+
+        let mut replica = RaftReplica::open(disk, dir, options, machine)?;
+        // Only the map can tell whether a majority is enough, and the node may have lost its copy.
+        replica.set_commit_gate(needs_map.then(CommitGate::default));
+
+        let status = replica.status();
+        let seeds = [seed, status.id.0, replica.hard_state().open_count];
+        let mut group = Self {
+            forwarding: Forwarding::new(shared.registry.clone(), election_us, seeds),
+            replica,
+            shared,
+            nodes: Arc::new(config.nodes),
+            map: None,
+            suspected: BTreeSet::new(),
+            mode,
+            follower,
+            broadcasts: Broadcasts::default(),
+            notices: Notices::default(),
+            handover: Handover::new(group_id, election_us),
+            keyspaces,
+            role: status.role,
+            term: status.term.0,
+            leader: status.leader.map(NodeId::hosting),
+            prepared_term: 0,
+            triggered_term: None,
+            clock: LeaderClock::default(),
+            throttle: GroupThrottle::default(),
+            tick_us: config.tick_us,
+            now: Now::default(),
+            congested_until_us: 0,
+            heavy_until_us: 0,
+            held: Vec::new(),
+            rounds: VecDeque::new(),
+            fragmenter,
+            ingestion: (None, 0),
+            appended_len: 0,
+            reads: Vec::new(),
+            error: None,
+            output: Output::default(),
+        };
+
+        group.follow_role();
+        group.forwarding.lead(group.led_term());
+        Ok(group)
+    }
+
+    /// Handles one input and adds its consequences to `effects`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Message`] means that a peer's message was rejected. Any other error has stopped the
+    /// replica, which refuses requests from then on. The effects are valid in either case.
+    pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
+        self.now = now;
+        self.appended_len = 0;
+        self.replica.set_time(now.steady_us);
+        let first_message = effects.messages.len();
+        let fragments_len = self.replica.fragments_len();
+        let ends_pass = matches!(input, Input::Tick | Input::Flush);
+
+        self.broadcasts.deliver(self.shared.execution().map(Arc::as_ref), effects);
+        self.send_broadcasts(effects);
+        self.handle(input, effects);
+        if ends_pass {
+            self.advance_stop(effects);
+        }
+        if self.replica.fragments_len() > fragments_len.max(HEAVY_ENTRY_LEN) {
+            self.heavy_until_us = now.steady_us + HEAVY_ENTRY_US;
+        }
+
+        self.notices.filter(&mut effects.messages, first_message);
+        if ends_pass {
+            self.notices.release(now.steady_us, &mut effects.messages);
+        }
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    fn handle(&mut self, input: Input, effects: &mut Effects) {
+        let now_us = self.now.steady_us;
+        match input {
+            Input::Tick => {
+                self.notices.tick(now_us);
+                self.end_pass(Event::Tick, effects);
+                self.tick(effects);
+            }
+            Input::Flush => self.end_pass(Event::LogMoved, effects),
+            Input::Propose(proposals) => {
+                let proposals = self.refuse_while_leaving(proposals);
+                let queued = proposals.into_iter().map(|proposal| Queued { proposal, term: None });
+                self.propose(queued, effects);
+            }
+            Input::Round(round) => {
+                self.rounds.push_back(round);
+                self.append_rounds(effects);
+            }
+            Input::Read { token } => self.reads.push(token),
+            Input::Wait { token, entry } => self.wait(token, entry, effects),
+            Input::Admin { token, command } => {
+                if let Err(refusal) = self.admin(token, &command, effects) {
+                    effects.results.push((token, Err(refusal)));
+                }
+            }
+            Input::Received(from, message) => self.receive(from, message, effects),
+            Input::Suspected(nodes) => {
+                self.mode.set_suspected(&nodes, effects);
+                self.follower.note_suspected(&nodes);
+                for node in nodes.difference(&self.suspected) {
+                    self.forget_clients(*node);
+                }
+                self.suspected = nodes;
+            }
+            Input::Advice(advice) => self.follower.set_advice(advice),
+            Input::Map(map) => {
+                self.adopt_map(map, effects);
+                self.follow_map(effects);
+                self.check_departure();
+            }
+            Input::NotSent(id) => self.forwarding.refuse_unsent(id),
+            Input::Disconnected(peer) | Input::Interrupted(peer) => {
+                self.forget_clients(peer);
+                self.forwarding.hurry(now_us, |leader| leader == peer);
+                self.forwarding.note_outage(peer, now_us);
+                let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
+                if is_gone && let Some(leader) = self.replica.leader() {
+                    self.congested_until_us = 0;
+                    self.heavy_until_us = 0;
+                    self.step_replica(Event::Lost(leader), effects);
+                }
+            }
+            Input::Unconnected(peer) => self.forwarding.note_outage(peer, now_us),
+            // The peer cannot tell a congested link from a dead one, and gets no answers either.
+            Input::Congested(peer) if self.exchanges_heartbeats(peer) => {
+                self.note_congested();
+                effects.messages.push((peer, PeerMessage::Congested));
+            }
+            Input::Congested(_) => {}
+
+            Input::Resign => self.handover.resign(),
+            Input::Stop => self.handover.stop(self.is_leader(), now_us),
+            Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
+            Input::Replica(event) => self.step_replica(event, effects),
+        }
+    }
+
+    /// The time on the steady clock at which the driver must step [`Input::Flush`], unless it ticks
+    /// before then.
+    pub fn flush_due_us(&self) -> Option<u64> {
+        self.notices.due_us()
+    }
+
+    /// Whether the shutdown that [`Input::Stop`] has started is over. The driver then calls
+    /// [`abandon_requests`](Self::abandon_requests) and [`close`](Self::close).
+    pub fn may_close(&self) -> bool {
+        self.handover.may_close(self.duties(), &self.replica.status(), self.now.steady_us)
+    }
+
+    /// Whether `input` and the [`Input::Flush`] after it would not wait for the disk, so that a
+    /// thread that must not block may step them. The caller judges the size of the input.
+    pub fn is_brief(&self, input: &Input) -> bool {
+        let is_brief = match input {
+            Input::Flush
+            | Input::Propose(_)
+            | Input::Round(_)
+            | Input::Read { .. }
+            | Input::Applied(_) => true,
+            Input::Received(_, message) => match message {
+                PeerMessage::Raft(envelope)
+                | PeerMessage::Mode(ModeMessage::Relay { append: envelope, .. }) => {
+                    self.replica.is_brief(envelope)
+                }
+                PeerMessage::Mode(ModeMessage::Acks(acks)) => {
+                    !self.is_leader() || acks.iter().all(|ack| self.replica.is_brief(&ack.envelope))
+                }
+                PeerMessage::Forward { .. }
+                | PeerMessage::ForwardReply { .. }
+                | PeerMessage::Broadcast { .. }
+                | PeerMessage::BroadcastCount { .. }
+                | PeerMessage::Backlog(_)
+                | PeerMessage::WriteRate(_)
+                | PeerMessage::Time(_) => true,
+                _ => false,
+            },
+            _ => false,
+        };
+
+        // Held proposals may be large, and the end of any pass can release them.
+        let has_held = !self.held.is_empty() || !self.rounds.is_empty();
+        is_brief && !has_held && self.fragmenter.is_idle() && self.replica.is_steady()
+    }
+
+    /// The replica, for its status and its store.
+    pub fn replica(&self) -> &RaftReplica {
+        &self.replica
+    }
+
+    /// See [`RaftReplica::set_retention_bytes_max`].
+    pub fn set_retention_bytes_max(&mut self, bytes: u64) {
+        self.replica.set_retention_bytes_max(bytes);
+    }
+
+    /// Makes the election timeout, and the waits that derive from it, suit the furthest voter. It
+    /// never falls below [`Options::election_ticks`]. A driver calls this with each tick.
+    pub fn follow_round_trips(&mut self, round_trips: &RoundTrips) {
+        let ticks = self.replica.adapt_election_timeout(|voter| {
+            let round_trip = round_trips.get(&NodeId::hosting(voter)).copied().unwrap_or_default();
+            let timeout_us = election_timeout_for(round_trip).as_micros();
+            u64::try_from(timeout_us).expect("the timeout is bounded") / self.tick_us
+        });
+
+        self.mode.set_election_ticks(ticks);
+        self.forwarding.set_election_us(ticks * self.tick_us);
+        self.handover.set_election_us(ticks * self.tick_us);
+        self.follower.set_election_ticks(ticks);
+
+        // An election would not help, because the next leader would have the same load.
+        if self.now.steady_us < self.congested_until_us.max(self.heavy_until_us) {
+            self.replica
+                .adapt_election_timeout(|_| ticks.max(CONGESTED_ELECTION_US / self.tick_us));
+        }
+    }
+
+    /// Whether the replica on `node` leads this one, or follows it.
+    fn exchanges_heartbeats(&self, node: NodeId) -> bool {
+        if self.is_leader() {
+            self.replica.status().peers.iter().any(|peer| NodeId::hosting(peer.id) == node)
+        } else {
+            self.leader == Some(node)
+        }
+    }
+
+    /// The state shared with the state machine.
+    pub fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// The queue of proposals, if the machine has an executor. The driver must run its rounds.
+    pub fn execution(&self) -> Option<&Arc<Execution>> {
+        self.shared.execution()
+    }
+
+    /// Whether this node leads, and passes all proposals to its executor.
+    pub fn is_executing(&self) -> bool {
+        let is_triggered = self.triggered_term == Some(self.term);
+        self.is_leader()
+            && self
+                .execution()
+                .is_some_and(|execution| is_triggered || execution.trigger().is_none())
+    }
+
+    /// The newest known list of nodes.
+    pub fn nodes(&self) -> &Arc<NodeList> {
+        &self.nodes
+    }
+
+    /// The newest known cluster map.
+    pub fn map(&self) -> Option<&Arc<ClusterMap>> {
+        self.map.as_ref()
+    }
+
+    /// The replication mode, this node's place on the route, and the lag on each hop.
+    /// [`ModeStatus::bytes_sent`] is left for the driver to fill in.
+    pub fn mode_status(&self) -> ModeStatus {
+        self.mode.status(&self.replica)
+    }
+
+    /// Whether this node is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    /// The leader, if it is known and is another node.
+    pub fn followed(&self) -> Option<NodeId> {
+        self.leader.filter(|leader| *leader != self.nodes.own)
+    }
+
+    /// Whether this replica is a follower that is next to be removed from its group.
+    pub fn is_leaving(&self) -> bool {
+        self.handover.is_next_to_leave() && !self.is_leader()
+    }
+
+    /// Whether any proposal in this node's log or executor still waits for its outcome.
+    pub fn has_pending_proposals(&self) -> bool {
+        self.has_logged_proposals()
+            || self.fragmenter.len() > 0
+            || self.forwarding.has_completions()
+            || self.execution().is_some_and(|execution| execution.has_unfinished())
+    }
+
+    /// Whether this leader has yet to complete or to discard the fragments of a large entry.
+    pub fn is_logging_fragments(&self) -> bool {
+        !self.fragmenter.is_idle()
+    }
+
+    /// Whether a proposal that this node has sent to the leader still waits for its outcome.
+    pub fn has_forwarded_proposals(&self) -> bool {
+        self.forwarding.has_unanswered()
+    }
+
+    /// Whether an entry that this node has appended still waits for its outcome.
+    pub fn has_logged_proposals(&self) -> bool {
+        self.shared.registry.has_unfinished()
+    }
+
+    /// The milliseconds to add to this node's steady clock to get the leader's wall clock, by which
+    /// reads must judge expiry. `None` means that this node's own wall clock applies.
+    pub fn clock_offset_ms(&self) -> Option<i64> {
+        self.clock.offset_ms().filter(|_| !self.is_leader())
+    }
+
+    /// The time on the steady clock up to which all committed writes are known to be applied here.
+    /// See [`RaftReplica::fresh_us`].
+    pub fn fresh_us(&self) -> Option<u64> {
+        self.replica.fresh_us().filter(|_| self.knows_time())
+    }
+
+    /// Completes the proposals that wait outside this node's log, before a shutdown.
+    pub fn abandon_requests(&mut self, effects: &mut Effects) {
+        self.refuse_fragmented(None, &Refusal::Closed);
+        if let Some(execution) = self.shared.execution() {
+            execution.lead(None, &Refusal::Closed);
+            for round in self.rounds.drain(..) {
+                execution.accept(round);
+            }
+        }
+        for Queued { proposal, .. } in self.held.drain(..) {
+            proposal.waiter.fail(Failure::Refused(Refusal::Closed));
+        }
+        self.forwarding.abandon();
+
+        let first_message = effects.messages.len();
+        self.reply_to_peers(effects);
+        self.notices.filter(&mut effects.messages, first_message);
+    }
+
+    /// Makes everything durable and releases the directory.
+    ///
+    /// # Errors
+    ///
+    /// As for [`RaftReplica::close`].
+    pub fn close(self) -> Result<()> {
+        self.replica.close()
+    }
+
+    fn end_pass(&mut self, event: Event, effects: &mut Effects) {
+        if !self.held.is_empty() && (self.replica.has_stopped() || !self.is_changing_members()) {
+            let held = std::mem::take(&mut self.held);
+            self.propose(held.into_iter(), effects);
+        }
+        if self.is_leader() {
+            // A refusal is retried in the next pass.
+            let _ = self.prepare(effects);
+        }
+        self.append_fragments(effects);
+        self.append_rounds(effects);
+        if self.knows_time() || self.replica.has_stopped() {
+            for token in std::mem::take(&mut self.reads) {
+                self.step_replica(Event::Read { token }, effects);
+            }
+        }
+        self.step_replica(event, effects);
+        self.mode.flush(effects);
+        self.follow_role();
+        self.reply_to_peers(effects);
+    }
+
+    /// Lets the executor run exactly while this replica leads and has data.
+    fn follow_role(&self) {
+        let Some(execution) = self.execution() else { return };
+        if self.replica.has_stopped() {
+            return execution.lead(None, &Refusal::Stopped);
+        }
+        let can_execute = self.is_leader() && !self.nodes.own().is_witness;
+        execution.lead(can_execute.then_some(self.term), &Refusal::NoLeader);
+        execution.wake();
+    }
+
+    fn forget_clients(&self, node: NodeId) {
+        if let Some(execution) = self.execution() {
+            execution.forget(node);
+        }
+    }
+
+    /// Appends the rounds of the executor, or starts to confirm those that have no entry.
+    fn append_rounds(&mut self, effects: &mut Effects) {
+        let Some(execution) = self.execution().filter(|_| !self.rounds.is_empty()).cloned() else {
+            return;
+        };
+        while let Some(round) = self.rounds.front() {
+            if self.fragmenter.has_source(Source::Executor)
+                && !canary::is_on(canary::ROUND_OVERTAKES_FRAGMENTS)
+            {
+                return;
+            }
+
+            let entries = round.entries();
+            let is_whole =
+                entries.iter().all(|entry| entry.len() <= self.fragmenter.entry_len_max());
+            let must_wait = is_whole
+                && !entries.is_empty()
+                && self.is_leader()
+                && !self.replica.has_stopped()
+                && (self.is_changing_members()
+                    || !self.may_append(entries.len(), round.entries_len()));
+            if must_wait {
+                return;
+            }
+
+            let round = self.rounds.pop_front().expect("the front was just examined");
+            match execution.accept(round) {
+                None => {}
+                Some(Accepted::Confirm(serial))
+                    if canary::is_on(canary::REPLY_WITHOUT_CONFIRMATION) =>
+                {
+                    execution.confirm(serial, Ok(()));
+                }
+                Some(Accepted::Confirm(serial)) => {
+                    self.step_replica(Event::Read { token: ROUND_TOKEN | serial }, effects);
+                }
+                Some(Accepted::Append { entries, waiter, .. }) => {
+                    let proposal = Proposal { entries, waiter };
+                    match self.mode.check_in_sync().and_then(|()| self.prepare(effects)) {
+                        Err(refusal) => self.refuse(proposal.waiter, Source::Executor, refusal),
+                        Ok(()) if !is_whole => {
+                            self.queue_fragmented(proposal, Source::Executor, effects);
+                            self.append_fragments(effects);
+                        }
+                        Ok(()) => _ = self.append_alone(proposal, Source::Executor, effects),
+                    }
+                }
+            }
+        }
+    }
+
+    /// Queues a proposal that has a large entry, or that must stay behind one.
+    fn queue_fragmented(&mut self, proposal: Proposal, source: Source, effects: &mut Effects) {
+        if let Err(refusal) = self.replica.check_proposal(&proposal.entries) {
+            effects.is_disk_full |= refusal == Refusal::DiskFull;
+            self.refuse(proposal.waiter, source, refusal);
+        } else if self.replica.is_too_much_waiting(self.fragmenter.len()) {
+            self.refuse(proposal.waiter, source, Refusal::Overloaded);
+        } else {
+            self.fragmenter.push(proposal, source, self.term);
+        }
+    }
+
+    /// Appends the next fragments of large entries, and the proposals whose fragments are complete.
+    fn append_fragments(&mut self, effects: &mut Effects) {
+        while !self.fragmenter.is_idle() {
+            if self.replica.has_stopped() {
+                return self.refuse_fragmented(None, &Refusal::Stopped);
+            }
+            self.refuse_fragmented(self.is_leader().then_some(self.term), &Refusal::NoLeader);
+
+            // A large write often fills the memtables itself, so it must outlast the stall.
+            let (count, len) = self.fragmenter.next_size();
+            if self.fragmenter.is_idle()
+                || self.appended_len >= STEP_FRAGMENTS_LEN_MAX
+                || self.is_changing_members()
+                || self.replica.is_overloaded()
+                || !self.may_append(count, len)
+            {
+                return;
+            }
+
+            match self.fragmenter.next(self.replica.db(), self.replica.committed()) {
+                Step::Wait => return,
+                Step::Append(entry) => match self.append(vec![entry], effects) {
+                    Ok(position) => self.fragmenter.appended(position.index),
+                    // The discard belongs to no waiting proposal, and the next pass repeats it.
+                    Err(_) if self.fragmenter.is_discarding() => return,
+                    Err(refusal) => {
+                        let Some((proposal, source)) = self.fragmenter.give_up() else { return };
+                        self.refuse(proposal.waiter, source, refusal);
+                    }
+                },
+                Step::Finish => self.finish_fragmented(effects),
+            }
+        }
+    }
+
+    /// Appends the proposal whose fragments are all in the log.
+    fn finish_fragmented(&mut self, effects: &mut Effects) {
+        let (mut proposal, source, has_fragments) = self.fragmenter.finish();
+
+        // Other entries have passed it, and it must not judge expiry by an earlier time than they.
+        if source != Source::Executor {
+            for entry in &mut proposal.entries {
+                EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
+            }
+        }
+
+        // The in-sync set may have shrunk since the proposal was queued.
+        let is_appended = match self.mode.check_in_sync() {
+            Ok(()) => self.append_alone(proposal, source, effects),
+            Err(refusal) => {
+                self.refuse(proposal.waiter, source, refusal);
+                false
+            }
+        };
+        if !is_appended && has_fragments {
+            self.fragmenter.abandon(self.term);
+        }
+    }
+
+    /// Refuses the proposals that wait for their fragments, if none could be appended for too long.
+    fn refuse_stuck_fragmented(&mut self) {
+        while self.fragmenter.is_stuck(self.now.steady_us)
+            && let Some((proposal, source)) = self.fragmenter.give_up()
+        {
+            self.refuse(proposal.waiter, source, Refusal::Overloaded);
+        }
+    }
+
+    /// Refuses the proposals that wait for their fragments, unless they are for `term`.
+    fn refuse_fragmented(&mut self, term: Option<u64>, refusal: &Refusal) {
+        while let Some((proposal, source)) = self.fragmenter.take_outdated(term) {
+            self.refuse(proposal.waiter, source, refusal.clone());
+        }
+    }
+
+    /// Appends one proposal, or reports why not. Returns whether it was appended.
+    fn append_alone(&mut self, proposal: Proposal, source: Source, effects: &mut Effects) -> bool {
+        let Proposal { entries, waiter } = proposal;
+        let count = entries.len() as u64;
+        match self.append(entries, effects) {
+            Ok(first) => {
+                self.shared.register(first, count, waiter);
+                return true;
+            }
+            // The log failed during the append, so it may have the entries.
+            Err(Refusal::Stopped) if self.error.is_some() => {
+                self.follow_role();
+                waiter.fail(Failure::Unknown);
+            }
+            Err(refusal) => self.refuse(waiter, source, refusal),
+        }
+        false
+    }
+
+    /// Reports that a proposal was not appended. An executor must also drop its later rounds.
+    fn refuse(&self, waiter: Waiter, source: Source, refusal: Refusal) {
+        match (source, self.execution()) {
+            (Source::Executor, Some(execution)) => execution.refuse_append(waiter, &refusal),
+            _ => waiter.fail(Failure::Refused(refusal)),
+        }
+    }
+
+    /// Passes the result of a read or of a membership change to the part that asked for it.
+    fn finish_request(&mut self, token: u64, result: Result<(), Refusal>, effects: &mut Effects) {
+        if PlanFollower::owns(token) {
+            self.follower.finish(token, result.is_ok());
+        } else if token & ROUND_TOKEN != 0 {
+            if let Some(execution) = self.execution() {
+                execution.confirm(token & !ROUND_TOKEN, result);
+            }
+        } else if Handover::owns(token) {
+            self.handover.finish_probe(token, &result);
+        } else {
+            effects.results.push((token, result));
+        }
+    }
+
+    fn tick(&mut self, effects: &mut Effects) {
+        let Now { steady_us, wall_ms } = self.now;
+        self.mode.tick(&mut self.replica, effects);
+        self.throttle.tick(&self.replica, steady_us, effects);
+
+        self.forwarding.expire(self.term, self.leader.is_some(), steady_us);
+        self.forwarding.query(self.term, steady_us, effects);
+        let is_member = |id| self.replica.status().membership.contains(id);
+        self.broadcasts.tick(self.term, &self.nodes, is_member, steady_us, effects);
+
+        if self.is_leader() && self.clock.lead(steady_us) {
+            self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
+        }
+
+        if let Some(execution) = self.execution() {
+            execution.set_quorum_full(self.replica.is_quorum_full());
+            execution.refuse_if_stuck(steady_us);
+        }
+        self.report_busy(effects);
+        self.refuse_stuck_fragmented();
+
+        if self.follower.tick() {
+            self.follow_map(effects);
+        }
+
+        self.check_departure();
+        self.probe_successor(effects);
+        if self.handover.is_transfer_due(self.is_leader()) || self.forwarding.is_full() {
+            self.step_down(effects);
+        }
+    }
+
+    /// Tells the proposers on all nodes to keep waiting, if slow work is in progress.
+    fn report_busy(&mut self, effects: &mut Effects) {
+        let now_us = self.now.steady_us;
+        let is_fragmenting = self.fragmenter.is_progressing(&self.replica, now_us);
+        let has_slow_entry = self.is_ingesting() || is_fragmenting;
+
+        // The leader's replies share a connection with its appends. A slow follower gets them only
+        // after the megabytes that were sent earlier, although their writes are long committed.
+        let is_reply_queued =
+            self.throttle.has_applied_bulk(&self.replica) && self.forwarding.has_unanswered();
+        let is_sending =
+            self.followed().is_some() && now_us < self.forwarding.last_arrival_us(self.term);
+        if has_slow_entry || is_reply_queued || is_sending {
+            self.note_busy();
+        }
+        self.forwarding.announce_replies(now_us, effects);
+
+        let is_executing = self.execution().is_some_and(|execution| execution.check_busy(now_us));
+        if is_executing || has_slow_entry && self.is_leader() {
+            self.send_to_peers(&PeerMessage::Busy, effects);
+        }
+    }
+
+    /// Returns whether an ingestion is being applied, and its disk has not hung.
+    fn is_ingesting(&mut self) -> bool {
+        let progress = self.replica.db().ingestion_progress();
+        if progress != self.ingestion.0 {
+            self.ingestion = (progress, self.now.steady_us);
+        }
+        progress.is_some() && self.now.steady_us < self.ingestion.1 + APPLY_US_MAX
+    }
+
+    fn note_congested(&mut self) {
+        self.congested_until_us = self.now.steady_us + CONGESTION_US;
+        self.shared.note_congested(self.now.steady_us);
+    }
+
+    fn note_busy(&self) {
+        self.shared.note_busy(self.now.steady_us);
+        self.forwarding.postpone(self.term, self.now.steady_us);
+    }
+
+    fn led_term(&self) -> Option<u64> {
+        self.is_leader().then_some(self.term)
+    }
+
+    fn duties(&self) -> Duties {
+        Duties {
+            is_leader: self.is_leader(),
+            has_pending: self.has_pending_proposals(),
+            has_forwarded: self.has_forwarded_proposals(),
+        }
+    }
+
+    /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
+    fn step_down(&mut self, effects: &mut Effects) {
+        if let Some(to) = self.replica.status().successor().map(|peer| peer.id) {
+            self.step_replica(Event::Transfer { to }, effects);
+        }
+    }
+
+    fn advance_stop(&mut self, effects: &mut Effects) {
+        if self.handover.is_stopping()
+            && self.handover.advance_stop(self.duties(), &self.replica.status(), self.now.steady_us)
+        {
+            self.step_down(effects);
+        }
+    }
+
+    fn check_departure(&mut self) {
+        if let Some(map) = &self.map {
+            self.handover.check_departure(map, self.nodes.own, &self.replica);
+        }
+    }
+
+    /// Returns the proposals that may go on. A leader decides its writes itself, and any node must
+    /// still be able to withdraw its blocked clients.
+    fn refuse_while_leaving(&self, proposals: Vec<Proposal>) -> Vec<Proposal> {
+        if self.is_leader() || !self.handover.refuses_forwarding() {
+            return proposals;
+        }
+
+        let execution = self.execution();
+        let (patient, refused): (Vec<_>, Vec<_>) = proposals
+            .into_iter()
+            .partition(|one| execution.is_some_and(|execution| execution.is_patient(one)));
+        for proposal in refused {
+            proposal.waiter.fail(Failure::Refused(Refusal::Leaving));
+        }
+        patient
+    }
+
+    fn probe_successor(&mut self, effects: &mut Effects) {
+        let successor = self.followed();
+        match self.handover.probe(self.led_term(), successor.is_some(), self.now.steady_us) {
+            None => {}
+            Some(Probe::Start(token)) => self.reads.push(token),
+            Some(Probe::Overdue) => {
+                let is_needed = self.handover.decide_redial(self.duties(), &self.replica.status());
+                if is_needed {
+                    effects.redial = successor;
+                }
+            }
+        }
+    }
+
+    fn send_to_peers(&self, message: &PeerMessage, effects: &mut Effects) {
+        let peers = self.replica.status().peers.into_iter();
+        effects.messages.extend(peers.map(|peer| (NodeId::hosting(peer.id), message.clone())));
+    }
+
+    /// Moves this replica's identity, and on the leader the membership, toward the map.
+    fn follow_map(&mut self, effects: &mut Effects) {
+        let Some(map) = &self.map else { return };
+        if self.replica.has_stopped() {
+            return;
+        }
+
+        let changes = &mut effects.map_changes;
+        let events = match self.follower.review(&mut self.replica, map, &self.suspected, changes) {
+            Ok(events) => events,
+            Err(error) => return self.note(Err(error)),
+        };
+
+        for event in events {
+            // A learner has missed the broadcasts from before it was opened. It must find that out
+            // before it votes, because it then gets subscribers, which the report would disconnect.
+            if matches!(event, Event::ChangeMembership { .. }) {
+                let membership = self.replica.status().membership;
+                self.broadcasts.repeat(|id| membership.contains(id), effects);
+            }
+            self.step_replica(event, effects);
+        }
+    }
+
+    fn step_replica(&mut self, event: Event, effects: &mut Effects) {
+        let mut output = std::mem::take(&mut self.output);
+        let result = self.replica.step(event, &mut output);
+        self.note(result);
+
+        if let Some(task) = output.apply.take() {
+            effects.apply = Some(task);
+        }
+        for envelope in output.messages.drain(..) {
+            if matches!(envelope.message.body, Body::TimeoutNow) {
+                self.handover.note_transfer(envelope.message.term.0);
+            }
+            self.mode.send(envelope, effects);
+        }
+
+        for outcome in output.outcomes.drain(..) {
+            match outcome {
+                Outcome::Readable { token, .. } | Outcome::Accepted { token, .. } => {
+                    self.finish_request(token, Ok(()), effects);
+                }
+                Outcome::Refused { token, reason } => {
+                    self.finish_request(token, Err(reason), effects)
+                }
+                Outcome::RoleChanged { role, term, leader } => {
+                    self.role = role;
+                    self.heavy_until_us = 0;
+                    self.term = term.0;
+                    self.follow_role();
+                    self.forwarding.lead(self.led_term());
+                    self.mode.role_changed(&self.replica);
+                    self.leader = leader.map(NodeId::hosting);
+                    if let Some(new) = self.leader {
+                        self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
+                        if canary::is_on(canary::FORWARD_RESENT) {
+                            for proposal in self.forwarding.take_for_resending(new) {
+                                self.held.push(Queued { proposal, term: None });
+                            }
+                        }
+                    }
+                    effects.outcomes.push(outcome);
+                }
+                outcome => effects.outcomes.push(outcome),
+            }
+        }
+
+        self.output = output;
+    }
+
+    /// Keeps the most serious error of this step.
+    fn note(&mut self, result: Result<()>) {
+        if let Err(error) = result
+            && matches!(self.error, None | Some(Error::Message { .. }))
+        {
+            self.error = Some(error);
+        }
+    }
+
+    fn receive(&mut self, from: NodeId, message: PeerMessage, effects: &mut Effects) {
+        match message {
+            // The message is meant for an earlier or later replica on this node.
+            PeerMessage::Raft(envelope) if envelope.to != self.replica.id() => {}
+            PeerMessage::Raft(envelope) if NodeId::hosting(envelope.from) == from => {
+                // A preferred leader that passes on its leadership is stopping or has a problem, so
+                // even a new group does not return to it at once.
+                if matches!(envelope.message.body, Body::TimeoutNow)
+                    && let Some(map) = &self.map
+                {
+                    self.follower.note_resignation(map, from);
+                }
+                self.mode.observe(&envelope);
+                self.step_replica(Event::Received(envelope), effects);
+            }
+            PeerMessage::Mode(message) => {
+                for envelope in self.mode.receive(self.nodes.own, from, message, effects) {
+                    self.step_replica(Event::Received(envelope), effects);
+                }
+            }
+            PeerMessage::Raft(envelope) => {
+                let reason = format!("node {from} sent a message as replica {}", envelope.from);
+                self.note(Err(Error::invalid_message(reason)));
+            }
+
+            PeerMessage::Forward { id, number, term, format, entries } => {
+                self.notices.note_client(from, self.now.steady_us);
+                if self.forwarding.admit(from, number, term) {
+                    let waiter = self.forwarding.waiter(from, id, format);
+                    let proposal = Proposal { entries, waiter };
+                    self.propose([Queued { proposal, term: Some(term) }].into_iter(), effects);
+                }
+            }
+            PeerMessage::ForwardQuery { term, run, forwards } => {
+                self.forwarding.answer(self.nodes.own, (from, run), term, &forwards, effects);
+            }
+            PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
+                let Some(Forwarded { waiter, count, .. }) = self.forwarding.take(id) else {
+                    return;
+                };
+                if executed <= count && failure.is_none() == (executed == count) {
+                    Waiter { replies, ..waiter }.complete(executed, last, failure)
+                } else {
+                    waiter.fail(Failure::Unknown)
+                }
+            }
+            // A deposed leader may still be sending its time.
+            PeerMessage::Time(wall_ms) if self.leader.is_none_or(|leader| leader == from) => {
+                self.clock.sample(from, wall_ms, self.now.steady_us);
+            }
+            PeerMessage::WriteRate(rate) if self.leader == Some(from) => {
+                self.throttle.receive_rate(rate, self.now.steady_us);
+            }
+            PeerMessage::Time(_) | PeerMessage::WriteRate(_) => {}
+            PeerMessage::Backlog(backlog) => {
+                self.throttle.receive_backlog(from, backlog, self.now.steady_us);
+            }
+            PeerMessage::Busy => self.note_busy(),
+            PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
+            PeerMessage::Congested => {}
+            PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {
+                let execution = self.shared.execution().map(Arc::as_ref);
+                self.broadcasts.receive(from, message, execution, effects);
+            }
+            PeerMessage::WaitRequest { id, entry } => {
+                let copies = Copies::count(&self.replica.status(), entry);
+                effects.messages.push((from, PeerMessage::WaitReply { id, copies }));
+            }
+            PeerMessage::WaitReply { id, copies } => {
+                effects.copies.push((id ^ self.forwarding.nonce(), copies))
+            }
+        }
+    }
+
+    /// Appends proposals or queues them for the executor on the leader, and forwards or refuses
+    /// them elsewhere.
+    fn propose(&mut self, proposals: impl Iterator<Item = Queued>, effects: &mut Effects) {
+        let mut offer = Offer::default();
+        for queued in proposals {
+            // A stopped replica keeps its role, so it could otherwise hold proposals for ever.
+            if self.replica.has_stopped() {
+                queued.proposal.waiter.fail(Failure::Refused(Refusal::Stopped));
+                continue;
+            }
+
+            if self.triggers_executor(&queued.proposal) {
+                // The executor starts from the committed state, so what has passed it must be
+                // applied first. Later proposals queue behind this one.
+                let is_settled = offer.entries.is_empty()
+                    && self.held.is_empty()
+                    && self.fragmenter.len() == 0
+                    && !self.has_logged_proposals();
+                if !is_settled && !canary::is_on(canary::EXECUTOR_TRIGGERED_EARLY) {
+                    self.held.push(queued);
+                    continue;
+                }
+                self.triggered_term = Some(self.term);
+            }
+
+            if self.is_executing()
+                && let Some(execution) = self.execution()
+            {
+                let Queued { proposal, term } = queued;
+                let origin = term.map(|_| NodeId(proposal.waiter.tag.client));
+                execution.submit(proposal, origin, term.unwrap_or(self.term));
+                continue;
+            }
+
+            let source = queued.source();
+            let is_fragmented = self.fragmenter.takes(&queued.proposal.entries, source);
+            if !is_fragmented && !self.has_log_space(&offer, &queued.proposal) {
+                self.held.push(queued);
+                continue;
+            }
+            let Some(proposal) = self.route(queued, effects) else { continue };
+            if is_fragmented {
+                self.queue_fragmented(proposal, source, effects);
+                continue;
+            }
+
+            let Proposal { entries, waiter } = proposal;
+            let len: usize = entries.iter().map(Vec::len).sum();
+            if offer.len + len > OFFER_LEN_MAX {
+                self.offer(std::mem::take(&mut offer), effects);
+            }
+            offer.len += len;
+            offer.waiters.push((entries.len() as u64, waiter));
+            offer.entries.extend(entries);
+        }
+        self.offer(offer, effects);
+    }
+
+    /// Whether a proposal is the first in this leader's term that needs the executor.
+    fn triggers_executor(&self, proposal: &Proposal) -> bool {
+        let Some(trigger) = self.execution().and_then(|execution| execution.trigger()) else {
+            return false;
+        };
+        self.is_leader()
+            && !self.is_executing()
+            && proposal.entries.iter().any(|entry| trigger(entry))
+    }
+
+    /// Returns the proposal if it is to be appended now. Otherwise holds, forwards or refuses it.
+    fn route(&mut self, queued: Queued, effects: &mut Effects) -> Option<Proposal> {
+        // Later proposals queue behind held ones, to keep their order.
+        if !self.held.is_empty() || self.is_changing_members() {
+            self.held.push(queued);
+            return None;
+        }
+
+        let Queued { mut proposal, term } = queued;
+        let is_proposable = |entry: &Vec<u8>| {
+            Entry::decode(Index(0), entry).is_ok_and(|entry| !entry.header.kind.is_fragmenting())
+        };
+        let is_well_formed =
+            !proposal.entries.is_empty() && proposal.entries.iter().all(is_proposable);
+        let checked = match (term, self.leader) {
+            _ if !is_well_formed => Err(Refusal::Invalid("malformed log entry".into())),
+            _ if self.is_leader() && term.is_none_or(|term| term == self.term) => {
+                self.mode.check_in_sync().and_then(|()| self.prepare(effects))
+            }
+            (None, Some(leader)) if leader != self.nodes.own => {
+                self.forward(leader, proposal, effects);
+                return None;
+            }
+            // A proposal is never forwarded twice.
+            _ => Err(Refusal::NoLeader),
+        };
+
+        if let Err(refusal) = checked {
+            proposal.waiter.fail(Failure::Refused(refusal));
+            return None;
+        }
+
+        for entry in &mut proposal.entries {
+            EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
+        }
+        Some(proposal)
+    }
+
+    /// Whether the log has room for `proposal` after `offer`.
+    fn has_log_space(&self, offer: &Offer, proposal: &Proposal) -> bool {
+        let len = offer.len + proposal.entries.iter().map(Vec::len).sum::<usize>();
+        let count = offer.entries.len() + proposal.entries.len();
+        !self.is_leader() || self.may_append(count, len)
+    }
+
+    /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
+    /// pass when it has preallocated segments or synced entries, and so does each tick while
+    /// writers are slowed.
+    fn may_append(&self, count: usize, len: usize) -> bool {
+        // Entries whose segments would fill the disk go on to be refused, before any is created.
+        let db = self.replica.db();
+        self.appended_len < STEP_LEN_MAX
+            && !self.replica.is_throttling()
+            && (!db.has_room_for_segments(len) || db.log().reserve(count, len))
+    }
+
+    fn is_changing_members(&self) -> bool {
+        // The entry that ends a joint membership may still be waiting for a segment of the log.
+        self.is_leader() && (self.replica.is_changing() || self.replica.is_briefly_stalled())
+    }
+
+    /// Proposes the machine's missing keyspaces, once per term and before any command.
+    fn prepare(&mut self, effects: &mut Effects) -> Result<(), Refusal> {
+        if self.prepared_term != self.term {
+            let entries = keyspace_entries(self.replica.db(), &self.keyspaces)
+                .map_err(|error| Refusal::Invalid(error.to_string()))?;
+            if !entries.is_empty() {
+                self.append(entries, effects)?;
+            }
+            self.prepared_term = self.term;
+        }
+        Ok(())
+    }
+
+    fn offer(&mut self, offer: Offer, effects: &mut Effects) {
+        if offer.entries.is_empty() {
+            return;
+        }
+        // One proposal that adds data must not get the deletions of other clients refused.
+        if offer.waiters.len() > 1 && self.replica.is_short_of_space() {
+            let mut rest = offer.entries.into_iter();
+            for (count, waiter) in offer.waiters {
+                let taken = usize::try_from(count).expect("the entries are in memory");
+                let entries: Vec<_> = rest.by_ref().take(taken).collect();
+                let len = entries.iter().map(Vec::len).sum();
+                self.offer(Offer { entries, len, waiters: vec![(count, waiter)] }, effects);
+            }
+            return;
+        }
+
+        let mut appended = self.append(offer.entries, effects);
+        for (count, waiter) in offer.waiters {
+            match &mut appended {
+                Ok(first) => {
+                    self.shared.register(*first, count, waiter);
+                    first.index.0 += count;
+                }
+                Err(Refusal::Stopped) if self.error.is_some() => waiter.fail(Failure::Unknown),
+                Err(refusal) => waiter.fail(Failure::Refused(refusal.clone())),
+            }
+        }
+    }
+
+    /// Appends all entries or none, and returns the position of the first. They cannot be committed
+    /// before the replica's next step.
+    fn append(&mut self, entries: Vec<Vec<u8>>, effects: &mut Effects) -> Result<LogId, Refusal> {
+        let len: usize = entries.iter().map(Vec::len).sum();
+        let refusal = match self.replica.offer(entries) {
+            Ok(Ok(first)) => {
+                self.appended_len += len;
+                return Ok(first);
+            }
+            // Any node accepts writes, so the client should retry here.
+            Ok(Err(Refusal::NotLeader(leader))) => Refusal::LeaderUnreachable(leader),
+            Ok(Err(refusal)) => refusal,
+            Err(error) => {
+                self.note(Err(error));
+                Refusal::Stopped
+            }
+        };
+        effects.is_disk_full |= refusal == Refusal::DiskFull;
+        Err(refusal)
+    }
+
+    /// Sends a proposal to the leader. It is never sent again, because it might be executed twice.
+    fn forward(&mut self, leader: NodeId, proposal: Proposal, effects: &mut Effects) {
+        let is_traceable = !self.nodes.own().is_witness;
+        let now_us = self.now.steady_us;
+        self.forwarding.send(proposal, (leader, self.term), is_traceable, now_us, effects);
+    }
+
+    /// Sends the released broadcasts to the members that have data.
+    fn send_broadcasts(&mut self, effects: &mut Effects) {
+        for message in self.execution().map(|execution| execution.take_outbox()).unwrap_or_default()
+        {
+            let status = self.replica.status();
+
+            // A leader that has just stepped down tracks no peers, but must send its last broadcast.
+            let membership = &status.membership;
+            let has_data = |id: &ReplicaId| {
+                membership.get(*id).is_none_or(|member| member.role != crate::MemberRole::Witness)
+            };
+            let members = membership.members.iter().map(|member| member.id);
+            let ids = members.chain(membership.outgoing.iter().copied()).filter(has_data);
+            for node in other_hosts(status.id, ids.clone()) {
+                let newest = ids.clone().filter(|id| NodeId::hosting(*id) == node).max();
+                let mut copy = message.clone();
+                self.broadcasts.number(newest.expect("the node hosts a peer"), &mut copy);
+                effects.messages.push((node, copy));
+            }
+        }
+    }
+
+    fn reply_to_peers(&mut self, effects: &mut Effects) {
+        // A broadcast is released before the replies of its round, and must be sent before them.
+        let replies = self.forwarding.take_replies(self.now.steady_us);
+        self.send_broadcasts(effects);
+        effects.messages.extend(replies);
+    }
+
+    /// Whether reads here would use the leader's clock. Without a leader they are refused anyway.
+    fn knows_time(&self) -> bool {
+        self.is_leader() || self.leader.is_none_or(|leader| self.clock.follows(leader))
+    }
+
+    fn wait(&self, token: u64, entry: LogId, effects: &mut Effects) {
+        // The caller may not know the entry's term. An entry that is applied here has at most this
+        // replica's current term, so that term is a safe substitute.
+        let entry = entry.max(LogId { index: Index(0), term: self.term });
+        match self.followed() {
+            Some(leader) => {
+                let id = token ^ self.forwarding.nonce();
+                effects.messages.push((leader, PeerMessage::WaitRequest { id, entry }));
+            }
+            None => effects.copies.push((token, Copies::count(&self.replica.status(), entry))),
+        }
+    }
+
+    fn admin(
+        &mut self,
+        token: u64,
+        command: &AdminCommand,
+        effects: &mut Effects,
+    ) -> Result<(), Refusal> {
+        if !self.is_leader() {
+            return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
+        }
+        let to = reconciler::successor(command, &self.replica.status())?;
+        if let Some(map) = &self.map {
+            self.follower.note_manual_transfer(map, NodeId::hosting(to));
+        }
+        self.step_replica(Event::Transfer { to }, effects);
+        effects.results.push((token, Ok(())));
+        Ok(())
+    }
+
+    fn adopt_map(&mut self, map: Arc<ClusterMap>, effects: &mut Effects) {
+        if self.map.as_ref().is_none_or(|known| known.version < map.version) {
+            self.mode.set_map(&map);
+            self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
+            self.shared.registry.set_needs_leaders_reply(self.mode.needs_leaders_reply());
+            self.mode.review(&mut self.replica, effects);
+            self.nodes = Arc::new(self.nodes.after(&map));
+            self.map = Some(map);
+        }
+    }
+}
+
+impl std::fmt::Debug for GroupMember {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("GroupMember").field("replica", &self.replica).finish_non_exhaustive()
+    }
+}
+
+/// Returns the nodes that host `peers`, except the node of `own`.
+///
+/// A node that has lost its disk is a member twice until its old replica has been removed.
+fn other_hosts(own: ReplicaId, peers: impl Iterator<Item = ReplicaId>) -> BTreeSet<NodeId> {
+    peers.map(NodeId::hosting).filter(|node| *node != NodeId::hosting(own)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_with_an_old_and_a_new_replica_gets_one_copy_of_a_broadcast() {
+        let renewed = |node: u64| ReplicaId((1 << 32) | node);
+        let peers = [ReplicaId(1), ReplicaId(2), ReplicaId(3), renewed(2)];
+
+        assert_eq!(other_hosts(renewed(1), peers.into_iter()), [NodeId(2), NodeId(3)].into());
+    }
+}

@@ -1,0 +1,103 @@
+//! Tracks each [`Ready`] from the moment Raft produces it until its entries are durable.
+//!
+//! A `Ready` *stalls* if the log cannot take its entries at once: too many writes are pending, the
+//! disk is full, or a conflicting suffix must be truncated while writes or an apply task are in
+//! flight. It is retried after every event. Until it succeeds Raft receives no messages, and the
+//! replica itself answers the heartbeats of its leader and fetches the snapshots that it offers.
+
+use std::collections::VecDeque;
+
+use strandline_disk::canary;
+use strandline_engine::Index;
+
+use super::Ready;
+use crate::raft::message::Message;
+use crate::raft::storage::log::Log;
+use crate::{ReplicaId, Result};
+
+/// The stalled `Ready`, if any, and those that wait for the disk.
+#[derive(Default)]
+pub(crate) struct Pipeline {
+    stalled: Option<Ready>,
+    /// Oldest first.
+    unpersisted: VecDeque<Unpersisted>,
+}
+
+/// A `Ready` whose entries are in the log but not yet durable.
+struct Unpersisted {
+    number: u64,
+    /// The entry that must be durable before the messages are sent.
+    last: u64,
+    messages: Vec<(ReplicaId, Message)>,
+}
+
+impl Pipeline {
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled.is_some()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.stalled.is_none() && self.unpersisted.is_empty()
+    }
+
+    pub(crate) fn stall(&mut self, ready: Ready) {
+        self.stalled = Some(ready);
+    }
+
+    pub(crate) fn take_stalled(&mut self) -> Option<Ready> {
+        self.stalled.take()
+    }
+
+    /// Moves the entries of `ready` to the log, first truncating any that conflict. Returns `false`
+    /// if some remain and the `Ready` has to stall.
+    pub(crate) fn append(
+        &self,
+        ready: &mut Ready,
+        log: &mut Log,
+        is_applier_idle: bool,
+    ) -> Result<bool> {
+        if ready.entries.is_empty() {
+            return Ok(true);
+        }
+        if ready.first <= log.last() && canary::is_on(canary::CONFLICT_NOT_TRUNCATED) {
+            let kept = usize::try_from(log.last() + 1 - ready.first).expect("it is in memory");
+            ready.entries.drain(..kept.min(ready.entries.len()));
+        } else if ready.first <= log.last() {
+            // Every earlier `Ready` must be reported first. One that waited for a truncated entry
+            // would block all later messages.
+            if !log.is_idle() || !self.is_empty() || !is_applier_idle {
+                return Ok(false);
+            }
+            log.truncate(ready.first - 1)?;
+        }
+        if log.append_some(&mut ready.entries)? {
+            ready.first = log.last() + 1;
+        }
+        Ok(ready.entries.is_empty())
+    }
+
+    /// Holds `messages` back until the log is durable up to `last`.
+    pub(crate) fn push(&mut self, number: u64, last: u64, messages: Vec<(ReplicaId, Message)>) {
+        self.unpersisted.push_back(Unpersisted { number, last, messages });
+    }
+
+    /// Removes every `Ready` that is now durable. Returns the number of the newest, and the
+    /// messages of all.
+    pub(crate) fn take_durable(
+        &mut self,
+        durable: u64,
+    ) -> Option<(u64, Vec<(ReplicaId, Message)>)> {
+        let count = self.unpersisted.iter().take_while(|ready| ready.last <= durable).count();
+        let number = self.unpersisted[count.checked_sub(1)?].number;
+        Some((number, self.unpersisted.drain(..count).flat_map(|ready| ready.messages).collect()))
+    }
+
+    /// Records that a snapshot replaced the log. The entries that were in flight are gone, so they
+    /// are neither waited for nor acknowledged.
+    pub(crate) fn snapshot_installed(&mut self, index: Index) {
+        for ready in &mut self.unpersisted {
+            ready.last = index.0;
+            ready.messages.clear();
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Implements the `Storage` trait of raft-rs on top of the log.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+use raft_rs::eraftpb::{Entry, EntryType, Snapshot};
+use raft_rs::{GetEntriesContext, RaftState, Storage, StorageError};
+
+use super::members::conf_state;
+use crate::ReplicaId;
+use crate::raft::applied_state::machine::SnapshotMeta;
+use crate::raft::storage::log::Log;
+
+pub(super) struct Store {
+    pub(super) log: Log,
+    /// The last entry that raft-rs has handed over. The log can be ahead, because a proposal is
+    /// appended before raft-rs learns of it.
+    pub(super) last: u64,
+    pub(super) start: RaftState,
+    /// The snapshot to offer to a peer that is too far behind.
+    pub(super) snapshot_meta: Option<SnapshotMeta>,
+    /// The last peer for which no snapshot was recent enough.
+    pub(super) wanted: Cell<Option<ReplicaId>>,
+    /// See [`Options::prefers_snapshots`](crate::Options::prefers_snapshots).
+    pub(super) prefers_snapshots: bool,
+}
+
+/// A raft-rs snapshot that holds only metadata. The files are transferred separately.
+pub(super) fn snapshot(snapshot_meta: &SnapshotMeta) -> Snapshot {
+    let mut snapshot = Snapshot::default();
+    let metadata = snapshot.mut_metadata();
+    metadata.set_conf_state(conf_state(&snapshot_meta.membership));
+    metadata.index = snapshot_meta.index.0;
+    metadata.term = snapshot_meta.term.0;
+    snapshot
+}
+
+impl Storage for Store {
+    fn initial_state(&self) -> raft_rs::Result<RaftState> {
+        Ok(self.start.clone())
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        context: GetEntriesContext,
+    ) -> raft_rs::Result<Vec<Entry>> {
+        if low < self.log.first() {
+            return Err(StorageError::Compacted.into());
+        }
+        if !context.can_async() {
+            // raft-rs needs only the terms and types here. The store applies entries from the log.
+            return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
+        }
+        if low == 1 && self.prefers_snapshots && self.log.db().flushed().0 > 0 {
+            return Err(StorageError::Compacted.into());
+        }
+        let len_max = max_size.into().unwrap_or(u64::MAX);
+        match self.log.entries(low, high, len_max) {
+            Ok(payloads) if !payloads.is_empty() => {
+                let entries = (low..).zip(payloads);
+                Ok(entries.map(|(index, payload)| self.entry(index, payload)).collect())
+            }
+            // Unreadable entries are treated as trimmed, so the peer gets a snapshot.
+            _ => Err(StorageError::Compacted.into()),
+        }
+    }
+
+    fn term(&self, index: u64) -> raft_rs::Result<u64> {
+        self.log.term(index).ok_or_else(|| StorageError::Unavailable.into())
+    }
+
+    fn first_index(&self) -> raft_rs::Result<u64> {
+        Ok(self.log.first())
+    }
+
+    fn last_index(&self) -> raft_rs::Result<u64> {
+        Ok(self.last)
+    }
+
+    fn snapshot(&self, request_index: u64, to: u64) -> raft_rs::Result<Snapshot> {
+        let to = ReplicaId(to);
+        let is_enough = |snapshot_meta: &&SnapshotMeta| {
+            let leads_on = snapshot_meta.index.0 + 1 >= self.log.first();
+            leads_on
+                && snapshot_meta.index.0 >= request_index
+                && snapshot_meta.membership.contains(to)
+        };
+        match self.snapshot_meta.as_ref().filter(is_enough) {
+            Some(snapshot_meta) => Ok(snapshot(snapshot_meta)),
+            None => {
+                self.wanted.set(Some(to));
+                Err(StorageError::SnapshotTemporarilyUnavailable.into())
+            }
+        }
+    }
+}
+
+impl Store {
+    fn entry(&self, index: u64, data: Bytes) -> Entry {
+        let term = self.log.term(index).expect("an entry that is there has a term");
+        let mut entry = Entry { index, term, data, ..Entry::default() };
+        if self.log.is_membership(index) {
+            entry.set_entry_type(EntryType::EntryConfChangeV2);
+        }
+        entry
+    }
+}

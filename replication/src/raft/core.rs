@@ -1,0 +1,148 @@
+//! The parts of a replica that every feature works on.
+//!
+//! Reads, recovery, snapshots and proposals are separate types that keep their own state. Each
+//! receives the [`Core`] as an argument when it needs Raft, the log or the store.
+//! [`RaftReplica`](crate::RaftReplica) owns them all and fixes the order in which they run.
+
+use strandline_engine::Db;
+
+use crate::raft::consensus::{Consensus, Pipeline};
+use crate::raft::driver_interface::applier::Applier;
+use crate::raft::message::{Body, Message};
+use crate::raft::storage::hard_state::HardStateFile;
+use crate::raft::storage::log::Log;
+use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, election_rules};
+
+/// Raft with its durable state and its state machine.
+pub(crate) struct Core {
+    pub(crate) options: Options,
+    pub(crate) consensus: Consensus,
+    pub(crate) pipeline: Pipeline,
+    pub(crate) hard_state: HardStateFile,
+    pub(crate) applier: Applier,
+    /// The driver's monotonic clock, in microseconds.
+    now_us: u64,
+    leaderless_ticks: u64,
+}
+
+impl Core {
+    pub(crate) fn open(
+        options: Options,
+        hard_state: HardStateFile,
+        applier: Applier,
+        log: Log,
+    ) -> Result<Self> {
+        let consensus = Consensus::open(&options, log, &hard_state.get(), applier.membership())?;
+        let pipeline = Pipeline::default();
+        Ok(Self {
+            options,
+            consensus,
+            pipeline,
+            hard_state,
+            applier,
+            now_us: 0,
+            leaderless_ticks: 0,
+        })
+    }
+
+    /// Restarts Raft from the log and hard state on disk, as if the replica had been reopened. This
+    /// is how Raft learns of changes that were made to the log or the state without its knowledge.
+    /// The applier must be idle.
+    pub(crate) fn restart_raft(&mut self) -> Result<()> {
+        self.applier.reload();
+        self.db().forget_committed();
+        let log = Log::open(self.db().clone(), self.applier.terms(), &self.options.db)?;
+        let hard_state = self.hard_state.get();
+        let gate = self.consensus.commit_gate().cloned();
+        self.consensus =
+            Consensus::open(&self.options, log, &hard_state, self.applier.membership())?;
+        self.consensus.set_commit_gate(gate);
+        self.pipeline = Pipeline::default();
+        self.applier.reset_limit(self.consensus.committed());
+        Ok(())
+    }
+
+    pub(crate) fn id(&self) -> ReplicaId {
+        self.options.id
+    }
+
+    pub(crate) fn db(&self) -> &Db {
+        self.log().db()
+    }
+
+    pub(crate) fn log(&self) -> &Log {
+        self.consensus.log()
+    }
+
+    pub(crate) fn now_us(&self) -> u64 {
+        self.now_us
+    }
+
+    pub(crate) fn set_time(&mut self, now_us: u64) {
+        self.now_us = self.now_us.max(now_us);
+    }
+
+    /// The number of ticks in `count` election timeouts.
+    pub(crate) fn election_timeouts(&self, count: u64) -> u64 {
+        count * self.consensus.election_ticks()
+    }
+
+    /// The number of ticks after which an unanswered request to a peer is repeated.
+    pub(crate) fn retry_ticks(&self) -> u64 {
+        2 * u64::from(self.options.heartbeat_ticks)
+    }
+
+    /// Counts a tick toward [`is_leaderless_for`](Core::is_leaderless_for).
+    pub(crate) fn count_leaderless_tick(&mut self) {
+        if self.consensus.leader().is_some() {
+            self.leaderless_ticks = 0;
+        }
+        self.leaderless_ticks += 1;
+    }
+
+    pub(crate) fn reset_leaderless_ticks(&mut self) {
+        self.leaderless_ticks = 0;
+    }
+
+    /// Whether no leader has been known for more than this many election timeouts.
+    pub(crate) fn is_leaderless_for(&self, timeouts: u64) -> bool {
+        self.leaderless_ticks > self.election_timeouts(timeouts)
+    }
+
+    pub(crate) fn recovery_status(&self) -> RecoveryStatus {
+        self.hard_state.get().recovery_status
+    }
+
+    /// Whether there is no state to read or to send to a peer, because it is corrupt or because
+    /// this replica is a witness.
+    pub(crate) fn lacks_state(&self) -> bool {
+        self.applier.is_corrupt() || self.options.is_witness
+    }
+
+    /// Whether the applied membership is at least as new as any that this replica has acted on.
+    /// After a restart this is false until the committed changes have been applied again.
+    pub(crate) fn knows_membership(&self) -> bool {
+        !self.applier.lacks_membership()
+            && election_rules::has_applied_changes(&self.hard_state.get(), self.applier.applied())
+    }
+
+    /// Whether the log has lost a membership change that the hard state records as committed.
+    ///
+    /// A change can be committed by other replicas before it is durable here, and then be lost in a
+    /// power failure. If it removed this replica, no leader will send it again, so the replica has
+    /// to fetch it.
+    pub(crate) fn has_lost_membership_change(&self) -> bool {
+        let committed = self.hard_state.get().committed;
+        committed.0 > self.log().last() && committed > self.applier.applied()
+    }
+
+    /// Queues a message in the current term.
+    pub(crate) fn send(&self, to: ReplicaId, body: impl Into<Body>, output: &mut Output) {
+        self.send_message(to, Message { term: self.consensus.term(), body: body.into() }, output);
+    }
+
+    pub(crate) fn send_message(&self, to: ReplicaId, message: Message, output: &mut Output) {
+        let cluster = self.options.cluster;
+        output.messages.push(Envelope { from: self.id(), to, cluster, message });
+    }
+}

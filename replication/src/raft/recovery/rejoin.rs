@@ -1,0 +1,346 @@
+//! The election rules for a replica that may have lost the end of its log.
+//!
+//! Raft assumes that a replica keeps its term, its vote and every entry that it has acknowledged.
+//! The term and the vote need no extra rule. They are stored twice, and a directory that has lost
+//! both copies gets a new replica id (see [`identity`](crate::raft::replica::identity)), so that to Raft
+//! the old replica has merely crashed for good.
+//!
+//! Entries can be lost while the identity survives. A corrupt last write looks like a torn one, a
+//! disk can lose synced writes, and a log can be deleted or beyond repair. The replica is then
+//! [`RecoveryStatus::RecoveringTail`], and saves its current term as `lost_in`. It cannot have
+//! acknowledged a lost entry in any later term. It appends and acknowledges as usual, but its vote
+//! proves less than Raft assumes.
+//!
+//! ```text
+//!            entries may be lost
+//!   Normal ----------------------> RecoveringTail
+//!      ^                                 |
+//!      +---- caught up, or elected ------+
+//! ```
+//!
+//! # Rules
+//!
+//! 1. **Conditional votes.** Every vote carries the voter's `lost_in`, which is 0 if it is
+//!    `Normal`. A candidate needs a quorum as usual, and counts a vote only if one of these holds:
+//!    - The candidate is `Normal`, and `lost_in` is at most the last term in which the candidate
+//!      was elected during this run (0 if none). It then has every entry committed up to that term.
+//!    - Every other voter has granted its vote in this election, or was known to have lost its
+//!      disk before the election began. The candidate then has each committed entry that survives
+//!      anywhere.
+//!
+//! 2. **The end of recovery.** A replica becomes `Normal` when it is elected. It also does so when
+//!    it has durably acknowledged, to the leader of some term, every entry up to the last index in
+//!    that leader's *first* answer to a probe of this run. That prefix holds every committed entry,
+//!    and every entry that the leader could still commit by counting older acknowledgements.
+//!
+//! 3. **Membership changes are not forgotten.** The hard state records the newest committed change.
+//!    A replica does not campaign before it has applied that change again. While recovering, it
+//!    votes only for a candidate that knows the change to be committed. Any other candidate acts on
+//!    an older membership, so that "every other voter" in rule 1 would mean the wrong replicas.
+//!
+//! 4. **A leader's old knowledge is not trusted.** A leader resets a peer's match index on the
+//!    first probe of each run, and whenever a probe reports a log shorter than the match index.
+//!    Until then its heartbeats may overstate what is committed on the peer. A recovering replica
+//!    therefore caps the commit index of a heartbeat at the last index that it has acknowledged in
+//!    that term.
+//!
+//! 5. **A sole voter that has certainly lost entries does not campaign,** because it would silently
+//!    continue from an older state.
+//!
+//! A *run* ends when the replica is reopened or Raft is restarted. Probes and vote requests carry
+//! the run's id, and answers for another run are ignored, because they concern another log.
+//!
+//! Under these rules a leader has every committed entry that at least one voter still holds.
+//! `election.rs` and `reconfiguration.rs` in `fuzz/models/src` check that exhaustively for small
+//! groups. They share the functions in [`election_rules`](crate::raft::election_rules) with this
+//! module.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use strandline_disk::canary;
+use strandline_engine::Index;
+
+use crate::raft::consensus::Progress;
+use crate::raft::core::Core;
+use crate::raft::election_rules::{self as rules, Admission, CandidateLog};
+use crate::raft::message::{Body, Message, VoteKind};
+use crate::{Output, RecoveryStatus, ReplicaId, Result, Term};
+
+/// A peer counts as recovering for this many election timeouts after its last probe.
+const PROBE_VALID_TIMEOUTS: u64 = 2;
+
+/// Enforces the rules, both for this replica's recovery and for that of its peers.
+#[derive(Debug, Default)]
+pub(crate) struct Rejoin {
+    run_id: u64,
+    /// A leader's term, and its last index when it first answered a probe (rule 2).
+    target: Option<(Term, Index)>,
+    /// A leader's term, and the last index that was durably acknowledged to it.
+    acknowledged: Option<(Term, Index)>,
+    /// The last term in which this replica was elected.
+    elected_in: Term,
+    votes: Votes,
+    /// The run id in each peer's latest vote request.
+    candidate_run_ids: BTreeMap<ReplicaId, u64>,
+    /// The term that this replica led until a membership change removed it.
+    led_until_removed: Option<Term>,
+    /// The run id and the tick of the last probe that each peer sent to this leader.
+    probed_by: BTreeMap<ReplicaId, (u64, u64)>,
+    /// The members whose disks are known to be lost, and this replica's term when it learned that.
+    lost_disks: BTreeMap<ReplicaId, Term>,
+    ticks: u64,
+}
+
+/// The votes that this replica has received in its latest election.
+#[derive(Debug, Default)]
+struct Votes {
+    election: Option<(VoteKind, Term)>,
+    granted: BTreeSet<ReplicaId>,
+    /// The votes that count only if all voters grant theirs.
+    held: BTreeMap<ReplicaId, Message>,
+}
+
+fn is_recovering(core: &Core) -> bool {
+    core.recovery_status() == RecoveryStatus::RecoveringTail
+}
+
+fn needs_probes(core: &Core) -> bool {
+    is_recovering(core) || core.has_lost_membership_change()
+}
+
+fn finish_recovery(core: &mut Core) -> Result<()> {
+    if is_recovering(core) {
+        core.hard_state.save(core.hard_state.get().recovered())
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether rule 5 allows this replica to campaign. One that has applied nothing has only crashed
+/// between its first election and its first entry.
+pub(crate) fn may_campaign(core: &Core) -> bool {
+    let has_lost_log = core.hard_state.get().has_lost_log && core.applier.applied() > Index(0);
+    !(has_lost_log && core.consensus.is_sole_voter())
+}
+
+/// Whether rule 3 allows a recovering replica to pass a vote request to Raft. If the candidate only
+/// needs to learn that the change is committed, this tells it so.
+fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut Output) -> bool {
+    let Body::VoteRequest { kind, last, last_term, committed, run_id, .. } = request.body else {
+        return true;
+    };
+    let saved = core.hard_state.get();
+    let has_change = core.log().term(saved.committed.0) == Some(saved.committed_in.0);
+    match rules::admit_candidate(&saved, has_change, CandidateLog { last, last_term, committed }) {
+        Admission::Pass => return true,
+        _ if canary::is_on(canary::REMOVED_CANDIDATE_GETS_VOTE) => return true,
+        Admission::Ignore => return false,
+        Admission::Inform if canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) => return true,
+        Admission::Inform => {}
+    }
+
+    // The candidate would drop an answer from before its own term. A pre-vote asks for the next.
+    let its_term = Term(request.term.0.saturating_sub(u64::from(kind == VoteKind::Pre)));
+    let body = Body::VoteAnswer {
+        kind,
+        granted: false,
+        committed: saved.committed,
+        committed_term: saved.committed_in,
+        lost_in: saved.lost_in,
+        run_id,
+    };
+    core.send_message(from, Message { term: its_term.max(core.consensus.term()), body }, output);
+    false
+}
+
+impl Rejoin {
+    pub(crate) fn new(run_id: u64) -> Self {
+        Self { run_id, ..Self::default() }
+    }
+
+    /// Starts a new run, because the log has changed and nothing learned about it still holds.
+    pub(crate) fn start_new_run(&mut self) {
+        let lost_disks = std::mem::take(&mut self.lost_disks);
+        *self = Self { lost_disks, ..Self::new(self.run_id.wrapping_add(1)) };
+    }
+
+    pub(crate) fn set_lost_disks(&mut self, members: BTreeSet<ReplicaId>, term: Term) {
+        let known_in = |id| self.lost_disks.get(&id).copied().unwrap_or(term);
+        self.lost_disks = members.into_iter().map(|id| (id, known_in(id))).collect();
+    }
+
+    pub(crate) fn has_lost_disk(&self, member: ReplicaId) -> bool {
+        self.lost_disks.contains_key(&member)
+    }
+
+    /// Probes all known peers at intervals, for as long as this replica needs their answers.
+    pub(crate) fn tick(&mut self, core: &Core, output: &mut Output) {
+        if needs_probes(core) && self.ticks.is_multiple_of(core.retry_ticks()) {
+            let members = core.consensus.progress().into_iter().map(|peer| peer.id);
+            let peers: BTreeSet<ReplicaId> = members.chain(core.consensus.leader()).collect();
+            for peer in peers.into_iter().filter(|peer| *peer != core.id()) {
+                self.probe(core, peer, output);
+            }
+        }
+        self.ticks += 1;
+    }
+
+    pub(crate) fn probe(&self, core: &Core, peer: ReplicaId, output: &mut Output) {
+        core.send(peer, Body::Probe { nonce: self.run_id, last: Index(core.log().last()) }, output);
+    }
+
+    /// Whether `peer` has recently probed this leader.
+    pub(crate) fn is_peer_recovering(&self, core: &Core, peer: ReplicaId) -> bool {
+        let valid = core.election_timeouts(PROBE_VALID_TIMEOUTS);
+        self.probed_by.get(&peer).is_some_and(|(_, at)| self.ticks - at <= valid)
+    }
+
+    /// Answers a probe from a peer whose log ends at `last`.
+    pub(crate) fn answer_probe(
+        &mut self,
+        core: &mut Core,
+        from: ReplicaId,
+        run_id: u64,
+        last: Index,
+        output: &mut Output,
+    ) {
+        let is_leader = core.consensus.is_leader();
+        if is_leader {
+            // Rule 4.
+            let previous = self.probed_by.insert(from, (run_id, self.ticks));
+            let is_same_run = previous.is_some_and(|(known, _)| known == run_id);
+            let is_overstated = |peer: &Progress| peer.id == from && peer.matched > last.0;
+            if !is_same_run || core.consensus.progress().iter().any(is_overstated) {
+                core.consensus.reset_progress(from, last.0);
+            }
+        }
+        let has_led = is_leader || self.led_until_removed == Some(core.consensus.term());
+        let last = Index(core.log().last());
+        core.send(from, Body::ProbeAnswer { nonce: run_id, last, has_led }, output);
+    }
+
+    /// Records that a membership change has removed this leader. Its answers still serve for rule
+    /// 2, because the only remaining voter may be recovering and have no other leader to ask.
+    pub(crate) fn removed_as_leader(&mut self, term: Term) {
+        self.led_until_removed = Some(term);
+    }
+
+    /// Whether an answer to a probe with this run id is of use.
+    pub(crate) fn expects_answer(&self, core: &Core, run_id: u64) -> bool {
+        run_id == self.run_id && needs_probes(core)
+    }
+
+    /// Handles an expected answer from the leader of `term`, whose log ends at `last`.
+    pub(crate) fn receive_leader_answer(
+        &mut self,
+        core: &mut Core,
+        term: Term,
+        last: Index,
+    ) -> Result<()> {
+        // Under load, later answers would keep moving the target.
+        if term >= core.consensus.term() && self.target.is_none_or(|(known, _)| known != term) {
+            self.target = Some((term, last));
+        }
+        self.finish_if_caught_up(core)
+    }
+
+    /// Inspects a message on its way to Raft, and returns whether it may pass (rule 3). Remembers a
+    /// candidate's run id, and caps the commit index of a heartbeat (rule 4).
+    pub(crate) fn admit(
+        &mut self,
+        core: &Core,
+        from: ReplicaId,
+        message: &mut Message,
+        output: &mut Output,
+    ) -> bool {
+        match &mut message.body {
+            Body::VoteRequest { run_id, .. } => {
+                let run_id = *run_id;
+                if is_recovering(core) && !admit_candidate(core, from, message, output) {
+                    return false;
+                }
+                self.candidate_run_ids.insert(from, run_id);
+            }
+            Body::Heartbeat { committed, .. } if is_recovering(core) => {
+                *committed = rules::trusted_commit(message.term, *committed, self.acknowledged);
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// Records that the log durably matches that of the leader of `term` up to `last`.
+    pub(crate) fn acknowledge(&mut self, core: &mut Core, term: Term, last: Index) -> Result<()> {
+        let known = self.acknowledged.filter(|(known, _)| *known == term);
+        self.acknowledged = Some((term, known.map_or(last, |(_, known)| known.max(last))));
+        self.finish_if_caught_up(core)
+    }
+
+    fn finish_if_caught_up(&self, core: &mut Core) -> Result<()> {
+        match (self.target, self.acknowledged) {
+            (Some(target), Some(acknowledged)) if rules::has_caught_up(target, acknowledged) => {
+                finish_recovery(core)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Ends the recovery if this replica is the leader. Call this before appending its first entry.
+    pub(crate) fn finish_if_leader(&mut self, core: &mut Core) -> Result<()> {
+        if !core.consensus.is_leader() {
+            return Ok(());
+        }
+        self.elected_in = core.consensus.term();
+        finish_recovery(core)
+    }
+
+    /// Writes the candidate's run id into vote requests and votes. This must happen before the next
+    /// message is received, since that could be a request from the candidate's next run.
+    pub(crate) fn stamp_run_ids(&self, messages: &mut [(ReplicaId, Message)]) {
+        for (to, message) in messages {
+            match &mut message.body {
+                Body::VoteRequest { run_id, .. } => *run_id = self.run_id,
+                Body::VoteAnswer { run_id, .. } => {
+                    *run_id = self.candidate_run_ids.get(to).copied().unwrap_or_default();
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Receives a granted vote. Returns the votes that Raft may count now (rule 1).
+    pub(crate) fn receive_vote(
+        &mut self,
+        core: &Core,
+        from: ReplicaId,
+        vote: Message,
+    ) -> Vec<(ReplicaId, Message)> {
+        let Body::VoteAnswer { kind, lost_in, run_id, .. } = vote.body else { return Vec::new() };
+        if run_id != self.run_id {
+            return Vec::new();
+        }
+        let term = vote.term;
+        let election = Some((kind, term));
+        if self.votes.election != election {
+            self.votes = Votes { election, ..Votes::default() };
+        }
+        self.votes.granted.insert(from);
+        let mut counted = Vec::new();
+        let counts = rules::vote_counts(&core.hard_state.get(), self.elected_in, lost_in);
+        if counts || canary::is_on(canary::CONDITIONAL_VOTE_COUNTED) {
+            counted.push((from, vote));
+        } else {
+            self.votes.held.insert(from, vote);
+        }
+
+        let voters = core.consensus.progress().into_iter().filter(|peer| peer.votes);
+        let voters = voters.map(|peer| peer.id);
+        let has_granted = |id| self.votes.granted.contains(&id);
+        // A restart of Raft takes back a term that was not saved. A pre-vote must succeed even then.
+        let loss_known_in = |id| Some(core.consensus.term().min(*self.lost_disks.get(&id)?));
+        if rules::is_unanimous(core.id(), term, voters, has_granted, loss_known_in) {
+            counted.extend(std::mem::take(&mut self.votes.held));
+        }
+        counted
+    }
+}

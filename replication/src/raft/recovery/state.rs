@@ -1,0 +1,193 @@
+//! Replaces a corrupt state with a snapshot from the leader.
+//!
+//! A corrupt table or manifest can be found on open, or by a read, a scrub, a compaction or an
+//! apply task. The replica then applies nothing, rejects reads and proposals, does not campaign,
+//! and transfers leadership if it leads. Its log is intact, so it still appends, acknowledges and
+//! votes. It asks the leader for a snapshot with [`SnapshotBody::Wanted`]. Tables that are intact
+//! and identical to the leader's are not transferred.
+//!
+//! Raft's own snapshot request is not used, because a follower that makes one acknowledges nothing
+//! until the snapshot arrives. If the log contains the snapshot's last entry, the log is kept, the
+//! state is replaced and Raft is restarted. Otherwise the snapshot is installed like any other. A
+//! state is never replaced by one with a lower applied index.
+//!
+//! If all other voters are recovering and only this replica has the end of the log, nobody else can
+//! be elected. After a long time without a leader it therefore campaigns, provided that it knows
+//! the membership. As leader it replicates its log, rejects proposals and transfers leadership.
+//!
+//! Snapshots come only from a leader. While none is available the log keeps growing.
+
+use strandline_engine::{Db, Entry, Index};
+
+use crate::raft::applied_state::machine::Shared;
+use crate::raft::core::Core;
+use crate::raft::message::SnapshotBody;
+use crate::{MemberRole, Membership, Output, ReplicaId, Result, Role, Term};
+
+/// The bytes scrubbed per tick after a peer could not use a snapshot from this replica.
+const URGENT_SCRUB_LEN: u64 = 128 << 10;
+/// A replica with a corrupt state waits this many election timeouts before it campaigns. As leader
+/// it waits equally long for a successor before it steps down.
+const WAIT_TIMEOUTS: u64 = 20;
+
+/// Drives the replacement of a corrupt state.
+#[derive(Debug, Default)]
+pub(crate) struct StateRepair {
+    /// Ticks since the corruption was found, or since this replica last stepped down over it.
+    corrupt_ticks: u64,
+    /// The number of scrub passes still to run ahead of the store's own.
+    urgent_passes: u8,
+    replaced: u64,
+}
+
+/// How a leader with a corrupt state gives up leadership.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Resign {
+    Transfer,
+    StepDown,
+}
+
+/// Whether a peer could supply a snapshot. An empty membership belongs to a replica that has just
+/// joined, which does have peers.
+fn has_source(membership: &Membership, id: ReplicaId) -> bool {
+    let members = &membership.members;
+    members.is_empty()
+        || members.iter().any(|member| member.id != id && member.role != MemberRole::Witness)
+}
+
+/// Checks a store that was just opened. If its state is corrupt, returns a description and whether
+/// the membership was lost with the manifest.
+///
+/// # Errors
+///
+/// Returns the corruption if no peer could replace the state.
+pub(crate) fn check_opened(
+    db: &Db,
+    shared: &Shared,
+    id: ReplicaId,
+    current_term: Term,
+) -> Result<Option<(String, bool)>> {
+    let Some(corruption) = db.corruption() else { return Ok(None) };
+    let mut shared = shared.lock();
+    // Without the manifest the membership comes from the options, and may be long outdated.
+    let lacks_membership = db.machine_state().is_empty();
+    if !lacks_membership && !has_source(&shared.membership, id) {
+        return Err(corruption.into());
+    }
+    let flushed = db.flushed().0;
+    if flushed > 0 && shared.terms.get(flushed).is_none() {
+        // The term of the flushed entry was lost with the manifest. The entry is committed, so
+        // every future leader has it, and its term only decides which candidates get this replica's
+        // vote. A guess that is too high is safe.
+        let first = db.log().first();
+        let mut reader = db.log().reader(first);
+        let records = if first.0 == flushed + 1 { reader.next_records()? } else { None };
+        let next = records.as_ref().and_then(|records| records.iter().next()?.ok());
+        let term = next.and_then(|(lsn, record)| {
+            Some(Entry::decode(Index(lsn.0), record.payload).ok()?.header.term)
+        });
+        shared.terms.push(flushed, term.unwrap_or(current_term.0));
+    }
+    Ok(Some((corruption.to_string(), lacks_membership)))
+}
+
+/// Whether a received snapshot, whose last entry has this index and term, replaces a corrupt state
+/// while the log is kept. The state may have moved past the snapshot during the transfer.
+pub(crate) fn keeps_log(core: &Core, index: Index, term: Term) -> bool {
+    let applied = core.applier.applied();
+    let matches_log = index == applied || core.log().term(index.0) == Some(term.0);
+    core.applier.is_corrupt() && index >= applied && matches_log
+}
+
+impl StateRepair {
+    /// How many corrupt states have been replaced since the replica was opened.
+    pub(crate) fn replaced(&self) -> u64 {
+        self.replaced
+    }
+
+    /// Scrubs all tables soon. The first pass only finishes the one in progress, so two are needed.
+    pub(crate) fn scrub_urgently(&mut self) {
+        self.urgent_passes = 2;
+    }
+
+    /// Records that a snapshot has replaced the state, whether or not that was corrupt.
+    pub(crate) fn snapshot_installed(&mut self, core: &mut Core) {
+        let replaced = self.replaced + u64::from(core.applier.is_corrupt());
+        *self = Self { replaced, ..Self::default() };
+        core.applier.clear_corruption();
+    }
+
+    /// Whether the state allows a campaign. A corrupt one does so only as a last resort. The log
+    /// must then hold no unapplied membership change, because any number of changes can accumulate
+    /// while nothing is applied.
+    pub(crate) fn may_campaign(&self, core: &Core) -> bool {
+        !core.applier.is_corrupt()
+            || self.corrupt_ticks > core.election_timeouts(WAIT_TIMEOUTS)
+                && core.is_leaderless_for(WAIT_TIMEOUTS)
+                && !core.log().has_membership_entries()
+    }
+
+    /// Marks the state as corrupt if the store has found corruption and a peer could replace it.
+    /// Returns whether that has just happened.
+    pub(crate) fn detect(&mut self, core: &mut Core) -> bool {
+        if core.applier.is_corrupt() || !has_source(core.applier.membership(), core.id()) {
+            return false;
+        }
+        let Some(corruption) = core.db().corruption() else { return false };
+        core.applier.mark_corrupt(corruption.to_string(), false);
+        self.corrupt_ticks = 0;
+        if matches!(core.consensus.role(), Role::Candidate | Role::PreCandidate) {
+            core.consensus.step_down();
+        }
+        true
+    }
+
+    /// Scrubs a suspect state. With a corrupt one, a follower asks its leader for a snapshot unless
+    /// `sender` is that leader, and a leader is told to resign.
+    pub(crate) fn tick(
+        &mut self,
+        core: &Core,
+        sender: Option<ReplicaId>,
+        output: &mut Output,
+    ) -> Option<Resign> {
+        if !core.applier.is_corrupt() {
+            if self.urgent_passes > 0 && core.db().scrub_tables(URGENT_SCRUB_LEN) {
+                self.urgent_passes -= 1;
+            }
+            return None;
+        }
+        let ticks = self.corrupt_ticks;
+        self.corrupt_ticks += 1;
+        if core.consensus.is_leader() {
+            if ticks < core.election_timeouts(WAIT_TIMEOUTS) || core.pipeline.is_stalled() {
+                return Some(Resign::Transfer);
+            }
+            self.corrupt_ticks = 0;
+            return Some(Resign::StepDown);
+        }
+        if let Some(leader) = core.consensus.leader()
+            && ticks.is_multiple_of(core.retry_ticks())
+            && sender != Some(leader)
+        {
+            core.send(leader, SnapshotBody::Wanted { index: core.applier.applied() }, output);
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::replica::tests::{parts, sole_leader};
+
+    /// The state advanced while a snapshot was being verified, and was then found corrupt.
+    #[test]
+    fn a_state_is_not_replaced_by_an_older_snapshot() {
+        let mut replica = sole_leader();
+        let (core, ..) = parts(&mut replica);
+        core.applier.mark_corrupt("a table".into(), false);
+        let (applied, term) = (core.applier.applied(), core.consensus.term());
+        assert!(keeps_log(core, applied, term));
+        assert!(!keeps_log(core, Index(applied.0 - 1), term));
+    }
+}

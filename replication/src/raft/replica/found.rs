@@ -1,0 +1,64 @@
+//! Turns a restored standalone store into the only replica of a new group.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_disk::Disk;
+use strandline_engine::{Db, DbOptions, GroupId, Index};
+
+use crate::ids::DirectoryId;
+use crate::raft::applied_state::machine::Replicated;
+use crate::raft::storage::hard_state::{HardState, HardStateFile};
+use crate::{Member, MemberRole, Membership, ReplicaId, Result, Term};
+
+/// The term that the restored entries are said to have.
+const RESTORED_TERM: u64 = 1;
+
+/// Makes the store of `group` in `dir` the directory of replica `id`, which is the group's only
+/// member. The store must be flushed and have an empty log. Returns the id of the directory, or
+/// `None` if the store is empty and can start like any new replica. The call can be repeated.
+///
+/// # Errors
+///
+/// If the disk fails, or the store is in use or has entries in its log.
+pub fn found_group(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    group: GroupId,
+    cluster: u64,
+    id: ReplicaId,
+) -> Result<Option<DirectoryId>> {
+    let options = DbOptions { group, background: false, ..DbOptions::default() };
+    let db = Db::open_on_disk(disk.clone(), dir, options)?;
+    if db.applied() == Index(0) {
+        return Ok(db.close().map(|()| None)?);
+    }
+    let directory = restored_directory(group);
+    let state =
+        HardState { cluster, id, directory, term: Term(RESTORED_TERM), ..HardState::default() };
+    HardStateFile::create(&**disk, &group.dir(dir), state)?;
+
+    let mut replicated = Replicated {
+        membership: Membership::new(&[Member { id, role: MemberRole::Voter }]),
+        has_initial_members: true,
+        ..Replicated::default()
+    };
+    replicated.terms.push(db.flushed().0, RESTORED_TERM);
+    // An earlier attempt may have added its own prefix.
+    let saved = db.machine_state();
+    let inner = &saved[replication_state_len(&saved).unwrap_or(0)..];
+    db.close_with_machine_state([&replicated.encode(), inner].concat())?;
+    Ok(Some(directory))
+}
+
+/// Returns the id that [`found_group`] gives to the directory of `group`. No other directory has
+/// belonged to that new group, so it need not be random.
+pub fn restored_directory(group: GroupId) -> DirectoryId {
+    DirectoryId(group.0)
+}
+
+/// Returns the length of the terms and the membership at the start of a replica's saved machine
+/// state, or `None` if the state is not a replica's.
+pub fn replication_state_len(machine_state: &[u8]) -> Option<usize> {
+    Replicated::decode(machine_state).ok().map(|(_, inner)| machine_state.len() - inner.len())
+}

@@ -1,0 +1,257 @@
+//! Opens a replica's directory: checks its identity, detects lost data and starts Raft.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use strandline_disk::{Disk, rename_durably};
+use strandline_engine::{Commit, Db, GroupId, Index, StateMachine};
+use strandline_wal::{Recovery, Tail, Wal};
+
+use crate::ids::{DirectoryId, NodeId};
+use crate::raft::applied_state::machine::{ReplicatedMachine, Shared};
+use crate::raft::core::Core;
+use crate::raft::driver_interface::applier::Applier;
+use crate::raft::recovery::state::check_opened;
+use crate::raft::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
+use crate::raft::storage::log::Log;
+use crate::{Error, Membership, Options, Result};
+
+/// The most obsolete directories of one group that are kept. A disk that produces more needs an
+/// operator.
+const ASIDE_MAX: u32 = 3;
+
+/// An unusable directory that was replaced by an empty one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetAside {
+    /// Where its files are now. Nothing reads or deletes them.
+    pub path: PathBuf,
+    /// The corruption that made it unusable.
+    pub reason: String,
+}
+
+/// Opens or creates the store and the hard state in `dir`, and starts Raft from them. Also returns
+/// the place to which an unusable directory was moved, and why.
+pub(super) fn open_core(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    mut options: Options,
+    machine: Box<dyn StateMachine>,
+) -> Result<(Core, Option<SetAside>)> {
+    options.validate()?;
+    options.db.commit = if options.is_witness { Commit::WithoutState } else { Commit::External };
+    let group_dir = options.db.group.dir(dir);
+    let shared = Shared::default();
+    shared.lock().membership = Membership::new(&options.members);
+    let machine = ReplicatedMachine::new(machine, shared.clone(), options.is_witness);
+
+    options.db.allow_corrupt_tail = true;
+    // Leave a suspect tail in place. The replica must save that it may have lost entries before the
+    // evidence is removed.
+    options.db.wal.keep_suspect_tail = true;
+    // Opening the log locks the directory, so it comes before the hard state.
+    let open_files = || -> Result<_> {
+        disk.create_dir_all(&group_dir)?;
+        let log = Db::open_log(disk.clone(), dir, &options.db)?;
+        let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
+        Ok((log, hard))
+    };
+    let mut replaced = None;
+    let (log, hard) = match open_files() {
+        Err(error) if options.replaces_unusable && is_unusable(&error) => {
+            let path = set_aside(&**disk, dir, options.db.group)?;
+            replaced = Some(SetAside { path, reason: error.to_string() });
+            open_files()?
+        }
+        opened => opened?,
+    };
+    let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
+    let hard = match hard {
+        Some(hard) => hard,
+        None => create_hard_state(&**disk, &group_dir, &db, &options)?,
+    };
+    options.id = hard.get().id;
+    let corruption = check_opened(&db, &shared, options.id, hard.get().term)?;
+    let terms = shared.lock().terms.clone();
+    let log = Log::open(db, terms, &options.db)?;
+    // The members in the options apply only until the log records the initial members.
+    if !shared.lock().has_initial_members
+        && let Some(initial) = log.initial_members()
+    {
+        shared.lock().membership = initial;
+    }
+    let mut applier = Applier::new(log.db().clone(), shared);
+    if let Some((description, lacks_membership)) = corruption {
+        applier.mark_corrupt(description, lacks_membership);
+    }
+    Ok((Core::open(options, hard, applier, log)?, replaced))
+}
+
+/// Whether opening failed because of corruption, which another attempt would find too.
+fn is_unusable(error: &Error) -> bool {
+    use strandline_wal::Error::Corruption;
+    matches!(
+        error,
+        Error::Corruption { .. }
+            | Error::Wal(Corruption { .. })
+            | Error::Engine(strandline_engine::Error::Wal(Corruption { .. }))
+    )
+}
+
+/// Renames the directory of a closed replica to `ID.aside-N`, and returns that path. The group can
+/// then be opened with a new directory.
+///
+/// # Errors
+///
+/// [`Error::Identity`] if three directories of the group are set aside already. Also fails if the
+/// disk fails.
+pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf> {
+    let own = group.dir(dir);
+    for number in 1..=ASIDE_MAX {
+        let path = own.with_extension(format!("aside-{number}"));
+        if !disk.exists(&path)? {
+            rename_durably(disk, &own, &path)?;
+            return Ok(path);
+        }
+    }
+    let reason = format!(
+        "{0} is unusable or obsolete, and cannot be set aside; check the disk and delete \
+         {0}.aside-*",
+        own.display()
+    );
+    Err(Error::Identity { reason })
+}
+
+/// An id for this run of the replica. The open count alone is not unique, because it restarts from
+/// 1 on a replaced disk.
+pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
+    seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+/// Returns the cluster and the node to which a directory's first group belongs, if any.
+///
+/// # Errors
+///
+/// Returns [`Error::Corruption`] if the hard state is corrupt. Also fails if the disk fails.
+pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, NodeId)>> {
+    let found = crate::stored_replica(disk, dir, GroupId::FIRST)?;
+    Ok(found.map(|(cluster, id)| (cluster, NodeId::hosting(id))))
+}
+
+fn new_directory_id(options: &Options) -> DirectoryId {
+    DirectoryId(run_id(options.seed, options.db.group.0).max(1))
+}
+
+/// Opens the hard state if there is one, and updates its recovery status from what the log shows.
+fn open_hard_state(
+    disk: &dyn Disk,
+    dir: &Path,
+    (wal, recovery): &(Wal, Recovery),
+    options: &Options,
+) -> Result<Option<HardStateFile>> {
+    let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
+    let state = hard.get();
+
+    let is_own = if options.starts_dormant {
+        NodeId::hosting(state.id) == NodeId::hosting(options.id)
+    } else {
+        state.id == options.id
+    };
+    if state.cluster != options.cluster || !is_own {
+        let reason = format!(
+            "{} belongs to replica {} of cluster {}, but the options name replica {} of cluster {}",
+            hard.path().display(),
+            state.id,
+            state.cluster,
+            options.id,
+            options.cluster
+        );
+        return Err(Error::Identity { reason });
+    }
+
+    let has_lost_entries = match recovery.proven_loss() {
+        Some(error) if options.is_only_replica => {
+            return Err(strandline_engine::Error::from(error).into());
+        }
+        loss => loss.is_some(),
+    };
+    let is_suspect = matches!(recovery.tail, Tail::Suspect { .. });
+    let mut found = match recovery.last.0 {
+        0 => state.without_log(),
+        _ if has_lost_entries => state.without_log(),
+        _ if is_suspect => state.without_tail(),
+        _ => state,
+    };
+    found.is_dormant &= options.starts_dormant;
+    if found != state {
+        hard.save(found)?;
+    }
+
+    if is_suspect {
+        // The tail is cut only after the status is saved. In the other order, a crash would leave a
+        // log that looks complete and a normal status.
+        wal.fence().map_err(strandline_engine::Error::from)?;
+    }
+    Ok(Some(hard))
+}
+
+/// Creates the hard state, provided that the store is empty.
+fn create_hard_state(
+    disk: &dyn Disk,
+    dir: &Path,
+    db: &Db,
+    options: &Options,
+) -> Result<HardStateFile> {
+    if db.applied() > Index(0) || db.log().last().0 > 0 {
+        let reason = format!(
+            "it holds a log, but {} is missing; move the directory away and start the node again \
+             with an empty one",
+            dir.join(HARD_STATE_FILE).display()
+        );
+        return Err(Error::Identity { reason });
+    }
+    let state = HardState {
+        cluster: options.cluster,
+        id: options.id,
+        directory: new_directory_id(options),
+        is_dormant: options.starts_dormant,
+        open_count: 1,
+        ..HardState::default()
+    };
+    HardStateFile::create(disk, dir, state)
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+    use strandline_engine::DbOptions;
+
+    use super::*;
+    use crate::raft::replica::tests::Nothing;
+    use crate::{Participation, RaftReplica, ReplicaId};
+
+    const DIR: &str = "/node";
+
+    fn open(disk: &Arc<SimulatedDisk>, cluster: u64, id: u64) -> Result<RaftReplica> {
+        let db = DbOptions { background: false, ..DbOptions::default() };
+        let options =
+            Options { id: ReplicaId(id), cluster, starts_dormant: true, db, ..Options::default() };
+        RaftReplica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))
+    }
+
+    #[test]
+    fn a_directory_has_one_owner_and_starts_dormant() {
+        let disk = SimulatedDisk::new(1);
+        let dir = Path::new(DIR);
+        assert_eq!(identity(&*disk, dir).unwrap(), None);
+
+        drop(open(&disk, 77, 2).unwrap());
+        disk.power_cut();
+        assert_eq!(identity(&*disk, dir).unwrap(), Some((77, NodeId(2))));
+
+        for (cluster, id) in [(1, 2), (77, 1)] {
+            let refused = open(&disk, cluster, id).unwrap_err();
+            assert!(matches!(refused, Error::Identity { .. }), "{refused}");
+        }
+        assert_eq!(open(&disk, 77, 2).unwrap().status().participation, Participation::Dormant);
+    }
+}

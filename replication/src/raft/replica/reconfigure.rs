@@ -1,0 +1,80 @@
+//! Checks proposed membership changes, and carries out those that are committed.
+//!
+//! [`membership`](crate::raft::membership) explains why these steps are safe.
+
+use strandline_disk::canary;
+use strandline_engine::Index;
+
+use crate::raft::core::Core;
+use crate::raft::driver_interface::applier::TaskResult;
+use crate::raft::membership::MembershipEntry;
+use crate::{HardState, Member, MembershipChange, Refusal, ReplicaId, Result, Term};
+
+/// Why this leader cannot propose `changes` now, if it cannot.
+pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<Refusal> {
+    let membership = core.applier.membership();
+    // Each change builds on the one before it, and the first builds on the initial members.
+    if !core.applier.has_initial_members()
+        || membership.is_joint()
+        || core.consensus.has_pending_change()
+    {
+        return Some(Refusal::Overloaded);
+    }
+    membership.check_changes(changes).map(Refusal::Invalid)
+}
+
+/// Saves the index of the newest committed change, before any message reveals that it is committed
+/// or acknowledges a later entry. The change may be applied much later, and a replica that lost its
+/// log tail in between would otherwise fall back to the old membership.
+pub(super) fn save_committed_change(core: &mut Core) -> Result<()> {
+    let newest = core.log().changes(core.consensus.committed().0).next();
+    newest.map_or(Ok(()), |index| save_committed(core, Index(index)))
+}
+
+/// Passes the membership entries that an apply task has applied to Raft.
+///
+/// The applied index is saved first. Otherwise a restarted replica would act on the membership of
+/// its last flush, whose voters may be gone for good. The same holds when former voters retire.
+pub(super) fn apply(core: &mut Core, result: &TaskResult) -> Result<()> {
+    if !result.changes.is_empty() || result.has_retired_former {
+        save_committed(core, core.applier.applied())?;
+    }
+    for entry in &result.changes {
+        match entry {
+            MembershipEntry::Change(changes) => core.consensus.change_membership(changes)?,
+            MembershipEntry::Initial(members) | MembershipEntry::Forced(members) => {
+                reset_members(core, members)?
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes Raft use exactly these members, on which the later changes in the log build.
+pub(super) fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
+    if core.consensus.is_joint() {
+        core.consensus.change_membership(&[])?;
+    }
+    let known = core.consensus.progress();
+    let is_known = |member: &&Member| {
+        known.iter().any(|peer| (peer.id, peer.votes) == (member.id, member.role.votes()))
+    };
+    let missing = members.iter().filter(|member| !is_known(member));
+    let is_extra = |id: &ReplicaId| members.iter().all(|member| member.id != *id);
+    let extra = known.iter().map(|peer| peer.id).filter(is_extra);
+    let changes: Vec<_> = missing
+        .map(|member| MembershipChange::Set(*member))
+        .chain(extra.map(MembershipChange::Remove))
+        .collect();
+    core.consensus.force_membership(&changes)
+}
+
+/// Raises the commit index in the hard state. Replaying older changes never lowers it.
+fn save_committed(core: &mut Core, committed: Index) -> Result<()> {
+    if committed <= core.hard_state.get().committed || canary::is_on(canary::MEMBERS_FORGOTTEN) {
+        return Ok(());
+    }
+    // The term lets a restarted replica recognize the entry without asking a leader.
+    let committed_in = Term(core.log().term(committed.0).unwrap_or(0));
+    core.hard_state.save(HardState { committed, committed_in, ..core.hard_state.get() })
+}

@@ -1,0 +1,211 @@
+//! Decides how much of the log to keep, and slows writers that a recovering peer cannot overtake.
+//!
+//! Only entries that are flushed to tables are ever trimmed. While the log is smaller than
+//! [`retention_bytes_max`](crate::Options::retention_bytes_max), a leader trims what every peer
+//! has. A follower trims nothing, in case it is elected, until the group is idle. A larger log is
+//! cut down to that size. The limit is lower when disk space is scarce.
+//!
+//! A peer that gets a snapshot *pins* the entries after it. If they were trimmed, it would need
+//! another snapshot, and under steady writes it might never catch up. The *allowance* for a pinned
+//! log is twice the limit plus the size of the snapshot, as far as the disk has room:
+//!
+//! | size of the log | the leader |
+//! |---|---|
+//! | up to the allowance | keeps the entries |
+//! | up to twice the allowance | also admits at most half as many bytes as the peer receives |
+//! | more, or the disk is full | drops the pin |
+//!
+//! In the second row the peer gains on the writers, and the log grows by at most half the
+//! allowance. The third row is for a peer that has stalled, which writers do not wait for.
+
+use strandline_disk::canary;
+use strandline_engine::Index;
+use strandline_wal::{Lsn, Stats};
+
+use super::send::{Pin, Sender};
+use crate::raft::core::Core;
+
+/// A witness flushes after this many entries. It has no data to fill a memtable, and its log cannot
+/// be trimmed without a flush.
+const WITNESS_FLUSH_ENTRIES: u64 = 1024;
+
+/// Writers wait for a peer until it has made no progress for this many election timeouts. That is
+/// just longer than the longest pause between two chunks.
+const STALL_TIMEOUTS: u64 = 6;
+
+/// A log is idle if it grows by less than [`IDLE_GROWTH_MAX`] bytes within this many ticks. That is
+/// five seconds with the ticks of a node, in which every running peer gets the last entries.
+const IDLE_TICKS: u64 = 500;
+const IDLE_GROWTH_MAX: u64 = 1 << 20;
+/// An idle log of up to this many bytes is left as it is.
+const IDLE_LEN_MAX: u64 = 8 << 20;
+
+/// Trims the log, and limits its growth while a peer catches up.
+#[derive(Debug, Default)]
+pub(crate) struct Retention {
+    ticks: u64,
+    /// The bytes that the log had written at the last check for idleness.
+    written_at_check: u64,
+    /// Whether the log was idle before that check.
+    is_idle: bool,
+    throttle: Option<Throttle>,
+}
+
+/// The share of the writers while a peer catches up, as of the last tick.
+#[derive(Clone, Copy, Debug)]
+struct Throttle {
+    pin: Pin,
+    /// The last index, and the bytes that the log had written.
+    last: u64,
+    written: u64,
+    /// The bytes that may be appended after `last`. A large proposal leaves a debt.
+    credit: i128,
+    /// The ticks since the peer last received something. Verifying its files does not count.
+    idle_ticks: u64,
+}
+
+impl Retention {
+    /// Whether proposals must wait for a peer that is catching up.
+    pub(crate) fn is_throttling(&self, core: &Core) -> bool {
+        self.throttle.is_some_and(|throttle| {
+            core.consensus.is_leader()
+                && !throttle.is_stalled(core)
+                && i128::from(core.log().bytes_after(throttle.last)) >= throttle.credit
+        })
+    }
+
+    /// Trims the entries that are no longer needed, and gives writers their share for this tick.
+    pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender) {
+        if core.options.is_witness
+            && !core.applier.is_corrupt()
+            && core.applier.applied().0 - core.applier.flushed().0 >= WITNESS_FLUSH_ENTRIES
+        {
+            core.applier.request_flush();
+        }
+        let log = core.db().log().stats();
+        self.check_idleness(core, &log);
+
+        let share = core.db().reserve().map_or(u64::MAX, |reserve| reserve.log_share());
+        let mut len_max = core.options.retention_bytes_max.min(share);
+        if (lacks_room(&log) || needs_room_for_snapshot(core)) && !core.options.is_witness {
+            // Entries kept for peers must not block writes. If all disks were full, no new leader
+            // could even append its first entry.
+            len_max = len_max.min(log.live_bytes / 2);
+            sender.unpin_log();
+        }
+
+        let before = self.throttle.take();
+        if let Some(pin) = sender.oldest_pin().filter(|pin| is_mostly_pinned(core, pin)) {
+            let allowance = len_max.saturating_mul(2).saturating_add(pin.snapshot_len);
+            let allowance = allowance.min(share.saturating_mul(2));
+
+            if log.live_bytes > allowance.saturating_mul(2) {
+                sender.unpin_log();
+            } else if log.live_bytes > allowance && !canary::is_on(canary::WRITERS_OUTRUN_SNAPSHOT)
+            {
+                self.throttle = Some(Throttle::after(before, core, &log, pin, allowance));
+            }
+        }
+
+        self.trim(core, sender, log.live_bytes, len_max);
+    }
+
+    /// Notices that the log is idle, and then flushes the entries that keep it large.
+    fn check_idleness(&mut self, core: &mut Core, log: &Stats) {
+        self.ticks += 1;
+        let growth = log.device_bytes.saturating_sub(self.written_at_check);
+        self.is_idle &= growth < IDLE_GROWTH_MAX;
+        if !self.ticks.is_multiple_of(IDLE_TICKS) {
+            return;
+        }
+
+        self.is_idle = growth < IDLE_GROWTH_MAX;
+        self.written_at_check = log.device_bytes;
+        let unflushed = core.log().bytes_after(core.applier.flushed().0);
+        if self.is_idle
+            && log.live_bytes > IDLE_LEN_MAX
+            && unflushed > IDLE_GROWTH_MAX
+            && !core.applier.is_corrupt()
+        {
+            core.applier.request_flush();
+        }
+    }
+
+    fn trim(&self, core: &Core, sender: &Sender, len: u64, len_max: u64) {
+        if canary::is_on(canary::LOG_TRIMMED_TOO_FAR) {
+            return core.db().log().trim(Lsn(core.applier.applied().0));
+        }
+
+        let old = Index(core.applier.applied().0.saturating_sub(core.options.db.retained_entries));
+        // A peer can get a snapshot from an idle follower, but only entries from a witness.
+        let is_idle_follower =
+            self.is_idle && !core.consensus.is_leader() && !core.options.is_witness;
+        let unneeded = if is_idle_follower && len > IDLE_LEN_MAX {
+            old.max(core.log().index_before_newest(len_max.min(len), len))
+        } else if len > len_max {
+            // Followers and witnesses also keep the newest entries. They may be elected, and may
+            // hold the only copy of entries that a peer lacks.
+            core.log().index_before_newest(len_max, len)
+        } else if core.consensus.is_leader() {
+            let matched = core.consensus.progress().iter().map(|peer| peer.matched).min();
+            old.min(Index(matched.unwrap_or(0)))
+        } else {
+            return;
+        };
+
+        let unneeded = unneeded.min(core.applier.flushed());
+        core.db().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
+        core.log().close_trimmed_readers();
+    }
+}
+
+impl Throttle {
+    /// Credits what the peer has received since the tick `before`, and charges what was written.
+    fn after(before: Option<Self>, core: &Core, log: &Stats, pin: Pin, allowance: u64) -> Self {
+        let last = core.log().last();
+        let fresh =
+            Self { pin, last, written: log.device_bytes, credit: 0, idle_ticks: pin.idle_ticks };
+        let Some(before) = before.filter(|before| before.pin.peer == pin.peer) else {
+            return fresh;
+        };
+
+        let lag = |pin: Pin| core.log().bytes_after(pin.index.0);
+        let fetched = lag(before.pin).saturating_sub(lag(pin));
+        let sent = pin.sent.saturating_sub(before.pin.sent);
+        let idle_ticks =
+            if sent > 0 || pin.index > before.pin.index { 0 } else { before.idle_ticks + 1 };
+        if before.is_stalled(core) {
+            // The bytes that were written during a stall are not charged.
+            return Self { idle_ticks, ..fresh };
+        }
+
+        // If the disk has less room than the snapshot takes, the writers' share is smaller.
+        let sent = i128::from(sent) * i128::from(allowance.min(pin.snapshot_len))
+            / i128::from(pin.snapshot_len.max(1));
+        let written = i128::from(log.device_bytes.saturating_sub(before.written));
+        let credit = before.credit + (sent + i128::from(fetched)) / 2 - written;
+        Self { credit, idle_ticks, ..fresh }
+    }
+
+    fn is_stalled(&self, core: &Core) -> bool {
+        self.idle_ticks > core.election_timeouts(STALL_TIMEOUTS)
+    }
+}
+
+/// Whether the log is out of space and has no trimmed segments that are about to be freed.
+fn lacks_room(log: &Stats) -> bool {
+    log.is_full && log.segments_held <= log.segments_read
+}
+
+/// Whether a follower has begun to spend the space that it keeps for a snapshot.
+fn needs_room_for_snapshot(core: &Core) -> bool {
+    !core.consensus.is_leader() && core.db().reserve().is_some_and(|reserve| reserve.room() == 0)
+}
+
+/// Whether more than half of the log is kept only for `pin`.
+fn is_mostly_pinned(core: &Core, pin: &Pin) -> bool {
+    let log = core.log();
+    let pinned = log.bytes_after(pin.index.0);
+    let pinned = pinned.saturating_sub(log.bytes_after(core.applier.flushed().0));
+    pinned.saturating_mul(2) > log.bytes_after(log.first())
+}

@@ -1,0 +1,412 @@
+//! The leader's side of a snapshot transfer: it pins checkpoints and serves chunks of their files.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use strandline_disk::Pacer;
+use strandline_engine::{Checkpoint, CheckpointFile, Index};
+
+use super::CHUNK_LEN_MAX;
+use crate::raft::applied_state::machine::SnapshotMeta;
+use crate::raft::core::Core;
+use crate::raft::message::{FileOffer, SnapshotBody};
+use crate::raft::recovery::rejoin::Rejoin;
+use crate::{MemberRole, Output, ReplicaId, Result, Transfer};
+
+/// The number of fetch requests queued for one peer. Further ones are dropped.
+const QUEUE_MAX: usize = 64;
+/// A transfer is abandoned after this many election timeouts without progress. That is enough for
+/// the peer to restart, and bounds how long files and log entries stay pinned.
+const STALL_TIMEOUTS: u64 = 100;
+/// A chunk is sent at least once in this many election timeouts, however low the rate limit is.
+/// Otherwise the receiver would abandon the transfer.
+const CHUNK_INTERVAL_TIMEOUTS: i64 = 5;
+
+/// A requested part of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ChunkRequest {
+    pub(crate) file: u32,
+    pub(crate) offset: u64,
+    pub(crate) len: u32,
+}
+
+/// A peer for which the log is kept, during its transfer or while it fetches the entries after it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pin {
+    pub(super) peer: ReplicaId,
+    /// The peer needs the entries after this index.
+    pub(super) index: Index,
+    /// The size of its snapshot, and how many bytes of that have been sent.
+    pub(super) snapshot_len: u64,
+    pub(super) sent: u64,
+    /// The ticks since the peer last showed progress.
+    pub(super) idle_ticks: u64,
+}
+
+/// The snapshots that a leader is sending.
+#[derive(Default)]
+pub(crate) struct Sender {
+    transfers: BTreeMap<ReplicaId, Outgoing>,
+    /// Peers that have installed a snapshot and are still far behind.
+    catching_up: BTreeMap<ReplicaId, Pin>,
+    /// Peers that have asked for a snapshot because their state is corrupt.
+    corrupt: BTreeSet<ReplicaId>,
+    /// Bytes that may still be sent in this tick. A negative value is borrowed from later ticks.
+    budget: i64,
+    /// Makes the reads yield to the logs on the same device.
+    pacer: Option<Pacer>,
+    /// The number of checkpoints prepared for sending.
+    count: u64,
+}
+
+/// The transfer to one peer. Positions count bytes through the concatenated files.
+struct Outgoing {
+    id: u64,
+    checkpoint: Checkpoint,
+    /// Whether the entries after the checkpoint are kept for the peer.
+    pins_log: bool,
+    offer: SnapshotBody,
+    /// Ticks since `furthest` moved or the peer reported that it is verifying the files.
+    idle_ticks: u64,
+    /// The position of each file, followed by the total length.
+    starts: Vec<u64>,
+    /// The position that the peer has reached in its current attempt.
+    reached: u64,
+    /// The highest position of any attempt. A peer with a full disk restarts repeatedly, which must
+    /// not count as progress.
+    furthest: u64,
+    /// The bytes of the chunks that have been sent, including repeated ones.
+    sent: u64,
+    queue: VecDeque<ChunkRequest>,
+}
+
+impl Outgoing {
+    fn new(id: u64, checkpoint: Checkpoint, meta: SnapshotMeta) -> Self {
+        let describe = |file: CheckpointFile| FileOffer {
+            name: file.name,
+            len: file.len,
+            checksum: file.checksum,
+        };
+        let files: Vec<FileOffer> = checkpoint.files().into_iter().map(describe).collect();
+        let mut starts = vec![0];
+        starts.extend(files.iter().scan(0, |end, file| {
+            *end += file.len;
+            Some(*end)
+        }));
+        let SnapshotMeta { index, term, membership } = meta;
+        Self {
+            id,
+            checkpoint,
+            pins_log: true,
+            offer: SnapshotBody::Offer { id, index, term, membership, files },
+            idle_ticks: 0,
+            starts,
+            reached: 0,
+            furthest: 0,
+            sent: 0,
+            queue: VecDeque::new(),
+        }
+    }
+
+    fn pin(&self, peer: ReplicaId) -> Option<Pin> {
+        let snapshot_len = self.starts.last().copied().unwrap_or(0);
+        self.pins_log.then(|| Pin {
+            peer,
+            index: self.checkpoint.index(),
+            snapshot_len,
+            // A peer that keeps starting again must not slow the writers for ever.
+            sent: self.sent.min(snapshot_len),
+            idle_ticks: self.idle_ticks,
+        })
+    }
+
+    /// Records that the peer has requested everything before this offset. A request for the very
+    /// first byte starts a new attempt.
+    fn advance(&mut self, file: u32, offset: u64) {
+        let at = usize::try_from(file).unwrap_or(usize::MAX);
+        if let (Some(start), Some(end)) = (self.starts.get(at), self.starts.last()) {
+            let before = if (file, offset) == (0, 0) { 0 } else { self.reached };
+            self.reached = start.saturating_add(offset).min(*end).max(before);
+        }
+        if self.reached > self.furthest {
+            self.furthest = self.reached;
+            self.idle_ticks = 0;
+        }
+    }
+}
+
+/// Whether a witness that has lost its log must not get a snapshot at `index` yet.
+///
+/// The witness may have acknowledged entries that another voter still lacks. After a snapshot it
+/// would vote as if it had them, but could not supply them. So it waits until a quorum without it
+/// has those entries. A peer that is known to be behind the start of the log needs a snapshot
+/// anyway and is not waited for, and neither is one that has lost its disk.
+fn must_delay_witness(core: &Core, rejoin: &Rejoin, witness: ReplicaId, index: Index) -> bool {
+    let first = core.log().first();
+    let lacks_entries = |matched| matched < index.0 && (matched == 0 || matched + 1 >= first);
+    let peers = core.consensus.progress().into_iter().filter(|peer| peer.id != witness);
+    let complete = peers.filter(|peer| {
+        peer.id == core.id() || !lacks_entries(peer.matched) || rejoin.has_lost_disk(peer.id)
+    });
+    rejoin.is_peer_recovering(core, witness)
+        && !core.consensus.is_quorum(complete.map(|peer| peer.id))
+}
+
+/// Tells Raft about the latest checkpoint, if it has asked for a newer one.
+fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
+    if core.lacks_state() {
+        return Ok(());
+    }
+    let Some(peer) = core.consensus.take_snapshot_wanted() else { return Ok(()) };
+    let flushed = core.db().flushed();
+    if flushed > Index(0) {
+        let meta = SnapshotMeta::decode(flushed, &core.db().machine_state())?;
+        let lists_peer = meta.membership.contains(peer);
+        core.consensus.set_snapshot_meta(meta);
+        if lists_peer {
+            return Ok(());
+        }
+    }
+    // The change that added the peer is applied but not yet flushed.
+    core.applier.request_flush();
+    Ok(())
+}
+
+impl Sender {
+    /// The peer that needs the oldest entries.
+    pub(super) fn oldest_pin(&self) -> Option<Pin> {
+        let receiving = self.transfers.iter().filter_map(|(peer, transfer)| transfer.pin(*peer));
+        receiving.chain(self.catching_up.values().copied()).min_by_key(|pin| pin.index)
+    }
+
+    /// Stops keeping log entries for transfers. The transfers continue, because a peer that has one
+    /// snapshot needs only the changed files of the next, whereas one that restarts may never
+    /// finish.
+    pub(super) fn unpin_log(&mut self) {
+        self.catching_up.clear();
+        for transfer in self.transfers.values_mut() {
+            transfer.pins_log = false;
+        }
+    }
+
+    /// Abandons all transfers.
+    pub(crate) fn clear(&mut self) {
+        self.transfers.clear();
+        self.catching_up.clear();
+        self.corrupt.clear();
+    }
+
+    /// Whether `peer` is waiting for a snapshot to replace a corrupt state.
+    pub(crate) fn is_corrupt(&self, peer: ReplicaId) -> bool {
+        self.corrupt.contains(&peer)
+    }
+
+    pub(crate) fn progress(&self, peer: ReplicaId) -> Option<Transfer> {
+        let transfer = self.transfers.get(&peer)?;
+        let (bytes_total, starts) = transfer.starts.split_last()?;
+        let count = |count: usize| u64::try_from(count).expect("files are bounded");
+        let started = starts.partition_point(|start| *start < transfer.reached);
+        let is_done = transfer.reached == *bytes_total;
+        Some(Transfer {
+            files: count(if is_done { started } else { started.saturating_sub(1) }),
+            files_total: count(starts.len()),
+            bytes: transfer.reached,
+            bytes_total: *bytes_total,
+            bytes_reused: 0,
+        })
+    }
+
+    /// Offers a snapshot to `to`, or repeats the current offer. Reports a failure to Raft if there
+    /// is no suitable checkpoint.
+    pub(crate) fn offer(
+        &mut self,
+        core: &mut Core,
+        rejoin: &Rejoin,
+        to: ReplicaId,
+        output: &mut Output,
+    ) {
+        if !self.transfers.contains_key(&to) {
+            let Some(transfer) = self.prepare(core, rejoin, to) else {
+                return core.consensus.report_snapshot(to, false);
+            };
+            self.transfers.insert(to, transfer);
+        }
+        core.send(to, self.transfers[&to].offer.clone(), output);
+    }
+
+    fn prepare(&mut self, core: &Core, rejoin: &Rejoin, to: ReplicaId) -> Option<Outgoing> {
+        if core.lacks_state() {
+            return None;
+        }
+        let checkpoint = core.db().checkpoint();
+        let meta = SnapshotMeta::decode(checkpoint.index(), checkpoint.machine_state()).ok();
+        let meta = meta.filter(|meta| meta.membership.contains(to))?;
+        self.count += 1;
+        // The id must differ from those of other leaders, terms and restarts.
+        let origin =
+            [core.id().0, core.consensus.term().0, core.hard_state.get().open_count, self.count];
+        let bytes: Vec<u8> = origin.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let id = u64::from(crc32fast::hash(&bytes)) << 32 | (self.count & 0xffff_ffff);
+        if meta.membership.get(to).is_none_or(|member| member.role != MemberRole::Witness) {
+            return Some(Outgoing::new(id, checkpoint, meta));
+        }
+        let is_delayed = must_delay_witness(core, rejoin, to, meta.index);
+        (!is_delayed).then(|| Outgoing::new(id, checkpoint.without_tables(), meta))
+    }
+
+    /// Handles a request from a peer with a corrupt state for a snapshot at `index` or later. Raft
+    /// is not involved, because the peer's log is intact.
+    pub(crate) fn receive_wanted(
+        &mut self,
+        core: &mut Core,
+        rejoin: &Rejoin,
+        from: ReplicaId,
+        index: Index,
+        output: &mut Output,
+    ) {
+        if !core.consensus.is_leader() || !core.applier.membership().contains(from) {
+            return;
+        }
+        self.corrupt.insert(from);
+        if core.lacks_state() {
+            return;
+        }
+        if core.db().flushed() >= index {
+            self.offer(core, rejoin, from, output);
+        }
+        if !self.transfers.contains_key(&from) {
+            // The peer will ask again, and the checkpoint should be new enough by then.
+            core.applier.request_flush();
+        }
+    }
+
+    /// Queues a request for a chunk. A length of 0 only keeps the transfer alive.
+    pub(crate) fn receive_fetch(
+        &mut self,
+        core: &mut Core,
+        from: ReplicaId,
+        id: u64,
+        request: ChunkRequest,
+        output: &mut Output,
+    ) {
+        let Some(transfer) = self.transfers.get_mut(&from).filter(|transfer| transfer.id == id)
+        else {
+            return core.send(from, SnapshotBody::Gone { id }, output);
+        };
+        if request.len == 0 {
+            transfer.idle_ticks = 0;
+            return;
+        }
+        transfer.advance(request.file, request.offset);
+        if transfer.queue.len() < QUEUE_MAX && !transfer.queue.contains(&request) {
+            transfer.queue.push_back(request);
+        }
+        self.send_chunks(core, output);
+    }
+
+    /// Ends a transfer and reports the result to Raft. Returns `false` if `id` is not current.
+    pub(crate) fn finish(
+        &mut self,
+        core: &mut Core,
+        peer: ReplicaId,
+        id: u64,
+        installed: bool,
+    ) -> bool {
+        let Some(transfer) = self.transfers.get(&peer).filter(|transfer| transfer.id == id) else {
+            return false;
+        };
+        if let Some(pin) = transfer.pin(peer)
+            && installed
+        {
+            self.catching_up.insert(peer, Pin { idle_ticks: 0, ..pin });
+        }
+        // A peer that is still corrupt will ask again.
+        self.corrupt.remove(&peer);
+        self.transfers.remove(&peer);
+        core.consensus.report_snapshot(peer, installed);
+        true
+    }
+
+    /// Refills the send budget, repeats offers and abandons stalled transfers.
+    pub(crate) fn tick(&mut self, core: &mut Core, output: &mut Output) -> Result<()> {
+        if !core.consensus.is_leader() {
+            self.clear();
+            return Ok(());
+        }
+        refresh_snapshot_meta(core)?;
+        let rate = i64::from(core.options.snapshot_bytes_per_tick);
+        let debt_ticks = CHUNK_INTERVAL_TIMEOUTS * i64::from(core.options.election_ticks);
+        self.budget = (rate + self.budget.max(-rate.saturating_mul(debt_ticks))).min(rate);
+        let idle_ticks_max = core.election_timeouts(STALL_TIMEOUTS);
+        self.track_catch_up(core, idle_ticks_max);
+        self.transfers.retain(|peer, transfer| {
+            transfer.idle_ticks += 1;
+            if transfer.idle_ticks > idle_ticks_max {
+                core.consensus.report_snapshot(*peer, false);
+                return false;
+            }
+            if transfer.idle_ticks.is_multiple_of(core.retry_ticks()) {
+                core.send(*peer, transfer.offer.clone(), output);
+            }
+            true
+        });
+        self.send_chunks(core, output);
+        Ok(())
+    }
+
+    /// Keeps pinning the log for a peer until the next trim would spare it anyway, or until it stops
+    /// making progress.
+    fn track_catch_up(&mut self, core: &Core, idle_ticks_max: u64) {
+        let progress = core.consensus.progress();
+        self.catching_up.retain(|id, pin| {
+            let Some(peer) = progress.iter().find(|peer| peer.id == *id) else { return false };
+            pin.idle_ticks = if peer.matched > pin.index.0 { 0 } else { pin.idle_ticks + 1 };
+            pin.index = pin.index.max(Index(peer.matched));
+
+            let is_far = pin.index < core.applier.flushed()
+                || core.log().bytes_after(pin.index.0) > core.options.retention_bytes_max / 2;
+            is_far && pin.idle_ticks <= idle_ticks_max
+        });
+    }
+
+    /// Serves the queued requests round-robin until the tick's budget is used up, or the disk's
+    /// I/O budget asks for a pause.
+    fn send_chunks(&mut self, core: &mut Core, output: &mut Output) {
+        let pacer = self.pacer.get_or_insert_with(|| core.db().pacer().urgent());
+        while self.budget > 0
+            && pacer.pause().is_none()
+            && self.transfers.values().any(|transfer| !transfer.queue.is_empty())
+        {
+            self.transfers.retain(|peer, transfer| {
+                if self.budget <= 0 {
+                    return true;
+                }
+                let Some(ChunkRequest { file, offset, len }) = transfer.queue.pop_front() else {
+                    return true;
+                };
+
+                let id = transfer.id;
+                let at = usize::try_from(file).unwrap_or(usize::MAX);
+                let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
+                let read = pacer.run(wanted, || transfer.checkpoint.read(at, offset, wanted));
+                match read.map(|found| found.map(Bytes::from_owner)) {
+                    Ok(Some(bytes)) => {
+                        transfer.advance(file, offset.saturating_add(u64::from(len)));
+                        transfer.sent += bytes.len() as u64;
+                        self.budget -= i64::try_from(bytes.len()).expect("a chunk is small");
+                        core.send(*peer, SnapshotBody::Chunk { id, file, offset, bytes }, output);
+                        true
+                    }
+                    Ok(None) => true,
+                    // If the unreadable file is live, the state is now known to be corrupt and
+                    // another replica will lead. Otherwise the next checkpoint does without it.
+                    Err(_) => {
+                        core.send(*peer, SnapshotBody::Gone { id }, output);
+                        core.consensus.report_snapshot(*peer, false);
+                        false
+                    }
+                }
+            });
+        }
+    }
+}

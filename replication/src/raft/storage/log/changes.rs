@@ -1,0 +1,52 @@
+//! Queries about the membership entries in the log that are not yet applied.
+
+use super::Log;
+use crate::raft::membership::MembershipEntry;
+use crate::{HardState, Membership};
+
+impl Log {
+    /// Whether the entry at `index` is an unapplied membership entry.
+    pub(crate) fn is_membership(&self, index: u64) -> bool {
+        self.memberships.contains_key(&index)
+    }
+
+    /// Whether any membership entry is unapplied, including the list of initial members.
+    pub(crate) fn has_membership_entries(&self) -> bool {
+        !self.memberships.is_empty()
+    }
+
+    /// Whether any membership change is unapplied. The list of initial members is not a change.
+    pub(crate) fn has_unapplied_change(&self) -> bool {
+        self.changes(u64::MAX).next().is_some()
+    }
+
+    /// The indexes of the unapplied membership changes up to `last`, newest first.
+    pub(crate) fn changes(&self, last: u64) -> impl Iterator<Item = u64> {
+        let entries = self.memberships.range(..=last).rev();
+        let changes = entries.filter(|(_, entry)| matches!(entry, MembershipEntry::Change(_)));
+        changes.map(|(index, _)| *index)
+    }
+
+    /// The initial members, if the entry that lists them is unapplied.
+    pub(crate) fn initial_members(&self) -> Option<Membership> {
+        self.memberships.values().find_map(|entry| match entry {
+            MembershipEntry::Initial(members) => Some(Membership::new(members)),
+            MembershipEntry::Change(_) | MembershipEntry::Forced(_) => None,
+        })
+    }
+
+    /// The highest index that is provably committed without asking a leader.
+    ///
+    /// One proof is the index in the hard state, if the log still has that entry. The other is a
+    /// membership change from which on two adjacent entries share a term. A leader proposes only
+    /// the first entry of its term after an unapplied change, so that change was committed.
+    pub(crate) fn proven_committed(&self, hard: &HardState) -> Option<u64> {
+        if self.has_holes {
+            return None;
+        }
+        let is_there = |term| term == hard.committed_in.0;
+        let saved = self.term(hard.committed.0).is_some_and(is_there).then_some(hard.committed.0);
+        let is_followed = |index: &u64| self.terms.has_pair_from(*index, self.last);
+        saved.max(self.changes(u64::MAX).find(is_followed))
+    }
+}

@@ -1,0 +1,532 @@
+//! The Raft log: the store's write-ahead log, with its newest entries cached in memory.
+//!
+//! A WAL position is a Raft index, and each record is an entry whose header holds its term. Memory
+//! holds the terms of all entries and the payloads of the newest ones. The cache ends at the last
+//! entry. It covers every entry that is not durable, because WAL readers see only durable records,
+//! and enough older ones for peers that keep up.
+//!
+//! Invariants: `first <= applied + 1` and `durable <= last`.
+
+mod changes;
+mod open;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use strandline_engine::{Db, ENTRY_HEADER_LEN, Entry, EntryKind, Index};
+use strandline_wal::{Lsn, Reader, Records};
+
+use crate::raft::applied_state::terms::Terms;
+use crate::raft::membership::{self, MembershipEntry};
+use crate::{Error, Result};
+
+/// The kind of a [round](crate::group::ROUND) that reads the store when it is installed. That can wait
+/// for the disk however short the entry is, so a thread that must not block never installs it.
+pub const READING_ROUND: EntryKind = EntryKind(23);
+
+/// The bytes of entries to cache. The cache is larger if more than this is not yet durable.
+const CACHE_LEN_MAX: u64 = 16 << 20;
+
+/// The number of WAL readers kept open for peers that are catching up. Each pins at most one
+/// segment.
+const CURSORS_MAX: usize = 8;
+
+/// A replica's log. Nothing else may append to the store's WAL.
+pub(crate) struct Log {
+    db: Db,
+    /// The terms of all entries up to the last.
+    terms: Terms,
+    /// The newest entries, oldest first.
+    cache: VecDeque<Cached>,
+    /// The membership entries that are not yet applied.
+    memberships: BTreeMap<u64, MembershipEntry>,
+    /// Open WAL readers, least recently used first.
+    cursors: RefCell<Vec<Cursor>>,
+    /// Whether the driver's threads write the log. Otherwise the replica polls it on each step.
+    has_threads: bool,
+    /// The bytes of entries that `append_some` passes to the WAL at once.
+    batch_len_max: u64,
+    /// The index of the last entry.
+    last: u64,
+    /// The last `FRAGMENT` or `JOIN` entry that was seen since the log was opened, or 0.
+    last_fragmented: u64,
+    /// The bytes of the fragments since the last entry that has joined or discarded any.
+    fragments_len: usize,
+    /// The last entry that reads stored fragments or rows when it is applied, or 0.
+    last_reading: u64,
+    /// The total size of all entries seen since the log was opened.
+    bytes: u64,
+    /// Sparse samples of an index and the value of `bytes` there, for entries that are no longer
+    /// cached.
+    marks: VecDeque<(u64, u64)>,
+    /// Whether corruption was found when the log was opened.
+    has_holes: bool,
+    has_failed_read: Cell<bool>,
+    /// Whether an append failed for lack of space.
+    was_full: bool,
+}
+
+struct Cached {
+    payload: Bytes,
+    /// The value of `Log::bytes` after this entry.
+    end: u64,
+}
+
+struct Cursor {
+    reader: Reader,
+    /// A batch of records that was only partly consumed.
+    records: Option<Records>,
+    next: u64,
+}
+
+/// The result of an append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Appended {
+    /// The entries are in the log, but may not be durable yet.
+    Done,
+    /// Too many writes are pending. Nothing was appended.
+    Wait,
+    /// The disk is full. Nothing was appended.
+    Full,
+}
+
+fn header_of(index: u64, payload: &[u8]) -> Result<strandline_engine::EntryHeader> {
+    Ok(Entry::decode(Index(index), payload)?.header)
+}
+
+impl Log {
+    /// Whether unflushed entries are corrupt. Such a log may only be read and repaired.
+    pub(crate) fn has_holes(&self) -> bool {
+        self.has_holes
+    }
+
+    /// Reads an entry and returns its term, or `None` if it is absent or unreadable.
+    pub(crate) fn read_term(&self, index: u64) -> Option<u64> {
+        let is_there = (self.db.log().first().0..=self.last()).contains(&index);
+        let entries = is_there.then(|| self.entries(index, index + 1, 0).ok()).flatten()?;
+        header_of(index, entries.first()?).ok().map(|header| header.term)
+    }
+
+    /// Whether a read has failed since the last call.
+    pub(crate) fn take_failed_read(&self) -> bool {
+        self.has_failed_read.take()
+    }
+
+    /// Whether an append has failed for lack of space since the last call.
+    pub(crate) fn take_full(&mut self) -> bool {
+        std::mem::take(&mut self.was_full)
+    }
+
+    pub(crate) fn note_failed_read(&self) {
+        self.has_failed_read.set(true);
+    }
+
+    /// Closes the cached readers, after segments have been rewritten.
+    pub(crate) fn close_readers(&mut self) {
+        self.cursors.borrow_mut().clear();
+    }
+
+    /// Forgets all entries after a snapshot has emptied the WAL. `terms` come from the snapshot.
+    pub(crate) fn reset_after_snapshot(&mut self, terms: Terms) {
+        self.last = self.db.log().last().0;
+        self.terms = terms;
+        self.cache.clear();
+        self.marks.clear();
+        self.fragments_len = 0;
+        self.memberships.clear();
+        self.cursors.borrow_mut().clear();
+    }
+
+    pub(crate) fn db(&self) -> &Db {
+        &self.db
+    }
+
+    /// The first entry that is in the log and whose predecessor's term is known.
+    pub(crate) fn first(&self) -> u64 {
+        let first = self.db.log().first().0;
+        match self.terms.first() {
+            None | Some(1) if first <= 1 => 1,
+            // Corrupt entries at the start have no known terms, but Raft does not use a log with
+            // holes.
+            _ if first <= 1 && self.has_holes => 1,
+            Some(known) => first.max(known + 1),
+            None => self.last() + 1,
+        }
+    }
+
+    pub(crate) fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// The last entry that is a fragment or joins fragments, or 0. After a truncation it is only
+    /// an upper bound.
+    pub(crate) fn last_fragmented(&self) -> u64 {
+        self.last_fragmented
+    }
+
+    /// The bytes of the fragments at the end of the log that no entry has joined or discarded.
+    pub(crate) fn fragments_len(&self) -> usize {
+        self.fragments_len
+    }
+
+    /// Whether an entry after `applied` may take much longer to apply than its length suggests.
+    pub(crate) fn has_slow_entry_after(&self, applied: u64) -> bool {
+        self.last_reading > applied
+    }
+
+    pub(crate) fn durable(&self) -> u64 {
+        self.db.log().durable().0
+    }
+
+    /// Whether all entries are durable, so that a truncation need not wait.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.durable() == self.last()
+    }
+
+    /// The term of an entry from `first() - 1` to `last()`. Index 0 has term 0.
+    pub(crate) fn term(&self, index: u64) -> Option<u64> {
+        if index == 0 {
+            return Some(0);
+        }
+        if index > self.last() { None } else { self.terms.get(index) }
+    }
+
+    /// Appends all of the entries or none.
+    pub(crate) fn append(&mut self, payloads: &[Bytes]) -> Result<Appended> {
+        let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
+        match self.db.log().try_append_each(&slices) {
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(Appended::Wait),
+            Err(error) if error.is_full() => {
+                self.was_full = true;
+                return Ok(Appended::Full);
+            }
+            Err(error) => return Err(error.into()),
+        }
+        for payload in payloads {
+            self.note(self.last + 1, payload.clone())?;
+        }
+        assert_eq!(self.last, self.db.log().last().0, "only the replica appends to its log");
+        self.shrink();
+        Ok(Appended::Done)
+    }
+
+    /// Moves entries from the front of `entries` to the log until it accepts no more. Returns
+    /// whether any were appended.
+    pub(crate) fn append_some(&mut self, entries: &mut Vec<Bytes>) -> Result<bool> {
+        // A large batch makes the log move to larger segments, which would use up a small reserve.
+        let is_short_of_space = self.db.reserve().is_some_and(|reserve| reserve.is_low());
+        let len_max = if is_short_of_space { 0 } else { self.batch_len_max };
+        let len_max = usize::try_from(len_max).unwrap_or(usize::MAX);
+
+        let mut appended = 0;
+        while appended < entries.len() {
+            let rest = &entries[appended..];
+            let mut len = 0;
+            let fits = |entry: &&Bytes| {
+                len += entry.len();
+                len <= len_max
+            };
+            let count = rest.iter().take_while(fits).count().max(1);
+            if self.append(&rest[..count])? != Appended::Done {
+                break;
+            }
+            appended += count;
+        }
+
+        entries.drain(..appended);
+        Ok(appended > 0)
+    }
+
+    fn note(&mut self, index: u64, payload: Bytes) -> Result<()> {
+        let Entry { header, command, .. } = Entry::decode(Index(index), &payload)?;
+        if header.kind == EntryKind::MEMBERSHIP {
+            // The entry is already in the WAL. If it is malformed, applying it will stop the
+            // replica.
+            let unreadable = MembershipEntry::Change(Vec::new());
+            let entry = membership::decode_entry(command).unwrap_or(unreadable);
+            self.memberships.insert(index, entry);
+        }
+        if matches!(header.kind, EntryKind::FRAGMENT | EntryKind::JOIN) {
+            self.last_fragmented = index;
+        }
+        if matches!(header.kind, EntryKind::NOOP | EntryKind::JOIN | READING_ROUND) {
+            self.last_reading = index;
+        }
+        match header.kind {
+            EntryKind::FRAGMENT => self.fragments_len += command.len(),
+            EntryKind::JOIN | EntryKind::DISCARD | EntryKind::NOOP => self.fragments_len = 0,
+            _ => {}
+        }
+
+        self.terms.push(index, header.term);
+        self.last = index;
+        self.bytes += u64::try_from(payload.len()).expect("a length fits 64 bits");
+        self.cache.push_back(Cached { payload, end: self.bytes });
+        self.mark();
+        Ok(())
+    }
+
+    /// Evicts the oldest durable entries from the cache.
+    fn shrink(&mut self) {
+        let durable = self.durable();
+        while let Some(oldest) = self.cache.front()
+            && self.bytes - oldest.end > CACHE_LEN_MAX
+            && self.first_in_memory() <= durable
+        {
+            self.cache.pop_front();
+        }
+    }
+
+    /// The first cached index, or `last() + 1` if the cache is empty.
+    pub(crate) fn first_in_memory(&self) -> u64 {
+        self.last() + 1 - u64::try_from(self.cache.len()).expect("a length fits 64 bits")
+    }
+
+    /// Removes the entries after `last`. The log and the applier must be idle.
+    pub(crate) fn truncate(&mut self, last: u64) -> Result<()> {
+        assert!(self.is_idle(), "a truncation would wait for the disk");
+        let kept = (last + 1).saturating_sub(self.first_in_memory());
+        self.cache.truncate(usize::try_from(kept).expect("it is in memory"));
+        self.terms.truncate(last);
+        self.marks.truncate(self.marks.partition_point(|(index, _)| *index <= last));
+        let marked = self.marks.back().map_or(self.bytes, |(_, end)| *end);
+        self.bytes = self.cache.back().map_or(marked, |newest| newest.end);
+        self.last = self.last.min(last);
+        self.last_fragmented = self.last_fragmented.min(last);
+        self.last_reading = self.last_reading.min(last);
+        self.memberships.retain(|index, _| *index <= last);
+        self.cursors.borrow_mut().clear();
+        Ok(self.db.truncate(Index(last))?)
+    }
+
+    /// Records that the entries up to `index` are applied.
+    pub(crate) fn applied(&mut self, index: u64) {
+        self.memberships = self.memberships.split_off(&(index + 1));
+    }
+
+    /// Starts making the appended entries durable, without waiting.
+    pub(crate) fn start_sync(&self) -> Result<()> {
+        let wal = self.db.log();
+        if self.has_threads {
+            wal.request(wal.last());
+            return Ok(());
+        }
+        Ok(wal.pump()?)
+    }
+
+    /// Returns entries from `low..high`: at least one, and otherwise at most about `len_max` bytes.
+    pub(crate) fn entries(&self, low: u64, high: u64, len_max: u64) -> Result<Vec<Bytes>> {
+        let cached = self.first_in_memory();
+        if low < cached {
+            let read = self.read(low, high.min(cached), len_max);
+            if read.is_err() {
+                self.note_failed_read();
+            }
+            return read;
+        }
+        let skipped = usize::try_from(low - cached).expect("it is in memory");
+        let count = usize::try_from(high.saturating_sub(low)).unwrap_or(usize::MAX);
+        let mut len = 0;
+        let fits = |entry: &&Cached| {
+            let is_first = len == 0;
+            len += u64::try_from(entry.payload.len()).expect("a length fits 64 bits");
+            is_first || len <= len_max
+        };
+        let entries = self.cache.iter().skip(skipped).take(count).take_while(fits);
+        Ok(entries.map(|entry| entry.payload.clone()).collect())
+    }
+
+    /// Like [`entries`](Log::entries), but reads from the WAL.
+    fn read(&self, low: u64, high: u64, len_max: u64) -> Result<Vec<Bytes>> {
+        let mut cursors = self.cursors.borrow_mut();
+        let at = cursors.iter().position(|cursor| cursor.next == low);
+        let mut cursor = match at {
+            Some(at) => cursors.remove(at),
+            None => Cursor { reader: self.db.log().reader(Lsn(low)), records: None, next: low },
+        };
+
+        let mut entries = Vec::new();
+        let mut len = 0;
+        'filled: while cursor.next < high {
+            let records = match cursor.records.take() {
+                Some(records) => records,
+                None => match cursor.reader.next_records() {
+                    Ok(Some(records)) => records,
+                    Ok(None) => break,
+                    Err(error) if entries.is_empty() => return Err(error.into()),
+                    // The next read will report the error.
+                    Err(_) => return Ok(entries),
+                },
+            };
+
+            // The entries share the reader's memory. For a sealed segment that is its mapping.
+            let memory = Bytes::from_owner(records.clone());
+            for record in records.iter() {
+                let (lsn, record) = record.map_err(corrupt)?;
+                if lsn.0 < cursor.next {
+                    continue;
+                }
+                len += u64::try_from(record.payload.len()).expect("a length fits 64 bits");
+                if lsn.0 >= high || (len > len_max && !entries.is_empty()) {
+                    cursor.records = Some(records.clone());
+                    break 'filled;
+                }
+                entries.push(memory.slice_ref(record.payload));
+                cursor.next += 1;
+            }
+        }
+
+        // A reader that has reached the cache would only keep its segment from being reused.
+        if cursor.next < self.first_in_memory() {
+            cursors.push(cursor);
+        }
+        if cursors.len() > CURSORS_MAX {
+            cursors.remove(0);
+        }
+        Ok(entries)
+    }
+
+    /// Closes readers in trimmed segments, which would keep those segments from being reused.
+    pub(crate) fn close_trimmed_readers(&self) {
+        let first = self.db.log().first().0;
+        self.cursors.borrow_mut().retain(|cursor| cursor.next > first);
+    }
+
+    /// The index after which about `part / whole` of the log's bytes follow.
+    pub(crate) fn index_before_newest(&self, part: u64, whole: u64) -> Index {
+        let mut low = self.first() - 1;
+        let mut high = self.last();
+        let all = u128::from(self.bytes_after(low));
+        let len = all * u128::from(part) / u128::from(whole.max(1));
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if u128::from(self.bytes_after(middle)) <= len {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+        Index(high)
+    }
+
+    /// The approximate size of the entries after `index`. It is accurate to [`MARK_EVERY`] for
+    /// entries seen since the log was opened. Older entries are assumed to have the average size.
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
+        let cached = index.checked_sub(self.first_in_memory());
+        let cached = cached.and_then(|at| self.cache.get(usize::try_from(at).ok()?));
+        if let Some(entry) = cached {
+            return self.bytes - entry.end;
+        }
+        if index >= self.last() {
+            return 0;
+        }
+        let at = self.marks.partition_point(|(marked, _)| *marked <= index);
+        match at.checked_sub(1).and_then(|at| self.marks.get(at)) {
+            Some((_, end)) => self.bytes - end,
+            None => {
+                let (known, end) = self.marks.front().copied().unwrap_or((self.last, self.bytes));
+                let seen = (self.last - known).max(1);
+                let mean = ((self.bytes - end) / seen).max(ENTRY_LEN_MIN);
+                (self.bytes - end).saturating_add((known - index).saturating_mul(mean))
+            }
+        }
+    }
+
+    /// Adds a sample to `marks` if one is due, and drops those for trimmed entries.
+    fn mark(&mut self) {
+        if self.marks.back().is_none_or(|(_, end)| self.bytes - end >= MARK_EVERY) {
+            self.marks.push_back((self.last, self.bytes));
+        }
+        let first = self.db.log().first().0;
+        while self.marks.get(1).is_some_and(|(index, _)| *index < first) {
+            self.marks.pop_front();
+        }
+    }
+}
+
+/// The bytes of entries between two samples in `marks`.
+const MARK_EVERY: u64 = 1 << 20;
+
+/// The size of the smallest entry, which is only a header.
+const ENTRY_LEN_MIN: u64 = ENTRY_HEADER_LEN as u64;
+
+fn corrupt(error: impl std::fmt::Display) -> Error {
+    let reason = error.to_string();
+    strandline_engine::Error::Malformed { what: "log record", offset: 0, reason }.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use strandline_disk::SimulatedDisk;
+    use strandline_engine::{Commit, DbOptions, EntryHeader};
+
+    use super::*;
+    use crate::raft::replica::tests::Nothing;
+
+    fn payload(len: usize) -> Bytes {
+        let header = EntryHeader { term: 1, ..EntryHeader::of_kind(EntryKind::COMMAND) };
+        let mut payload = header.encode().to_vec();
+        payload.resize(len, 7);
+        Bytes::from(payload)
+    }
+
+    fn open() -> Log {
+        let mut options =
+            DbOptions { commit: Commit::External, background: false, ..DbOptions::default() };
+        options.wal.segment_size = 4 << 20;
+        options.wal.segment_size_min = 4 << 20;
+        let disk = SimulatedDisk::new(1);
+        let db =
+            Db::open_with(disk, Path::new("/store"), options.clone(), Box::new(Nothing)).unwrap();
+        Log::open(db, Terms::default(), &options).unwrap()
+    }
+
+    /// Large entries are followed by small ones, so an estimate from the average size would be far
+    /// off.
+    #[test]
+    fn lag_in_bytes_is_accurate_beyond_the_cache() {
+        let mut log = open();
+        let mut ends = vec![0];
+        for (len, count) in [(64 << 10, 64), (1 << 10, 24 << 10)] {
+            for batch in vec![payload(len); count].chunks(64) {
+                assert_eq!(log.append(batch).unwrap(), Appended::Done);
+                log.db().log().sync().unwrap();
+                for _ in batch {
+                    ends.push(ends[ends.len() - 1] + len as u64);
+                }
+            }
+        }
+        assert!(log.first_in_memory() > 64, "the large entries are not cached");
+        let all = ends[ends.len() - 1];
+        for (index, end) in (0..).zip(&ends).step_by(50) {
+            let (reported, right) = (log.bytes_after(index), all - end);
+            assert!(
+                reported.abs_diff(right) <= MARK_EVERY + (64 << 10),
+                "{index}: {reported}, {right}"
+            );
+        }
+    }
+
+    /// An open reader would keep a trimmed segment from being reused.
+    #[test]
+    fn readers_of_trimmed_segments_are_closed() {
+        let mut log = open();
+        for _ in 0..4 {
+            assert_eq!(log.append(&vec![payload(256 << 10); 64]).unwrap(), Appended::Done);
+            log.db().log().sync().unwrap();
+        }
+        let newest = log.first_in_memory() - 2;
+        for low in [1, newest] {
+            assert_eq!(log.entries(low, low + 1, 1).unwrap().len(), 1);
+        }
+        log.db().log().trim(Lsn(newest - 1));
+        assert!(log.db().log().first().0 > 2);
+        log.close_trimmed_readers();
+        let left: Vec<u64> = log.cursors.borrow().iter().map(|cursor| cursor.next).collect();
+        assert_eq!(left, [newest + 1]);
+    }
+}

@@ -1,0 +1,133 @@
+//! Loads the log when Raft starts, skipping over corrupt ranges.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use strandline_engine::{Db, DbOptions, Index};
+use strandline_wal::Lsn;
+
+use super::{Log, corrupt, header_of};
+use crate::Result;
+use crate::raft::applied_state::machine::Replicated;
+use crate::raft::applied_state::terms::Terms;
+
+/// The bytes read per step when the whole log is scrubbed.
+const SCRUB_LEN: u64 = 1 << 20;
+
+/// The most bytes of several entries that are appended at once. More would enlarge the segments.
+const APPEND_LEN_MAX: u64 = 16 << 20;
+
+impl Log {
+    /// Loads the unflushed entries of `db`. `terms` must reach at least to its flushed index.
+    pub(crate) fn open(db: Db, terms: Terms, options: &DbOptions) -> Result<Self> {
+        let mut log = Self {
+            terms,
+            cache: VecDeque::new(),
+            memberships: BTreeMap::new(),
+            cursors: RefCell::default(),
+            has_threads: options.background,
+            batch_len_max: APPEND_LEN_MAX.min(options.wal.segment_size / 4),
+            last: db.flushed().0,
+            last_fragmented: 0,
+            fragments_len: 0,
+            last_reading: 0,
+            bytes: 0,
+            marks: VecDeque::new(),
+            has_holes: false,
+            was_full: false,
+            has_failed_read: Cell::new(false),
+            db,
+        };
+
+        log.terms.truncate(log.last);
+        log.discard_if_diverged()?;
+
+        let mut next = log.last + 1;
+        while let Err(error) = log.load(next) {
+            let Some((_, end)) = log.hole_at(log.last + 1)? else { return Err(error) };
+            log.has_holes = true;
+            // Continue after the hole. The terms inside it are unused until it is repaired, but its
+            // last entry needs one.
+            log.last = end - 1;
+            next = end;
+            let known = log.terms.last().unwrap_or(1);
+            log.terms.push(end - 1, known);
+            log.cache.clear();
+        }
+
+        log.applied(log.db.applied().0);
+        Ok(log)
+    }
+
+    /// Records all entries from `next` on.
+    fn load(&mut self, next: u64) -> Result<()> {
+        let mut reader = self.db.log().reader(Lsn(next));
+        while let Some(records) = reader.next_records()? {
+            for record in records.iter() {
+                let (lsn, record) = record.map_err(corrupt)?;
+                self.note(lsn.0, Bytes::copy_from_slice(record.payload))?;
+            }
+            self.shrink();
+        }
+        Ok(())
+    }
+
+    /// Scrubs the whole log to explain a failed read at `next`. Returns the start of the corruption
+    /// and the end of its segment, or `None` if there is no repairable corruption there.
+    fn hole_at(&self, next: u64) -> Result<Option<(u64, u64)>> {
+        let wal = self.db.log();
+        while !wal.scrub(SCRUB_LEN)?.finished {}
+        // A corrupt group without records has an empty range, so `end` may equal `next`.
+        let corruptions =
+            wal.corruptions().into_iter().filter(|corruption| corruption.end.0 >= next);
+        let mut holes = corruptions.filter_map(|corruption| {
+            let end = wal.segment_end(corruption.first)?;
+            Some((corruption.first.0, end.0.max(corruption.end.0)))
+        });
+        Ok(holes.find(|(_, end)| *end > next))
+    }
+
+    /// Discards a log whose entry at the flushed index has the wrong term. Such a log remains after
+    /// a crash between installing a snapshot and resetting the log.
+    fn discard_if_diverged(&mut self) -> Result<()> {
+        let flushed = self.last;
+        let wal = self.db.log();
+        if flushed < wal.first().0 || flushed > wal.last().0 {
+            return Ok(());
+        }
+
+        let mut read = self.read(flushed, flushed + 1, u64::MAX);
+        if read.is_err() {
+            while !wal.scrub(SCRUB_LEN)?.finished {}
+            // The failure may have been transient.
+            read = self.read(flushed, flushed + 1, u64::MAX);
+        }
+        let entries = match read {
+            Ok(entries) => entries,
+            // A sole member cannot have received a snapshot.
+            Err(_) if self.is_only_member()? => return Ok(()),
+            // The repair will fetch this entry, and opening the log again will then compare it.
+            Err(_) if !wal.corruptions().is_empty() => {
+                self.has_holes = flushed < wal.last().0;
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+
+        let terms = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
+        if terms.map(|header| header.term) != self.terms.get(flushed) {
+            self.db.reset_log(Index(flushed + 1))?;
+            // The readers point into the discarded log.
+            self.close_readers();
+        }
+        Ok(())
+    }
+
+    /// Whether the flushed membership has only one member.
+    fn is_only_member(&self) -> Result<bool> {
+        let state = self.db.machine_state();
+        let (replicated, _) = Replicated::decode(&state)?;
+        Ok(replicated.membership.members.len() == 1)
+    }
+}
