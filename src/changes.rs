@@ -13,8 +13,8 @@ use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::Store;
-use crate::store::write::is_internal;
-use crate::store::write::waiting::block_on;
+use crate::store::mutation::is_internal;
+use crate::store::mutation::waiting::block_on;
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
@@ -383,7 +383,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         if let Some(replica) = self.store.replica()
             && entry.header.kind > EntryKind::KEYSPACE
         {
-            use crate::store::raft::format::Body;
+            use crate::store::replicated_log::format::Body;
             return match replica.executed(entry, self.position)? {
                 Some(Body::Write { batch, .. } | Body::Result { batch, .. }) => {
                     self.decode_batch(batch)

@@ -12,7 +12,7 @@ use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::Layout;
 use crate::read_only;
 use crate::store::journal::PageCache;
-use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
+use crate::store::mutation::{Action, INTERNAL_KEYSPACE, Write, is_internal};
 use crate::store::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{

@@ -14,10 +14,10 @@ use crate::handles::retry::refuse_nesting;
 use crate::keys::typed::fields::lost_field;
 use crate::keys::typed::value;
 use crate::store::Store;
+use crate::store::mutation::command::{Command, Context, Effect, Run};
+use crate::store::mutation::{Action, Write};
 #[cfg(feature = "simulation")]
-use crate::store::raft::format::encode_failure;
-use crate::store::write::command::{Command, Context, Effect, Run};
-use crate::store::write::{Action, Write};
+use crate::store::replicated_log::format::encode_failure;
 use crate::{AsValue, CommandError, Db, Error, Result, Transaction, VALUE_LEN_MAX};
 
 /// The most bytes of an encoded command.

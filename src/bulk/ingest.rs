@@ -23,8 +23,8 @@ use crate::bulk::temporary::Temporary;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::store::cleaning::abandoned;
-use crate::store::write::room::Staged;
-use crate::store::write::{Action, Write};
+use crate::store::mutation::room::Staged;
+use crate::store::mutation::{Action, Write};
 use crate::{AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result};
 
 /// A batch is full at this many bytes, or at this fraction of a memtable if that is less.
@@ -355,7 +355,7 @@ fn commit_staged(
     writer.room().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
-        crate::store::raft::room::prepare(replica.real_host()?, staging.id(), batches)?;
+        crate::store::replicated_log::room::prepare(replica.real_host()?, staging.id(), batches)?;
     }
     writer.room().prepare(staging.id(), batches.last())?;
 
@@ -464,7 +464,7 @@ mod tests {
 
         let before = count_tables(dir.path());
         let host = db.store().replica().unwrap().real_host().unwrap();
-        crate::store::raft::room::prepare(host, keyspace.id(), &batches).unwrap();
+        crate::store::replicated_log::room::prepare(host, keyspace.id(), &batches).unwrap();
         assert!(count_tables(dir.path()) > before);
     }
 

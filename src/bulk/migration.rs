@@ -9,7 +9,7 @@ use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_crea
 use crate::bulk::temporary::Temporary;
 use crate::keys::layout::Layout;
 use crate::store::cleaning::abandoned;
-use crate::store::write::{Action, Write};
+use crate::store::mutation::{Action, Write};
 use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
 
 /// A renaming gives up after this many attempts, each of which another one has overtaken.

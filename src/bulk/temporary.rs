@@ -7,7 +7,7 @@ use strandline_engine::KeyspaceId;
 
 use crate::keys::layout::Layout;
 use crate::store::cleaning::abandoned::{self, PREFIX};
-use crate::store::write::{Action, Write};
+use crate::store::mutation::{Action, Write};
 use crate::{Db, Error, Result};
 
 /// The most bytes of the future name that it includes.

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
-use crate::store::write::history::{Footprint, ReadSet};
-use crate::store::write::turns::{Claim, TURN_MIN};
-use crate::store::write::{Write, closure, waiting};
+use crate::store::mutation::history::{Footprint, ReadSet};
+use crate::store::mutation::turns::{Claim, TURN_MIN};
+use crate::store::mutation::{Write, closure, waiting};
 use crate::store::writer::{Appended, Turn, Writer};
 use crate::{Error, Result, StorageError};
 

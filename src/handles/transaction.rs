@@ -15,12 +15,12 @@ use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
-#[cfg(feature = "replicated")]
-use crate::store::raft::proof;
 #[cfg(feature = "typed")]
-use crate::store::write::command::Context;
-use crate::store::write::history::ReadSet;
-use crate::store::write::{Reads, Write, lock};
+use crate::store::mutation::command::Context;
+use crate::store::mutation::history::ReadSet;
+use crate::store::mutation::{Reads, Write, lock};
+#[cfg(feature = "replicated")]
+use crate::store::replicated_log::proof;
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,

@@ -12,8 +12,8 @@ use strandline_disk::{
 };
 use strandline_wal::Result as DiskResult;
 
-use crate::store::tail::Descriptors;
-use crate::store::write::lock;
+use crate::store::catch_up::Descriptors;
+use crate::store::mutation::lock;
 
 const PAGE_LEN: usize = 4096;
 

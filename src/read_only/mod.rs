@@ -8,7 +8,7 @@
 //! accepts no gap. It is then repeated. Once it has succeeded, the reader needs only its memtable
 //! and the tables, which never change and stay readable through its descriptors.
 //!
-//! To catch up, it applies the new entries at the [tail](crate::store::tail) of the files. After a
+//! To catch up, it applies the new entries at the [tail](crate::store::catch_up) of the files. After a
 //! flush or compaction it recovers again, but takes over the tables that it has open.
 
 mod disk;
@@ -21,8 +21,8 @@ use std::sync::Arc;
 use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
 
+use crate::store::catch_up::{Descriptors, Progress, Tail};
 use crate::store::journal::{self, PageCache};
-use crate::store::tail::{Descriptors, Progress, Tail};
 use crate::store::writer::Log;
 use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};

@@ -9,8 +9,8 @@ use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::replication_state_len;
 
-use crate::store::raft::applier::RequestApplier;
-use crate::store::raft::format::INTERNAL;
+use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::format::INTERNAL;
 use crate::{Error, Options, Result};
 
 /// Applies the whole log, because only a majority knows how much of it is committed.

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
-use crate::store::write::lock;
+use crate::store::mutation::lock;
 
 /// The number of forks between the first store's process and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);

@@ -2,23 +2,23 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`mod@write`] | what a batch, transaction or command becomes, and how writes conflict |
+//! | [`mutation`] | what a batch, transaction or command becomes, and how writes conflict |
 //! | [`queue`] | where async writes wait for the writer |
 //! | [`writer`] | orders and validates all writes, and appends them to the local or the replicated log |
 //! | [`journal`] | repeats the writes that are not synced |
-//! | `raft` | carries the writes of a replicated store through its group |
+//! | `replicated_log` | carries the writes of a replicated store through its group |
 //! | [`cleaning`] | deletes expired and abandoned data |
-//! | [`tail`] | follows the writer of another process |
+//! | [`catch_up`] | follows the writer of another process |
 //! | [`fork`] | keeps a forked child away from the store |
 
+pub(crate) mod catch_up;
 pub(crate) mod cleaning;
 mod fork;
 pub(crate) mod journal;
+pub(crate) mod mutation;
 mod queue;
 #[cfg(feature = "replicated")]
-pub(crate) mod raft;
-pub(crate) mod tail;
-pub(crate) mod write;
+pub(crate) mod replicated_log;
 pub(crate) mod writer;
 
 use std::borrow::Cow;
@@ -31,12 +31,12 @@ use strandline_disk::pool::Job;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
+use self::catch_up::{Descriptors, Progress, Tail};
 use self::cleaning::purge;
 use self::fork::NotInherited;
 use self::journal::{Journal, PageCache};
+use self::mutation::{Action, Write, closure, lock, waiting};
 use self::queue::Queue;
-use self::tail::{Descriptors, Progress, Tail};
-use self::write::{Action, Write, closure, lock, waiting};
 use self::writer::{Log, Writer};
 use crate::{Durability, Error, Options, Position, Result, Value};
 
@@ -140,7 +140,7 @@ impl Store {
 
     /// Returns this node's replica, if the store is replicated. This works on a closed store too.
     #[cfg(feature = "replicated")]
-    pub(crate) fn replica(&self) -> Option<&crate::store::raft::ReplicatedLog> {
+    pub(crate) fn replica(&self) -> Option<&crate::store::replicated_log::ReplicatedLog> {
         match &self.access {
             Access::Writing { writer, .. } => writer.replica(),
             Access::Reading { .. } => None,

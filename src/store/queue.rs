@@ -21,7 +21,7 @@ use strandline_disk::pool::{self, Lane, Next};
 use strandline_engine::Pause;
 
 use super::writer::Writer;
-use crate::store::write::{Write, lock};
+use crate::store::mutation::{Write, lock};
 use crate::{Error, MemoryReservation, Position, Result};
 
 /// A round takes writes until it has this many of them, or this many bytes.

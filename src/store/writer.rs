@@ -7,7 +7,7 @@
 //! once the write has its index. Concurrent writers therefore write the journal and insert their
 //! rows in parallel, and share an fsync.
 //!
-//! The [history](crate::store::write::history) may have forgotten some of those writes. The transaction is
+//! The [history](crate::store::mutation::history) may have forgotten some of those writes. The transaction is
 //! then valid if its reads give the same pairs in a later state, and no write has changed them
 //! since.
 //!
@@ -53,16 +53,16 @@ use super::cleaning::sweep::Sweep;
 use super::journal::Journal;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
+use crate::store::mutation::command::{Command, Context, Effect, MachineSlot, PendingWrites};
+use crate::store::mutation::history::{Footprint, History, ReadSet, Watch};
+use crate::store::mutation::room::Room;
+use crate::store::mutation::turns::{Claim, PlaceId, TURN_MIN, Turns};
 #[cfg(feature = "replicated")]
-use crate::store::raft::{ReplicatedLog, proposer::Ticket};
-use crate::store::write::command::{Command, Context, Effect, MachineSlot, PendingWrites};
-use crate::store::write::history::{Footprint, History, ReadSet, Watch};
-use crate::store::write::room::Room;
-use crate::store::write::turns::{Claim, PlaceId, TURN_MIN, Turns};
+use crate::store::mutation::waiting;
+use crate::store::mutation::waiting::PeriodicSync;
+use crate::store::mutation::{Action, Reads, Write, command_of, lock};
 #[cfg(feature = "replicated")]
-use crate::store::write::waiting;
-use crate::store::write::waiting::PeriodicSync;
-use crate::store::write::{Action, Reads, Write, command_of, lock};
+use crate::store::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::{Durability, Error, Leadership, Options, Position, Result};
 
 /// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{KeyspaceId, Rename, Renaming, View};
 
 use crate::keys::layout::Layout;
-use crate::store::write::{Action, Write, lock};
+use crate::store::mutation::{Action, Write, lock};
 use crate::store::writer::Writer;
 use crate::{Error, Result};
 

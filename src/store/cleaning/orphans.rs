@@ -19,8 +19,8 @@ use super::purge::{self, STEP_ROWS, STEP_SIZE};
 use crate::keys::layout::{data_key, index_bounds, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::store::write::history::ReadSet;
-use crate::store::write::{Action, Write, lock};
+use crate::store::mutation::history::ReadSet;
+use crate::store::mutation::{Action, Write, lock};
 use crate::store::writer::{Appended, Writer};
 use crate::{Error, Result};
 

@@ -22,8 +22,8 @@ use crate::keys::layout::{
 };
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::store::write::history::ReadSet;
-use crate::store::write::{Action, Reads, Write};
+use crate::store::mutation::history::ReadSet;
+use crate::store::mutation::{Action, Reads, Write};
 use crate::store::writer::{Appended, Writer};
 
 /// How often the job looks for expired keys.
@@ -168,7 +168,7 @@ pub(super) fn transaction(
     let reads = Reads {
         #[cfg(feature = "replicated")]
         proof: match writer.replica() {
-            Some(_) => crate::store::raft::proof::prove(&set, snapshot)?,
+            Some(_) => crate::store::replicated_log::proof::prove(&set, snapshot)?,
             None => Vec::new(),
         },
         set,

@@ -21,10 +21,10 @@ use strandline_simulation::world::violation::{CheckResult, Violation, ensure};
 
 use super::history::History;
 use super::program::CLIENTS_PER_NODE;
-use crate::store::raft::applier::RequestApplier;
-use crate::store::raft::format::{Body, Outcome, Reply, decode_failure, decode_request};
-use crate::store::raft::proof::Proof;
-use crate::store::write::lock;
+use crate::store::mutation::lock;
+use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::format::{Body, Outcome, Reply, decode_failure, decode_request};
+use crate::store::replicated_log::proof::Proof;
 use crate::{CommandError, Error, Machine, Result};
 
 /// The history shows this many characters of a command or a reply.

@@ -12,9 +12,9 @@ use strandline_simulation::scheduler::Scheduler;
 use strandline_simulation::world::time::Clock;
 
 use super::audit::{Audit, ProcessId};
-use crate::store::raft::format::Reply;
-use crate::store::raft::host::{Host, RealHost, Wait};
-use crate::store::write::lock;
+use crate::store::mutation::lock;
+use crate::store::replicated_log::format::Reply;
+use crate::store::replicated_log::host::{Host, RealHost, Wait};
 use crate::{Error, Leadership, Result};
 
 /// The pause before a read that met an election is repeated.

@@ -10,7 +10,7 @@ use strandline_simulation::scheduler::{Scheduler, join_all};
 use strandline_simulation::world::time::MILLISECOND;
 use strandline_simulation::world::violation::CheckResult;
 
-use crate::store::write::lock;
+use crate::store::mutation::lock;
 use crate::{Db, Machine, MachineHandle};
 
 pub(super) const CLIENTS_PER_NODE: usize = 2;

@@ -11,7 +11,7 @@ use strandline_disk::canary;
 use strandline_engine::Index;
 
 use super::proof::Proof;
-use crate::store::write::history::Footprint;
+use crate::store::mutation::history::Footprint;
 
 /// The memory for the footprints, in bytes.
 const SIZE_MAX: usize = 16 << 20;

@@ -6,8 +6,8 @@ use strandline_replication::Request;
 
 use crate::CommandError;
 use crate::keys::range::Bounds;
-use crate::store::write::history::ReadSet;
-use crate::store::write::turns::{Claim, PlaceId};
+use crate::store::mutation::history::ReadSet;
+use crate::store::mutation::turns::{Claim, PlaceId};
 
 /// Opens a session, whose id is the entry's index.
 pub(crate) const OPEN_SESSION: EntryKind = EntryKind(32);

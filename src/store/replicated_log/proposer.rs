@@ -25,8 +25,8 @@ use super::format::{Body, Outcome, Reply, decode_failure};
 use super::host::Host;
 use super::session::{Session, Setback};
 use crate::keys::layout::Layout;
-use crate::store::write::waiting::{self, block_on};
-use crate::store::write::{Action, Write, lock};
+use crate::store::mutation::waiting::{self, block_on};
+use crate::store::mutation::{Action, Write, lock};
 use crate::{CommandError, Error, Position, Result};
 
 /// An attempt takes further writes only while it stays below this many bytes.

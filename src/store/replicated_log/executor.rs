@@ -23,8 +23,8 @@ use super::format::{
     malformed, request_prefix,
 };
 use crate::keys::overlay::Layered;
-use crate::store::write::command::{Context, Effect, PendingWrites};
-use crate::store::write::lock;
+use crate::store::mutation::command::{Context, Effect, PendingWrites};
+use crate::store::mutation::lock;
 
 /// For a larger batch, waiting for the commit takes less time than copying it into the overlay.
 const PREDICTED_LEN_MAX: usize = 1 << 20;

@@ -31,9 +31,9 @@ use self::host::{Host, RealHost};
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
 use crate::keys::overlay::Layered;
-use crate::store::write::turns::{Claim, PlaceId};
-use crate::store::write::waiting::block_on;
-use crate::store::write::{Action, Write, lock};
+use crate::store::mutation::turns::{Claim, PlaceId};
+use crate::store::mutation::waiting::block_on;
+use crate::store::mutation::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.

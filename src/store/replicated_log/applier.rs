@@ -29,10 +29,10 @@ use super::format::{
 use super::proof::Proof;
 use super::recent::RecentWrites;
 use crate::keys::overlay::Overlay;
-use crate::store::write::command::MachineSlot;
-use crate::store::write::history::Footprint;
-use crate::store::write::turns::{Claim, PlaceId, Turns};
-use crate::store::write::{INTERNAL_KEYSPACE, lock};
+use crate::store::mutation::command::MachineSlot;
+use crate::store::mutation::history::Footprint;
+use crate::store::mutation::turns::{Claim, PlaceId, Turns};
+use crate::store::mutation::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, followed by the table of sessions.
 const STATE_MAGIC: [u8; 4] = *b"SLE1";
@@ -316,7 +316,7 @@ mod tests {
     use crate::keys::layout::Deadline;
     use crate::keys::overlay::Layered;
     use crate::keys::range::Bounds;
-    use crate::store::write::history::ReadSet;
+    use crate::store::mutation::history::ReadSet;
 
     const NOW_MS: u64 = 1000;
 

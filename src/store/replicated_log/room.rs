@@ -1,4 +1,4 @@
-//! Claims the [room](crate::store::write::room) for an ingestion on the other replicas, and has
+//! Claims the [room](crate::store::mutation::room) for an ingestion on the other replicas, and has
 //! all of them write its tables before the commit.
 //!
 //! A replica that does not answer is passed over, because a minority must not hold up writes.
@@ -14,9 +14,9 @@ use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
 use super::format::Input;
 use super::host::RealHost;
-use crate::store::write::lock;
-use crate::store::write::room::{Offer, Room, Staged};
-use crate::store::write::waiting::block_on;
+use crate::store::mutation::lock;
+use crate::store::mutation::room::{Offer, Room, Staged};
+use crate::store::mutation::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
 /// The interval at which the replicas are asked whether they have their tables.
