@@ -35,7 +35,7 @@ pub use strandline_backup::{
 };
 use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
 use strandline_disk::RealDisk;
-use strandline_engine::{DbOptions, GroupId};
+use strandline_engine::{EngineOptions, GroupId};
 
 use crate::{Db, testing};
 
@@ -98,7 +98,7 @@ fn check_default_store(node: &strandline_node::Node) -> Result<()> {
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Restored> {
     let archive = target.only_store()?.remove(0);
     let dir = dir.as_ref();
-    let mut options = DbOptions::default();
+    let mut options = EngineOptions::default();
     let restore = match testing::disk_for(dir) {
         Some(disk) => {
             options.background = false;

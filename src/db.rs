@@ -465,8 +465,9 @@ impl Db {
 
         // Without the state of replication, the copy is an ordinary store.
         if !engine.machine_state().is_empty() {
-            let options = engine::DbOptions { background: false, ..Default::default() };
-            engine::Db::open_on_disk(disk, &path, options)?.close_with_machine_state(Vec::new())?;
+            let options = engine::EngineOptions { background: false, ..Default::default() };
+            engine::Engine::open_on_disk(disk, &path, options)?
+                .close_with_machine_state(Vec::new())?;
         }
         Ok(Position(index.0))
     }

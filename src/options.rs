@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_disk::{RealDisk, SyncMethod};
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 
 use crate::keyspace_options::PerKeyspace;
 use crate::store::check_exists;
@@ -26,7 +26,7 @@ use crate::{Db, Durability, Error, MemoryBudget, Result};
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Options {
-    pub(crate) engine: DbOptions,
+    pub(crate) engine: EngineOptions,
     pub(crate) durability: Durability,
     pub(crate) sync_interval: Duration,
     pub(crate) is_read_only: bool,
@@ -45,7 +45,7 @@ const SEGMENT_SIZE_MIN: u64 = 96 << 10;
 
 impl Default for Options {
     fn default() -> Self {
-        let mut engine = DbOptions { shrink_on_close: true, ..DbOptions::default() };
+        let mut engine = EngineOptions { shrink_on_close: true, ..EngineOptions::default() };
         engine.wal.segment_size_min = SEGMENT_SIZE_MIN;
 
         Self {
@@ -179,7 +179,7 @@ impl Options {
 
     /// Changes settings of the engine and the WAL, for the project's fuzzer and benchmarks.
     #[doc(hidden)]
-    pub fn with_engine(mut self, change: impl FnOnce(&mut DbOptions)) -> Self {
+    pub fn with_engine(mut self, change: impl FnOnce(&mut EngineOptions)) -> Self {
         change(&mut self.engine);
         self
     }

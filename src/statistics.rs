@@ -89,7 +89,7 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    pub(crate) fn of(engine: &engine::Db) -> Self {
+    pub(crate) fn of(engine: &engine::Engine) -> Self {
         let (tree, wal) = engine.stats();
         Self {
             table_bytes: tree.stored_bytes(),

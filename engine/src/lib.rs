@@ -1,7 +1,7 @@
 //! An ordered key-value store in a directory: a write-ahead log (WAL) in front of an LSM tree.
 //!
-//! [`Db`] is the store behind the `strandline` crate and the server. It appends each write to the
-//! WAL as an *entry* and applies committed entries to the [`Engine`], which keeps the state in
+//! [`Engine`] is the store behind the `strandline` crate and the server. It appends each write to the
+//! WAL as an *entry* and applies committed entries to the [`Tree`], which keeps the state in
 //! memtables and tables. An entry is either a [`Batch`] of puts and deletes or a command that a
 //! [`StateMachine`] executes. Applying the same entries always produces the same state, so the
 //! store can be replicated.
@@ -10,7 +10,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `db` | the store: WAL, apply loop, background work, scrubbing |
+//! | `engine` | the store: WAL, apply loop, background work, scrubbing |
 //! | `recovery` | checkpoints, offline verification, opening a corrupt state |
 //! | `tree` | the LSM tree, its readers and its verification |
 //! | `compaction` | flushes, compactions and backpressure |
@@ -20,7 +20,7 @@
 //! | `types` | keys, batches, entries and keyspaces |
 
 mod compaction;
-mod db;
+mod engine;
 mod error;
 mod manifest;
 mod memory;
@@ -36,14 +36,15 @@ mod types;
 mod value;
 
 pub use compaction::sorter::IngestionSize;
-pub use db::changes::Changes;
-pub use db::ingest::{TableIngestion, may_name_tables};
-pub use db::log_hold::LogHold;
-pub use db::space::{GrowthCheck, with_reserve};
-pub use db::state_machine::StateMachine;
-pub use db::throttle::Pause;
-pub use db::{
-    Commit, Db, DbOptions, Durability, PendingBatch, RESTORING_FILE, group_dir, log_dir, state_dir,
+pub use engine::changes::Changes;
+pub use engine::ingest::{TableIngestion, may_name_tables};
+pub use engine::log_hold::LogHold;
+pub use engine::space::{GrowthCheck, with_reserve};
+pub use engine::state_machine::StateMachine;
+pub use engine::throttle::Pause;
+pub use engine::{
+    Commit, Durability, Engine, EngineOptions, PendingBatch, RESTORING_FILE, group_dir, log_dir,
+    state_dir,
 };
 pub use error::{Error, Result};
 pub use manifest::inspect_manifest;
@@ -60,8 +61,8 @@ pub use table::Predecessor;
 pub use table::fuzzing;
 pub use table::{CachePriority, KeyspaceOptions, KeyspaceRules};
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
-pub use tree::engine::Engine;
 pub use tree::ingest::stage_batch;
+pub use tree::lsm::Tree;
 pub use tree::verify::VerifyReport;
 pub use tree::view::{Scan, View};
 pub use tree::work::Worked;

@@ -46,14 +46,14 @@ const TABLE_KEYS_MIN: u64 = 64 << 10;
 /// two writes.
 ///
 /// ```
-/// use strandline_engine::{Db, DbOptions, MemoryBudget};
+/// use strandline_engine::{Engine, EngineOptions, MemoryBudget};
 ///
 /// let budget = MemoryBudget::new(128 << 20);
-/// let mut options = DbOptions::default();
+/// let mut options = EngineOptions::default();
 /// options.engine.memory_budget = Some(budget.clone());
 /// # let dir = tempfile::tempdir()?;
-/// let users = Db::open(&dir.path().join("users"), options.clone())?;
-/// let orders = Db::open(&dir.path().join("orders"), options)?;
+/// let users = Engine::open(&dir.path().join("users"), options.clone())?;
+/// let orders = Engine::open(&dir.path().join("orders"), options)?;
 /// assert!(budget.usage().total() <= budget.limit());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::table::{BlockCache, TableOptions};
 use crate::{Error, KeyspaceRules, MemoryBudget, Predecessor, Result};
 
-/// The settings of an [`Engine`](crate::Engine). The defaults suit a machine with a few gigabytes
-/// of memory. All sizes are in bytes. On a volume of less than 8 GiB, a [`Db`](crate::Db) lowers
+/// The settings of a [`Tree`](crate::Tree). The defaults suit a machine with a few gigabytes
+/// of memory. All sizes are in bytes. On a volume of less than 8 GiB, an [`Engine`](crate::Engine) lowers
 /// `memtable_size` and `table_size` in proportion.
 #[derive(Clone, Debug)]
 pub struct Options {

@@ -148,7 +148,7 @@ pub enum ThrottleCause {
     ValueGarbage,
     /// Range tombstones take too much memory.
     RangeTombstones,
-    /// A replica is behind. See [`Db::limit_write_rate`](crate::Db::limit_write_rate).
+    /// A replica is behind. See [`Engine::limit_write_rate`](crate::Engine::limit_write_rate).
     Replica,
 }
 
@@ -214,7 +214,7 @@ pub struct Stats {
     pub debt_bytes: u64,
     /// The estimated bytes of tables that newer writes have replaced or deleted.
     pub obsolete_bytes: u64,
-    /// How writers are slowed down. Only [`Db::stats`](crate::Db::stats) fills this in.
+    /// How writers are slowed down. Only [`Engine::stats`](crate::Engine::stats) fills this in.
     pub throttle: ThrottleStats,
     /// The size of the value files.
     pub values: ValueFileStats,

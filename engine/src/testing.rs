@@ -9,8 +9,8 @@ use strandline_disk::{Disk, OpenMode};
 
 use crate::types::cursor::Cursor;
 use crate::{
-    Batch, Checkpoint, CheckpointInstall, Direction, Engine, Index, InstallProgress, KeyspaceId,
-    Range, Read, Result,
+    Batch, Checkpoint, CheckpointInstall, Direction, Index, InstallProgress, KeyspaceId, Range,
+    Read, Result, Tree,
 };
 
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
@@ -108,14 +108,11 @@ pub(crate) fn stage(disk: &dyn Disk, checkpoint: &Checkpoint) -> Result<()> {
 }
 
 /// Stages a checkpoint and links its tables, ready to be installed.
-pub(crate) fn prepare_install(
-    engine: &Engine,
-    checkpoint: &Checkpoint,
-) -> Result<CheckpointInstall> {
-    stage(&*engine.storage.disk, checkpoint)?;
-    let mut install = engine.begin_install(Path::new(STAGING))?;
+pub(crate) fn prepare_install(tree: &Tree, checkpoint: &Checkpoint) -> Result<CheckpointInstall> {
+    stage(&*tree.storage.disk, checkpoint)?;
+    let mut install = tree.begin_install(Path::new(STAGING))?;
     let mut checked = BTreeSet::new();
-    while !matches!(engine.continue_install(&mut install, &mut checked)?, InstallProgress::All) {}
+    while !matches!(tree.continue_install(&mut install, &mut checked)?, InstallProgress::All) {}
     Ok(install)
 }
 

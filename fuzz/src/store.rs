@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::SimulatedDisk;
-use strandline_engine::{Changes, Db, DbOptions, Entry, Options, Result, StateMachine};
+use strandline_engine::{Changes, Engine, EngineOptions, Entry, Options, Result, StateMachine};
 
 /// The store's directory.
 pub(crate) const DIR: &str = "/store";
@@ -36,8 +36,8 @@ pub(crate) fn wal_options() -> strandline_wal::Options {
 }
 
 /// Returns options with memtables, tables and levels so small that a few writes fill them.
-fn options() -> DbOptions {
-    DbOptions {
+fn options() -> EngineOptions {
+    EngineOptions {
         wal: wal_options(),
         engine: Options {
             memtable_size: 8 << 10,
@@ -50,11 +50,11 @@ fn options() -> DbOptions {
             ..Options::default()
         },
         background: false,
-        ..DbOptions::default()
+        ..EngineOptions::default()
     }
 }
 
 /// Opens the store.
-pub(crate) fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
-    Db::open_with(disk.mount(), Path::new(DIR), options(), Box::new(Batches))
+pub(crate) fn open(disk: &Arc<SimulatedDisk>) -> Result<Engine> {
+    Engine::open_with(disk.mount(), Path::new(DIR), options(), Box::new(Batches))
 }

@@ -126,7 +126,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     group.replicas.remove(&first);
     group.vote(4, "ebb")?;
     for (id, replica) in &group.replicas {
-        let count = replica.db().get(KeyspaceId::DEFAULT, b"ebb")?;
+        let count = replica.engine().get(KeyspaceId::DEFAULT, b"ebb")?;
         println!("replica {id}: ebb has {} votes", count.map_or(0, |value| count_of(&value)));
     }
     drop(group);

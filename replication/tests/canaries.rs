@@ -334,7 +334,7 @@ fn corrupt_uncommitted_entries(seed: u64) {
     for _ in 0..8 + cluster.random.below(10) {
         cluster.propose(first, &[&[7; 1000]]);
         cluster.turn_disks();
-        cluster.replica(first).db().work().unwrap();
+        cluster.replica(first).engine().work().unwrap();
     }
     cluster.propose(first, &[&[8; 1000]]);
     for _ in 0..cluster.random.below(4) {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use strandline_disk::Disk;
-use strandline_engine::{Batch, Changes, Db, DbOptions, Entry, KeyspaceId, Result, StateMachine};
+use strandline_engine::{
+    Batch, Changes, Engine, EngineOptions, Entry, KeyspaceId, Result, StateMachine,
+};
 
 use crate::cluster::elected::Elected;
 use crate::config::{Config, Origin};
@@ -34,8 +36,8 @@ pub(crate) fn core(settings: &str) -> Arc<Core> {
 }
 
 /// Returns options with which a few writes fill a segment of the log.
-fn small_segments() -> DbOptions {
-    let mut options = DbOptions::default();
+fn small_segments() -> EngineOptions {
+    let mut options = EngineOptions::default();
     options.wal.segment_size = 256 << 10;
     options.wal.group_size_max = 16 << 10;
     options
@@ -51,7 +53,7 @@ pub(crate) fn state_file(disk: Arc<dyn Disk>) -> Result<StateFile> {
 }
 
 /// Opens an engine that has no threads, and takes only batches.
-pub(crate) fn engine(disk: Arc<dyn Disk>) -> Result<Db> {
+pub(crate) fn engine(disk: Arc<dyn Disk>) -> Result<Engine> {
     /// The engine applies batches itself.
     struct NoCommands;
 
@@ -61,8 +63,8 @@ pub(crate) fn engine(disk: Arc<dyn Disk>) -> Result<Db> {
         }
     }
 
-    let options = DbOptions { background: false, ..small_segments() };
-    Db::open_with(disk, dir(), options, Box::new(NoCommands))
+    let options = EngineOptions { background: false, ..small_segments() };
+    Engine::open_with(disk, dir(), options, Box::new(NoCommands))
 }
 
 /// Returns a batch that puts one key.

@@ -322,8 +322,9 @@ mod tests {
 
     #[test]
     fn the_deletions_of_a_queue_consumer_merge_into_one_range() {
-        let options = engine::DbOptions { background: false, ..Default::default() };
-        let db = engine::Db::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options).unwrap();
+        let options = engine::EngineOptions { background: false, ..Default::default() };
+        let db =
+            engine::Engine::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options).unwrap();
         let keyspace = KeyspaceId::DEFAULT;
         for key in 0..50 {
             db.put(keyspace, &[key], b"").unwrap();

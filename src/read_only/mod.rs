@@ -59,7 +59,7 @@ pub(crate) fn recover(
     path: &Path,
     options: &Options,
     descriptors: &Descriptors,
-) -> Result<(engine::Db, Option<Tail>)> {
+) -> Result<(engine::Engine, Option<Tail>)> {
     // The log of a replica is truncated in the ordinary course of things.
     let is_local = !crate::store::is_of_node(&**real, path)?;
     let tail = is_local.then(|| Tail::find(&**real, path)).flatten();
@@ -88,7 +88,7 @@ fn recover_once(
     path: &Path,
     options: &Options,
     has_failed: bool,
-) -> Result<engine::Db> {
+) -> Result<engine::Engine> {
     let group = options.engine.group;
     if !disk.exists(&group.state_dir(path))? && !crate::store::is_of_node(&*disk, path)? {
         return Err(Error::NotFound { path: path.into() });

@@ -14,16 +14,20 @@ use crate::store::replicated_log::format::INTERNAL;
 use crate::{Error, Options, Result};
 
 /// Applies the whole log, because only a majority knows how much of it is committed.
-pub(super) fn recover(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<engine::Db> {
+pub(super) fn recover(
+    disk: Arc<dyn Disk>,
+    path: &Path,
+    options: &Options,
+) -> Result<engine::Engine> {
     let not_found = || Error::NotFound { path: options.engine.group.dir(path) };
     if !disk.exists(&options.engine.group.state_dir(path))? {
         return Err(not_found());
     }
-    engine::Db::refuse_incomplete_restore(&*disk, path)?;
+    engine::Engine::refuse_incomplete_restore(&*disk, path)?;
 
     let machine =
         WithoutMembers(GroupMachine::new(Box::new(RequestApplier::new()), Arc::default()));
-    let engine = engine::Db::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
+    let engine = engine::Engine::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
     engine.check_running()?;
 
     // Every write leaves an internal row. A replica without data must not pass for an empty store.

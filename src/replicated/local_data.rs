@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use strandline_disk::{RealDisk, SyncMethod};
-use strandline_engine::{self as engine, DbOptions};
+use strandline_engine::{self as engine, EngineOptions};
 use strandline_node as node;
 use strandline_node::backup::{Layout, prepare_founder, replaying};
 
@@ -55,7 +55,9 @@ fn has_data(dir: &Path) -> Result<bool> {
 }
 
 fn convert(dir: &Path) -> Result<()> {
-    let open = || engine::Db::open(dir, DbOptions { background: false, ..DbOptions::default() });
+    let open = || {
+        engine::Engine::open(dir, EngineOptions { background: false, ..EngineOptions::default() })
+    };
 
     // Only the last step gives the store a machine's state.
     let engine = open()?;

@@ -159,7 +159,7 @@ impl Node {
             _ => node.named_group(name, group_options, applier),
         }?;
         let id = group.id();
-        let engine = group.db().clone();
+        let engine = group.engine().clone();
         let host = Arc::new(RealHost::new(node.clone(), group, owns_node));
         let replica = ReplicatedLog::start(Proposer::new(host, timeout), shared)?;
 

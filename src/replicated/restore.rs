@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use strandline_backup::Restore;
 use strandline_disk::RealDisk;
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 use strandline_node::backup::{Layout, replaying};
 
 use crate::backup::{
@@ -42,7 +42,13 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
             }
             Ok(Some(replaying(Box::new(RequestApplier::new()))))
         };
-        restored.push(restore.group(archive, point, DbOptions::default(), machine, &progress)?);
+        restored.push(restore.group(
+            archive,
+            point,
+            EngineOptions::default(),
+            machine,
+            &progress,
+        )?);
     }
 
     let missing = || Error::NoBackup(format!("{} describes no cluster", target.url()));

@@ -56,7 +56,12 @@ impl Tail {
     }
 
     /// Applies every write that was acknowledged before the call, or else returns `None`.
-    pub(crate) fn follow(self, disk: &dyn Disk, dir: &Path, engine: &engine::Db) -> Option<Self> {
+    pub(crate) fn follow(
+        self,
+        disk: &dyn Disk,
+        dir: &Path,
+        engine: &engine::Engine,
+    ) -> Option<Self> {
         let Self { manifest, log, mut journal, mut waiting, mut room } = self;
 
         // New tables replace memory and files that the reader would otherwise hold for ever.

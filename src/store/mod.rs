@@ -89,7 +89,7 @@ enum Access {
 
 impl Store {
     pub(crate) fn new(
-        engine: engine::Db,
+        engine: engine::Engine,
         log: Log,
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -154,7 +154,7 @@ impl Store {
     }
 
     /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
-    pub(crate) fn engine(&self) -> Result<Cow<'_, engine::Db>> {
+    pub(crate) fn engine(&self) -> Result<Cow<'_, engine::Engine>> {
         Ok(match self.writer()? {
             Cow::Borrowed(writer) => Cow::Borrowed(writer.engine()),
             Cow::Owned(writer) => Cow::Owned(writer.engine().clone()),
@@ -162,7 +162,7 @@ impl Store {
     }
 
     /// Returns the engine once it has every write that was acknowledged before the call.
-    pub(crate) fn current(&self) -> Result<Cow<'_, engine::Db>> {
+    pub(crate) fn current(&self) -> Result<Cow<'_, engine::Engine>> {
         self.writer()?.catch_up()?;
         self.engine()
     }
@@ -196,7 +196,7 @@ impl Store {
             &Path,
             &Options,
             &Descriptors,
-        ) -> Result<(engine::Db, Option<Tail>)>,
+        ) -> Result<(engine::Engine, Option<Tail>)>,
     ) -> Result<()> {
         self.lifecycle.check()?;
         let Access::Reading { writer, options, progress } = &self.access else { return Ok(()) };
@@ -431,7 +431,7 @@ fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
 }
 
 /// Returns whether `new` can be a later state of `old`. Handles know a keyspace only by its number.
-fn continues(new: &engine::Db, old: &engine::Db, options: &Options) -> bool {
+fn continues(new: &engine::Engine, old: &engine::Engine, options: &Options) -> bool {
     // A reader that finds no log creates one in memory, whose id says nothing about the store.
     let has_same_log = [new.log().id(), options.engine.wal.new_log_id].contains(&old.log().id());
 
@@ -456,7 +456,7 @@ pub(crate) fn recover_local(
     path: &Path,
     options: &Options,
     page_cache: impl FnOnce(&Path) -> PageCache,
-) -> Result<(engine::Db, Journal)> {
+) -> Result<(engine::Engine, Journal)> {
     let foreign = || {
         let expected = "a store that is not replicated".into();
         let found = "the directory of a server or a replicated store".into();
@@ -467,8 +467,8 @@ pub(crate) fn recover_local(
     if is_of_node(&*disk, path)? {
         return foreign();
     }
-    engine::Db::refuse_incomplete_restore(&*disk, path)?;
-    let engine = engine::Db::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
+    engine::Engine::refuse_incomplete_restore(&*disk, path)?;
+    let engine = engine::Engine::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
     if !engine.machine_state().is_empty() {
         // The next flush would discard that state, and the keys may have the server's encoding.
         return foreign();

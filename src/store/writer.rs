@@ -98,7 +98,7 @@ pub(crate) enum Appended {
 pub(crate) struct Writer {
     periodic_sync: Option<PeriodicSync>,
     log: Log,
-    engine: engine::Db,
+    engine: engine::Engine,
     order: RwLock<()>,
     history: Mutex<History>,
     turns: Arc<Turns>,
@@ -120,7 +120,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(
-        engine: engine::Db,
+        engine: engine::Engine,
         log: Log,
         disk: &Arc<dyn Disk>,
         options: &Options,
@@ -156,7 +156,7 @@ impl Writer {
         })
     }
 
-    pub(crate) fn engine(&self) -> &engine::Db {
+    pub(crate) fn engine(&self) -> &engine::Engine {
         &self.engine
     }
 
@@ -831,7 +831,8 @@ mod tests {
         options.engine.background = false;
         let disk: Arc<dyn Disk> = SimulatedDisk::new(1);
         let dir = "/db".as_ref();
-        let engine = engine::Db::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
+        let engine =
+            engine::Engine::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
         let journal =
             Journal::recover(disk.clone(), dir, &engine, PageCache::UNKNOWN, true).unwrap();
         Writer::new(engine, Log::Local(journal.into()), &disk, &options).unwrap()

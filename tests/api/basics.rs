@@ -181,7 +181,8 @@ fn the_directory_of_a_server_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());
         let server =
-            engine::Db::open_with(disk, dir.path(), Default::default(), Box::new(Server)).unwrap();
+            engine::Engine::open_with(disk, dir.path(), Default::default(), Box::new(Server))
+                .unwrap();
         let command = engine::EntryHeader::of_kind(engine::EntryKind::COMMAND).encode();
         server.append(&[&command], Durability::Disk).unwrap();
         if is_flushed {

@@ -19,9 +19,9 @@ fn open(disk: &Arc<SimulatedDisk>, memtable_size: usize) -> Result<Db> {
     TestDisk::new(Arc::clone(disk)).open_with("/store", &options)
 }
 
-fn open_engine(disk: &Arc<SimulatedDisk>) -> engine::Db {
-    let options = engine::DbOptions { background: false, ..Default::default() };
-    engine::Db::open_on_disk(disk.mount(), "/store".as_ref(), options).unwrap()
+fn open_engine(disk: &Arc<SimulatedDisk>) -> engine::Engine {
+    let options = engine::EngineOptions { background: false, ..Default::default() };
+    engine::Engine::open_on_disk(disk.mount(), "/store".as_ref(), options).unwrap()
 }
 
 /// Stages `count` batches that each put a value of `len` bytes, and appends the entries that
@@ -41,8 +41,8 @@ fn leave_unapplied(
     }
     db.close().unwrap();
 
-    let options = engine::DbOptions { background: false, ..Default::default() };
-    let (wal, _) = engine::Db::open_log(disk.mount(), "/store".as_ref(), &options).unwrap();
+    let options = engine::EngineOptions { background: false, ..Default::default() };
+    let (wal, _) = engine::Engine::open_log(disk.mount(), "/store".as_ref(), &options).unwrap();
     let entry = Ingest { ranges: &[], source: IngestSource::Staged(staging) }.encode().unwrap();
     for entry in commit(entry, engine::Index(db.applied().0 + 1)) {
         wal.append(&entry).unwrap();

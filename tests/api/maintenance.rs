@@ -96,8 +96,8 @@ fn a_checkpoint_taken_during_writes_is_an_independent_store() {
 #[test]
 fn an_interrupted_checkpoint_is_refused_unless_it_is_complete_or_has_left_nothing() {
     let dir = std::path::Path::new("/db");
-    let options = engine::DbOptions { background: false, ..Default::default() };
-    let source = engine::Db::open_on_disk(SimulatedDisk::new(0), dir, options.clone()).unwrap();
+    let options = engine::EngineOptions { background: false, ..Default::default() };
+    let source = engine::Engine::open_on_disk(SimulatedDisk::new(0), dir, options.clone()).unwrap();
     source.create_keyspace("moons").unwrap();
 
     for operation in 1.. {
@@ -108,10 +108,10 @@ fn an_interrupted_checkpoint_is_refused_unless_it_is_complete_or_has_left_nothin
         disk.clear_faults();
 
         let disk = disk.mount();
-        let is_refused = engine::Db::refuse_incomplete_restore(&*disk, dir).is_err();
+        let is_refused = engine::Engine::refuse_incomplete_restore(&*disk, dir).is_err();
         assert!(!(is_complete && is_refused));
         if !is_refused && disk.list(dir).is_ok_and(|names| !names.is_empty()) {
-            let copy = engine::Db::open_on_disk(disk, dir, options.clone()).unwrap();
+            let copy = engine::Engine::open_on_disk(disk, dir, options.clone()).unwrap();
             assert!(copy.keyspace("moons").is_some(), "power cut at operation {operation}");
         }
         if !was_cut {

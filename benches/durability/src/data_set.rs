@@ -6,7 +6,7 @@
 //! exposes a stale value or the value of another key.
 
 use strandline_disk::simulated::Random;
-use strandline_engine::{Batch, Db, Durability, KeyspaceId};
+use strandline_engine::{Batch, Durability, Engine, KeyspaceId};
 use strandline_toolkit::error::Result;
 use strandline_toolkit::interrupt;
 
@@ -83,7 +83,7 @@ impl DataSet {
 
     /// Writes version 1 of all keys durably, in batches, from several threads. Fails on a store
     /// error or an interrupt.
-    pub(crate) fn write(&self, db: &Db, threads: usize) -> Result<()> {
+    pub(crate) fn write(&self, db: &Engine, threads: usize) -> Result<()> {
         let batch_count = to_usize((BATCH_LEN / self.value_len).clamp(1, 256));
         let written = in_parallel(threads, |thread| {
             let mut numbers = (0..self.count).skip(thread).step_by(threads).peekable();

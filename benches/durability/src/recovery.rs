@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_disk::SyncMethod;
-use strandline_engine::{Batch, Db, DbOptions, Durability, KeyspaceId, Options, Worked};
+use strandline_engine::{Batch, Durability, Engine, EngineOptions, KeyspaceId, Options, Worked};
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::{interrupt, program};
 
@@ -74,9 +74,9 @@ pub(crate) struct WriterArgs {
     sync_method: Option<SyncMethod>,
 }
 
-fn options(sync_method: Option<SyncMethod>) -> DbOptions {
+fn options(sync_method: Option<SyncMethod>) -> EngineOptions {
     let engine = Options { memtable_size: MEMTABLE_SIZE, ..Options::default() };
-    DbOptions { engine, sync_method, ..DbOptions::default() }
+    EngineOptions { engine, sync_method, ..EngineOptions::default() }
 }
 
 /// Measures every combination of store size and unflushed entries. Fails on a store error or if the
@@ -113,15 +113,15 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
 
 /// Creates a closed store that holds `set` in tables.
 fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()> {
-    let options = DbOptions { sync_method, ..DbOptions::default() };
-    let db = Db::open(dir, options.clone())?;
+    let options = EngineOptions { sync_method, ..EngineOptions::default() };
+    let db = Engine::open(dir, options.clone())?;
     set.write(&db, THREADS)?;
     db.flush()?;
     db.close()?;
     drop(db);
 
     // Finish compaction now so that it does not disturb the measurement.
-    let db = Db::open(dir, DbOptions { background: false, ..options })?;
+    let db = Engine::open(dir, EngineOptions { background: false, ..options })?;
     while db.work()? == Worked::Done {
         interrupt::check()?;
     }
@@ -187,8 +187,8 @@ pub(crate) fn write_and_wait(args: &WriterArgs) -> Error {
     }
 }
 
-fn write(args: &WriterArgs) -> Result<Db> {
-    let db = Db::open(&args.dir, options(args.sync_method))?;
+fn write(args: &WriterArgs) -> Result<Engine> {
+    let db = Engine::open(&args.dir, options(args.sync_method))?;
     let set = DataSet { count: args.count, value_len: args.value_bytes };
     for number in 0..args.count {
         let mut batch = Batch::new();
@@ -250,7 +250,7 @@ fn measure(
 ) -> Result<Run> {
     let open = || {
         let started = Instant::now();
-        let db = Db::open(dir, options(args.common.sync_method))?;
+        let db = Engine::open(dir, options(args.common.sync_method))?;
         Ok::<_, Error>((started.elapsed(), db))
     };
 
@@ -278,7 +278,7 @@ fn measure(
 }
 
 /// Verifies every entry that the killed child wrote.
-fn read_back(db: &Db, set: &DataSet, unflushed: u64, version: u64) -> Result<Found> {
+fn read_back(db: &Engine, set: &DataSet, unflushed: u64, version: u64) -> Result<Found> {
     let mut found = Found::default();
     for number in 0..unflushed {
         let value = db.get(KeyspaceId::DEFAULT, &DataSet::key(number))?;

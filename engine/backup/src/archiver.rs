@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, OpenMode, replace_file};
-use strandline_engine::{Checkpoint, Db, Entry, Index, LogHold};
+use strandline_engine::{Checkpoint, Engine, Entry, Index, LogHold};
 use strandline_wal::Lsn;
 
 use crate::clock::SKEW_MAX_MS;
@@ -47,7 +47,7 @@ pub const EMBEDDED: &str = "embedded";
 /// A store that can be backed up.
 pub trait Source: Send {
     /// The store.
-    fn db(&self) -> &Db;
+    fn engine(&self) -> &Engine;
 
     /// Names the state machine. Only the same program can restore the backup.
     fn program(&self) -> &str;
@@ -78,7 +78,7 @@ pub trait Source: Send {
     ///
     /// If the store fails.
     fn flush(&self) -> Result<()> {
-        Ok(self.db().flush()?)
+        Ok(self.engine().flush()?)
     }
 
     /// The clock that stamps the entries, in milliseconds since the Unix epoch.
@@ -94,10 +94,10 @@ pub trait Source: Send {
 
 /// A standalone store without a state machine.
 #[derive(Debug)]
-pub struct Embedded(pub Db);
+pub struct Embedded(pub Engine);
 
 impl Source for Embedded {
-    fn db(&self) -> &Db {
+    fn engine(&self) -> &Engine {
         &self.0
     }
 
@@ -174,7 +174,7 @@ pub struct GapMonitor {
 impl GapMonitor {
     /// Returns the last entry that can be restored, if the log of `db` no longer has the next one,
     /// or the archiver has found that it needs tables. The next complete backup ends the gap.
-    pub fn gap(&self, db: &Db) -> Option<Index> {
+    pub fn gap(&self, db: &Engine) -> Option<Index> {
         // The log is read first, because it is trimmed after its entries have been archived.
         let first = db.log().first().0;
         let last = self.restorable.load(Ordering::Acquire);
@@ -216,8 +216,8 @@ impl Archiver {
 
     /// Creates an archiver. It does no I/O yet.
     pub fn new(source: impl Source + 'static, archive: Archive) -> Archiver {
-        let hold = source.db().hold_log(Index(0));
-        let written_at_archive = source.db().log().stats().device_bytes;
+        let hold = source.engine().hold_log(Index(0));
+        let written_at_archive = source.engine().log().stats().device_bytes;
         Archiver {
             source: Box::new(source),
             archive,
@@ -253,7 +253,7 @@ impl Archiver {
     /// Returns whether the log grows so fast that it should be archived before the
     /// [interval](Archiver::LOG_INTERVAL) has passed. The disk may have no room to keep it.
     pub fn is_log_urgent(&self) -> bool {
-        let db = self.source.db();
+        let db = self.source.engine();
         let written = db.log().stats().device_bytes.saturating_sub(self.written_at_archive);
         written > db.reader_share() / EARLY_ARCHIVE_DIVISOR
     }
@@ -396,7 +396,7 @@ impl Archiver {
             Tables::Archived(base) => (Some(base), None),
             Tables::Local(checkpoint) => (None, Some(checkpoint)),
         };
-        let view = self.source.db().view();
+        let view = self.source.engine().view();
         let index = view.index().0;
         let time_ms = self.source.now_ms();
         let era = self.era_of_backup(&catalog, time_ms);
@@ -408,7 +408,7 @@ impl Archiver {
             self.details = serde_json::Value::Null;
         }
 
-        let snapshot = Snapshot::new(self.source.db(), view, checkpoint)?;
+        let snapshot = Snapshot::new(self.source.engine(), view, checkpoint)?;
         let mut lease = Lease::take(&self.archive, Holder::Backup, progress)?;
         let digest = snapshot.digest(|| self.keep_up(&mut lease, progress, 0))?;
         let base = match archived {
@@ -452,10 +452,10 @@ impl Archiver {
 
         // The store may have released the hold, and a new timeline needs the log after its base.
         if self.timeline.is_none() {
-            self.hold.set(self.source.db().flushed());
+            self.hold.set(self.source.engine().flushed());
         }
         self.source.flush()?;
-        let checkpoint = self.source.db().checkpoint();
+        let checkpoint = self.source.engine().checkpoint();
         if self.timeline.is_none() {
             let index = checkpoint.index().0;
             let fingerprint = self.fingerprint(index)?;
@@ -509,7 +509,7 @@ impl Archiver {
         let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
         progress.expect(new.map(|file| file.len).sum());
 
-        let mut pacer = self.source.db().pacer();
+        let mut pacer = self.source.engine().pacer();
         for (position, file) in listed.iter().enumerate() {
             if let Some(known) = known.get(&*file.name) {
                 files.push(File::clone(known));
@@ -630,9 +630,9 @@ impl Archiver {
 
     fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         self.archived_at = Instant::now();
-        self.written_at_archive = self.source.db().log().stats().device_bytes;
+        self.written_at_archive = self.source.engine().log().stats().device_bytes;
         let Some(Timeline { id, mut head, written, .. }) = self.timeline.clone() else {
-            return Err(Error::Gap(self.source.db().applied()));
+            return Err(Error::Gap(self.source.engine().applied()));
         };
 
         // The target is read first, so that a store which is current has applied all that is in it.
@@ -647,7 +647,7 @@ impl Archiver {
         // A node that is cut off still archives what it has, but it cannot claim to be current.
         let started_ms = self.source.now_ms();
         let is_current = self.source.confirm().is_ok();
-        let applied = self.source.db().applied().0;
+        let applied = self.source.engine().applied().0;
         self.set_written(None);
 
         // It must not replace the head of a node that has taken over.
@@ -756,7 +756,7 @@ impl Archiver {
         }
 
         // The archived log cannot replay an entry whose data is in tables. Only a new base has it.
-        let mut entries = read_log(self.source.db(), head.index + 1, last)?;
+        let mut entries = read_log(self.source.engine(), head.index + 1, last)?;
         let needs_tables = |entry: &Vec<u8>| {
             Entry::decode(Index(0), entry).is_ok_and(|entry| entry.ingested_tables().is_some())
         };
@@ -773,7 +773,7 @@ impl Archiver {
 
     /// Waits until the applied entries `first..=last` can be read, or `first` has been trimmed.
     fn await_committed(&self, first: u64, last: u64) -> Result<()> {
-        let log = self.source.db().log();
+        let log = self.source.engine().log();
         let started = Instant::now();
         while self.source.committed().0 < last && log.first().0 <= first {
             if started.elapsed() > COMMIT_TIMEOUT {
@@ -806,7 +806,7 @@ impl Archiver {
     /// Keeps a target on the store's own disk from filling it. A target is there by accident if its
     /// volume is not mounted.
     fn check_room(&self, key: &str, len: u64) -> Result<()> {
-        let Some(reserve) = self.source.db().reserve() else { return Ok(()) };
+        let Some(reserve) = self.source.engine().reserve() else { return Ok(()) };
         let is_short = reserve.is_low() || reserve.spare() < reserve.working_space() + len;
         if is_short && self.archive.target.shares_volume(reserve.dir()) {
             let url = self.archive.target.url_of(key);
@@ -822,7 +822,7 @@ impl Archiver {
         if index == 0 || index > self.source.committed().0 {
             return Ok(0);
         }
-        let entries = read_log(self.source.db(), index, index)?;
+        let entries = read_log(self.source.engine(), index, index)?;
         Ok(entries.first().map_or(0, |entry| format::fingerprint(entry)))
     }
 }
@@ -835,7 +835,7 @@ impl std::fmt::Debug for Archiver {
 
 /// Reads up to one segment of the committed entries `first..=last`. Returns none if `first` has
 /// been trimmed.
-fn read_log(db: &Db, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
+fn read_log(db: &Engine, first: u64, last: u64) -> Result<Vec<Vec<u8>>> {
     let mut reader = db.log().reader(Lsn(first));
     let mut entries = Vec::new();
     let mut len = 0;

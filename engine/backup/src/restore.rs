@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use strandline_disk::{Disk, Lock, OpenMode, remove_durably, replace_file};
 use strandline_engine::{
-    Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, GroupId, Index, InstallProgress,
-    KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
+    Durability, Engine, EngineOptions, Entry, EntryHeader, EntryKind, GroupId, Index,
+    InstallProgress, KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
 };
 
 use crate::format::{self, Base, Invalid, Manifest, SegmentName};
@@ -138,7 +138,7 @@ impl Restore {
         &self,
         archive: &Archive,
         point: &Point,
-        options: DbOptions,
+        options: EngineOptions,
         machine: impl FnOnce(&Backup) -> Result<Option<Box<dyn StateMachine>>>,
         progress: &Progress,
     ) -> Result<Restored> {
@@ -157,10 +157,10 @@ impl Restore {
             let disk = self.disk.clone();
             let dir = &self.dir;
             remove_files(&*disk, &group.dir(dir))?;
-            let options = for_any_build(DbOptions { group, ..options });
+            let options = for_any_build(EngineOptions { group, ..options });
             let db = match machine(&backup)? {
-                Some(machine) => Db::open_with(disk, dir, options, machine)?,
-                None => Db::open_on_disk(disk, dir, options)?,
+                Some(machine) => Engine::open_with(disk, dir, options, machine)?,
+                None => Engine::open_on_disk(disk, dir, options)?,
             };
             let Backup(manifest) = &backup;
             let time_ms = manifest.time_ms;
@@ -184,12 +184,13 @@ impl Restore {
     /// If the disk fails or `machine` cannot apply the entry.
     pub fn append(
         &self,
-        options: DbOptions,
+        options: EngineOptions,
         machine: Box<dyn StateMachine>,
         entry: &[u8],
     ) -> Result<()> {
         let append = || {
-            let db = Db::open_with(self.disk.clone(), &self.dir, for_any_build(options), machine)?;
+            let db =
+                Engine::open_with(self.disk.clone(), &self.dir, for_any_build(options), machine)?;
             db.wait(db.append(&[entry], Durability::Disk)?)?;
             close_flushed(&db)
         };
@@ -244,7 +245,7 @@ impl Drop for Restore {
 }
 
 /// Closes a store with all data in its tables and an empty log.
-fn close_flushed(db: &Db) -> Result<()> {
+fn close_flushed(db: &Engine) -> Result<()> {
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
     Ok(db.close()?)
@@ -252,7 +253,7 @@ fn close_flushed(db: &Db) -> Result<()> {
 
 /// Keeps the compactions of a restore from using zstd. The program that will open the store may
 /// lack it, even if the one that restores has it.
-fn for_any_build(mut options: DbOptions) -> DbOptions {
+fn for_any_build(mut options: EngineOptions) -> EngineOptions {
     options.engine.allows_zstd = false;
     options
 }
@@ -278,7 +279,7 @@ fn remove_files(disk: &dyn Disk, path: &Path) -> Result<()> {
 }
 
 /// Deletes the fragments of a large entry that was still incomplete at the restored point.
-fn discard_fragments(db: &Db) -> Result<()> {
+fn discard_fragments(db: &Engine) -> Result<()> {
     let first = db.view().range(KeyspaceId::FRAGMENTS, Range::all()).next().transpose()?;
     if first.is_some() {
         db.wait(db.append(&[&discard_entry()[..]], Durability::Disk)?)?;
@@ -334,7 +335,7 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
 struct Replay<'a> {
     archive: &'a Archive,
     manifest: &'a Manifest,
-    db: &'a Db,
+    db: &'a Engine,
     lease: Lease,
     progress: &'a Progress,
     /// The fingerprint of the last applied entry, or 0.

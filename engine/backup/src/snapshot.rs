@@ -3,7 +3,7 @@
 //! A view or a checkpoint keeps its tables on disk after compaction has replaced them. The thread
 //! that takes the backup can hang in the target for any time, so another thread owns both. It
 //! computes the digest and drops the view. It then drops the checkpoint if the replaced tables take
-//! more space than the store [can spare](Db::reader_share), which fails the backup.
+//! more space than the store [can spare](Engine::reader_share), which fails the backup.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use strandline_engine::{Checkpoint, Db, View};
+use strandline_engine::{Checkpoint, Engine, View};
 
 use crate::{Error, Result};
 
@@ -29,7 +29,7 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     /// Starts to compute the digest of `view`. A backup that uploads no tables has no checkpoint.
-    pub(crate) fn new(db: &Db, view: View, checkpoint: Option<Checkpoint>) -> Result<Snapshot> {
+    pub(crate) fn new(db: &Engine, view: View, checkpoint: Option<Checkpoint>) -> Result<Snapshot> {
         let checkpoint = Arc::new(Mutex::new(checkpoint));
         let (stop, stopped) = mpsc::channel();
         let (finished, digest) = mpsc::channel();
@@ -83,7 +83,7 @@ fn lock(checkpoint: &Mutex<Option<Checkpoint>>) -> MutexGuard<'_, Option<Checkpo
 }
 
 /// Drops the checkpoint as soon as it costs too much space.
-fn watch(db: &Db, checkpoint: &Mutex<Option<Checkpoint>>, stopped: &Receiver<()>) {
+fn watch(db: &Engine, checkpoint: &Mutex<Option<Checkpoint>>, stopped: &Receiver<()>) {
     let Some(files) = lock(checkpoint).as_ref().map(Checkpoint::files) else { return };
     // The first file is the engine's manifest, which is in memory.
     let tables = || files.iter().skip(1);

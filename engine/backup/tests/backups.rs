@@ -13,32 +13,32 @@ use strandline_backup::{
 use strandline_disk::simulated::{Fault, Random};
 use strandline_disk::{Disk, SimulatedDisk, replace_file};
 use strandline_engine::{
-    Batch, Db, DbOptions, Durability, GroupId, Index, KeyspaceId, Range, with_reserve,
+    Batch, Durability, Engine, EngineOptions, GroupId, Index, KeyspaceId, Range, with_reserve,
 };
 
 const DIR: &str = "/store";
 
-fn options() -> DbOptions {
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
+fn options() -> EngineOptions {
+    let mut options = EngineOptions { background: false, ..EngineOptions::default() };
     options.wal.segment_size = 256 << 10;
     options.wal.group_size_max = 16 << 10;
     options
 }
 
-fn open(disk: &Arc<SimulatedDisk>) -> Db {
-    Db::open_on_disk(disk.clone(), Path::new(DIR), options()).unwrap()
+fn open(disk: &Arc<SimulatedDisk>) -> Engine {
+    Engine::open_on_disk(disk.clone(), Path::new(DIR), options()).unwrap()
 }
 
 fn archive(disk: &Arc<SimulatedDisk>) -> Archive {
     Target::on_disk(disk.clone(), Path::new("/backups")).archive("store-1", GroupId::FIRST)
 }
 
-fn archiver(db: &Db, target: &Arc<SimulatedDisk>) -> Archiver {
+fn archiver(db: &Engine, target: &Arc<SimulatedDisk>) -> Archiver {
     Archiver::new(Embedded(db.clone()), archive(target))
 }
 
 /// Writes incompressible values of 256 bytes to the keys in `keys`, in one entry.
-fn write(db: &Db, keys: impl Iterator<Item = u64>) -> u64 {
+fn write(db: &Engine, keys: impl Iterator<Item = u64>) -> u64 {
     let mut batch = Batch::new();
     for key in keys {
         let mut value = [0; 256];
@@ -71,7 +71,7 @@ fn assert_restorable(archive: &Archive, backups: &[Backup]) {
 }
 
 /// A store and a target with three backups on two bases, and more log after them.
-fn history() -> (Db, Arc<SimulatedDisk>, Vec<Backup>) {
+fn history() -> (Engine, Arc<SimulatedDisk>, Vec<Backup>) {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
     let (mut archiver, mut backups) = (archiver(&db, &target), Vec::new());
     for keys in [0..40, 5..6, 0..40] {
@@ -108,7 +108,7 @@ fn with_each_fault<T>(
 
 /// Returns an empty store with a backup on each of two timelines, the archiver of the older one,
 /// and the path of its head.
-fn two_timelines() -> (Db, Arc<SimulatedDisk>, Archiver, PathBuf) {
+fn two_timelines() -> (Engine, Arc<SimulatedDisk>, Archiver, PathBuf) {
     let db = open(&SimulatedDisk::new(1));
     let target = SimulatedDisk::new(2);
     let mut scheduled = archiver(&db, &target);
@@ -151,12 +151,12 @@ type Hook<From, To> = Box<dyn Fn(&From) -> To + Send>;
 struct Controlled {
     store: Embedded,
     clock: Hook<Embedded, u64>,
-    details: Hook<Db, Option<u64>>,
+    details: Hook<Engine, Option<u64>>,
     is_cut_off: Arc<AtomicBool>,
 }
 
 impl Controlled {
-    fn new(db: &Db) -> Controlled {
+    fn new(db: &Engine) -> Controlled {
         Controlled {
             store: Embedded(db.clone()),
             clock: Box::new(Embedded::now_ms),
@@ -166,15 +166,15 @@ impl Controlled {
     }
 
     /// Returns a store whose details are the number of its entries.
-    fn counting(db: &Db, clock: fn(&Embedded) -> u64) -> Controlled {
-        let details = Box::new(|db: &Db| Some(db.applied().0));
+    fn counting(db: &Engine, clock: fn(&Embedded) -> u64) -> Controlled {
+        let details = Box::new(|db: &Engine| Some(db.applied().0));
         Controlled { clock: Box::new(clock), details, ..Controlled::new(db) }
     }
 }
 
 impl Source for Controlled {
-    fn db(&self) -> &Db {
-        self.store.db()
+    fn engine(&self) -> &Engine {
+        self.store.engine()
     }
 
     fn program(&self) -> &str {
@@ -186,7 +186,7 @@ impl Source for Controlled {
     }
 
     fn details(&self) -> serde_json::Value {
-        (self.details)(self.db()).into()
+        (self.details)(self.engine()).into()
     }
 
     fn now_ms(&self) -> u64 {
@@ -473,7 +473,7 @@ fn an_interrupted_restore_is_never_opened_and_can_be_repeated() {
     let (archive, digest) = (archive(&target), db.digest().unwrap());
     let restore = |disk: &Arc<SimulatedDisk>| restore_on(disk, &archive, &Point::Latest);
     with_each_fault(&SimulatedDisk::new(4), restore, |disk, result| {
-        let is_marked = Db::refuse_incomplete_restore(&**disk, Path::new(DIR)).is_err();
+        let is_marked = Engine::refuse_incomplete_restore(&**disk, Path::new(DIR)).is_err();
         assert!(!is_marked || result.is_err());
         if is_marked || disk.list(Path::new(DIR)).unwrap_or_default().is_empty() {
             restore(disk).unwrap();
@@ -617,14 +617,14 @@ fn an_archive_without_a_backup_passes_no_check() {
 }
 
 /// Opens a store on a disk of 16 MiB.
-fn open_small(disk: &Arc<SimulatedDisk>) -> Db {
+fn open_small(disk: &Arc<SimulatedDisk>) -> Engine {
     disk.set_capacity(Some(16 << 20));
     let dir = Path::new(DIR);
-    Db::open_on_disk(with_reserve(disk.clone(), dir), dir, options()).unwrap()
+    Engine::open_on_disk(with_reserve(disk.clone(), dir), dir, options()).unwrap()
 }
 
 /// Writes 256 KiB of incompressible values for each number in `parts`, and flushes them.
-fn write_parts(db: &Db, parts: impl Iterator<Item = u64>) {
+fn write_parts(db: &Engine, parts: impl Iterator<Item = u64>) {
     let mut value = vec![0; 8 << 10];
     for part in parts {
         for key in part * 32..part * 32 + 32 {
@@ -704,7 +704,7 @@ fn a_target_on_the_data_disk_leaves_room_for_the_data() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::create_dir(GroupId::parent_dir(temp.path())).unwrap();
     let disk = SimulatedDisk::new(1);
-    let db = Db::open_on_disk(with_reserve(disk.clone(), temp.path()), temp.path(), options());
+    let db = Engine::open_on_disk(with_reserve(disk.clone(), temp.path()), temp.path(), options());
     let db = db.unwrap();
     let target = Target::open(temp.path().join("backups").to_str().unwrap()).unwrap();
     let archive = target.archive("store-1", GroupId::FIRST);
@@ -729,14 +729,14 @@ mod encryption {
         Target::on_disk(disk.clone(), Path::new("/backups")).with_key(key)
     }
 
-    fn back_up(db: &Db, target: &Target, group: u64) -> Result<Archiver> {
+    fn back_up(db: &Engine, target: &Target, group: u64) -> Result<Archiver> {
         let archive = target.archive("store-1", GroupId(group));
         let mut archiver = Archiver::new(Controlled::counting(db, Embedded::now_ms), archive);
         archiver.backup(&Progress::default()).map(|_| archiver)
     }
 
     /// A store, and a target that has objects of every kind.
-    fn encrypted() -> (Db, Arc<SimulatedDisk>) {
+    fn encrypted() -> (Engine, Arc<SimulatedDisk>) {
         let db = open(&SimulatedDisk::new(1));
         let disk = SimulatedDisk::new(2);
         db.put(KeyspaceId::DEFAULT, b"secret", b"table").unwrap();

@@ -6,7 +6,7 @@
 //! process, and on a writer that returns before its entry is applied.
 
 #[expect(dead_code, reason = "sealing is left to the engine's own tests")]
-#[path = "../../src/db/pipeline.rs"]
+#[path = "../../src/engine/pipeline.rs"]
 mod pipeline;
 
 use std::process::Command;
@@ -64,7 +64,7 @@ struct Store {
 }
 
 impl Store {
-    /// Follows `Db::write`, with the library's journal.
+    /// Follows `Engine::write`, with the library's journal.
     fn write(&self, writer: Writer) {
         let mut last = self.last.lock().expect("nothing has panicked");
         *last += 1;

@@ -17,8 +17,8 @@ use strandline_disk::{Disk, OpenMode, canary, replace_file};
 use crate::manifest::contents::Contents;
 use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};
 use crate::table::{Table, TableId, file_name};
-use crate::tree::engine::LIST_LOCK;
-use crate::{Engine, Index, Result, Value};
+use crate::tree::lsm::LIST_LOCK;
+use crate::{Index, Result, Tree, Value};
 
 /// The file name of a checkpoint's manifest.
 pub(crate) const MANIFEST_NAME: &str = "manifest";
@@ -155,7 +155,7 @@ fn copy_table(table: &Table, disk: &dyn Disk, path: &Path) -> Result<()> {
     Ok(file.sync()?)
 }
 
-impl Engine {
+impl Tree {
     /// Returns a checkpoint of the flushed state.
     pub fn checkpoint(&self) -> Checkpoint {
         // Versions change only under the manifest's lock.

@@ -4,7 +4,7 @@
 //! return wrong data:
 //!
 //! - Reading a corrupt *block* always returns an error. The engine otherwise keeps working and
-//!   records it in [`Engine::corruption`]. The same holds for metadata that is read after opening.
+//!   records it in [`Tree::corruption`]. The same holds for metadata that is read after opening.
 //! - Data that fails to read [twice](strandline_disk::twice) counts as corrupt. A failed write
 //!   does not, because it says nothing about stored data.
 //! - If opening finds the manifest or a table corrupt or missing, the engine opens *without
@@ -34,32 +34,32 @@ use crate::manifest::replay::corruption;
 use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, Manifest, replay_current, table_of_name};
 use crate::table::file_name;
-use crate::tree::engine::{LIST_LOCK, remove_orphans};
-use crate::{Engine, Index, Options, Result};
+use crate::tree::lsm::{LIST_LOCK, remove_orphans};
+use crate::{Index, Options, Result, Tree};
 
 /// The maximum number of corrupt files that are kept.
 const ASIDE_MAX: usize = 4;
 /// The suffix of a corrupt file that is kept.
 const ASIDE_SUFFIX: &str = ".aside-1";
 
-impl Engine {
-    /// Like [`open`](Engine::open), but opens without tables if the state is corrupt or ends before
+impl Tree {
+    /// Like [`open`](Tree::open), but opens without tables if the state is corrupt or ends before
     /// the log begins.
     ///
     /// # Errors
     ///
-    /// The same as [`open`](Engine::open), except for corruption.
+    /// The same as [`open`](Tree::open), except for corruption.
     pub(crate) fn open_allowing_corruption(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: Options,
         log_first: Lsn,
-    ) -> Result<Engine> {
-        let corruption = match Engine::open(Arc::clone(&disk), dir, options.clone()) {
-            Ok(engine) if engine.flushed().0 + 1 >= log_first.0 => return Ok(engine),
-            Ok(engine) => {
+    ) -> Result<Tree> {
+        let corruption = match Tree::open(Arc::clone(&disk), dir, options.clone()) {
+            Ok(tree) if tree.flushed().0 + 1 >= log_first.0 => return Ok(tree),
+            Ok(tree) => {
                 let expected = format!("a state up to entry {} or later", log_first.0 - 1);
-                let found = format!("one up to entry {}", engine.flushed());
+                let found = format!("one up to entry {}", tree.flushed());
                 corruption(&dir.join(CURRENT), 0, expected, found)
             }
             Err(error) => as_corruption(error)?,
@@ -84,20 +84,20 @@ impl Engine {
         let cache = options.block_cache();
         let open = |_: &_| unreachable!("there are no tables");
         let version = Arc::new(Version::open(manifest.contents(), open)?);
-        let engine = Engine::of(disk, dir, options, (manifest, &names), cache, version);
+        let tree = Tree::of(disk, dir, options, (manifest, &names), cache, version);
 
         if log_first.0 <= 1 {
-            engine.set_aside(&corruption);
-            let _ = engine.rebuilt.set(corruption);
+            tree.set_aside(&corruption);
+            let _ = tree.rebuilt.set(corruption);
             // The first flush starts a new manifest and then removes these.
             let old = names.iter().filter_map(|name| table_of_name(name));
-            engine.uncertain.lock().expect(LIST_LOCK).extend(old);
-            return Ok(engine);
+            tree.uncertain.lock().expect(LIST_LOCK).extend(old);
+            return Ok(tree);
         }
 
-        engine.replace_state(|state| state.missing = Some(Arc::new(corruption)));
-        *engine.reusable_files.lock().expect(LIST_LOCK) = reusable_files;
-        Ok(engine)
+        tree.replace_state(|state| state.missing = Some(Arc::new(corruption)));
+        *tree.reusable_files.lock().expect(LIST_LOCK) = reusable_files;
+        Ok(tree)
     }
 
     /// Returns the first known corruption of the current state.

@@ -19,11 +19,11 @@ use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::replay::replay;
 use crate::recovery::checkpoint::MANIFEST_NAME;
 use crate::table::{TableId, TableMeta};
-use crate::tree::engine::LIST_LOCK;
+use crate::tree::lsm::LIST_LOCK;
 use crate::types::key::FullRange;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::garbage::Usage;
-use crate::{Engine, Error, Index, Result};
+use crate::{Error, Index, Result, Tree};
 
 /// The maximum number of tables that one call links.
 const LINKS_PER_SLICE: usize = 64;
@@ -91,7 +91,7 @@ impl CheckpointInstall {
     }
 }
 
-impl Engine {
+impl Tree {
     /// Starts installing a checkpoint whose files are in `staging`.
     ///
     /// # Errors

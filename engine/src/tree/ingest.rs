@@ -25,7 +25,7 @@ use crate::manifest::edit::{self, Edit, RecordPosition};
 use crate::types::key::FullRange;
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::RangeTombstone;
-use crate::{Batch, Engine, Error, Index, IngestSource, KeyspaceId, Range, Read, Result, Worked};
+use crate::{Batch, Error, Index, IngestSource, KeyspaceId, Range, Read, Result, Tree, Worked};
 
 /// The most memory in which an ingestion sorts, in bytes.
 const RUN_SIZE_MAX: usize = 32 << 20;
@@ -77,8 +77,8 @@ pub(crate) struct Prepared {
     keyspaces: BTreeSet<KeyspaceId>,
 }
 
-impl Engine {
-    /// See [`Db::prepare_ingestion`](crate::Db::prepare_ingestion).
+impl Tree {
+    /// See [`Engine::prepare_ingestion`](crate::Engine::prepare_ingestion).
     pub(crate) fn prepare_ingestion(&self, staging: KeyspaceId) -> Result<()> {
         // A snapshot that replaces a corrupt state also removes the files that no manifest names.
         let mut all = lock(&self.preparations);
@@ -130,7 +130,7 @@ impl Engine {
     /// # Errors
     ///
     /// If the disk fails or the data is corrupt. No later entry may then be applied, unless this
-    /// one is [postponed](Engine::postpone_ingestion) and a further call succeeds.
+    /// one is [postponed](Tree::postpone_ingestion) and a further call succeeds.
     pub(crate) fn ingest(
         &self,
         index: Index,
@@ -147,7 +147,7 @@ impl Engine {
     }
 
     /// Keeps the entry at `index` from taking effect until the next call of
-    /// [`ingest`](Engine::ingest). Returns false if another thread has completed its flush.
+    /// [`ingest`](Tree::ingest). Returns false if another thread has completed its flush.
     pub(crate) fn postpone_ingestion(&self, index: Index) -> Result<bool> {
         let _guard = self.storage.lock_for_changes()?;
         let _flushes = self.flushes.suspend();
@@ -162,7 +162,7 @@ impl Engine {
             && !self.is_ingesting.load(Ordering::Relaxed)
     }
 
-    /// See [`Db::ingestion_progress`](crate::Db::ingestion_progress).
+    /// See [`Engine::ingestion_progress`](crate::Engine::ingestion_progress).
     pub(crate) fn ingestion_progress(&self) -> Option<u64> {
         let is_ingesting = self.is_ingesting.load(Ordering::Relaxed);
         is_ingesting.then(|| self.storage.next_table.load(Ordering::Relaxed))

@@ -1,13 +1,13 @@
 //! The LSM tree: memtables and tables combined into one ordered, multi-version map.
 //!
-//! [`engine`] holds the state and applies batches, [`work`] runs flushes and compactions, [`view`]
+//! [`lsm`] holds the state and applies batches, [`work`] runs flushes and compactions, [`view`]
 //! and [`visible`] serve reads, [`scrub`] looks for latent corruption, and [`verify`] checks every
 //! file at once.
 
 mod dead_ranges;
-pub(crate) mod engine;
 mod estimate;
 pub(crate) mod ingest;
+pub(crate) mod lsm;
 mod multi_get;
 mod reclaim;
 pub(crate) mod scrub;

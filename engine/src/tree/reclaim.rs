@@ -3,7 +3,7 @@
 //! Deletions take little memory, so they may never fill a memtable. Compaction cannot reclaim what
 //! they deleted until they are in a table.
 
-use super::engine::Engine;
+use super::lsm::Tree;
 use super::view::State;
 use crate::Index;
 use crate::compaction::dead_bytes::large_value_bytes;
@@ -14,7 +14,7 @@ use crate::table::ReadMode;
 /// 8,192 by default. Flushing for fewer would produce many tiny tables.
 const BYTES_PER_TOMBSTONE: u64 = 8 << 10;
 
-impl Engine {
+impl Tree {
     /// Estimates whether the active memtable has many tombstones or deletes or replaces many
     /// bytes. This takes a few hundred lookups, searches table indexes, and reads no value file.
     pub(crate) fn is_flush_worthwhile(&self) -> bool {

@@ -1,7 +1,7 @@
-//! The engine's part of [scrubbing](crate::Db::scrub): the tables and the manifest.
+//! The engine's part of [scrubbing](crate::Engine::scrub): the tables and the manifest.
 //!
 //! The scrubber reads the tables in order of their numbers and compares each file with its checksum
-//! in the manifest. [`Engine::corruption`] reports what it finds.
+//! in the manifest. [`Tree::corruption`] reports what it finds.
 //!
 //! It opens each file again, so a file that was deleted while open is noticed.
 
@@ -14,8 +14,8 @@ use crate::error::as_corruption;
 use crate::manifest::edit::Edit;
 use crate::manifest::replay::corruption;
 use crate::table::{Table, TableId, or_missing};
-use crate::tree::engine::LIST_LOCK;
-use crate::{Engine, Error, VerifyReport};
+use crate::tree::lsm::LIST_LOCK;
+use crate::{Error, Tree, VerifyReport};
 
 /// The size of one read, in bytes.
 const READ_LEN: usize = 64 << 10;
@@ -40,17 +40,12 @@ impl Scrub {
     }
 
     /// Reads up to `len` more bytes of the table. Returns the number read, which is 0 at the end.
-    fn read(
-        &mut self,
-        engine: &Engine,
-        table: &Table,
-        len: usize,
-    ) -> strandline_wal::Result<usize> {
+    fn read(&mut self, tree: &Tree, table: &Table, len: usize) -> strandline_wal::Result<usize> {
         let file = match &self.file {
             Some(file) => file,
             None => {
                 let path = table.path();
-                let opened = twice(|| engine.storage.disk.open(path, OpenMode::Read));
+                let opened = twice(|| tree.storage.disk.open(path, OpenMode::Read));
                 self.file.insert(opened.map_err(|error| or_missing(path, error))?)
             }
         };
@@ -65,7 +60,7 @@ impl Scrub {
     }
 }
 
-impl Engine {
+impl Tree {
     /// Verifies the manifest. If it is corrupt or missing, writes a new one from the contents in
     /// memory. Returns the corruption if that fails too, which the next call gets as
     /// `known`.

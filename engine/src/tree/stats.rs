@@ -2,10 +2,10 @@
 
 use std::sync::MutexGuard;
 
-use super::engine::{ERROR_LOCK, Engine, LIST_LOCK};
+use super::lsm::{ERROR_LOCK, LIST_LOCK, Tree};
 use crate::stats::{LevelStats, Stats, ValueFileStats};
 
-impl Engine {
+impl Tree {
     /// Returns the engine's statistics. This takes neither a job's lock nor the manifest's, so it
     /// never waits for background work.
     pub fn stats(&self) -> Stats {

@@ -13,7 +13,7 @@ use crate::table::pointer;
 use crate::table::{ReadMode, Table, TableId};
 use crate::types::cursor::Cursor;
 use crate::types::key::CellKind;
-use crate::{Engine, Error, Index, Result};
+use crate::{Error, Index, Result, Tree};
 
 /// The result of a verification.
 #[derive(Debug, Default)]
@@ -95,7 +95,7 @@ fn check_pointed(table: &Table, expected: u64, found: u64) -> Result<()> {
     Err(table.file_corruption(expected, found.to_string()))
 }
 
-impl Engine {
+impl Tree {
     /// Reads every table and the manifest, checks all checksums, and checks that every pointer has
     /// its value. Corruption and read errors are listed in the report.
     pub fn verify(&self) -> VerifyReport {

@@ -226,14 +226,14 @@ impl View {
     /// loop can leave the [`Miss`](crate::Miss) to another thread and serve other clients.
     ///
     /// ```
-    /// use strandline_engine::{Db, DbOptions, Error, KeyspaceId, Read};
+    /// use strandline_engine::{Engine, EngineOptions, Error, KeyspaceId, Read};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// let db = Db::open(dir.path(), DbOptions::default())?;
-    /// db.put(KeyspaceId::DEFAULT, b"tide", b"high")?;
-    /// db.flush()?;
+    /// let engine = Engine::open(dir.path(), EngineOptions::default())?;
+    /// engine.put(KeyspaceId::DEFAULT, b"tide", b"high")?;
+    /// engine.flush()?;
     ///
-    /// let view = db.view();
+    /// let view = engine.view();
     /// if let Err(Error::NotInMemory(miss)) = view.without_waiting().get(KeyspaceId::DEFAULT, b"tide") {
     ///     std::thread::spawn(move || miss.load()).join().unwrap()?;
     /// }

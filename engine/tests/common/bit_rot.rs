@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, DbOptions, Durability, Range, Read};
+use strandline_engine::{Batch, Durability, Engine, EngineOptions, Range, Read};
 use strandline_wal::Lsn;
 
 use super::{DIR, KEYSPACE, Pairs, files, open, options, work};
@@ -17,7 +17,7 @@ type Outcome = Result<bool, String>;
 
 /// A store and what it must contain.
 struct Store {
-    db: Db,
+    engine: Engine,
     pairs: Pairs,
     /// Every entry that was written, in order.
     entries: Vec<Vec<u8>>,
@@ -35,18 +35,18 @@ impl Store {
 
             let mut batch = Batch::new();
             batch.put(KEYSPACE, &key, &value).unwrap();
-            if self.db.write(&batch, Durability::Disk).is_err() {
+            if self.engine.write(&batch, Durability::Disk).is_err() {
                 return;
             }
             self.pairs.insert(key, value);
             self.entries.push(batch.as_entry().to_vec());
-            let _ = work(&self.db);
+            let _ = work(&self.engine);
         }
     }
 
     /// Reads the WAL, as replication, backups and the change feed do.
     fn read_log(&self) -> Outcome {
-        let mut reader = self.db.log().reader(self.db.log().first());
+        let mut reader = self.engine.log().reader(self.engine.log().first());
         loop {
             let records = match reader.next_records() {
                 Ok(Some(records)) => records,
@@ -62,9 +62,9 @@ impl Store {
     }
 }
 
-/// Reads `db` by key, by several keys and by a scan.
-fn read(db: &Db, expected: &Pairs) -> Outcome {
-    let view = db.view();
+/// Reads `engine` by key, by several keys and by a scan.
+fn read(engine: &Engine, expected: &Pairs) -> Outcome {
+    let view = engine.view();
     let mut has_failed = false;
     for (key, value) in expected {
         match view.get(KEYSPACE, key) {
@@ -95,8 +95,8 @@ fn read(db: &Db, expected: &Pairs) -> Outcome {
 }
 
 /// Reads the files of a checkpoint in pieces, as backups and snapshot transfers do.
-fn read_checkpoint(db: &Db) -> Outcome {
-    let checkpoint = db.checkpoint();
+fn read_checkpoint(engine: &Engine) -> Outcome {
+    let checkpoint = engine.checkpoint();
     for (position, file) in checkpoint.files().iter().enumerate() {
         let mut checksum = crc32fast::Hasher::new();
         for offset in (0..file.len).step_by(3000) {
@@ -126,41 +126,42 @@ fn flip(disk: &SimulatedDisk, kind: &str, random: &mut Random) {
 /// Runs one case, with rot in files of the given kind.
 pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
     let mut random = Random::new(seed);
-    let mut options = DbOptions { retained_entries: 100, ..options() };
+    let mut options = EngineOptions { retained_entries: 100, ..options() };
     options.engine.memtable_size = 32 << 10;
     options.engine.block_cache_size = [0, 20 << 10, 1 << 20][random.index(3)];
     let open = |disk: &SimulatedDisk| open(disk, &options);
 
     let disk = SimulatedDisk::new(seed);
-    let mut store = Store { db: open(&disk).unwrap(), pairs: Pairs::new(), entries: Vec::new() };
+    let mut store =
+        Store { engine: open(&disk).unwrap(), pairs: Pairs::new(), entries: Vec::new() };
     store.write(&mut random, 200);
 
     // Until the store is opened again, its WAL serves recent entries from memory.
-    store.db.close().unwrap();
-    store.db = open(&disk).unwrap();
-    if random.chance(700) && (read(&store.db, &store.pairs)? || store.read_log()?) {
+    store.engine.close().unwrap();
+    store.engine = open(&disk).unwrap();
+    if random.chance(700) && (read(&store.engine, &store.pairs)? || store.read_log()?) {
         return Err("an intact store cannot be read".into());
     }
 
     flip(&disk, kind, &mut random);
-    let mut has_failed = read(&store.db, &store.pairs)?;
+    let mut has_failed = read(&store.engine, &store.pairs)?;
     has_failed |= store.read_log()?;
-    has_failed |= read_checkpoint(&store.db)?;
-    has_failed |= !store.db.verify().is_ok_and(|report| report.is_clean());
+    has_failed |= read_checkpoint(&store.engine)?;
+    has_failed |= !store.engine.verify().is_ok_and(|report| report.is_clean());
 
     // Compaction must not give wrong bytes a valid checksum.
     store.write(&mut random, 30);
-    has_failed |= store.db.compact_range(KEYSPACE, &Range::all()).is_err();
-    has_failed |= read(&store.db, &store.pairs)?;
+    has_failed |= store.engine.compact_range(KEYSPACE, &Range::all()).is_err();
+    has_failed |= read(&store.engine, &store.pairs)?;
 
     let other = SimulatedDisk::new(seed);
-    if store.db.checkpoint_to(other.clone(), Path::new(DIR), options.wal.clone(), true).is_ok()
+    if store.engine.checkpoint_to(other.clone(), Path::new(DIR), options.wal.clone(), true).is_ok()
         && open(&other).map_or(Ok(true), |copy| read(&copy, &store.pairs))?
     {
         return Err("a copy that succeeded is corrupt".into());
     }
 
-    let _ = store.db.close();
-    drop(store.db);
-    Ok(open(&disk).map_or(Ok(true), |db| read(&db, &store.pairs))? || has_failed)
+    let _ = store.engine.close();
+    drop(store.engine);
+    Ok(open(&disk).map_or(Ok(true), |engine| read(&engine, &store.pairs))? || has_failed)
 }

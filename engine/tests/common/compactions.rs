@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Engine, Index, Options, Result, Worked};
+use strandline_engine::{Batch, Index, Options, Result, Tree, Worked};
 
 use super::{KEYSPACE, Pairs, contents};
 
@@ -18,27 +18,26 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
         ..Options::default()
     };
     let text = |error: strandline_engine::Error| error.to_string();
-    let engine =
-        Engine::open(SimulatedDisk::new(seed), Path::new("/tree"), options).map_err(text)?;
+    let tree = Tree::open(SimulatedDisk::new(seed), Path::new("/tree"), options).map_err(text)?;
     let mut random = Random::new(seed);
     let mut expected = Pairs::new();
 
     for round in 1..=80 {
         let len = |random: &mut Random, _| random.index(100);
-        write_with(&engine, &mut random, &mut expected, (30, 600), len).map_err(text)?;
+        write_with(&tree, &mut random, &mut expected, (30, 600), len).map_err(text)?;
         for _ in 0..random.below(16) {
-            engine.compact_work().map_err(text)?;
+            tree.compact_work().map_err(text)?;
         }
         if round % 10 == 0 {
-            check(&engine, &expected, round)?;
+            check(&tree, &expected, round)?;
         }
     }
-    Ok(engine.stats().compactions)
+    Ok(tree.stats().compactions)
 }
 
 /// Flushes `count` puts and deletes among `keys` keys. `len` chooses the length of a key's value.
 fn write_with(
-    engine: &Engine,
+    tree: &Tree,
     random: &mut Random,
     expected: &mut Pairs,
     (count, keys): (usize, u64),
@@ -59,9 +58,9 @@ fn write_with(
         }
     }
 
-    engine.apply(Index(engine.applied().0 + 1), &batch);
-    engine.seal(Vec::new());
-    while engine.flush_work(engine.applied())? == Worked::Done {}
+    tree.apply(Index(tree.applied().0 + 1), &batch);
+    tree.seal(Vec::new());
+    while tree.flush_work(tree.applied())? == Worked::Done {}
     Ok(())
 }
 
@@ -72,8 +71,8 @@ pub(crate) fn run_in_steps(seed: u64) -> std::result::Result<u64, String> {
     let options = Options { table_size: 1 << 20, level_0_trigger: 2, ..Options::default() };
     let text = |error: strandline_engine::Error| error.to_string();
     let disk = SimulatedDisk::new(seed);
-    let open = || Engine::open(disk.mount(), Path::new("/tree"), options.clone()).map_err(text);
-    let mut engine = open()?;
+    let open = || Tree::open(disk.mount(), Path::new("/tree"), options.clone()).map_err(text);
+    let mut tree = open()?;
     let mut random = Random::new(seed);
     let mut expected = Pairs::new();
     let mut interrupted = 0;
@@ -85,42 +84,42 @@ pub(crate) fn run_in_steps(seed: u64) -> std::result::Result<u64, String> {
             _ if random.chance(20) => 2000,
             _ => 300,
         };
-        write_with(&engine, &mut random, &mut expected, (4000, 12_000), len).map_err(text)?;
+        write_with(&tree, &mut random, &mut expected, (4000, 12_000), len).map_err(text)?;
 
-        let before = engine.stats();
+        let before = tree.stats();
         for _ in 0..random.below(14) {
-            engine.compact_work().map_err(text)?;
+            tree.compact_work().map_err(text)?;
         }
-        let after = engine.stats();
+        let after = tree.stats();
         let is_between_steps = after.compactions == before.compactions
             && after.compaction_written_bytes > before.compaction_written_bytes;
 
         match random.below(4) {
             0 => {
                 disk.power_cut();
-                engine = open()?;
+                tree = open()?;
             }
             1 => {
                 disk.set_full(true);
-                while matches!(engine.compact_work(), Ok(Worked::Done)) {}
+                while matches!(tree.compact_work(), Ok(Worked::Done)) {}
                 disk.set_full(false);
             }
             _ => continue,
         }
         interrupted += u64::from(is_between_steps);
-        check(&engine, &expected, round)?;
+        check(&tree, &expected, round)?;
     }
 
-    while engine.compact_work().map_err(text)? == Worked::Done {}
-    check(&engine, &expected, 13)?;
+    while tree.compact_work().map_err(text)? == Worked::Done {}
+    check(&tree, &expected, 13)?;
     Ok(interrupted)
 }
 
-fn check(engine: &Engine, expected: &Pairs, round: u32) -> std::result::Result<(), String> {
-    if let Some(error) = engine.verify().corruption.first() {
+fn check(tree: &Tree, expected: &Pairs, round: u32) -> std::result::Result<(), String> {
+    if let Some(error) = tree.verify().corruption.first() {
         return Err(format!("verify: {error}"));
     }
-    if contents(&engine.view()).map_err(|error| error.to_string())? != *expected {
+    if contents(&tree.view()).map_err(|error| error.to_string())? != *expected {
         return Err(format!("a scan shows another state in round {round}"));
     }
     Ok(())

@@ -23,7 +23,7 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
 
 fn survives(disk: &SimulatedDisk, random: &mut Random) -> Result<bool> {
     disk.set_survival(Survival::of(500));
-    let db = open(disk, &defaults())?;
+    let engine = open(disk, &defaults())?;
     let mut batch = Batch::new();
     let mut pairs = Pairs::new();
     for number in 0..3000_u32 {
@@ -32,12 +32,12 @@ fn survives(disk: &SimulatedDisk, random: &mut Random) -> Result<bool> {
         batch.put(KEYSPACE, &number.to_le_bytes(), &value)?;
         pairs.insert(number.to_le_bytes().into(), value);
     }
-    db.write(&batch, Durability::Disk)?;
+    engine.write(&batch, Durability::Disk)?;
 
     disk.fail_at(disk.operations() + 1 + random.below(OPERATIONS), Fault::Eio);
-    db.flush().or_else(|_| db.flush())?;
+    engine.flush().or_else(|_| engine.flush())?;
     disk.power_cut();
-    drop(db);
+    drop(engine);
 
     Ok(contents(&open(disk, &defaults())?.view())? == pairs)
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_disk::{Disk, OpenMode};
-use strandline_engine::{Batch, Db, Durability, Error, Result, with_reserve};
+use strandline_engine::{Batch, Durability, Engine, Error, Result, with_reserve};
 
 use super::{DIR, KEYSPACE, Pairs, contents, defaults, work};
 
@@ -23,14 +23,14 @@ const BATCH_LEN: usize = 32 << 10;
 struct Run {
     disk: Arc<SimulatedDisk>,
     random: Random,
-    db: Db,
+    engine: Engine,
     /// The acknowledged state.
     pairs: Pairs,
     value_len: usize,
 }
 
-fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
-    Db::open_on_disk(with_reserve(disk.mount(), Path::new(DIR)), Path::new(DIR), defaults())
+fn open(disk: &Arc<SimulatedDisk>) -> Result<Engine> {
+    Engine::open_on_disk(with_reserve(disk.mount(), Path::new(DIR)), Path::new(DIR), defaults())
 }
 
 impl Run {
@@ -46,7 +46,7 @@ impl Run {
                 added.insert(key, value);
             }
 
-            match self.db.write(&batch, Durability::Disk) {
+            match self.engine.write(&batch, Durability::Disk) {
                 Ok(_) => self.pairs.extend(added),
                 Err(error) if error.is_full() => return Ok(false),
                 Err(error) => return Err(error),
@@ -64,7 +64,7 @@ impl Run {
             for key in keys {
                 batch.delete(KEYSPACE, key)?;
             }
-            self.db.write(&batch, Durability::Disk)?;
+            self.engine.write(&batch, Durability::Disk)?;
             for key in keys {
                 self.pairs.remove(key);
             }
@@ -74,14 +74,14 @@ impl Run {
 
     /// Does what the background threads would do now.
     fn work(&self) -> Result<()> {
-        work(&self.db).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
+        work(&self.engine).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
     }
 
     /// Lets a few seconds pass.
     fn idle(&self) -> Result<()> {
         for _ in 0..6 {
             self.disk.advance_clock(Duration::from_secs(1));
-            self.db.reclaim_space()?;
+            self.engine.reclaim_space()?;
             self.work()?;
         }
         Ok(())
@@ -98,12 +98,12 @@ impl Run {
             self.disk.kill();
         }
 
-        self.db = open(&self.disk)?;
+        self.engine = open(&self.disk)?;
         self.compare()
     }
 
     fn compare(&self) -> Result<()> {
-        let found = contents(&self.db.view())?;
+        let found = contents(&self.engine.view())?;
         expect(found == self.pairs, "the store differs from the acknowledged writes")
     }
 
@@ -159,12 +159,12 @@ pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
 
     // Values of the second length are stored in value files.
     let value_len = [700, 4000][random.index(2)];
-    let db = open(&disk).unwrap();
-    let mut run = Run { disk, random, db, pairs: Pairs::new(), value_len };
+    let engine = open(&disk).unwrap();
+    let mut run = Run { disk, random, engine, pairs: Pairs::new(), value_len };
     for round in 0..ROUNDS {
         let has_filler = run.random.chance(500);
         let ended = run.round(has_filler);
         ended.map_err(|error| format!("round {round}, filler {has_filler}: {error}"))?;
     }
-    Ok(run.db.applied().0)
+    Ok(run.engine.applied().0)
 }

@@ -6,25 +6,25 @@ use strandline_engine::{Batch, Durability, Range};
 use super::{KEYSPACE, contents, open, options};
 
 pub(crate) fn run(seed: u64) -> Result<u64, String> {
-    let db = open(&SimulatedDisk::new(seed), &options()).unwrap();
+    let engine = open(&SimulatedDisk::new(seed), &options()).unwrap();
     let [mut puts, mut deletions, mut ingested, mut ranges] = [(); 4].map(|()| Batch::new());
     for key in 0..200 {
         puts.put(KEYSPACE, &[key], b"").unwrap();
         deletions.delete(KEYSPACE, &[key]).unwrap();
     }
-    db.write(&puts, Durability::Disk).and_then(|_| db.flush()).unwrap();
-    db.write(&deletions, Durability::Disk).unwrap();
-    assert!(contents(&db.view()).unwrap().is_empty());
+    engine.write(&puts, Durability::Disk).and_then(|_| engine.flush()).unwrap();
+    engine.write(&deletions, Durability::Disk).unwrap();
+    assert!(contents(&engine.view()).unwrap().is_empty());
 
     ingested.put(KEYSPACE, &[100], b"").unwrap();
     ranges.delete_range(KEYSPACE, &Range::all()).unwrap();
-    let mut tables = db.begin_ingestion();
+    let mut tables = engine.begin_ingestion();
     let entry = tables.add(&ingested).and_then(|()| tables.finish(&ranges)).unwrap();
     tables.keep();
-    db.append(&[&entry], Durability::Disk).and_then(|index| db.wait(index)).unwrap();
+    engine.append(&[&entry], Durability::Disk).and_then(|index| engine.wait(index)).unwrap();
 
-    assert!(db.verify().unwrap().is_clean());
-    match contents(&db.view()).unwrap().len() {
+    assert!(engine.verify().unwrap().is_clean());
+    match contents(&engine.view()).unwrap().len() {
         1 => Ok(0),
         count => Err(format!("a scan finds {count} keys after the ingestion of one")),
     }

@@ -13,7 +13,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use strandline_disk::SimulatedDisk;
-use strandline_engine::{Db, DbOptions, KeyspaceId, Options, Range, Read, Result, View, Worked};
+use strandline_engine::{
+    Engine, EngineOptions, KeyspaceId, Options, Range, Read, Result, View, Worked,
+};
 
 pub(crate) const DIR: &str = "/store";
 pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
@@ -22,13 +24,13 @@ pub(crate) const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Returns the default settings, without background threads.
-pub(crate) fn defaults() -> DbOptions {
-    DbOptions { background: false, ..DbOptions::default() }
+pub(crate) fn defaults() -> EngineOptions {
+    EngineOptions { background: false, ..EngineOptions::default() }
 }
 
 /// Returns small memtables and segments, so that a short workload flushes and compacts.
-pub(crate) fn options() -> DbOptions {
-    DbOptions {
+pub(crate) fn options() -> EngineOptions {
+    EngineOptions {
         wal: strandline_wal::Options {
             segment_size: 64 << 10,
             preallocated_segments: 1,
@@ -42,13 +44,13 @@ pub(crate) fn options() -> DbOptions {
     }
 }
 
-pub(crate) fn open(disk: &SimulatedDisk, options: &DbOptions) -> Result<Db> {
-    Db::open_on_disk(disk.mount(), Path::new(DIR), options.clone())
+pub(crate) fn open(disk: &SimulatedDisk, options: &EngineOptions) -> Result<Engine> {
+    Engine::open_on_disk(disk.mount(), Path::new(DIR), options.clone())
 }
 
 /// Runs background work until there is none left.
-pub(crate) fn work(db: &Db) -> Result<()> {
-    while db.work()? == Worked::Done {}
+pub(crate) fn work(engine: &Engine) -> Result<()> {
+    while engine.work()? == Worked::Done {}
     Ok(())
 }
 

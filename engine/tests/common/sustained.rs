@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, Durability, Pause, Result, Stats, Worked};
+use strandline_engine::{Batch, Durability, Engine, Pause, Result, Stats, Worked};
 
 use super::{KEYSPACE, defaults, open, work};
 
@@ -41,7 +41,7 @@ struct Writer {
 
 struct Run {
     disk: Arc<SimulatedDisk>,
-    db: Db,
+    engine: Engine,
     random: Random,
     written: u64,
 }
@@ -62,7 +62,7 @@ impl Run {
 
         writer.pause = None;
         writer.slept = Duration::ZERO;
-        if self.db.stalled() {
+        if self.engine.stalled() {
             return Ok(Some("the store has stalled".into()));
         }
 
@@ -76,13 +76,13 @@ impl Run {
         }
 
         // Near the limit, a store without threads makes its writers work, which would hide a stall.
-        let slices = self.db.stats().0.slices;
-        self.db.write(&batch, Durability::Disk)?;
-        if self.db.stats().0.slices != slices {
+        let slices = self.engine.stats().0.slices;
+        self.engine.write(&batch, Durability::Disk)?;
+        if self.engine.stats().0.slices != slices {
             return Ok(Some("the store has nearly stalled".into()));
         }
 
-        writer.pause = self.db.pause_for(writer.pairs * PAIR_LEN);
+        writer.pause = self.engine.pause_for(writer.pairs * PAIR_LEN);
         if writer.pause.is_none() {
             writer.wakes_at = self.disk.now() + writer.interval;
         }
@@ -101,10 +101,10 @@ impl Run {
                 continue;
             }
 
-            if self.db.work()? == Worked::Idle {
+            if self.engine.work()? == Worked::Idle {
                 self.disk.advance_clock(next.wakes_at - now);
             }
-            if self.db.stats().0.level_0_runs > LEVEL_0_RUNS_MAX {
+            if self.engine.stats().0.level_0_runs > LEVEL_0_RUNS_MAX {
                 return Ok(Some("level 0 is nearly full".into()));
             }
         }
@@ -121,8 +121,8 @@ pub(crate) fn run(seed: u64) -> std::result::Result<Phases, String> {
     options.engine.table_size = MEMTABLE_SIZE as u64 / 2;
 
     let disk = SimulatedDisk::new(seed);
-    let db = open(&disk, &options).map_err(text)?;
-    let mut run = Run { disk, db, random: Random::new(seed), written: 0 };
+    let engine = open(&disk, &options).map_err(text)?;
+    let mut run = Run { disk, engine, random: Random::new(seed), written: 0 };
     let writer = |pairs, interval| {
         let zero = Duration::ZERO;
         Writer { pairs, interval, pause: None, wakes_at: zero, slept: zero }
@@ -134,18 +134,18 @@ pub(crate) fn run(seed: u64) -> std::result::Result<Phases, String> {
         run.disk.set_write_speed(Some(speed));
         match run.write_until(end, &mut writers).map_err(text)? {
             Some(reason) => {
-                Err(format!("{reason} after {} pairs: {:?}", run.written, run.db.stats().0))
+                Err(format!("{reason} after {} pairs: {:?}", run.written, run.engine.stats().0))
             }
-            None => Ok(run.db.stats().0),
+            None => Ok(run.engine.stats().0),
         }
     };
     let loaded = phase(DISK_SPEED, PAIRS)?;
     let overwritten = phase(DISK_SPEED / 4, 2 * PAIRS)?;
 
-    run.db.flush().map_err(text)?;
+    run.engine.flush().map_err(text)?;
     for _ in 0..5 {
         run.disk.advance_clock(Duration::from_secs(1));
-        work(&run.db).map_err(text)?;
+        work(&run.engine).map_err(text)?;
     }
-    Ok([loaded, overwritten, run.db.stats().0])
+    Ok([loaded, overwritten, run.engine.stats().0])
 }

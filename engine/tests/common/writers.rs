@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{
-    Batch, Db, DbOptions, Durability, Index, MemoryBudget, OpKind, Range, Read, View,
+    Batch, Durability, Engine, EngineOptions, Index, MemoryBudget, OpKind, Range, Read, View,
     keyspace_drop_entry,
 };
 
@@ -43,34 +43,34 @@ struct Workload {
 }
 
 impl Workload {
-    fn run(&mut self, disk: &SimulatedDisk, options: &DbOptions) -> Outcome<u64> {
-        let mut db = open(disk, options)?;
-        let mut old_view = db.view();
+    fn run(&mut self, disk: &SimulatedDisk, options: &EngineOptions) -> Outcome<u64> {
+        let mut engine = open(disk, options)?;
+        let mut old_view = engine.view();
 
         for _ in 0..60 {
-            self.write_together(&db)?;
+            self.write_together(&engine)?;
             match self.random.below(12) {
-                0 | 1 => db.request_flush(),
-                2 | 3 => work(&db)?,
-                4 | 5 => db.log().sync()?,
-                6 => old_view = db.view(),
+                0 | 1 => engine.request_flush(),
+                2 | 3 => work(&engine)?,
+                4 | 5 => engine.log().sync()?,
+                6 => old_view = engine.view(),
                 7 if self.random.chance(200) => {
                     disk.kill();
-                    drop(db);
-                    db = open(disk, options)?;
-                    old_view = db.view();
-                    self.states.split_off(&Index(db.applied().0 + 1));
+                    drop(engine);
+                    engine = open(disk, options)?;
+                    old_view = engine.view();
+                    self.states.split_off(&Index(engine.applied().0 + 1));
                 }
                 _ => {}
             }
-            self.check(&db.view())?;
+            self.check(&engine.view())?;
             self.check(&old_view)?;
         }
 
         drop(old_view);
-        self.write_to_dropped_keyspace(&db)?;
-        self.check(&db.view())?;
-        drop(db);
+        self.write_to_dropped_keyspace(&engine)?;
+        self.check(&engine.view())?;
+        drop(engine);
         self.write_while_budget_shrinks(disk, options.clone())
     }
 
@@ -78,35 +78,36 @@ impl Workload {
     fn write_while_budget_shrinks(
         &mut self,
         disk: &SimulatedDisk,
-        mut options: DbOptions,
+        mut options: EngineOptions,
     ) -> Outcome<u64> {
         let budget = MemoryBudget::new(1 << 30);
         options.engine.memtable_size = 1 << 20;
         options.engine.memory_budget = Some(budget.clone());
-        let db = open(disk, &options)?;
+        let engine = open(disk, &options)?;
 
         self.seal_chance = 0;
-        while db.stats().0.active_bytes < 100 << 10 {
-            self.write_together(&db)?;
+        while engine.stats().0.active_bytes < 100 << 10 {
+            self.write_together(&engine)?;
         }
-        db.log().sync()?;
+        engine.log().sync()?;
         budget.set_limit(64 << 20);
 
-        self.write_together(&db)?;
-        db.log().sync()?;
-        self.check(&db.view())?;
-        Ok(db.applied().0)
+        self.write_together(&engine)?;
+        engine.log().sync()?;
+        self.check(&engine.view())?;
+        Ok(engine.applied().0)
     }
 
     /// Appends a few batches, and then finishes or abandons them in a random order.
-    fn write_together(&mut self, db: &Db) -> Outcome<()> {
+    fn write_together(&mut self, engine: &Engine) -> Outcome<()> {
         let batches: Vec<_> = (0..=self.random.below(4)).map(|_| self.batch()).collect();
         let mut pending = Vec::new();
         for batch in &batches {
             // A writer at level `Memory` would wait for the earlier ones, so it has to be the first.
             let is_early = pending.is_empty() && self.random.chance(500);
             let durability = if is_early { Durability::Memory } else { Durability::Disk };
-            pending.push(db.append_batch(batch, durability, |index| self.expect(index, batch))?);
+            pending
+                .push(engine.append_batch(batch, durability, |index| self.expect(index, batch))?);
         }
 
         while !pending.is_empty() {
@@ -115,25 +116,25 @@ impl Workload {
                 next.finish()?;
             }
             if self.random.chance(self.seal_chance) {
-                db.request_flush();
+                engine.request_flush();
             }
-            self.check(&db.view())?;
+            self.check(&engine.view())?;
         }
         Ok(())
     }
 
     /// Checks that the rows of a batch take no space if an earlier entry drops their keyspace.
-    fn write_to_dropped_keyspace(&mut self, db: &Db) -> Outcome<()> {
-        let doomed = db.create_keyspace("doomed")?;
+    fn write_to_dropped_keyspace(&mut self, engine: &Engine) -> Outcome<()> {
+        let doomed = engine.create_keyspace("doomed")?;
         let mut value = vec![0; DOOMED_LEN];
         self.random.fill(&mut value);
         let mut batch = Batch::new();
         batch.put(doomed, b"key", &value)?;
 
-        db.append(&[&keyspace_drop_entry(doomed)], Durability::Disk)?;
-        db.append_batch(&batch, Durability::Disk, |_| ())?.finish()?;
-        db.flush()?;
-        if db.stats().0.values.bytes >= DOOMED_LEN as u64 {
+        engine.append(&[&keyspace_drop_entry(doomed)], Durability::Disk)?;
+        engine.append_batch(&batch, Durability::Disk, |_| ())?.finish()?;
+        engine.flush()?;
+        if engine.stats().0.values.bytes >= DOOMED_LEN as u64 {
             return Err("a dropped keyspace has rows".into());
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{
-    Batch, Db, DbOptions, Durability, Error, MemoryBudget, Range, Read, ReadStats,
+    Batch, Durability, Engine, EngineOptions, Error, MemoryBudget, Range, Read, ReadStats,
 };
 
 use crate::common::{KEYSPACE, open, options};
@@ -23,18 +23,18 @@ fn value(number: u64) -> Vec<u8> {
 }
 
 /// Returns a store whose data is all in tables.
-fn cold_store(budget: &MemoryBudget) -> (Arc<SimulatedDisk>, Db) {
+fn cold_store(budget: &MemoryBudget) -> (Arc<SimulatedDisk>, Engine) {
     let disk = SimulatedDisk::new(1);
-    let mut options = DbOptions { engine: Default::default(), ..options() };
+    let mut options = EngineOptions { engine: Default::default(), ..options() };
     options.engine.memory_budget = Some(budget.clone());
-    let db = open(&disk, &options).unwrap();
+    let engine = open(&disk, &options).unwrap();
     for number in 0..COUNT {
         let mut batch = Batch::new();
         batch.put(KEYSPACE, &key(number), &value(number)).unwrap();
-        db.write(&batch, Durability::Memory).unwrap();
+        engine.write(&batch, Durability::Memory).unwrap();
     }
-    db.compact_range(KEYSPACE, &Range::all()).unwrap();
-    (disk, db)
+    engine.compact_range(KEYSPACE, &Range::all()).unwrap();
+    (disk, engine)
 }
 
 #[test]
@@ -42,10 +42,10 @@ fn a_point_read_fetches_at_most_16_kib_and_the_budget_holds() {
     // The smaller budget has no room for the filters and indexes.
     for limit in [64 << 20, 100 << 10] {
         let budget = MemoryBudget::new(limit);
-        let (disk, db) = cold_store(&budget);
+        let (disk, engine) = cold_store(&budget);
         for number in (1..COUNT).step_by(70) {
             let before = disk.counters().bytes_read;
-            assert_eq!(db.get(KEYSPACE, &key(number)).unwrap().unwrap(), value(number));
+            assert_eq!(engine.get(KEYSPACE, &key(number)).unwrap().unwrap(), value(number));
             let fetched = disk.counters().bytes_read - before;
             assert!(fetched <= 16 << 10, "{fetched} bytes with a budget of {limit}");
         }
@@ -55,8 +55,8 @@ fn a_point_read_fetches_at_most_16_kib_and_the_budget_holds() {
 
 #[test]
 fn a_read_without_waiting_leaves_the_disk_to_its_misses() {
-    let (disk, db) = cold_store(&MemoryBudget::new(64 << 20));
-    let view = db.view().without_waiting();
+    let (disk, engine) = cold_store(&MemoryBudget::new(64 << 20));
+    let view = engine.view().without_waiting();
     let lookup = || Ok(vec![view.get(KEYSPACE, &key(100))?.unwrap()]);
     let scan = || {
         let pairs = view.range(KEYSPACE, Range::half_open(&key(200), Some(&key(230))));
@@ -85,12 +85,12 @@ fn a_read_without_waiting_leaves_the_disk_to_its_misses() {
 #[test]
 fn a_multi_get_returns_each_value_in_its_place_with_any_cache() {
     for limit in [64 << 20, 0] {
-        let (_, db) = cold_store(&MemoryBudget::new(limit));
+        let (_, engine) = cold_store(&MemoryBudget::new(limit));
         let mut random = Random::new(7);
         let numbers: Vec<_> = (0..200).map(|_| random.below(COUNT + 300)).collect();
         let keys: Vec<_> = numbers.iter().copied().map(key).collect();
 
-        let values = db.view().multi_get(KEYSPACE, &keys).unwrap();
+        let values = engine.view().multi_get(KEYSPACE, &keys).unwrap();
         for (number, found) in numbers.into_iter().zip(values) {
             assert_eq!(found.map(|found| found.to_vec()), (number < COUNT).then(|| value(number)));
         }
@@ -99,17 +99,20 @@ fn a_multi_get_returns_each_value_in_its_place_with_any_cache() {
 
 #[test]
 fn statistics_count_each_foreground_read_once() {
-    let (_, db) = cold_store(&MemoryBudget::new(64 << 20));
-    assert_eq!(db.stats().0.reads, ReadStats::default(), "compaction is not counted");
-    let blocks = || (db.stats().0.reads.block_cache_hits, db.stats().0.reads.block_cache_misses);
+    let (_, engine) = cold_store(&MemoryBudget::new(64 << 20));
+    assert_eq!(engine.stats().0.reads, ReadStats::default(), "compaction is not counted");
+    let blocks =
+        || (engine.stats().0.reads.block_cache_hits, engine.stats().0.reads.block_cache_misses);
 
-    db.get(KEYSPACE, &key(1)).unwrap();
+    engine.get(KEYSPACE, &key(1)).unwrap();
     assert_eq!(blocks(), (0, 1));
-    std::thread::scope(|scope| scope.spawn(|| db.get(KEYSPACE, &key(1)).unwrap()).join().unwrap());
+    std::thread::scope(|scope| {
+        scope.spawn(|| engine.get(KEYSPACE, &key(1)).unwrap()).join().unwrap()
+    });
     assert_eq!(blocks(), (1, 1));
 
     // These lookups are repeated after their blocks have been loaded.
-    db.view().multi_get(KEYSPACE, &[key(1001), key(2001)]).unwrap();
+    engine.view().multi_get(KEYSPACE, &[key(1001), key(2001)]).unwrap();
     assert_eq!(blocks(), (1, 3));
     let expected = ReadStats {
         block_cache_hits: 1,
@@ -117,12 +120,12 @@ fn statistics_count_each_foreground_read_once() {
         filter_checks: 4,
         ..ReadStats::default()
     };
-    assert_eq!(db.stats().0.reads, expected);
+    assert_eq!(engine.stats().0.reads, expected);
 
     for number in 0..1000 {
-        assert_eq!(db.get(KEYSPACE, &[&key(number)[..], b"+"].concat()).unwrap(), None);
+        assert_eq!(engine.get(KEYSPACE, &[&key(number)[..], b"+"].concat()).unwrap(), None);
     }
-    let reads = db.stats().0.reads;
+    let reads = engine.stats().0.reads;
     assert_eq!(reads.filter_checks, 1004);
     assert_eq!(reads.filter_rejections + reads.filter_false_positives, 1000);
     assert!((1..50).contains(&reads.filter_false_positives), "{reads:?}");

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{
-    Batch, Compression, Db, Durability, KeyspaceOptions, KeyspaceRules, Range,
+    Batch, Compression, Durability, Engine, KeyspaceOptions, KeyspaceRules, Range,
 };
 
 use crate::common::{KEYSPACE, contents, defaults, files, open};
 
-fn open_with(disk: &SimulatedDisk, compression: Option<Compression>) -> Db {
+fn open_with(disk: &SimulatedDisk, compression: Option<Compression>) -> Engine {
     let mut options = defaults();
     options.engine.keyspaces = compression.map(|_| KeyspaceRules {
         choose: Arc::new(move |_| KeyspaceOptions { compression, ..Default::default() }),
@@ -22,16 +22,16 @@ fn open_with(disk: &SimulatedDisk, compression: Option<Compression>) -> Db {
 
 fn store_of(value: &[u8]) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(1);
-    let db = open_with(&disk, None);
+    let engine = open_with(&disk, None);
     for keys in [0..50, 50..100] {
         let mut batch = Batch::new();
         for key in keys {
             batch.put(KEYSPACE, &[key], value).unwrap();
         }
-        db.write(&batch, Durability::Memory).unwrap();
-        db.flush().unwrap();
+        engine.write(&batch, Durability::Memory).unwrap();
+        engine.flush().unwrap();
     }
-    db.close().unwrap();
+    engine.close().unwrap();
     disk
 }
 
@@ -42,11 +42,11 @@ fn a_full_compaction_applies_a_changed_compression_to_small_and_large_values() {
     for len in [500, 5000] {
         let disk = store_of(&vec![7; len]);
         for compression in [raw, Some(Compression::Lz4), raw, None] {
-            let db = open_with(&disk, compression);
-            let before = contents(&db.view()).unwrap();
-            db.compact_range(KEYSPACE, &Range::all()).unwrap();
-            assert_eq!(contents(&db.view()).unwrap(), before);
-            db.close().unwrap();
+            let engine = open_with(&disk, compression);
+            let before = contents(&engine.view()).unwrap();
+            engine.compact_range(KEYSPACE, &Range::all()).unwrap();
+            assert_eq!(contents(&engine.view()).unwrap(), before);
+            engine.close().unwrap();
 
             let tables = files(&disk, ".table").into_iter();
             let size: usize = tables.map(|path| disk.visible_content(&path).unwrap().len()).sum();
@@ -61,8 +61,8 @@ fn a_full_compaction_leaves_value_files_that_would_not_change() {
     let mut noise = [0; 5000];
     Random::new(1).fill(&mut noise);
     for value in [noise, [7; 5000]] {
-        let db = open_with(&store_of(&value), None);
-        db.compact_range(KEYSPACE, &Range::all()).unwrap();
-        assert_eq!(db.stats().0.rewrites, 0);
+        let engine = open_with(&store_of(&value), None);
+        engine.compact_range(KEYSPACE, &Range::all()).unwrap();
+        assert_eq!(engine.stats().0.rewrites, 0);
     }
 }

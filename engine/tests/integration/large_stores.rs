@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Engine, Error, Index, MemoryBudget, Options, Read, Worked};
+use strandline_engine::{Batch, Error, Index, MemoryBudget, Options, Read, Tree, Worked};
 
 use crate::common::{DIR, KEYSPACE, files};
 
@@ -17,19 +17,19 @@ fn nested(number: u64) -> Vec<u8> {
     format!("t{}/orders/{number}", number % 20).into()
 }
 
-fn open(disk: &SimulatedDisk, limit: usize) -> (Engine, MemoryBudget) {
+fn open(disk: &SimulatedDisk, limit: usize) -> (Tree, MemoryBudget) {
     let budget = MemoryBudget::new(limit);
     let options = Options { memory_budget: Some(budget.clone()), ..Options::default() };
-    (Engine::open(disk.mount(), Path::new(DIR), options).unwrap(), budget)
+    (Tree::open(disk.mount(), Path::new(DIR), options).unwrap(), budget)
 }
 
-fn work(engine: &Engine) {
-    while engine.work(engine.applied()).unwrap() == Worked::Done {}
+fn work(tree: &Tree) {
+    while tree.work(tree.applied()).unwrap() == Worked::Done {}
 }
 
 /// Adds `keys` as one run, with a flush for each `chunk_len` of them.
 fn add_run(disk: &SimulatedDisk, keys: impl Iterator<Item = Vec<u8>>, chunk_len: usize) {
-    let (engine, _) = open(disk, 1 << 30);
+    let (tree, _) = open(disk, 1 << 30);
     let mut keys: Vec<_> = keys.collect();
     keys.sort();
 
@@ -41,18 +41,18 @@ fn add_run(disk: &SimulatedDisk, keys: impl Iterator<Item = Vec<u8>>, chunk_len:
             random.fill(&mut value);
             batch.put(KEYSPACE, key, &value).unwrap();
         }
-        engine.apply(Index(engine.applied().0 + 1), &batch);
-        engine.seal(Vec::new());
-        work(&engine);
+        tree.apply(Index(tree.applied().0 + 1), &batch);
+        tree.seal(Vec::new());
+        work(&tree);
     }
 }
 
 /// Returns the disk reads of 1,000 gets of random keys.
-fn reads(disk: &SimulatedDisk, engine: &Engine, shape: KeyShape, count: u64, exist: bool) -> u64 {
+fn reads(disk: &SimulatedDisk, tree: &Tree, shape: KeyShape, count: u64, exist: bool) -> u64 {
     let mut random = Random::new(2);
     let before = disk.counters();
     for _ in 0..1000 {
-        assert_eq!(engine.get(KEYSPACE, &shape(random.below(count))).unwrap().is_some(), exist);
+        assert_eq!(tree.get(KEYSPACE, &shape(random.below(count))).unwrap().is_some(), exist);
     }
 
     let reads = disk.counters().reads - before.reads;
@@ -76,8 +76,8 @@ fn a_cold_get_takes_one_read_with_any_shape_of_key() {
         add_run(&disk, (0..8000).step_by(20).map(shape), 2000);
 
         // The proportion of 15 GiB to 1 GiB.
-        let (engine, _) = open(&disk, disk.used() as usize / 15);
-        assert!(reads(&disk, &engine, shape, 8000, true) <= 1020);
+        let (tree, _) = open(&disk, disk.used() as usize / 15);
+        assert!(reads(&disk, &tree, shape, 8000, true) <= 1020);
     }
 }
 
@@ -88,16 +88,16 @@ fn with_1024_times_more_data_than_memory_a_get_takes_one_read_more() {
     add_run(&disk, (0..COUNT).map(nested), 35_000);
     add_run(&disk, (0..COUNT).step_by(21).map(nested), 35_000);
 
-    let (engine, budget) = open(&disk, disk.used() as usize / 1024);
-    assert!(reads(&disk, &engine, nested, COUNT, true) <= 2100);
+    let (tree, budget) = open(&disk, disk.used() as usize / 1024);
+    assert!(reads(&disk, &tree, nested, COUNT, true) <= 2100);
     let usage = budget.usage();
     assert!(usage.total() <= budget.limit() / 2, "memtables keep their half: {usage:?}");
     assert!(usage.block_cache >= budget.limit() / 16, "{usage:?}");
-    assert!(reads(&disk, &engine, nested, 1, true) <= 2, "a hot key is cached");
+    assert!(reads(&disk, &tree, nested, 1, true) <= 2, "a hot key is cached");
 
     // Lookups that fail go back to reading the filter, and not the index and a block.
     let absent = |number| [nested(number), vec![0]].concat();
-    assert!(reads(&disk, &engine, absent, COUNT, false) <= 1100);
+    assert!(reads(&disk, &tree, absent, COUNT, false) <= 1100);
 }
 
 fn long(number: u64) -> Vec<u8> {
@@ -115,7 +115,7 @@ fn store_of_long_keys() -> Arc<SimulatedDisk> {
 fn opening_leaves_most_metadata_to_readers_and_background_work() {
     let disk = store_of_long_keys();
     let before = disk.counters().bytes_read;
-    let (engine, _) = open(&disk, 64 << 20);
+    let (tree, _) = open(&disk, 64 << 20);
     let opening = disk.counters().bytes_read - before;
     assert!(opening < 6 << 20, "{opening}");
 
@@ -123,7 +123,7 @@ fn opening_leaves_most_metadata_to_readers_and_background_work() {
         let mut misses = 0;
         loop {
             let before = disk.counters().reads;
-            let outcome = engine.view().without_waiting().get(KEYSPACE, &long(number));
+            let outcome = tree.view().without_waiting().get(KEYSPACE, &long(number));
             assert_eq!(disk.counters().reads, before, "the read itself used the disk");
             let Err(Error::NotInMemory(miss)) = outcome else {
                 assert!(outcome.unwrap().is_some());
@@ -134,7 +134,7 @@ fn opening_leaves_most_metadata_to_readers_and_background_work() {
         }
     };
     assert_eq!([399, 398].map(misses), [2, 1]);
-    work(&engine);
+    work(&tree);
     assert!((0..390).step_by(25).all(|number| misses(number) == 1));
 }
 
@@ -146,17 +146,17 @@ fn corrupt_metadata_that_opening_has_skipped_is_reported_like_a_corrupt_block() 
     disk.flip_bit(&last, 8 * (len - 70_000));
 
     for is_reader_first in [false, true] {
-        let (engine, _) = open(&disk, 64 << 20);
-        assert!(engine.corruption().is_none());
+        let (tree, _) = open(&disk, 64 << 20);
+        assert!(tree.corruption().is_none());
         if is_reader_first {
-            engine.get(KEYSPACE, &long(399)).unwrap_err();
+            tree.get(KEYSPACE, &long(399)).unwrap_err();
         } else {
-            work(&engine);
+            work(&tree);
         }
 
-        assert!(engine.corruption().unwrap().to_string().contains(last.to_str().unwrap()));
-        engine.get(KEYSPACE, &long(399)).unwrap_err();
-        assert!(engine.get(KEYSPACE, &long(300)).unwrap().is_some());
-        assert!(!engine.verify().is_clean());
+        assert!(tree.corruption().unwrap().to_string().contains(last.to_str().unwrap()));
+        tree.get(KEYSPACE, &long(399)).unwrap_err();
+        assert!(tree.get(KEYSPACE, &long(300)).unwrap().is_some());
+        assert!(!tree.verify().is_clean());
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use strandline_disk::reserve::Reserve;
 use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_disk::{Disk, OpenMode};
-use strandline_engine::{Batch, Db, Durability, Result, with_reserve};
+use strandline_engine::{Batch, Durability, Engine, Result, with_reserve};
 
 use crate::common::{DIR, KEYSPACE, defaults, work};
 
@@ -17,7 +17,7 @@ const KEYS: u64 = 1000;
 
 struct Store {
     disk: Arc<SimulatedDisk>,
-    db: Db,
+    engine: Engine,
 }
 
 impl Store {
@@ -25,19 +25,20 @@ impl Store {
         let disk = SimulatedDisk::new(1);
         disk.set_capacity(Some(CAPACITY));
         let dir = Path::new(DIR);
-        let db = Db::open_on_disk(with_reserve(disk.mount(), dir), dir, defaults()).unwrap();
+        let engine =
+            Engine::open_on_disk(with_reserve(disk.mount(), dir), dir, defaults()).unwrap();
 
-        let store = Self { disk, db };
+        let store = Self { disk, engine };
         for key in 0..KEYS {
             store.put(key).unwrap();
         }
-        store.db.flush().unwrap();
-        work(&store.db).unwrap();
+        store.engine.flush().unwrap();
+        work(&store.engine).unwrap();
         store
     }
 
     fn reserve(&self) -> &Reserve {
-        self.db.reserve().unwrap()
+        self.engine.reserve().unwrap()
     }
 
     fn put(&self, key: u64) -> Result<()> {
@@ -45,8 +46,8 @@ impl Store {
         Random::new(key).fill(&mut value);
         let mut batch = Batch::new();
         batch.put(KEYSPACE, format!("{key:08}").as_bytes(), &value)?;
-        self.db.write(&batch, Durability::Disk)?;
-        work(&self.db)
+        self.engine.write(&batch, Durability::Disk)?;
+        work(&self.engine)
     }
 
     /// Takes all the room for moves, and `more` bytes. No time passes.
@@ -110,10 +111,10 @@ fn a_few_percent_of_garbage_in_every_value_file_can_be_freed() {
     for key in (0..KEYS).step_by(25) {
         batch.delete(KEYSPACE, format!("{key:08}").as_bytes()).unwrap();
     }
-    store.db.write(&batch, Durability::Disk).unwrap();
+    store.engine.write(&batch, Durability::Disk).unwrap();
 
-    while store.db.free_garbage(&[KEYSPACE]).unwrap() {}
-    let values = store.db.stats().0.values;
+    while store.engine.free_garbage(&[KEYSPACE]).unwrap() {}
+    let values = store.engine.stats().0.values;
     assert!(values.live_bytes < KEYS * VALUE_LEN as u64 / 100 * 97, "{values:?}");
     assert!(values.garbage_bytes < values.live_bytes / 90, "{values:?}");
 }

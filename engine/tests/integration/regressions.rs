@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk, Survival};
-use strandline_engine::{Db, Worked};
+use strandline_engine::{Engine, Worked};
 
 use crate::common::{KEYSPACE, defaults, open, options, work};
 
@@ -14,15 +14,15 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
     let dir = Path::new("/not/there/yet");
     let disk = SimulatedDisk::new(1);
     disk.set_survival(Survival::NOTHING);
-    let open = || Db::open_on_disk(disk.mount(), dir, options()).unwrap();
+    let open = || Engine::open_on_disk(disk.mount(), dir, options()).unwrap();
 
-    let db = open();
-    db.put(KEYSPACE, b"key", b"value").unwrap();
+    let engine = open();
+    engine.put(KEYSPACE, b"key", b"value").unwrap();
     disk.power_cut();
-    drop(db);
+    drop(engine);
 
-    let db = open();
-    assert_eq!(db.get(KEYSPACE, b"key").unwrap().as_deref(), Some(&b"value"[..]));
+    let engine = open();
+    assert_eq!(engine.get(KEYSPACE, b"key").unwrap().as_deref(), Some(&b"value"[..]));
     assert!(!dir.exists(), "nothing was created on the real disk");
 }
 
@@ -30,18 +30,18 @@ fn the_directory_of_a_new_store_outlives_a_power_cut() {
 #[test]
 fn a_store_whose_log_is_full_closes_without_an_error() {
     let disk = SimulatedDisk::new(1);
-    let db = open(&disk, &options()).unwrap();
-    db.put(KEYSPACE, b"key", b"value").unwrap();
+    let engine = open(&disk, &options()).unwrap();
+    engine.put(KEYSPACE, b"key", b"value").unwrap();
 
     disk.set_full(true);
-    let is_refused = (0..1000).any(|_| db.put(KEYSPACE, b"other", b"value").is_err());
+    let is_refused = (0..1000).any(|_| engine.put(KEYSPACE, b"other", b"value").is_err());
     assert!(is_refused, "the log never fills up");
-    db.close().unwrap();
+    engine.close().unwrap();
 
     disk.power_cut();
     disk.set_full(false);
-    let db = open(&disk, &options()).unwrap();
-    assert_eq!(db.get(KEYSPACE, b"key").unwrap().as_deref(), Some(&b"value"[..]));
+    let engine = open(&disk, &options()).unwrap();
+    assert_eq!(engine.get(KEYSPACE, b"key").unwrap().as_deref(), Some(&b"value"[..]));
 }
 
 /// A deletion was refused, because the output of a compaction had taken the last free space.
@@ -50,26 +50,26 @@ fn a_deletion_takes_the_space_of_a_running_compaction() {
     let mut options = defaults();
     options.wal.segment_size = 64 << 10;
     let disk = SimulatedDisk::new(1);
-    let db = open(&disk, &options).unwrap();
+    let engine = open(&disk, &options).unwrap();
 
     let mut random = Random::new(1);
     for count in 1..=4000 {
         let mut row = [0; 900];
         random.fill(&mut row);
-        db.put(KEYSPACE, &row[..8], &row).unwrap();
+        engine.put(KEYSPACE, &row[..8], &row).unwrap();
         if count % 700 == 0 {
-            db.flush().unwrap();
+            engine.flush().unwrap();
         }
     }
 
     let mut lowest = disk.used();
     while disk.used() < lowest + (1 << 20) {
-        assert_eq!(db.work().unwrap(), Worked::Done);
+        assert_eq!(engine.work().unwrap(), Worked::Done);
         lowest = lowest.min(disk.used());
     }
     disk.set_capacity(Some(disk.used()));
     for key in 0..200_u8 {
-        assert!(db.delete(KEYSPACE, &[key]).is_ok(), "{key}");
+        assert!(engine.delete(KEYSPACE, &[key]).is_ok(), "{key}");
     }
 }
 
@@ -81,28 +81,28 @@ fn deleted_data_is_reclaimed() {
         let mut options = options();
         // Fill several levels, with more overlap than one step of a compaction takes.
         options.engine.table_size = 4 << 10;
-        let db = open(&SimulatedDisk::new(1), &options).unwrap();
+        let engine = open(&SimulatedDisk::new(1), &options).unwrap();
         let settled_size = || {
-            db.flush().and_then(|()| work(&db)).unwrap();
-            db.stats().0.stored_bytes()
+            engine.flush().and_then(|()| work(&engine)).unwrap();
+            engine.stats().0.stored_bytes()
         };
 
         let (count, mut value, mut random) = (800_u32, [0; 1000], Random::new(1));
         for number in 0..count {
             random.fill(&mut value);
-            db.put(KEYSPACE, &(number * 7919 % count).to_le_bytes(), &value).unwrap();
-            db.work().unwrap();
+            engine.put(KEYSPACE, &(number * 7919 % count).to_le_bytes(), &value).unwrap();
+            engine.work().unwrap();
         }
         let full = settled_size();
         assert!(full > u64::from(count) * 900);
         for number in (0..count).filter(|number| !is_kept(*number)) {
-            db.delete(KEYSPACE, &number.to_le_bytes()).unwrap();
+            engine.delete(KEYSPACE, &number.to_le_bytes()).unwrap();
         }
         let left = settled_size();
         let kept = u64::try_from((0..count).filter(|number| is_kept(*number)).count()).unwrap();
         assert!(left <= full / u64::from(count) * kept + full / 5, "{left} of {full}");
         for number in 0..count {
-            let found = db.get(KEYSPACE, &number.to_le_bytes()).unwrap();
+            let found = engine.get(KEYSPACE, &number.to_le_bytes()).unwrap();
             assert_eq!(found.is_some(), is_kept(number), "{number}");
         }
     }

@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Db, DbOptions, Durability, Index, MemoryBudget, Range};
+use strandline_engine::{Batch, Durability, Engine, EngineOptions, Index, MemoryBudget, Range};
 
 use crate::common::{KEYSPACE, defaults, files, open, work};
 
-fn options() -> DbOptions {
+fn options() -> EngineOptions {
     let mut options = defaults();
     options.wal.segment_size = 1 << 20;
     options.wal.group_size_max = 64 << 10;
@@ -17,19 +17,19 @@ fn options() -> DbOptions {
     options
 }
 
-fn new_store(options: &DbOptions) -> Db {
+fn new_store(options: &EngineOptions) -> Engine {
     open(&SimulatedDisk::new(1), options).unwrap()
 }
 
 /// Opens a store whose memtables are limited only by `budget`.
-fn within(budget: &MemoryBudget, mut options: DbOptions) -> Db {
+fn within(budget: &MemoryBudget, mut options: EngineOptions) -> Engine {
     options.engine.memtable_size = 64 << 20;
     options.engine.memory_budget = Some(budget.clone());
     new_store(&options)
 }
 
 /// Puts `value` under each key, or deletes the keys.
-fn write(db: &Db, keys: impl IntoIterator<Item = u32>, value: Option<&[u8]>) {
+fn write(engine: &Engine, keys: impl IntoIterator<Item = u32>, value: Option<&[u8]>) {
     let mut batch = Batch::new();
     for key in keys {
         match value {
@@ -37,21 +37,21 @@ fn write(db: &Db, keys: impl IntoIterator<Item = u32>, value: Option<&[u8]>) {
             None => batch.delete(KEYSPACE, &key.to_le_bytes()).unwrap(),
         }
     }
-    db.write(&batch, Durability::Memory).unwrap();
+    engine.write(&batch, Durability::Memory).unwrap();
 }
 
 /// Writes 20,000 small values, and 100 of 64 KiB among them. Returns the keys of the large ones.
-fn load(db: &Db) -> impl Iterator<Item = u32> + use<> {
+fn load(engine: &Engine) -> impl Iterator<Item = u32> + use<> {
     let mut large = vec![0; 64 << 10];
     Random::new(1).fill(&mut large);
     for group in 0..100 {
-        write(db, group * 200..(group + 1) * 200, Some(b"small"));
-        write(db, [group * 200], Some(&large));
-        work(db).unwrap();
+        write(engine, group * 200..(group + 1) * 200, Some(b"small"));
+        write(engine, [group * 200], Some(&large));
+        work(engine).unwrap();
     }
-    db.flush().unwrap();
-    work(db).unwrap();
-    assert!(db.stats().0.stored_bytes() > 6 << 20);
+    engine.flush().unwrap();
+    work(engine).unwrap();
+    assert!(engine.stats().0.stored_bytes() > 6 << 20);
     (0..100).map(|group| group * 200)
 }
 
@@ -63,11 +63,11 @@ fn a_few_deleted_or_overwritten_large_values_are_reclaimed() {
     {
         let mut options = options();
         options.engine.large_value_len_min = large_value_len_min;
-        let db = new_store(&options);
-        write(&db, load(&db), replacement);
-        assert!(db.reclaim_space().unwrap());
-        work(&db).unwrap();
-        let stats = db.stats().0;
+        let engine = new_store(&options);
+        write(&engine, load(&engine), replacement);
+        assert!(engine.reclaim_space().unwrap());
+        work(&engine).unwrap();
+        let stats = engine.stats().0;
         assert!(stats.stored_bytes() < 1 << 20, "{replacement:?}: {stats:?}");
     }
 }
@@ -75,57 +75,57 @@ fn a_few_deleted_or_overwritten_large_values_are_reclaimed() {
 #[test]
 fn values_that_a_view_kept_alive_are_reclaimed_after_it_closes() {
     let disk = SimulatedDisk::new(1);
-    let db = open(&disk, &options()).unwrap();
+    let engine = open(&disk, &options()).unwrap();
     let len = |path: &_| disk.visible_content(path).unwrap().len();
     let table_bytes =
         || files(&disk, ".table").iter().map(|path| len(path.as_path())).sum::<usize>();
 
-    let (large, view) = (load(&db), db.view());
-    write(&db, large, None);
-    assert!(db.reclaim_space().unwrap());
-    work(&db).unwrap();
+    let (large, view) = (load(&engine), engine.view());
+    write(&engine, large, None);
+    assert!(engine.reclaim_space().unwrap());
+    work(&engine).unwrap();
     assert!(table_bytes() > 6 << 20);
 
     drop(view);
-    work(&db).unwrap();
-    assert!(table_bytes() < 1 << 20, "{:?}", db.stats().0);
+    work(&engine).unwrap();
+    assert!(table_bytes() < 1 << 20, "{:?}", engine.stats().0);
 }
 
 /// The sealed memtable is not durable, and no writer is left to sync it.
 #[test]
 fn deletions_behind_an_unsynced_memtable_are_reclaimed() {
-    let db = new_store(&options());
-    let large = load(&db);
-    write(&db, 100_000..110_000, Some(b"small"));
-    write(&db, large, None);
-    assert_eq!(db.stats().0.sealed, 1);
-    while db.reclaim_space().unwrap() {
-        work(&db).unwrap();
+    let engine = new_store(&options());
+    let large = load(&engine);
+    write(&engine, 100_000..110_000, Some(b"small"));
+    write(&engine, large, None);
+    assert_eq!(engine.stats().0.sealed, 1);
+    while engine.reclaim_space().unwrap() {
+        work(&engine).unwrap();
     }
-    assert!(db.stats().0.stored_bytes() < 1 << 20, "{:?}", db.stats().0);
+    assert!(engine.stats().0.stored_bytes() < 1 << 20, "{:?}", engine.stats().0);
 }
 
 #[test]
 fn a_few_small_writes_are_not_flushed_early() {
-    let db = new_store(&options());
-    write(&db, 0..5000, Some(b"small"));
-    write(&db, 0..50, None);
-    assert!(!db.reclaim_space().unwrap());
+    let engine = new_store(&options());
+    write(&engine, 0..5000, Some(b"small"));
+    write(&engine, 0..50, None);
+    assert!(!engine.reclaim_space().unwrap());
 }
 
 #[test]
 #[ignore = "slow"]
 fn tombstones_are_compacted_under_a_trickle_of_writes() {
-    let db = new_store(&DbOptions { background: true, ..options() });
-    write(&db, 1..5000, Some(b"small"));
-    db.flush().unwrap();
-    write(&db, 1..5000, None);
+    let engine = new_store(&EngineOptions { background: true, ..options() });
+    write(&engine, 1..5000, Some(b"small"));
+    engine.flush().unwrap();
+    write(&engine, 1..5000, None);
     let is_reclaimed = (0..1200).any(|_| {
-        write(&db, [0], Some(b"pulse"));
+        write(&engine, [0], Some(b"pulse"));
         std::thread::sleep(Duration::from_millis(100));
-        db.stats().0.stored_bytes() < 1000
+        engine.stats().0.stored_bytes() < 1000
     });
-    assert!(is_reclaimed, "{:?}", db.stats().0);
+    assert!(is_reclaimed, "{:?}", engine.stats().0);
 }
 
 #[test]
@@ -134,9 +134,9 @@ fn several_stores_stay_within_one_budget() {
     let stores = [(); 3].map(|()| within(&budget, options()));
     let value = [7; 500];
     for group in 0..600 {
-        for db in &stores {
-            write(db, group * 10..(group + 1) * 10, Some(&value));
-            assert!(db.get(KEYSPACE, &(group * 5).to_le_bytes()).unwrap().is_some());
+        for engine in &stores {
+            write(engine, group * 10..(group + 1) * 10, Some(&value));
+            assert!(engine.get(KEYSPACE, &(group * 5).to_le_bytes()).unwrap().is_some());
             assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
         }
     }
@@ -152,14 +152,14 @@ fn several_stores_stay_within_one_budget() {
 #[test]
 fn a_store_keeps_writing_after_its_budget_shrinks() {
     let budget = MemoryBudget::new(1 << 30);
-    let db = within(&budget, options());
+    let engine = within(&budget, options());
     for group in 0..100 {
-        write(&db, group * 100..(group + 1) * 100, Some(&[7; 500]));
+        write(&engine, group * 100..(group + 1) * 100, Some(&[7; 500]));
     }
     budget.set_limit(2 << 20);
     assert!(budget.usage().total() > budget.limit());
     for key in 0..2 {
-        write(&db, [key], Some(b"small"));
+        write(&engine, [key], Some(b"small"));
     }
     assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
 }
@@ -170,11 +170,11 @@ fn many_stores_stay_within_one_budget() {
     let budget = MemoryBudget::new(16 << 20);
     let stores = [(); 20].map(|()| within(&budget, defaults()));
 
-    for db in &stores {
+    for engine in &stores {
         for group in 0..4 {
-            write(db, group * 50..(group + 1) * 50, Some(&[7; 500]));
+            write(engine, group * 50..(group + 1) * 50, Some(&[7; 500]));
         }
-        assert!(db.stats().1.pending_bytes <= budget.limit() / 16 / stores.len());
+        assert!(engine.stats().1.pending_bytes <= budget.limit() / 16 / stores.len());
     }
     assert!(budget.usage().total() <= budget.limit(), "{:?}", budget.usage());
 }
@@ -182,9 +182,9 @@ fn many_stores_stay_within_one_budget() {
 #[test]
 fn a_store_with_one_key_and_default_options_is_small() {
     let disk = SimulatedDisk::new(1);
-    let db = open(&disk, &DbOptions::default()).unwrap();
-    write(&db, [1], Some(b"value"));
-    db.close().unwrap();
+    let engine = open(&disk, &EngineOptions::default()).unwrap();
+    write(&engine, [1], Some(b"value"));
+    engine.close().unwrap();
     assert!(disk.used() <= 2 << 20, "{} bytes", disk.used());
 }
 
@@ -192,19 +192,19 @@ fn a_store_with_one_key_and_default_options_is_small() {
 fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
     for is_held in [false, true] {
         let disk = SimulatedDisk::new(1);
-        let open = || open(&disk, &DbOptions { shrink_on_close: true, ..defaults() }).unwrap();
-        let db = open();
-        let hold = is_held.then(|| db.hold_log(Index(1)));
+        let open = || open(&disk, &EngineOptions { shrink_on_close: true, ..defaults() }).unwrap();
+        let engine = open();
+        let hold = is_held.then(|| engine.hold_log(Index(1)));
         for key in 0..40 {
-            write(&db, [key], Some(&[7; 64 << 10]));
+            write(&engine, [key], Some(&[7; 64 << 10]));
         }
         drop(hold);
-        db.close().unwrap();
+        engine.close().unwrap();
         disk.power_cut();
 
-        let db = open();
-        assert_eq!((db.flushed().0, db.applied().0), (40, 40));
-        assert_eq!(db.log().first().0, if is_held { 1 } else { 41 });
+        let engine = open();
+        assert_eq!((engine.flushed().0, engine.applied().0), (40, 40));
+        assert_eq!(engine.log().first().0, if is_held { 1 } else { 41 });
     }
 }
 
@@ -212,21 +212,21 @@ fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
 #[test]
 #[ignore = "slow"]
 fn a_manual_compaction_ends_beside_a_writer_that_never_rests() {
-    let db = new_store(&DbOptions { background: true, ..options() });
+    let engine = new_store(&EngineOptions { background: true, ..options() });
     let is_done = AtomicBool::new(false);
 
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut random = Random::new(1);
             while !is_done.load(Ordering::Relaxed) {
-                write(&db, (0..500).map(|_| random.below(100_000) as u32), Some(&[7; 100]));
+                write(&engine, (0..500).map(|_| random.below(100_000) as u32), Some(&[7; 100]));
             }
         });
 
-        while db.stats().0.compactions < 2 {
+        while engine.stats().0.compactions < 2 {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let compacted = db.compact_range(KEYSPACE, &Range::all());
+        let compacted = engine.compact_range(KEYSPACE, &Range::all());
         is_done.store(true, Ordering::Relaxed);
         compacted.unwrap();
     });

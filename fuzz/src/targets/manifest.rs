@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 
 use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::{
-    Batch, Db, Durability, Error, KeyspaceId, Worked, inspect_manifest, inspect_table, state_dir,
-    verify_state,
+    Batch, Durability, Engine, Error, KeyspaceId, Worked, inspect_manifest, inspect_table,
+    state_dir, verify_state,
 };
 
 use crate::corruption::{Corruption, edit, files, replace};
@@ -98,7 +98,7 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<u64> {
 }
 
 /// Writes, flushes, compacts and closes the store, and returns its digest.
-fn write_and_compact(db: &Db) -> Result<u64, Error> {
+fn write_and_compact(db: &Engine) -> Result<u64, Error> {
     for number in 0..6_u8 {
         let mut batch = Batch::new();
         batch.put(KeyspaceId::DEFAULT, &[b'k', number], &[number; 300])?;

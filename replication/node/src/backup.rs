@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use strandline_backup::{RESTORED_FILE, Source, standalone_name};
 use strandline_disk::replace_file;
-use strandline_engine::{Db, Index, StateMachine};
+use strandline_engine::{Engine, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
 
 use crate::platform::clock::{Delay, Instant};
@@ -56,7 +56,7 @@ pub fn read_key(path: &Path) -> Result<Key> {
 /// # Errors
 ///
 /// If the disk fails.
-pub fn prepare_founder(db: &Db, dir: &Path) -> strandline_engine::Result<()> {
+pub fn prepare_founder(db: &Engine, dir: &Path) -> strandline_engine::Result<()> {
     // A group is founded from tables alone, because these entries have no terms.
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
@@ -105,8 +105,8 @@ struct GroupSource {
 }
 
 impl Source for GroupSource {
-    fn db(&self) -> &Db {
-        self.group.db()
+    fn engine(&self) -> &Engine {
+        self.group.engine()
     }
 
     fn program(&self) -> &str {
@@ -146,18 +146,18 @@ impl Source for GroupSource {
 
     fn committed(&self) -> Index {
         // A local group may have applied writes that it acknowledged from memory.
-        if self.db().durable() < self.db().applied() {
+        if self.engine().durable() < self.engine().applied() {
             self.group.drive();
         }
-        self.group.committed_in_log().min(self.db().durable())
+        self.group.committed_in_log().min(self.engine().durable())
     }
 
     /// The group's own threads do the work, because they also drive its log.
     fn flush(&self) -> Result<()> {
-        let applied = self.db().applied();
+        let applied = self.engine().applied();
         let started = Instant::now();
-        self.db().request_flush();
-        while self.db().flushed() < applied && started.elapsed() < FLUSH_TIMEOUT {
+        self.engine().request_flush();
+        while self.engine().flushed() < applied && started.elapsed() < FLUSH_TIMEOUT {
             if self.group.is_closed() {
                 return Err(strandline_engine::Error::Closed.into());
             }

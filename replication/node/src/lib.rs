@@ -66,7 +66,7 @@ pub use joining::Joining;
 pub use node::{Groups, Hosted, Node, check_zone};
 pub use options::{GroupOptions, LocalData, NodeOptions};
 pub use strandline_engine::{
-    Batch, Changes, DbOptions, Direction, Entry, EntryHeader, Error as StorageError, Index,
+    Batch, Changes, Direction, EngineOptions, Entry, EntryHeader, Error as StorageError, Index,
     KeyspaceId, Op, OpKind, Range, Read, View,
 };
 pub use strandline_replication::cluster;

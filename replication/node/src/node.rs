@@ -405,7 +405,7 @@ impl Node {
 
     /// Proposes one encoded entry to any group of the cluster, and returns the machine's reply. The
     /// entry is appended at most once. If `is_throttled`, the reply follows the
-    /// [pause](strandline_engine::Db::pause_for) that the group demands for the entry.
+    /// [pause](strandline_engine::Engine::pause_for) that the group demands for the entry.
     ///
     /// # Errors
     ///
@@ -642,7 +642,7 @@ impl Node {
                 "the replica's files are unusable, so it starts empty; check the disk"
             );
         }
-        let db = replica.replica().db();
+        let db = replica.replica().engine();
         let is_misplaced = |(name, id): &&(&str, _)| db.keyspace(name).is_some_and(|at| at != *id);
         if let Some((name, _)) = keyspaces.iter().find(is_misplaced) {
             let reason = format!("its keyspace {name} has another id");

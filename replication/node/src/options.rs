@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 use strandline_replication::cluster::joining::ClusterSettings;
 use strandline_replication::cluster::{NodeEntry, SlotSet};
 use strandline_replication::group::nodes::Listed;
@@ -133,7 +133,7 @@ impl NodeOptions {
 #[derive(Clone, Debug)]
 pub struct GroupOptions {
     /// The settings of the storage engine and the log.
-    pub db: DbOptions,
+    pub db: EngineOptions,
     /// How long a request waits for a leader and for its outcome. The default is 10 s.
     pub request_timeout: Duration,
     /// A node starts an election after one to two times this long without hearing from the leader.
@@ -161,7 +161,7 @@ pub struct GroupOptions {
 impl Default for GroupOptions {
     fn default() -> Self {
         Self {
-            db: DbOptions::default(),
+            db: EngineOptions::default(),
             request_timeout: Duration::from_secs(10),
             election_timeout: TICK * QUIET_TICKS,
             lease_drift_per_mille: None,

@@ -40,7 +40,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_disk::canary;
-use strandline_engine::{Db, Index, Result, View};
+use strandline_engine::{Engine, Index, Result, View};
 
 use super::proposals::lock;
 use super::round::{self, ForwardedReply};
@@ -105,7 +105,7 @@ pub trait Executor: Send {
     /// # Errors
     ///
     /// A storage error. It drops the round, as does an error of [`execute`](Self::execute).
-    fn begin_round(&mut self, db: &Db, serial: u64, time_ms: u64) -> Result<View>;
+    fn begin_round(&mut self, db: &Engine, serial: u64, time_ms: u64) -> Result<View>;
 
     /// Executes the first requests of a proposal, and appends their replies. It must execute at
     /// least one, unless it returns a [`load`](Progress::load).
@@ -170,7 +170,7 @@ pub trait Executor: Send {
 
     /// Frees the memory of its rounds. Either all of them are installed in `db`, or that is `None`
     /// and the executor will be [restarted](Self::restart) before its next round.
-    fn free_memory(&mut self, _db: Option<&Db>) {}
+    fn free_memory(&mut self, _db: Option<&Engine>) {}
 
     /// Whether a request takes so little time that an event loop may execute it.
     fn is_brief(&self, request: &[u8]) -> bool;
@@ -209,7 +209,7 @@ pub struct Progress {
     pub entries: Vec<Vec<u8>>,
 }
 
-type LoadJob = Box<dyn FnOnce(&Db) + Send>;
+type LoadJob = Box<dyn FnOnce(&Engine) + Send>;
 
 /// A proposal that waits for the executor.
 #[derive(Debug)]
@@ -324,7 +324,7 @@ pub enum Accepted {
 /// A read from the disk that a request needs. The driver runs it on a thread that may block.
 pub struct Load {
     job: LoadJob,
-    db: Db,
+    db: Engine,
     /// The proposal that waits for it, and its term.
     parked: Option<(Queued, u64)>,
     execution: Arc<Execution>,
@@ -750,7 +750,7 @@ impl Execution {
     /// could be slow. It wakes the driver for those.
     pub fn run(
         self: &Arc<Self>,
-        db: &Db,
+        db: &Engine,
         clock: &dyn Fn() -> Now,
         is_brief: bool,
         emit: impl FnOnce(Round, Vec<Load>),
@@ -834,7 +834,7 @@ impl Execution {
     }
 
     /// Lets an executor that has no next round free the memory of its earlier ones.
-    fn free_memory(&self, executor: &mut dyn Executor, db: &Db) {
+    fn free_memory(&self, executor: &mut dyn Executor, db: &Engine) {
         let mut pipeline = lock(&self.pipeline);
         if !pipeline.can_free_memory() {
             return;
@@ -1082,7 +1082,7 @@ impl Queued {
 /// A round in progress.
 struct Running<'a> {
     execution: &'a Arc<Execution>,
-    db: &'a Db,
+    db: &'a Engine,
     executor: &'a mut dyn Executor,
     round: &'a mut Round,
     term: u64,
@@ -1265,7 +1265,7 @@ mod tests {
     impl Executor for Idle {
         fn restart(&mut self, _: Option<u64>) {}
 
-        fn begin_round(&mut self, db: &Db, _: u64, _: u64) -> Result<View> {
+        fn begin_round(&mut self, db: &Engine, _: u64, _: u64) -> Result<View> {
             Ok(db.view())
         }
 

@@ -22,7 +22,7 @@
 use std::collections::VecDeque;
 
 use strandline_engine::{
-    Db, ENTRY_HEADER_LEN, Entry, EntryHeader, Index, Join, discard_entry, fragment_entry,
+    ENTRY_HEADER_LEN, Engine, Entry, EntryHeader, Index, Join, discard_entry, fragment_entry,
 };
 
 use super::{NodeId, Proposal};
@@ -164,7 +164,7 @@ impl Fragmenter {
     }
 
     /// Returns what to append next. `committed` is the commit index.
-    pub(super) fn next(&mut self, db: &Db, committed: Index) -> Step {
+    pub(super) fn next(&mut self, db: &Engine, committed: Index) -> Step {
         if self.abandoned_in.is_some() {
             return Step::Append(discard_entry());
         }
@@ -187,7 +187,7 @@ impl Fragmenter {
 
     /// Moves on to the next large entry if the current one is complete. Returns whether a fragment
     /// is left to append.
-    fn start_next_entry(&mut self, db: &Db) -> bool {
+    fn start_next_entry(&mut self, db: &Engine) -> bool {
         if !self.next_bytes().is_empty() {
             return true;
         }
@@ -272,7 +272,7 @@ impl Fragmenter {
         }
 
         let is_applying = replica.applied() < last.min(replica.committed());
-        let is_flushing = replica.db().flushed() < last && replica.db().stalled();
+        let is_flushing = replica.engine().flushed() < last && replica.engine().stalled();
         let is_waiting = self.waiting_since_us.is_some_and(|since| now_us < since + APPLY_US_MAX);
         is_waiting || (is_applying || is_flushing) && now_us < self.last_seen.1 + APPLY_US_MAX
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{
-    Changes, Db, Entry, EntryKind, Error, GrowthCheck, Index, KeyspaceId, Result, StateMachine,
+    Changes, Engine, Entry, EntryKind, Error, GrowthCheck, Index, KeyspaceId, Result, StateMachine,
     keyspace_create_entry,
 };
 
@@ -97,7 +97,7 @@ pub struct ReplyBuffer<'a> {
 /// # Errors
 ///
 /// If a name is not a valid keyspace name.
-pub fn keyspace_entries(db: &Db, keyspaces: &[String]) -> Result<Vec<Vec<u8>>> {
+pub fn keyspace_entries(db: &Engine, keyspaces: &[String]) -> Result<Vec<Vec<u8>>> {
     let missing = keyspaces.iter().filter(|name| db.keyspace(name).is_none());
     missing.map(|name| keyspace_create_entry(name)).collect()
 }
@@ -297,7 +297,7 @@ mod tests {
     use std::sync::Mutex;
 
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Batch, DbOptions, Durability, EntryHeader};
+    use strandline_engine::{Batch, Durability, EngineOptions, EntryHeader};
 
     use super::*;
     use crate::group::proposals::lock;
@@ -317,10 +317,10 @@ mod tests {
         }
     }
 
-    fn open(shared: &Arc<Shared>) -> Db {
-        let options = DbOptions { background: false, ..DbOptions::default() };
+    fn open(shared: &Arc<Shared>) -> Engine {
+        let options = EngineOptions { background: false, ..EngineOptions::default() };
         let machine = Box::new(GroupMachine::new(Box::new(Echo), shared.clone()));
-        Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap()
+        Engine::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap()
     }
 
     fn register(shared: &Shared, count: u64) -> Arc<Mutex<Vec<Completion>>> {

@@ -714,7 +714,7 @@ impl GroupMember {
                 return;
             }
 
-            match self.fragmenter.next(self.replica.db(), self.replica.committed()) {
+            match self.fragmenter.next(self.replica.engine(), self.replica.committed()) {
                 Step::Wait => return,
                 Step::Append(entry) => match self.append(vec![entry], effects) {
                     Ok(position) => self.fragmenter.appended(position.index),
@@ -869,7 +869,7 @@ impl GroupMember {
 
     /// Returns whether an ingestion is being applied, and its disk has not hung.
     fn is_ingesting(&mut self) -> bool {
-        let progress = self.replica.db().ingestion_progress();
+        let progress = self.replica.engine().ingestion_progress();
         if progress != self.ingestion.0 {
             self.ingestion = (progress, self.now.steady_us);
         }
@@ -1228,7 +1228,7 @@ impl GroupMember {
     /// writers are slowed.
     fn may_append(&self, count: usize, len: usize) -> bool {
         // Entries whose segments would fill the disk go on to be refused, before any is created.
-        let db = self.replica.db();
+        let db = self.replica.engine();
         self.appended_len < STEP_LEN_MAX
             && !self.replica.is_throttling()
             && (!db.has_room_for_segments(len) || db.log().reserve(count, len))
@@ -1242,7 +1242,7 @@ impl GroupMember {
     /// Proposes the machine's missing keyspaces, once per term and before any command.
     fn prepare(&mut self, effects: &mut Effects) -> Result<(), Refusal> {
         if self.prepared_term != self.term {
-            let entries = keyspace_entries(self.replica.db(), &self.keyspaces)
+            let entries = keyspace_entries(self.replica.engine(), &self.keyspaces)
                 .map_err(|error| Refusal::Invalid(error.to_string()))?;
             if !entries.is_empty() {
                 self.append(entries, effects)?;

@@ -1,14 +1,14 @@
 //! Limits the writers of a group to the rate that its slowest healthy voter sustains.
 //!
 //! A writer pauses on the node that it is connected to, as that node's store
-//! [demands](strandline_engine::Db::pause_for). No thread of the group waits, so throttling delays
+//! [demands](strandline_engine::Engine::pause_for). No thread of the group waits, so throttling delays
 //! neither heartbeats nor other writers. This module gives each store the limit of the whole group:
 //!
 //! ```text
 //! follower: its compaction, its unapplied entries --Backlog--> leader: the lowest rate, divided
 //! leader:   its compaction, each voter's lag in the log -----> among the nodes whose writers wait
 //!                                                                   |
-//! every node: Db::limit_write_rate <------------WriteRate-----------+
+//! every node: Engine::limit_write_rate <------------WriteRate-----------+
 //! ```
 //!
 //! Both messages are sent only while there is something to limit, and expire unless they are
@@ -196,13 +196,13 @@ impl GroupThrottle {
         };
 
         if std::mem::replace(&mut self.limit, limit) != limit {
-            replica.db().limit_write_rate(limit);
+            replica.engine().limit_write_rate(limit);
         }
     }
 
     /// Returns what this node's compaction allows, and whether its writers wait.
     fn own_backlog(&mut self, review: &Review<'_>) -> Backlog {
-        let db = review.replica.db();
+        let db = review.replica.engine();
         let rate = db.write_rate();
         if rate.is_none() {
             // A store without a backlog need not work.

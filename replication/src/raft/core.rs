@@ -4,7 +4,7 @@
 //! receives the [`Core`] as an argument when it needs Raft, the log or the store.
 //! [`RaftReplica`](crate::RaftReplica) owns them all and fixes the order in which they run.
 
-use strandline_engine::Db;
+use strandline_engine::Engine;
 
 use crate::raft::consensus::{Consensus, Pipeline};
 use crate::raft::driver_interface::applier::Applier;
@@ -50,8 +50,8 @@ impl Core {
     /// The applier must be idle.
     pub(crate) fn restart_raft(&mut self) -> Result<()> {
         self.applier.reload();
-        self.db().forget_committed();
-        let log = Log::open(self.db().clone(), self.applier.terms(), &self.options.db)?;
+        self.engine().forget_committed();
+        let log = Log::open(self.engine().clone(), self.applier.terms(), &self.options.db)?;
         let hard_state = self.hard_state.get();
         let gate = self.consensus.commit_gate().cloned();
         self.consensus =
@@ -66,8 +66,8 @@ impl Core {
         self.options.id
     }
 
-    pub(crate) fn db(&self) -> &Db {
-        self.log().db()
+    pub(crate) fn engine(&self) -> &Engine {
+        self.log().engine()
     }
 
     pub(crate) fn log(&self) -> &Log {

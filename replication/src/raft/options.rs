@@ -1,6 +1,6 @@
 //! Options of a replica.
 
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 
 use crate::{Error, Member, MemberRole, ReplicaId, Result};
 
@@ -34,7 +34,7 @@ pub struct Options {
     pub seed: u64,
     /// Options of the store, including the id of the replica's group. The replica overrides the
     /// commit mode and the recovery options.
-    pub db: DbOptions,
+    pub db: EngineOptions,
     /// The number of unacknowledged appends allowed per peer. Default: 256.
     pub in_flight_messages_max: u32,
     /// The approximate limit on the bytes of entries in one message. A larger entry is sent alone.
@@ -94,7 +94,7 @@ impl Default for Options {
             lease: None,
             quiet_ticks: 0,
             seed: 0,
-            db: DbOptions::default(),
+            db: EngineOptions::default(),
             in_flight_messages_max: 256,
             message_len_max: 1 << 20,
             fragment_len: 1 << 20,

@@ -76,7 +76,7 @@ fn run(
             Ok(Input::Stop) | Err(RecvTimeoutError::Disconnected) => {
                 drop(tasks);
                 applier.join().unwrap();
-                let end = (replica.db().applied(), replica.db().digest().unwrap());
+                let end = (replica.engine().applied(), replica.engine().digest().unwrap());
                 replica.close().unwrap();
                 return end;
             }
@@ -108,7 +108,7 @@ fn start(dir: &std::path::Path, cut: &Arc<AtomicBool>) -> Vec<Node> {
         replica.set_log_hook(Box::new(move || {
             let _ = moved.lock().unwrap().send(Input::Event(Event::LogMoved));
         }));
-        let log = replica.db().log().clone();
+        let log = replica.engine().log().clone();
         std::thread::spawn(move || log.lead());
         let (network, cut) = (senders.clone(), if id == 3 { cut.clone() } else { Arc::default() });
         let outcomes: Arc<Mutex<Vec<Outcome>>> = Arc::default();

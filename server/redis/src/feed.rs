@@ -15,7 +15,7 @@ pub(crate) mod patch;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use strandline_engine::{Db, Index, Read, View};
+use strandline_engine::{Engine, Index, Read, View};
 use strandline_replication::cluster::SlotSet;
 
 use crate::commands::dump::{self, Standalone};
@@ -80,7 +80,7 @@ struct FeedState {
 }
 
 impl FeedState {
-    fn take(db: &Db, shared: &Shared, slots: &SlotSet) -> Result<FeedState> {
+    fn take(db: &Engine, shared: &Shared, slots: &SlotSet) -> Result<FeedState> {
         db.check_running()?;
         let (view, counters) = shared.published.snapshot(db)?;
         let ownership = counters.shard.ownership;
@@ -141,7 +141,7 @@ impl FeedState {
 /// The keys of some slots of one group, and their changes. Its methods wait for the disk.
 #[derive(Debug)]
 pub struct Feed {
-    db: Db,
+    db: Engine,
     shared: Arc<Shared>,
     slots: SlotSet,
     changed: Arc<ChangedKeys>,
@@ -165,7 +165,7 @@ impl Feed {
     /// # Errors
     ///
     /// If the store has stopped, or not all of `slots` are open in the group.
-    pub fn open(db: Db, shared: Arc<Shared>, slots: SlotSet) -> Result<Feed> {
+    pub fn open(db: Engine, shared: Arc<Shared>, slots: SlotSet) -> Result<Feed> {
         let (changed, unnoted) = shared.listeners.add();
         loop {
             // A round that is being installed does not know of this feed, so it must be in the view.

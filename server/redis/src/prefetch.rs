@@ -193,7 +193,7 @@ mod tests {
     use std::sync::Arc;
 
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Batch, Db, DbOptions, Durability, Range};
+    use strandline_engine::{Batch, Durability, Engine, EngineOptions, Range};
 
     use super::*;
     use crate::commands::table;
@@ -202,10 +202,10 @@ mod tests {
     use crate::tests::fixture::{Fixture, with_args};
 
     /// Returns a store that has the rows of `fixture` in tables, and nothing in its cache.
-    fn cold_copy(fixture: &Fixture) -> (Arc<SimulatedDisk>, Db) {
+    fn cold_copy(fixture: &Fixture) -> (Arc<SimulatedDisk>, Engine) {
         let disk = SimulatedDisk::new(1);
-        let options = DbOptions { background: false, ..DbOptions::default() };
-        let db = Db::open_on_disk(disk.clone(), "/node".as_ref(), options).unwrap();
+        let options = EngineOptions { background: false, ..EngineOptions::default() };
+        let db = Engine::open_on_disk(disk.clone(), "/node".as_ref(), options).unwrap();
         for (name, id) in KEYSPACES {
             assert_eq!(db.create_keyspace(name).unwrap(), id);
         }

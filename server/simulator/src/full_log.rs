@@ -248,7 +248,7 @@ impl World {
     fn unsettled(&self) -> Option<String> {
         let Some(leader) = self.current_leader() else { return Some("no replica leads".into()) };
         let lags = |node: &ReplicaId| {
-            self.process(*node).is_none_or(|process| process.db().applied() != leader.last)
+            self.process(*node).is_none_or(|process| process.engine().applied() != leader.last)
         };
 
         let node = NODES.into_iter().find(lags)?;
@@ -258,7 +258,7 @@ impl World {
     fn check_states(&self) -> CheckResult {
         let mut digests = BTreeSet::new();
         for node in NODES {
-            let db = self.process(node).expect("the cluster has settled").db();
+            let db = self.process(node).expect("the cluster has settled").engine();
             let unreadable = |error: strandline_engine::Error| {
                 let reason = format!("replica {node} cannot read its state: {error}");
                 Violation::new(Checker::Durability, reason)

@@ -207,7 +207,8 @@ fn await_opening(backups: &Backups, group: GroupId) {
         // The node of the job may have a newer map.
         let exists = map.groups.contains_key(&group) || group.0 > map.last_group;
         let has_leader = core.routing().leader(group).is_some();
-        exists && core.store(group).is_none_or(|store| !has_leader && store.db().applied().0 == 0)
+        exists
+            && core.store(group).is_none_or(|store| !has_leader && store.engine().applied().0 == 0)
     };
 
     let began = Instant::now();

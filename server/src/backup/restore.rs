@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::{Archiver, EMBEDDED, Restore, format_time};
-use strandline_engine::{Db, DbOptions, GroupId, Index, StateMachine};
+use strandline_engine::{Engine, EngineOptions, GroupId, Index, StateMachine};
 use strandline_node::backup::{
     Archive, Backup, DatabaseLayout, Error, Layout, Point, Progress, Restored, Result, Share,
     replaying,
@@ -217,7 +217,7 @@ fn copy_users(
     let mut entry = round_entry(time_ms);
     state.push_users_round(table, &mut entry);
     let (machine, state) = machine(GroupId::FIRST, None);
-    restore.append(DbOptions::default(), machine, &entry)?;
+    restore.append(EngineOptions::default(), machine, &entry)?;
     Ok(state)
 }
 
@@ -241,7 +241,7 @@ fn restart(
     let mut entry = round_entry(time_ms);
     run_without_rows(&step, state.clone(), time_ms, &mut entry)?;
 
-    let options = DbOptions { group, ..DbOptions::default() };
+    let options = EngineOptions { group, ..EngineOptions::default() };
     restore.append(options, machine(group, Some(database)).0, &entry)
 }
 
@@ -278,13 +278,13 @@ pub fn open_feeds(
     let open = |(id, slots): (&u64, &SlotSet)| {
         let group = GroupId(*id);
         let (machine, shared) = machine(group, Some(database));
-        let options = DbOptions { group, ..DbOptions::default() };
+        let options = EngineOptions { group, ..EngineOptions::default() };
         let slots = if database.is_sharded || database.is_spread() {
             slots.clone()
         } else {
             SlotSet::all()
         };
-        Feed::open(Db::open_with(disk.clone(), dir, options, machine)?, shared, slots)
+        Feed::open(Engine::open_with(disk.clone(), dir, options, machine)?, shared, slots)
     };
     database.groups.iter().map(open).collect()
 }
@@ -361,7 +361,7 @@ fn restore_groups(
             _ => Err(backup.of_another_program(PROGRAM)),
         };
 
-        match restore.group(archive, point, DbOptions::default(), machine, progress) {
+        match restore.group(archive, point, EngineOptions::default(), machine, progress) {
             Ok(restored) => {
                 attempt.groups.push(restored);
                 attempt.states.insert(group.0, shared);

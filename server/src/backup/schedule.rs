@@ -204,7 +204,7 @@ fn check_stalled(backups: &Backups, group: GroupId, worker: &mut Worker) {
 /// Reports that the store has given up log entries that were not archived. Each gap is reported
 /// once, because a node that stands in for this one may still have the entries.
 fn check_gap(backups: &Backups, store: &Store, worker: &mut Worker) {
-    let gap = worker.archiver.gaps.get().and_then(|gaps| gaps.gap(store.db()));
+    let gap = worker.archiver.gaps.get().and_then(|gaps| gaps.gap(store.engine()));
     if let Some(index) = gap
         && gap != worker.gap
     {

@@ -303,7 +303,7 @@ impl Connection {
     /// for each write is slowed too.
     async fn pause_for_writes(&mut self, written: usize, started: Instant) {
         if written > 0
-            && let Some(pause) = self.state.route.store().db().pause_for(written)
+            && let Some(pause) = self.state.route.store().engine().pause_for(written)
         {
             Box::pin(self.sit_out_throttle(pause, started)).await;
         }

@@ -83,7 +83,7 @@ pub(crate) fn log(stores: &Stores, sender: &Sender<'_>, command: &Command, args:
     let Sender { user, client, database } = *sender;
     let mut stores = stores.all();
     stores.retain(|store| store.database() == database);
-    let indexes = stores.iter().map(|store| format!("{}:{}", store.id(), store.db().applied()));
+    let indexes = stores.iter().map(|store| format!("{}:{}", store.id(), store.engine().applied()));
     let after_index = indexes.collect::<Vec<_>>().join(",");
 
     tracing::info!(command, user, client = %client, database, after_index, "audit");

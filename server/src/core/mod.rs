@@ -562,7 +562,7 @@ impl Core {
         let stores = self.stores();
         for store in &stores {
             store.redis().cache.set_len_max(config.bytes_of(config.cache_bytes) / stores.len());
-            if let Some(budget) = store.db().memory_budget() {
+            if let Some(budget) = store.engine().memory_budget() {
                 budget.set_limit(config.engine_memory());
             }
             store.group().set_durability(config.durability);

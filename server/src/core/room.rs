@@ -23,7 +23,7 @@ impl Core {
         let routing = self.routing();
         let plan = routing.map().and_then(|map| map.groups.get(&group));
         let (Some(node), Some(plan)) = (self.node(), plan) else { return 1 };
-        if self.store(group).is_some_and(|store| store.db().write_rate().is_some()) {
+        if self.store(group).is_some_and(|store| store.engine().write_rate().is_some()) {
             return 1;
         }
 
@@ -41,14 +41,14 @@ impl Core {
 
     /// Returns the bytes that moves may write, or `None` if no limit is known.
     pub(crate) fn room_to_move(&self) -> Option<u64> {
-        self.stores().iter().find_map(|store| store.db().reserve())?.room_to_move()
+        self.stores().iter().find_map(|store| store.engine().reserve())?.room_to_move()
     }
 
     /// Returns the room that is left beyond `need` bytes. If there is none, it starts to make some.
     /// See `docs/internals/disk-reserve.md`.
     pub(crate) fn room_beyond(&self, need: u64) -> Option<u64> {
         let stores = self.stores();
-        let reserve = stores.iter().find_map(|store| store.db().reserve());
+        let reserve = stores.iter().find_map(|store| store.engine().reserve());
         let left = reserve.map_or(Some(u64::MAX), |reserve| reserve.admit_move(need));
         if left.is_none() {
             self.make_room();
@@ -68,7 +68,7 @@ impl Core {
         let spawned = thread::spawn("make-room", move || {
             let mut has_freed = false;
             for store in stores {
-                match store.db().free_garbage(&[DATA, ELEMENTS]) {
+                match store.engine().free_garbage(&[DATA, ELEMENTS]) {
                     Ok(is_smaller) => has_freed |= is_smaller,
                     Err(error) => tracing::debug!(%error, group = %store.id(), "cannot make room"),
                 }

@@ -309,7 +309,7 @@ impl Exporter<'_> {
         let is_export = copied.is_some();
         let copied = copied.into_iter().flatten().find(|one| one.group == store.id()).cloned();
         let started = Instant::now();
-        while copied.as_ref().is_some_and(|copied| store.db().applied() < copied.index)
+        while copied.as_ref().is_some_and(|copied| store.engine().applied() < copied.index)
             && started.elapsed() < COPIED_TIMEOUT
         {
             tokio::time::sleep(PAUSE_MIN).await;
@@ -320,7 +320,7 @@ impl Exporter<'_> {
                 let checked = copied.check(&store);
                 checked.map_err(|reason| format!("DIVERGED {reason}"))?;
             }
-            let feed = match Feed::open(store.db().clone(), store.redis().clone(), slots) {
+            let feed = match Feed::open(store.engine().clone(), store.redis().clone(), slots) {
                 Ok(feed) => feed,
                 Err(error @ FeedError::Moved) => return Err(format!("TRYAGAIN {error}")),
                 Err(error) => return Err(format!("ERR {error}")),

@@ -46,7 +46,7 @@ impl Position {
             return Ok(());
         }
 
-        let applied = store.db().applied();
+        let applied = store.engine().applied();
         let own = Position::of(store, (self.index, None));
         if own.origin != self.origin || own.origin.is_empty() {
             return Err(Divergence::Origin);
@@ -76,7 +76,7 @@ pub(crate) enum Divergence {
 
 /// Returns the time of an entry, unless the log has been trimmed or cannot be read there.
 fn logged_time_ms(store: &Store, index: Index) -> Option<u64> {
-    let mut reader = store.db().log().reader(Lsn(index.0.max(1)));
+    let mut reader = store.engine().log().reader(Lsn(index.0.max(1)));
     loop {
         for record in reader.next_records().ok()??.iter() {
             let (lsn, record) = record.ok()?;

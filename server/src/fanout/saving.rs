@@ -39,10 +39,10 @@ pub(crate) async fn save_own(core: &Core) -> Result<(), String> {
 
 /// Waits until everything that has been applied so far is on disk.
 async fn wait_for_disk(store: &Store, timeout: Duration) -> Result<(), String> {
-    let wanted = store.db().applied();
+    let wanted = store.engine().applied();
     let deadline = Instant::now() + timeout;
     store.group().drive();
-    while store.db().durable() < wanted {
+    while store.engine().durable() < wanted {
         if let Some(reason) = store.group().failure() {
             return Err(reason.to_string());
         }

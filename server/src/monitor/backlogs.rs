@@ -132,7 +132,7 @@ fn deletions(store: &Store) -> [Reading; expiry::Backlog::ALL.len()] {
 
 /// Reads the backlogs of the engine and of the log.
 fn storage(monitor: &Monitor, store: &Store) -> [Reading; 3] {
-    let (engine, log) = store.db().stats();
+    let (engine, log) = store.engine().stats();
     let worked = engine.slices + engine.flushes + engine.compactions + engine.rewrites;
     let worked = Some(worked + engine.moves + engine.tables_removed);
 

@@ -82,8 +82,8 @@ impl Totals {
             ..Totals::default()
         };
         for store in core.stores() {
-            let log = store.db().log();
-            let durable = store.db().durable().0;
+            let log = store.engine().log();
+            let durable = store.engine().durable().0;
             totals.syncs.add(&log.stats().sync_micros);
             if log.last().0 > durable && store.group().failure().is_none() {
                 totals.unsynced.push((store.id().0, durable));

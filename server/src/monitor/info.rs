@@ -197,7 +197,7 @@ fn persistence(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> s
     write!(out, "aof_last_rewrite_time_sec:-1\r\naof_current_rewrite_time_sec:-1\r\n")?;
     write!(out, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:{status}\r\n")?;
     scrubbing(core, out)?;
-    described_store(core).map_or(Ok(()), |store| log(&store.db().stats().1, out))
+    described_store(core).map_or(Ok(()), |store| log(&store.engine().stats().1, out))
 }
 
 /// Returns the store for the fields that describe only one. A node may have only spread keys.
@@ -208,7 +208,7 @@ fn described_store(core: &Core) -> Option<Arc<Store>> {
 /// Describes the scrubbing of all groups, and the corruption that is known in their files.
 fn scrubbing(core: &Core, out: &mut String) -> std::fmt::Result {
     let stores = core.stores();
-    let dbs = || stores.iter().map(|store| store.db());
+    let dbs = || stores.iter().map(|store| store.engine());
 
     let bytes: u64 = dbs().map(|db| db.stats().0.scrubbed_bytes).sum();
     let passes = dbs().map(|db| db.scrub_passes()).min().unwrap_or(0);
@@ -327,17 +327,17 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
         write!(out, "{name}_commands:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
     let Some(store) = described_store(core) else { return Ok(()) };
-    let engine = store.db().stats().0;
+    let engine = store.engine().stats().0;
     let stores = core.stores();
     let stopped = stores.iter().find_map(|store| store.group().failure());
     let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
-    let all: Vec<_> = stores.iter().map(|store| store.db().stats()).collect();
+    let all: Vec<_> = stores.iter().map(|store| store.engine().stats()).collect();
     let stored_bytes: u64 = all.iter().map(|(engine, _)| engine.stored_bytes()).sum();
     let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);
 
     write!(out, "durability:{:?}\r\n", store.group().durability())?;
-    write!(out, "applied_index:{}\r\n", store.db().applied())?;
-    write!(out, "durable_index:{}\r\n", store.db().durable())?;
+    write!(out, "applied_index:{}\r\n", store.engine().applied())?;
+    write!(out, "durable_index:{}\r\n", store.engine().durable())?;
     let values = engine.values;
     write!(out, "stored_bytes:{stored_bytes}\r\n")?;
     write!(out, "value_files:{}\r\nvalue_file_bytes:{}\r\n", values.files, values.bytes)?;
@@ -354,7 +354,7 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
 /// line for each group.
 fn storage(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Result {
     let stores = audience.core.stores();
-    let all: Vec<Stats> = stores.iter().map(|store| store.db().stats().0).collect();
+    let all: Vec<Stats> = stores.iter().map(|store| store.engine().stats().0).collect();
     let sum = |figure: fn(&Stats) -> u64| all.iter().map(figure).sum::<u64>();
 
     for (at, cause) in ThrottleCause::ALL.into_iter().enumerate() {

@@ -63,7 +63,7 @@ pub(crate) fn follow(
     }
 
     if args.is(1, "hello") && args.len() == 4 {
-        let db = store.db();
+        let db = store.engine();
         let path = store.replication().path(&core.run_id);
         let first = db.log().first();
         let last = db.durable();
@@ -146,7 +146,7 @@ pub(crate) enum RoleReply {
 impl RoleReply {
     /// Describes a standalone server.
     pub(crate) fn of(store: &StandaloneStore) -> Self {
-        let applied = store.db().applied();
+        let applied = store.engine().applied();
         let Some(primary) = store.replication().follows() else {
             let replicas =
                 store.replicas().online().into_iter().map(|one| (one.address(), one.durable));
@@ -207,8 +207,8 @@ pub(crate) fn write_sync_fields(
 /// Writes the `replication` section of `INFO`.
 pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -> std::fmt::Result {
     let replication = store.replication();
-    let applied = store.db().applied();
-    let last = store.db().log().last();
+    let applied = store.engine().applied();
+    let last = store.engine().log().last();
     match replication.follows() {
         None => write!(out, "role:master\r\n")?,
         Some(target) => {
@@ -231,7 +231,7 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
         replicas.iter().map(|replica| format!("{}:{}", replica.host, replica.port)).collect();
     write!(out, "downstream:{}\r\n", addresses.join(","))?;
 
-    let end = LogEnd::of(store.db());
+    let end = LogEnd::of(store.engine());
     for (number, replica) in replicas.iter().enumerate() {
         let ReplicaInfo { host, port, durable, heard, .. } = replica;
         let lag = heard.elapsed().as_secs();
@@ -259,12 +259,12 @@ pub(crate) fn info(store: &StandaloneStore, config: &Config, out: &mut String) -
     }
 
     write!(out, "repl_backlog_active:1\r\nrepl_backlog_size:{}\r\n", config.retention_bytes_max)?;
-    let first = store.db().log().first();
+    let first = store.engine().log().first();
     write!(out, "repl_backlog_first_byte_offset:{first}\r\n")?;
     write!(out, "repl_backlog_histlen:{}\r\n", (last.0 + 1).saturating_sub(first.0))?;
 
     write!(out, "node:{:032x}\r\n", replication.node())?;
-    write!(out, "durable:{}\r\nlast:{last}\r\n", store.db().durable())
+    write!(out, "durable:{}\r\nlast:{last}\r\n", store.engine().durable())
 }
 
 fn write_link(link: &LinkState, applied: Index, out: &mut String) -> std::fmt::Result {

@@ -78,7 +78,7 @@ impl Replicaof {
     pub(crate) fn primary_link(&self) -> Option<Link> {
         let address = self.primary()?.to_string();
         let store = self.store()?;
-        let own = store.db().durable().0;
+        let own = store.engine().durable().0;
         let (state, lag_entries) = match store.replication().link() {
             LinkState::Up { durable, .. } => ("online", durable.0.saturating_sub(own)),
             LinkState::Syncing(..) => ("snapshot", 0),
@@ -90,7 +90,7 @@ impl Replicaof {
     /// Describes the links to the replicas.
     pub(crate) fn replica_links(&self) -> Vec<Link> {
         let Some(store) = self.store() else { return Vec::new() };
-        let own = store.db().durable().0;
+        let own = store.engine().durable().0;
         let links = store.replicas().expected().into_iter().map(|replica| Link {
             address: format!("{}:{}", replica.host, replica.port),
             state: if replica.is_alive() { "online" } else { "offline" }.into(),

@@ -104,7 +104,7 @@ fn cycle(path: &[String], run_id: &str, target: &Target) -> Option<String> {
 /// Whether the node that has sent `hello` follows this one directly, and has all of its entries and
 /// no others.
 pub fn can_take_over(store: &StandaloneStore, run_id: &str, hello: &Hello) -> bool {
-    let last = Index(store.db().log().last().0);
+    let last = Index(store.engine().log().last().0);
     let history = store.replication().history();
     hello.path.get(1).is_some_and(|id| id == run_id)
         && hello.last == last
@@ -126,7 +126,7 @@ pub fn plan(
     if let Some(text) = cycle(&hello.path, run_id, target) {
         return Err(FollowError::Circle(text));
     }
-    let last = Index(store.db().log().last().0);
+    let last = Index(store.engine().log().last().0);
     let replication = store.replication();
     match replication.history().relation(last, &hello.history, hello.last) {
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
@@ -286,7 +286,7 @@ impl Attempt<'_> {
 
     /// Makes the whole log durable, and returns its last index.
     fn sync(&self) -> Result<Index, Ended> {
-        let last = Index(self.store.db().log().last().0);
+        let last = Index(self.store.engine().log().last().0);
         self.store.group().wait_durable(last)?;
         Ok(last)
     }
@@ -366,7 +366,7 @@ impl Attempt<'_> {
         written: usize,
         acknowledged: &mut Instant,
     ) -> Result<(), Ended> {
-        let Some(mut pause) = self.store.db().pause_for(written) else { return Ok(()) };
+        let Some(mut pause) = self.store.engine().pause_for(written) else { return Ok(()) };
         while let Some(sleep) = pause.next_sleep() {
             let began = Instant::now();
             self.check_current()?;
@@ -381,7 +381,7 @@ impl Attempt<'_> {
 
     fn take_frame(&self, frame: Frame<'_>) -> Result<(), Ended> {
         let Attempt { core, store, replication, assignment } = *self;
-        let db = store.db();
+        let db = store.engine();
 
         match frame {
             Frame::Heartbeat { durable } => replication.heard(assignment.epoch, durable),
@@ -475,7 +475,7 @@ impl Attempt<'_> {
         // The end of the assignment interrupts both steps, and is then the reason to report.
         let incoming = self.receive_files(upstream);
         self.check_current()?;
-        let finished = incoming?.finish(self.store.db(), || self.check_current().is_ok());
+        let finished = incoming?.finish(self.store.engine(), || self.check_current().is_ok());
         self.check_current()?;
 
         let (index, history) = finished.map_err(|error| full_sync_failed(target, error))?;

@@ -120,7 +120,7 @@ async fn lead(core: &Core, store: &Arc<StandaloneStore>) -> Result<String, Strin
 
     let led = blocking_on(store, |on| {
         on.replication().lead(|| {
-            let last = Index(on.db().log().last().0);
+            let last = Index(on.engine().log().last().0);
             on.group().wait_durable(last)?;
             on.redis().drop_waiting_broadcasts();
             Ok(last)
@@ -350,7 +350,7 @@ async fn catch_up(
     store.group().drive();
 
     loop {
-        let last = Index(store.db().log().last().0);
+        let last = Index(store.engine().log().last().0);
         let replica = store.replicas().online().into_iter().find(|replica| replica.node == node);
         let replica = replica.ok_or_else(|| format!("the replica at {target} has disconnected"))?;
         if replica.durable >= last {

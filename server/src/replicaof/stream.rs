@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_engine::{Checkpoint, Db, Index};
+use strandline_engine::{Checkpoint, Engine, Index};
 use strandline_node::platform::{clock, task};
 use strandline_redis::clients::ReplicaFeed;
 use strandline_wal::Lsn;
@@ -91,7 +91,7 @@ async fn stream_entries(
     let Socket { core, client, .. } = socket;
     let before = Index(from.0.saturating_sub(1));
     let known = store.replication().history().at(before).map_or(0, |one| one.id);
-    let is_ours = from.0 > 0 && before <= store.db().durable();
+    let is_ours = from.0 > 0 && before <= store.engine().durable();
     if !is_ours || before > Index(0) && known != timeline {
         core.stats.refused_syncs.fetch_add(1, Ordering::Relaxed);
         let text = "ERR the log has changed meanwhile: ask again";
@@ -106,7 +106,7 @@ async fn stream_entries(
     socket.reply(|reply| reply.simple("STREAM")).await?;
     let replicas = store.replicas();
     let host = host.unwrap_or_else(|| client.address.ip().to_canonical().to_string());
-    replicas.begin(client.id, node, host, port, before, store.db().durable());
+    replicas.begin(client.id, node, host, port, before, store.engine().durable());
     let _registration = Registration(replicas, client.id);
     store.refresh_admission(core);
     tracing::info!(client = %client.address, port, %from, "streaming to a replica");
@@ -130,13 +130,13 @@ async fn stream_checkpoint(
     let Socket { core, client, .. } = socket;
     core.stats.full_syncs.fetch_add(1, Ordering::Relaxed);
     socket.reply(|reply| reply.simple("FULLSYNC")).await?;
-    let db = store.db().clone();
+    let db = store.engine().clone();
     // Flush first, so that the checkpoint is recent and the replica has less log to fetch
     // afterwards. If the disk is full, the older checkpoint will do.
     let mut flushing = task::spawn_blocking(move || db.flush());
     while tokio::time::timeout(HEARTBEAT, &mut flushing).await.is_err() {
         let mut beat = Vec::new();
-        Frame::Heartbeat { durable: store.db().durable() }.encode(&mut beat);
+        Frame::Heartbeat { durable: store.engine().durable() }.encode(&mut beat);
         socket.send(&beat).await?;
     }
 
@@ -149,7 +149,7 @@ async fn stream_checkpoint(
     Frame::FullSync { index, history, files }.encode(&mut bytes);
     tracing::info!(client = %client.address, %index, "starting a full sync");
 
-    let mut pacer = store.db().pacer().urgent();
+    let mut pacer = store.engine().pacer().urgent();
     for (file, len) in lens.into_iter().enumerate() {
         let mut offset = 0;
         while offset < len {
@@ -180,7 +180,7 @@ async fn stream_checkpoint(
 
 /// Pins a checkpoint, and retains the log after it for `node`, which will ask for that next.
 fn checkpoint_for(store: &StandaloneStore, node: u128) -> Checkpoint {
-    let db = store.db();
+    let db = store.engine();
     let replicas = store.replicas();
     loop {
         let checkpoint = db.checkpoint();
@@ -203,7 +203,7 @@ async fn send_entries(
     feed: &ReplicaFeed,
 ) -> Result<(), Ended> {
     let stalled = core.stall_timeout();
-    let db = store.db();
+    let db = store.engine();
     let mut reader = db.log().reader(Lsn(from.0));
     let mut bytes = Vec::new();
     let mut sent_path = String::new();
@@ -254,7 +254,7 @@ async fn send_entries(
 }
 
 /// How long to wait for a notification before reading the log again.
-fn pause(db: &Db) -> Duration {
+fn pause(db: &Engine) -> Duration {
     if db.durable() < db.applied() { POLL_INTERVAL } else { HEARTBEAT }
 }
 
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn entries_acknowledged_from_memory_are_polled_until_durable() {
         let store = fixture::standalone_store(SimulatedDisk::new(1));
-        let db = store.db();
+        let db = store.engine();
         assert_eq!(pause(db), HEARTBEAT);
         let batch = fixture::put(KeyspaceId::DEFAULT, b"key", b"value");
         let index = db.write(&batch, Durability::Memory).unwrap();

@@ -42,7 +42,8 @@ impl CacheWatch {
         let redis = store.redis();
         // No entry need follow a snapshot, and readers can use the old state until it is complete.
         let restores = redis.restores.load(Ordering::Acquire);
-        if !store.db().is_restoring() && std::mem::replace(&mut self.restores, restores) != restores
+        if !store.engine().is_restoring()
+            && std::mem::replace(&mut self.restores, restores) != restores
         {
             redis.flush_caches();
         }
@@ -67,7 +68,7 @@ impl CacheWatch {
         let then_ms = store.now_ms().saturating_sub(LAG_MAX.as_secs() * 1000);
         expires
             && !matches!(
-                self.overdue.first_expired_ms(store.db(), store.redis(), then_ms),
+                self.overdue.first_expired_ms(store.engine(), store.redis(), then_ms),
                 Ok(None)
             )
     }

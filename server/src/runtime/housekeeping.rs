@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_engine::{Db, Index, Result};
+use strandline_engine::{Engine, Index, Result};
 use strandline_node::platform::clock::{self, Instant};
 use strandline_node::platform::thread;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
@@ -60,7 +60,7 @@ struct Writes {
 }
 
 impl Writes {
-    fn check(&mut self, db: &Db, log_bytes: u64) {
+    fn check(&mut self, db: &Engine, log_bytes: u64) {
         let applied = db.applied();
         let flushed = db.flushed();
         if applied != self.applied {
@@ -173,7 +173,7 @@ fn delete<'a>(all: impl Iterator<Item = (&'a Store, &'a Vec<Due>)>) -> Vec<Optio
 fn rest_after(store: &Store, slices: Option<u16>, elapsed: Duration) -> Duration {
     match slices {
         // Deletion that no writer is ahead of must not add to a backlog of compaction.
-        Some(1) if store.db().write_rate().is_some() => PERIOD,
+        Some(1) if store.engine().write_rate().is_some() => PERIOD,
         // Leave clients as much time as the slice took.
         Some(1) => elapsed,
         // Writers are ahead, and a pause would only make the next request longer.
@@ -226,7 +226,7 @@ impl Duties {
     /// scrubbed its own.
     fn check_replication_state(&mut self, store: &StandaloneStore) -> Result<()> {
         let replication = store.replication();
-        let db = store.db();
+        let db = store.engine();
         replication.settle()?;
 
         let passes = db.scrub_passes();
@@ -252,7 +252,7 @@ impl Duties {
         if let Some(cluster) = store.group().status().cluster {
             log_witness_lag(&cluster.replica.peers, kept_max, &mut self.is_witness_short);
         }
-        let db = store.db();
+        let db = store.engine();
         let log = db.log().stats();
         self.writes.check(db, log.device_bytes);
         log_space_change(log.space, &mut self.space, store.voters() > 1);
@@ -314,7 +314,7 @@ impl Cleanup {
     /// Returns the backlogs that this node must work on, and measures them from time to time.
     fn search(&mut self, store: &Store, expires: bool) -> Result<Vec<Due>> {
         let now_ms = clock::now_ms();
-        let mut due = self.expiry.search(store.db(), store.redis(), now_ms, expires)?;
+        let mut due = self.expiry.search(store.engine(), store.redis(), now_ms, expires)?;
         if !store.is_primary() {
             due.clear();
         }
@@ -328,7 +328,7 @@ impl Cleanup {
     /// Publishes the sizes and ages of the backlogs for the monitor.
     fn measure(&self, store: &Store, due: &[Due], now_ms: u64) -> Result<()> {
         let deletions = due.iter().map(|&Due { backlog, age_ms, .. }| {
-            let size = self.expiry.size(backlog, store.db(), store.redis(), now_ms)?;
+            let size = self.expiry.size(backlog, store.engine(), store.redis(), now_ms)?;
             Ok(Deletion { backlog, size, age: Duration::from_millis(age_ms) })
         });
         store.set_deletions(deletions.collect::<Result<_>>()?);
@@ -364,7 +364,7 @@ mod tests {
             data_key.extend_from_slice(format!("hash, slot: {number:05}").as_bytes());
             batch.put(DATA, &data_key, &header(Kind::String, None)).unwrap();
         }
-        store.db().write(&batch, Durability::Disk).unwrap();
+        store.engine().write(&batch, Durability::Disk).unwrap();
         let mut cleanup = Cleanup::default();
         let mut work =
             || delete([(&*store, &cleanup.search(&store, true).unwrap())].into_iter())[0];

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::{DbOptions, Index, MemoryBudget};
+use strandline_engine::{EngineOptions, Index, MemoryBudget};
 use strandline_node::backup::Layout;
 use strandline_node::platform::task::Runtime;
 use strandline_node::platform::thread::{self, JoinHandle};
@@ -114,19 +114,19 @@ fn check_directory(config: &Config) -> Result<bool> {
     Ok(true)
 }
 
-fn standalone_data(options: DbOptions) -> LocalData {
+fn standalone_data(options: EngineOptions) -> LocalData {
     LocalData::new(move |dir| {
         tracing::info!("the standalone store becomes the data of a new cluster");
         ownership::convert_to_founder(StandaloneStore::open(dir, options.clone())?.store(), dir)
     })
 }
 
-fn db_options(config: &Config) -> DbOptions {
-    let mut options = DbOptions {
+fn db_options(config: &Config) -> EngineOptions {
+    let mut options = EngineOptions {
         sync_method: config.wal_sync_method,
         scrub_bytes_per_second: config.scrub_rate,
         shrink_on_close: true,
-        ..DbOptions::default()
+        ..EngineOptions::default()
     };
     options.engine.memory_budget = Some(MemoryBudget::new(config.engine_memory()));
     options
@@ -203,7 +203,7 @@ fn start_standalone(
 ) -> Result<RunningServer> {
     let listeners = bind(&config, listeners)?;
     let store = open(&config.dir)?;
-    let last = Index(store.db().log().last().0);
+    let last = Index(store.engine().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
     tracing::info!(dir = &*config.dir.to_string_lossy(), sync_method = %store.sync_method(), "the store is {state}");
     let began = store.replication().begin(last, &config.replicaof, &config.masterauth);

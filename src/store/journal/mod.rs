@@ -126,7 +126,7 @@ impl Journal {
     pub(crate) fn recover(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        engine: &engine::Db,
+        engine: &engine::Engine,
         cache: PageCache,
         is_deterministic: bool,
     ) -> Result<Self> {
@@ -161,7 +161,7 @@ impl Journal {
 
     /// Records an entry that is in the WAL but cannot be applied yet, and returns whether that was
     /// possible. It never waits for the WAL, which may be waiting for this entry.
-    pub(super) fn record(&self, engine: &engine::Db, index: Index, entry: &[u8]) -> bool {
+    pub(super) fn record(&self, engine: &engine::Engine, index: Index, entry: &[u8]) -> bool {
         let (number, mut lane) = self.free_lane(index);
         let lane = &mut *lane;
 
@@ -220,7 +220,7 @@ impl Journal {
     }
 
     /// Syncs the WAL and removes the files. The directory must still be locked.
-    pub(super) fn close(&self, engine: &engine::Db) {
+    pub(super) fn close(&self, engine: &engine::Engine) {
         let mut paths = Vec::new();
         for (number, lane) in self.lanes.iter().enumerate() {
             let mut lane = lock(lane);
@@ -273,7 +273,7 @@ impl Written {
 
     /// Fails if the entry after the recovered ones was written. Otherwise it was never acknowledged,
     /// and neither were the later ones.
-    pub(crate) fn check(self, engine: &engine::Db) -> Result<()> {
+    pub(crate) fn check(self, engine: &engine::Engine) -> Result<()> {
         let first = engine.log().last().0 + 1;
         if first > self.applied.0 && !self.others.contains(&Index(first)) {
             return Ok(());
@@ -336,7 +336,7 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<(PageCache, u32, Vec<u8>)> 
 }
 
 /// Durably appends the entries in the files at `paths` that continue the WAL.
-fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Db) -> Result<()> {
+fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Engine) -> Result<()> {
     let mut entries = BTreeMap::new();
     for path in paths {
         let (_, salt, bytes) = read_file(disk, path)?;

@@ -62,13 +62,13 @@ pub(crate) struct Offer {
 }
 
 pub(crate) struct Room {
-    engine: engine::Db,
+    engine: engine::Engine,
     /// The claimed bytes, by staging keyspace.
     claims: Mutex<BTreeMap<KeyspaceId, u64>>,
 }
 
 impl Room {
-    pub(crate) fn new(engine: engine::Db) -> Self {
+    pub(crate) fn new(engine: engine::Engine) -> Self {
         Self { engine, claims: Mutex::default() }
     }
 
@@ -126,9 +126,9 @@ mod tests {
         const LEN: u64 = 40 << 20;
         let disk = SimulatedDisk::new(1);
         disk.set_capacity(Some(64 << 20));
-        let options = engine::DbOptions { background: false, ..Default::default() };
+        let options = engine::EngineOptions { background: false, ..Default::default() };
         let disk = engine::with_reserve(disk, "/db".as_ref());
-        let db = engine::Db::open_on_disk(disk, "/db".as_ref(), options).unwrap();
+        let db = engine::Engine::open_on_disk(disk, "/db".as_ref(), options).unwrap();
         let [first, second] = ["first", "second"].map(|name| db.create_keyspace(name).unwrap());
 
         let room = Room::new(db.clone());

@@ -306,7 +306,7 @@ impl group::Application for RequestApplier {
 #[cfg(test)]
 mod tests {
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{DbOptions, Durability, EntryHeader, Index};
+    use strandline_engine::{Durability, EngineOptions, EntryHeader, Index};
     use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
 
     use super::super::format::request_prefix;
@@ -322,7 +322,7 @@ mod tests {
 
     /// One replica's log and applier, without the replication around them.
     struct Log {
-        db: engine::Db,
+        db: engine::Engine,
         shared: Arc<Shared>,
     }
 
@@ -330,9 +330,9 @@ mod tests {
         fn open(disk: &Arc<SimulatedDisk>) -> Self {
             let shared = Arc::<Shared>::default();
             let machine = GroupMachine::new(Box::new(RequestApplier::new()), shared.clone());
-            let options = DbOptions { background: false, ..DbOptions::default() };
+            let options = EngineOptions { background: false, ..EngineOptions::default() };
             let db =
-                engine::Db::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
+                engine::Engine::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
             let db = db.unwrap();
             db.create_keyspace(INTERNAL_KEYSPACE).unwrap();
             Self { db, shared }

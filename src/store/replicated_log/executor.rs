@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{Db, Entry, EntryHeader, Index, View};
+use strandline_engine::{Engine, Entry, EntryHeader, Index, View};
 use strandline_replication::group::{Executor, Progress, ReplyBuffer, ReplyCache, Work};
 
 use super::applier::{ApplierState, is_early};
@@ -212,7 +212,7 @@ impl Executor for CommandExecutor {
         self.pending.forget_through(installed);
     }
 
-    fn begin_round(&mut self, db: &Db, serial: u64, _: u64) -> engine::Result<View> {
+    fn begin_round(&mut self, db: &Engine, serial: u64, _: u64) -> engine::Result<View> {
         // All earlier rounds are applied then, because of `held_len_max`.
         if self.sessions.is_none() {
             self.sessions = Some(lock(&self.applier.replies).clone());
@@ -265,7 +265,7 @@ impl Executor for CommandExecutor {
         self.pending.len() > IDLE_LEN_MAX
     }
 
-    fn free_memory(&mut self, _: Option<&Db>) {
+    fn free_memory(&mut self, _: Option<&Engine>) {
         self.pending = PendingWrites::default();
     }
 

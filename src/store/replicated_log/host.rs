@@ -19,7 +19,7 @@ pub(crate) trait Host: Send + Sync {
     fn real(&self) -> Option<&RealHost>;
     /// Returns the id of the node.
     fn id(&self) -> NodeId;
-    fn db(&self) -> &engine::Db;
+    fn engine(&self) -> &engine::Engine;
     fn now_ms(&self) -> u64;
 
     /// Proposes the writes from the sequence number `first` on, or else the opening of a session.
@@ -85,8 +85,8 @@ impl Host for RealHost {
         self.node.id()
     }
 
-    fn db(&self) -> &engine::Db {
-        self.group.db()
+    fn engine(&self) -> &engine::Engine {
+        self.group.engine()
     }
 
     fn now_ms(&self) -> u64 {

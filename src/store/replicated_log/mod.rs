@@ -130,7 +130,7 @@ impl ReplicatedLog {
 
     /// A replica that falls behind for lack of space times out like one that is cut off.
     fn mention_full_disk(&self, error: Error) -> Error {
-        let db = self.host().db();
+        let db = self.host().engine();
         let is_full =
             || db.is_ingestion_postponed() || db.reserve().is_some_and(|reserve| reserve.is_full());
         match error {
@@ -150,7 +150,7 @@ impl ReplicatedLog {
         if !matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST) {
             return Ok(None);
         }
-        let slot = self.host().db().get(INTERNAL, &skipped_key(entry.index))?;
+        let slot = self.host().engine().get(INTERNAL, &skipped_key(entry.index))?;
         let skipped =
             slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes);
         if skipped > entry.index.0 {

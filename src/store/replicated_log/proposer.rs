@@ -250,7 +250,7 @@ impl Proposer {
         block_on(APPLY_WAIT, async {
             loop {
                 let progress = self.host.progress();
-                if self.host.db().applied() >= index || self.host.failure().is_some() {
+                if self.host.engine().applied() >= index || self.host.failure().is_some() {
                     return;
                 }
                 progress.await;
@@ -265,7 +265,7 @@ impl Proposer {
             Outcome::Conflict => Error::Conflict,
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
-                let name = id.and_then(|id| self.host.db().keyspace_name(id));
+                let name = id.and_then(|id| self.host.engine().keyspace_name(id));
                 Error::KeyspaceDropped {
                     name: Layout::decode(&name.unwrap_or_default()).name().into(),
                 }

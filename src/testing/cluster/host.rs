@@ -29,7 +29,7 @@ pub(super) enum Request {
 
 pub(super) struct SimulatedHost {
     process: ProcessId,
-    db: engine::Db,
+    db: engine::Engine,
     clock: Clock,
     timeout: Duration,
     scheduler: Scheduler,
@@ -45,7 +45,7 @@ pub(super) struct SimulatedHost {
 impl SimulatedHost {
     pub(super) fn new(
         process: ProcessId,
-        db: engine::Db,
+        db: engine::Engine,
         clock: Clock,
         timeout: Duration,
         audit: Arc<Mutex<Audit>>,
@@ -105,7 +105,7 @@ impl Host for SimulatedHost {
         NodeId(self.process.node)
     }
 
-    fn db(&self) -> &engine::Db {
+    fn engine(&self) -> &engine::Engine {
         &self.db
     }
 

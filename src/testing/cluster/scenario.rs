@@ -107,7 +107,7 @@ struct Process {
 }
 
 impl Process {
-    fn db(&self) -> &Db {
+    fn engine(&self) -> &Db {
         &self.store.as_ref().expect("the process has started").0
     }
 
@@ -253,7 +253,7 @@ impl<P: Program> Cluster<P> {
         let process = world.process(id).expect("the node runs");
         let host = Arc::new(SimulatedHost::new(
             process.program.id,
-            process.db().clone(),
+            process.engine().clone(),
             node.clock.clone(),
             timeout,
             Arc::clone(&world.state.audit),
@@ -266,7 +266,7 @@ impl<P: Program> Cluster<P> {
         let mut options = Options::default();
         options.engine.background = false;
 
-        let engine = process.db().clone();
+        let engine = process.engine().clone();
         let store =
             Store::new(engine, Log::Replicated(log), node.disk.mount(), Path::new(DIR), &options);
         (Db::of(Arc::new(store.expect("it starts no threads"))), host, proposer)
@@ -385,7 +385,7 @@ impl<P: Program> Cluster<P> {
             );
         }
 
-        let applied = processes.map(|(_, process)| process.db().applied());
+        let applied = processes.map(|(_, process)| process.engine().applied());
         ensure!(applied == [applied[0]; 3], Liveness, "the replicas stay at {applied:?}");
 
         let last = lock(&world.state.audit).last_index();
@@ -394,7 +394,8 @@ impl<P: Program> Cluster<P> {
     }
 
     fn compare_replicas(world: &World<P>) -> CheckResult {
-        let hashes = NODES.map(|id| hash(&world.process(id).expect("the node runs").db().view()));
+        let hashes =
+            NODES.map(|id| hash(&world.process(id).expect("the node runs").engine().view()));
         ensure!(hashes == [hashes[0]; 3], Agreement, "the replicas end with different data");
         Ok(())
     }
@@ -407,7 +408,7 @@ impl<P: Program> Cluster<P> {
         let result = Arc::clone(&verdict);
         let program = Arc::clone(&world.state.program);
         let notes = std::mem::take(&mut *lock(&world.state.run.notes));
-        let db = Self::process(world, NODES[0]).db().clone();
+        let db = Self::process(world, NODES[0]).engine().clone();
         let thread = world.state.run.scheduler.spawn(move || {
             let checked = catch(|| program.check(&db, &notes));
             *lock(&result) = Some(checked);

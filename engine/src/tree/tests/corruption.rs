@@ -20,39 +20,39 @@ fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
 }
 
 /// Opens the engine of a standalone store, without reading its data.
-fn open(disk: &SimulatedDisk) -> Result<Engine> {
+fn open(disk: &SimulatedDisk) -> Result<Tree> {
     switch_on_canary();
-    Engine::open(disk.mount(), Path::new(DIR), tiny())
+    Tree::open(disk.mount(), Path::new(DIR), tiny())
 }
 
 /// Opens the engine of a replica whose log starts at `log_first`.
-fn open_replica(disk: &SimulatedDisk, log_first: u64) -> Result<Engine> {
-    Engine::open_allowing_corruption(disk.mount(), Path::new(DIR), tiny(), Lsn(log_first))
+fn open_replica(disk: &SimulatedDisk, log_first: u64) -> Result<Tree> {
+    Tree::open_allowing_corruption(disk.mount(), Path::new(DIR), tiny(), Lsn(log_first))
 }
 
 /// Reads everything and compares it with the model, unless a read fails.
-fn read_all(engine: &Engine, model: &Model) -> Result<()> {
-    model.read(&engine.view(), &Range::all())
+fn read_all(tree: &Tree, model: &Model) -> Result<()> {
+    model.read(&tree.view(), &Range::all())
 }
 
 /// Scrubs all tables, and returns the corruption that is known afterwards.
-fn scrub(engine: &Engine) -> Option<Error> {
-    engine.scrub(1 << 30);
-    engine.corruption().map(Error::Wal)
+fn scrub(tree: &Tree) -> Option<Error> {
+    tree.scrub(1 << 30);
+    tree.corruption().map(Error::Wal)
 }
 
 /// Applies one more random entry, and seals the memtable after every tenth.
-fn write_next(engine: &Engine) {
-    let index = engine.applied().0 + 1;
-    engine.apply(Index(index), &random_batch(&mut Random::new(index), 1, 5));
+fn write_next(tree: &Tree) {
+    let index = tree.applied().0 + 1;
+    tree.apply(Index(index), &random_batch(&mut Random::new(index), 1, 5));
     if index.is_multiple_of(10) {
-        seal(engine);
+        seal(tree);
     }
 }
 
 /// Runs all background work, and returns the number of errors.
-fn work_despite_corruption(engine: &Engine) -> usize {
-    std::iter::from_fn(|| work_all(engine).err()).take(1000).count()
+fn work_despite_corruption(tree: &Tree) -> usize {
+    std::iter::from_fn(|| work_all(tree).err()).take(1000).count()
 }
 
 /// Lists every sector of every file.
@@ -82,8 +82,8 @@ fn every_flipped_byte_is_noticed_or_harmless() {
             let fork = disk.fork(offset);
             fork.flip_bit(&file.path, offset * 8 + offset % 8);
 
-            let Ok(engine) = open(&fork) else { continue };
-            if read_all(&engine, &model).is_ok() && engine.verify().is_clean() {
+            let Ok(tree) = open(&fork) else { continue };
+            if read_all(&tree, &model).is_ok() && tree.verify().is_clean() {
                 // Only the manifest's final marker can be corrupted unnoticed. It holds no data.
                 assert!(file.path.to_string_lossy().contains("MANIFEST"));
                 harmless += 1;
@@ -101,17 +101,17 @@ fn a_byte_that_flips_while_the_table_is_open_is_found() {
         let len = disk.visible_content(&path).unwrap().len() as u64;
         for offset in (0..len).step_by(sweep_stride(7, 43)) {
             let fork = disk.fork(offset);
-            let engine = open(&fork).unwrap();
+            let tree = open(&fork).unwrap();
             fork.flip_bit(&path, 8 * offset);
-            let _ = read_all(&engine, &model);
-            let corruption = scrub(&engine).expect("it was found").to_string();
+            let _ = read_all(&tree, &model);
+            let corruption = scrub(&tree).expect("it was found").to_string();
             assert!(corruption.contains(path.to_str().unwrap()), "{corruption}");
         }
 
         let fork = disk.fork(1);
-        let engine = open(&fork).unwrap();
+        let tree = open(&fork).unwrap();
         fork.remove(&path).unwrap();
-        assert!(scrub(&engine).unwrap().to_string().contains("no such file"));
+        assert!(scrub(&tree).unwrap().to_string().contains("no such file"));
     }
 }
 
@@ -151,33 +151,33 @@ fn offline_verification_lists_each_damaged_table_or_else_the_manifest() {
 #[test]
 fn corrupt_tables_stop_neither_reads_nor_flushes() {
     let (disk, _) = filled(23);
-    let engine = open(&disk).unwrap();
+    let tree = open(&disk).unwrap();
     // The first bytes after the header belong to the first data block.
     for path in tables(&disk) {
         disk.corrupt(&path, 40, &[0xa5; 8]);
     }
 
     let mut errors = 0;
-    while engine.applied() < Index(300) {
-        write_next(&engine);
-        errors += u32::from(engine.work(engine.applied()).is_err());
+    while tree.applied() < Index(300) {
+        write_next(&tree);
+        errors += u32::from(tree.work(tree.applied()).is_err());
     }
     assert!(errors > 0, "corruption is returned");
-    assert!(engine.stats().compaction_error.is_some());
+    assert!(tree.stats().compaction_error.is_some());
 
-    let last_errors = work_despite_corruption(&engine);
+    let last_errors = work_despite_corruption(&tree);
     assert!(last_errors <= tables(&disk).len(), "at most one error for each table");
-    assert_eq!(engine.flushed(), Index(300));
-    assert!(!engine.stalled(), "writers do not wait for a blocked compaction");
-    assert!(!engine.verify().is_clean());
+    assert_eq!(tree.flushed(), Index(300));
+    assert!(!tree.stalled(), "writers do not wait for a blocked compaction");
+    assert!(!tree.verify().is_clean());
 }
 
 /// Regression: one corrupt table stopped all compaction for good, even after its keys were deleted.
 #[test]
 fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() {
     let flush = |store: &Store| {
-        seal(&store.engine);
-        work_despite_corruption(&store.engine)
+        seal(&store.tree);
+        work_despite_corruption(&store.tree)
     };
     let write = |store: &mut Store, numbers: std::ops::Range<u64>| {
         for number in numbers {
@@ -196,13 +196,13 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
         let corrupt = tables(&store.disk).remove(0);
         store.disk.flip_bit(&corrupt, 8 * 40);
         assert_eq!((0..4).map(|_| write(&mut store, 190..200)).sum::<usize>(), 1);
-        assert!(store.engine.stats().compaction_error.is_some());
+        assert!(store.tree.stats().compaction_error.is_some());
 
         store.delete_range(&Range::half_open(b"", Some(&key(deleted_end))));
         assert_eq!(flush(&store), 0);
         assert!(!tables(&store.disk).contains(&corrupt));
-        assert!(store.engine.corruption().is_none());
-        assert!(store.engine.stats().compaction_error.is_none());
+        assert!(store.tree.corruption().is_none());
+        assert!(store.tree.stats().compaction_error.is_none());
         store.check();
     }
 }
@@ -213,13 +213,13 @@ fn first_flush_after_a_rebuild_removes_the_old_tables() {
     let (disk, _) = filled(24);
     let old = tables(&disk);
     disk.corrupt(&Path::new(DIR).join("CURRENT"), 0, &[0xa5; 8]);
-    let engine = open_replica(&disk, 1).unwrap();
-    assert!(engine.rebuilt.get().is_some());
+    let tree = open_replica(&disk, 1).unwrap();
+    assert!(tree.rebuilt.get().is_some());
     assert_eq!(tables(&disk), old, "no file is removed until the state is replaced");
 
-    engine.create_keyspace(Index(1), "new").unwrap();
-    seal(&engine);
-    work_all(&engine).unwrap();
+    tree.create_keyspace(Index(1), "new").unwrap();
+    seal(&tree);
+    work_all(&tree).unwrap();
     assert_eq!(tables(&disk), Vec::<PathBuf>::new());
     assert_eq!(open(&disk).unwrap().flushed(), Index(1));
 }
@@ -233,17 +233,17 @@ fn a_sector_that_is_bad_before_opening_is_named_or_opens_without_tables() {
         fork.make_unreadable(&path, sector);
 
         // A standalone engine fails to open, or finds the sector later.
-        let find = |engine| read_all(&engine, &model).err().or_else(|| scrub(&engine));
+        let find = |tree| read_all(&tree, &model).err().or_else(|| scrub(&tree));
         check_named(&open(&fork).map_or_else(Some, find).expect("it is detected"), &path, sector);
 
         // A replica's engine opens anyway.
         fork.kill();
-        let engine = open_replica(&fork, 61).unwrap();
-        if engine.is_without_tables() {
+        let tree = open_replica(&fork, 61).unwrap();
+        if tree.is_without_tables() {
             without_tables += 1;
-            assert!(read_all(&engine, &model).is_err());
+            assert!(read_all(&tree, &model).is_err());
         }
-        check_named(&scrub(&engine).unwrap(), &path, sector);
+        check_named(&scrub(&tree).unwrap(), &path, sector);
     }
     assert!(without_tables > 3, "{without_tables}");
 }
@@ -258,32 +258,32 @@ fn a_sector_that_becomes_bad_while_it_is_open_is_found() {
     {
         for finder in ["reader", "compaction", "scrubber"] {
             let fork = disk.fork(sector);
-            let engine = open(&fork).unwrap();
-            let is_in_use = || engine.files().values().any(|used| *used == path);
+            let tree = open(&fork).unwrap();
+            let is_in_use = || tree.files().values().any(|used| *used == path);
             if !is_in_use() {
                 continue;
             }
             fork.make_unreadable(&path, sector);
 
             if finder == "reader"
-                && let Err(error) = read_all(&engine, &model)
+                && let Err(error) = read_all(&tree, &model)
             {
                 check_named(&error, &path, sector);
-                assert!(engine.corruption().is_some());
+                assert!(tree.corruption().is_some());
                 by_reading += 1;
             }
             if finder == "compaction" {
                 for _ in 0..60 {
-                    write_next(&engine);
-                    work_despite_corruption(&engine);
+                    write_next(&tree);
+                    work_despite_corruption(&tree);
                 }
-                let has_ended = engine.stats().compaction_error.is_some();
-                assert!(!has_ended || engine.corruption().is_some());
+                let has_ended = tree.stats().compaction_error.is_some();
+                assert!(!has_ended || tree.corruption().is_some());
                 by_compacting += usize::from(has_ended);
             }
             if is_in_use() {
-                check_named(&scrub(&engine).unwrap(), &path, sector);
-                assert!(!engine.verify().is_clean());
+                check_named(&scrub(&tree).unwrap(), &path, sector);
+                assert!(!tree.verify().is_clean());
             }
         }
     }
@@ -301,9 +301,9 @@ fn a_transient_read_error_is_not_corruption() {
                 fork.fail_reads(&path, sector, 1);
             }
 
-            let engine = early.unwrap_or_else(|| open(&fork).unwrap());
-            read_all(&engine, &model).unwrap();
-            assert!(scrub(&engine).is_none());
+            let tree = early.unwrap_or_else(|| open(&fork).unwrap());
+            read_all(&tree, &model).unwrap();
+            assert!(scrub(&tree).is_none());
         }
     }
 }
@@ -322,9 +322,9 @@ fn a_transient_error_never_opens_the_store_without_tables() {
         for at in disk.operations() + 1..=whole.operations() {
             let fork = disk.fork(at);
             fork.fail_at(at, Fault::Eio);
-            let Ok(engine) = open_replica(&fork, 61) else { continue };
-            assert_eq!(engine.corruption().map(|error| error.to_string()), None, "at {at}");
-            read_all(&engine, &model).unwrap();
+            let Ok(tree) = open_replica(&fork, 61) else { continue };
+            assert_eq!(tree.corruption().map(|error| error.to_string()), None, "at {at}");
+            read_all(&tree, &model).unwrap();
             opened += 1;
         }
         assert!((1..whole.operations() - disk.operations()).contains(&opened), "{opened}");
@@ -339,11 +339,11 @@ fn a_transient_error_never_opens_the_store_without_tables() {
 #[test]
 fn a_failed_write_is_not_reported_as_corruption() {
     let run = |disk: &SimulatedDisk| -> Result<()> {
-        let engine = open(disk)?;
+        let tree = open(disk)?;
         for _ in 0..40 {
-            write_next(&engine);
-            let worked = engine.work(engine.applied());
-            assert!(engine.corruption().is_none() && engine.stats().compaction_error.is_none());
+            write_next(&tree);
+            let worked = tree.work(tree.applied());
+            assert!(tree.corruption().is_none() && tree.stats().compaction_error.is_none());
             worked?;
         }
         Ok(())

@@ -38,19 +38,19 @@ fn run(disk: &Arc<SimulatedDisk>, log: &[Logged]) -> Index {
     for (number, entry) in (1..).zip(log).take_while(|_| !disk.is_down()) {
         store.append(entry.clone());
         if number % 9 == 0 {
-            seal(&store.engine);
+            seal(&store.tree);
         }
         for _ in 0..4 {
-            tolerate(disk, store.engine.work(Index(number - number % 4)));
+            tolerate(disk, store.tree.work(Index(number - number % 4)));
         }
     }
-    store.engine.flushed()
+    store.tree.flushed()
 }
 
 /// Opens the engine as after a crash and compares it with the model.
 fn check(disk: &Arc<SimulatedDisk>, log: &[Logged], flushed: Index) {
     let store = Store::open(disk, tiny(), log).unwrap();
-    assert!(store.engine.flushed() >= flushed, "{flushed} was flushed");
+    assert!(store.tree.flushed() >= flushed, "{flushed} was flushed");
     store.settle();
     store.check();
 }
@@ -72,7 +72,7 @@ fn run_with_fault(seed: u64, at: u64, fault: Fault) {
     check(&disk.fork(at), &log, flushed);
 
     // The state that an opening has seen must survive a further power cut.
-    let flushed = Engine::open(disk.mount(), Path::new(DIR), tiny()).unwrap().flushed();
+    let flushed = Tree::open(disk.mount(), Path::new(DIR), tiny()).unwrap().flushed();
     disk.power_cut();
     check(&disk, &log, flushed);
 }
@@ -99,25 +99,25 @@ fn a_full_disk_stops_work_and_nothing_else() {
     for (number, entry) in (1..).zip(entries(5)) {
         store.append(entry);
         if number % 9 == 0 {
-            seal(&store.engine);
+            seal(&store.tree);
         }
         store.disk.set_full(number > 20 && number % 50 > 10);
-        if let Err(error) = store.engine.work(Index(number)) {
+        if let Err(error) = store.tree.work(Index(number)) {
             assert!(error.is_full(), "{error}");
         }
     }
     store.disk.set_full(true);
-    store.model.check(&store.engine.view());
+    store.model.check(&store.tree.view());
 
     // The engine also opens on a full disk.
-    let flushed = store.engine.flushed();
+    let flushed = store.tree.flushed();
     store.disk.power_cut();
     store.reopen();
-    assert_eq!(store.engine.flushed(), flushed);
+    assert_eq!(store.tree.flushed(), flushed);
 
     store.disk.set_full(false);
     store.settle();
     store.check();
-    assert_eq!(store.engine.trimmable(), store.engine.applied());
-    assert_eq!(store.engine.stats().obsolete_tables, 0);
+    assert_eq!(store.tree.trimmable(), store.tree.applied());
+    assert_eq!(store.tree.stats().obsolete_tables, 0);
 }

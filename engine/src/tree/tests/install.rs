@@ -27,8 +27,8 @@ fn receiver(disk: &Arc<SimulatedDisk>) -> Result<Store> {
     for _ in 0..5 {
         store.write(batch(b"old", b"flushed"));
     }
-    seal(&store.engine);
-    work_all(&store.engine)?;
+    seal(&store.tree);
+    work_all(&store.tree)?;
     store.write(batch(b"old", b"in memory"));
     Ok(store)
 }
@@ -38,8 +38,8 @@ fn checkpoint_replaces_the_whole_state() {
     let mut store = receiver(&SimulatedDisk::new(2)).unwrap();
     store.install(&source()).unwrap();
     store.check();
-    assert_eq!((store.engine.applied(), store.engine.flushed()), (Index(60), Index(60)));
-    assert_eq!(store.engine.machine_state(), machine_state(Index(60)));
+    assert_eq!((store.tree.applied(), store.tree.flushed()), (Index(60), Index(60)));
+    assert_eq!(store.tree.machine_state(), machine_state(Index(60)));
 
     store.put(0, 61, 12);
     store.settle();
@@ -52,17 +52,17 @@ fn checkpoint_replaces_the_whole_state() {
 #[test]
 fn a_view_taken_during_an_installation_is_consistent() {
     let source = source();
-    let engine = receiver(&SimulatedDisk::new(6)).unwrap().engine;
-    let install = prepare_install(&engine, &source.engine.checkpoint()).unwrap();
+    let tree = receiver(&SimulatedDisk::new(6)).unwrap().tree;
+    let install = prepare_install(&tree, &source.tree.checkpoint()).unwrap();
     std::thread::scope(|scope| {
         // The installation blocks on this lock just after the new tables become visible.
-        let obsolete = engine.obsolete.lock().unwrap();
-        scope.spawn(|| engine.finish_install(&install).unwrap());
-        while engine.flushed() < install.index() {
+        let obsolete = tree.obsolete.lock().unwrap();
+        scope.spawn(|| tree.finish_install(&install).unwrap());
+        while tree.flushed() < install.index() {
             std::thread::yield_now();
         }
 
-        let view = engine.view();
+        let view = tree.view();
         drop(obsolete);
         assert_eq!(view.index(), install.index());
         source.model.check(&view);
@@ -75,9 +75,9 @@ fn an_abandoned_checkpoint_leaves_no_files() {
     let source = source();
     let mut store = receiver(&SimulatedDisk::new(7)).unwrap();
     let before = tables(&store.disk);
-    stage(&*store.disk, &source.engine.checkpoint()).unwrap();
-    let mut install = store.engine.begin_install(Path::new(STAGING)).unwrap();
-    store.engine.continue_install(&mut install, &mut BTreeSet::new()).unwrap();
+    stage(&*store.disk, &source.tree.checkpoint()).unwrap();
+    let mut install = store.tree.begin_install(Path::new(STAGING)).unwrap();
+    store.tree.continue_install(&mut install, &mut BTreeSet::new()).unwrap();
     assert_eq!(tables(&store.disk).len(), before.len() + 1);
     drop(install);
     assert_eq!(tables(&store.disk), before);
@@ -104,10 +104,10 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
             let _ = install(&disk);
             restart(&disk);
 
-            let engine = Engine::open(disk, Path::new(DIR), Options::default()).unwrap();
-            assert!(engine.verify().is_clean());
-            match engine.flushed() {
-                Index(60) => source.model.check(&engine.view()),
+            let tree = Tree::open(disk, Path::new(DIR), Options::default()).unwrap();
+            assert!(tree.verify().is_clean());
+            match tree.flushed() {
+                Index(60) => source.model.check(&tree.view()),
                 flushed => assert!(flushed <= Index(5), "{flushed}"),
             }
         }
@@ -116,16 +116,16 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
 
 #[test]
 fn a_corrupt_table_is_refused() {
-    let checkpoint = source().engine.checkpoint();
-    let Store { disk, engine, .. } = Store::new(3);
+    let checkpoint = source().tree.checkpoint();
+    let Store { disk, tree, .. } = Store::new(3);
     let staging = Path::new(STAGING);
     stage(&*disk, &checkpoint).unwrap();
     let first = checkpoint.files().remove(1).name;
     disk.flip_bit(&staging.join(&first), 8 * 100);
 
-    let mut install = engine.begin_install(staging).unwrap();
+    let mut install = tree.begin_install(staging).unwrap();
     let mut checked = BTreeSet::new();
-    let mut proceed = |install: &mut _| engine.continue_install(install, &mut checked).unwrap();
+    let mut proceed = |install: &mut _| tree.continue_install(install, &mut checked).unwrap();
     assert!(
         matches!(proceed(&mut install), InstallProgress::Corrupt { name, .. } if name == first)
     );
@@ -136,22 +136,22 @@ fn a_corrupt_table_is_refused() {
 
     // A restarted installation must not verify the tables again. For a large state that could take
     // longer than the leader retains its log.
-    assert!(matches!(proceed(&mut engine.begin_install(staging).unwrap()), InstallProgress::All));
-    engine.finish_install(&install).unwrap();
-    assert!(engine.verify().is_clean());
+    assert!(matches!(proceed(&mut tree.begin_install(staging).unwrap()), InstallProgress::All));
+    tree.finish_install(&install).unwrap();
+    assert!(tree.verify().is_clean());
 }
 
 /// Regression: tables with the same number and section lengths have the same CRC-32. They had the
 /// same name, and a node mistook its own table for the one being sent.
 #[test]
 fn table_with_the_same_crc_and_other_values_is_rejected() {
-    let Store { disk, engine, .. } = Store::new(2);
+    let Store { disk, tree, .. } = Store::new(2);
     let [own, meant] = [b"ours", b"them"].map(|value| {
         let mut source = Store::new(1);
         source.write(batch(b"key", value));
         source.flush();
-        stage(&*disk, &source.engine.checkpoint()).unwrap();
-        source.engine.checkpoint().files().remove(1)
+        stage(&*disk, &source.tree.checkpoint()).unwrap();
+        source.tree.checkpoint().files().remove(1)
     });
     assert_eq!((own.len, own.checksum), (meant.len, meant.checksum));
     assert_ne!(own.name, meant.name);
@@ -159,8 +159,8 @@ fn table_with_the_same_crc_and_other_values_is_rejected() {
     // The wrong table is also rejected under the right name.
     let staging = Path::new(STAGING);
     disk.rename(&staging.join(own.name), &staging.join(meant.name)).unwrap();
-    let mut install = engine.begin_install(staging).unwrap();
-    let progress = engine.continue_install(&mut install, &mut BTreeSet::new());
+    let mut install = tree.begin_install(staging).unwrap();
+    let progress = tree.continue_install(&mut install, &mut BTreeSet::new());
     assert!(matches!(progress, Ok(InstallProgress::Corrupt { .. })), "{progress:?}");
 }
 
@@ -168,15 +168,15 @@ fn table_with_the_same_crc_and_other_values_is_rejected() {
 #[test]
 fn files_that_the_store_already_has_are_recognized() {
     let mut source = source();
-    let files = source.engine.checkpoint().files().split_off(1);
+    let files = source.tree.checkpoint().files().split_off(1);
     for seed in [4, 5] {
         let mut store = receiver(&SimulatedDisk::new(seed)).unwrap();
         store.install(&source).unwrap();
         store.check();
 
-        assert_eq!(store.engine.checkpoint().files()[1..], files);
+        assert_eq!(store.tree.checkpoint().files()[1..], files);
         for file in &files {
-            let bytes = store.disk.visible_content(&store.engine.files()[&file.name]).unwrap();
+            let bytes = store.disk.visible_content(&store.tree.files()[&file.name]).unwrap();
             assert_eq!(crc32fast::hash(&bytes), file.checksum);
         }
         source = store;

@@ -15,8 +15,8 @@ use crate::testing::{
 };
 use crate::types::cursor::Cursor;
 use crate::{
-    Batch, Checkpoint, Direction, Engine, Error, Index, KeyspaceId, OpKind, Options, Range, Read,
-    Result, View, Worked,
+    Batch, Checkpoint, Direction, Error, Index, KeyspaceId, OpKind, Options, Range, Read, Result,
+    Tree, View, Worked,
 };
 
 mod corruption;
@@ -96,7 +96,7 @@ impl Model {
 /// An engine and its model. A list of entries stands in for the WAL, and never loses anything.
 struct Store {
     disk: Arc<SimulatedDisk>,
-    engine: Engine,
+    tree: Tree,
     model: Model,
     log: Vec<Logged>,
     random: Random,
@@ -117,20 +117,20 @@ impl Store {
     /// the rest of the log.
     fn open(disk: &Arc<SimulatedDisk>, options: Options, log: &[Logged]) -> Result<Store> {
         switch_on_canary();
-        let engine = Engine::open(disk.mount(), Path::new(DIR), options)?;
-        let flushed = engine.flushed();
-        assert_eq!(engine.applied(), flushed);
-        assert!(flushed == Index(0) || engine.machine_state() == machine_state(flushed));
+        let tree = Tree::open(disk.mount(), Path::new(DIR), options)?;
+        let flushed = tree.flushed();
+        assert_eq!(tree.applied(), flushed);
+        assert!(flushed == Index(0) || tree.machine_state() == machine_state(flushed));
 
         let (in_tables, rest) = log.split_at(flushed.0 as usize);
         let mut model = Model(vec![("default".into(), Some(Pairs::new()))]);
         for entry in in_tables {
             model.apply(entry);
         }
-        model.check(&engine.view());
+        model.check(&tree.view());
 
         let log = in_tables.to_vec();
-        let mut store = Store { disk: disk.clone(), engine, model, log, random: Random::new(1) };
+        let mut store = Store { disk: disk.clone(), tree, model, log, random: Random::new(1) };
         for entry in rest {
             store.append(entry.clone());
         }
@@ -138,7 +138,7 @@ impl Store {
     }
 
     fn reopen(&mut self) {
-        *self = Store::open(&self.disk, self.engine.options.clone(), &self.log).unwrap();
+        *self = Store::open(&self.disk, self.tree.options.clone(), &self.log).unwrap();
     }
 
     /// Applies an entry to the engine, as the apply loop does, and to the model.
@@ -147,11 +147,11 @@ impl Store {
         let mut writes = &Batch::new();
         match &entry {
             Logged::Batch(batch) => writes = batch,
-            Logged::Create(name) => drop(self.engine.create_keyspace(index, name).unwrap()),
-            Logged::Drop(id) => drop(self.engine.drop_keyspace(index, *id)),
+            Logged::Create(name) => drop(self.tree.create_keyspace(index, name).unwrap()),
+            Logged::Drop(id) => drop(self.tree.drop_keyspace(index, *id)),
         }
-        self.engine.apply(index, writes);
-        assert_eq!(self.engine.applied(), index);
+        self.tree.apply(index, writes);
+        assert_eq!(self.tree.applied(), index);
 
         self.model.apply(&entry);
         self.log.push(entry);
@@ -186,48 +186,48 @@ impl Store {
 
     /// Replaces the state with a checkpoint of `source`, which must have flushed everything.
     fn install(&mut self, source: &Store) -> Result<()> {
-        self.install_checkpoint(&source.engine.checkpoint())?;
+        self.install_checkpoint(&source.tree.checkpoint())?;
         self.model = source.model.clone();
         self.log = source.log.clone();
         Ok(())
     }
 
     fn install_checkpoint(&self, checkpoint: &Checkpoint) -> Result<()> {
-        self.engine.finish_install(&prepare_install(&self.engine, checkpoint)?)
+        self.tree.finish_install(&prepare_install(&self.tree, checkpoint)?)
     }
 
     /// Flushes without compacting.
     fn flush(&self) {
-        seal(&self.engine);
-        while self.engine.flush_work(self.engine.applied()).unwrap() == Worked::Done {}
+        seal(&self.tree);
+        while self.tree.flush_work(self.tree.applied()).unwrap() == Worked::Done {}
     }
 
     /// Flushes, and compacts until nothing is left to do.
     fn settle(&self) {
-        seal(&self.engine);
-        work_all(&self.engine).unwrap();
+        seal(&self.tree);
+        work_all(&self.tree).unwrap();
     }
 
     /// Compares the engine with the model, and verifies its files and its garbage totals.
     fn check(&self) {
-        self.model.check(&self.engine.view());
-        let report = self.engine.verify();
+        self.model.check(&self.tree.view());
+        let report = self.tree.verify();
         assert!(report.is_clean(), "{report:?}");
 
         let mut pointed = 0;
         let everything = crate::types::key::FullRange::everything();
-        for mut cursor in self.engine.state().version.cursors(&everything, Default::default()) {
+        for mut cursor in self.tree.state().version.cursors(&everything, Default::default()) {
             cursor.first().unwrap();
             while let Some(cell) = cursor.cell() {
                 pointed += pointer::pointed(&cell);
                 cursor.next().unwrap();
             }
         }
-        assert_eq!(self.engine.stats().values.live_bytes, pointed);
+        assert_eq!(self.tree.stats().values.live_bytes, pointed);
     }
 
     fn digest(&self) -> u64 {
-        self.engine.view().digest().unwrap()
+        self.tree.view().digest().unwrap()
     }
 }
 
@@ -236,13 +236,13 @@ fn machine_state(index: Index) -> Vec<u8> {
     format!("state at {index}").into_bytes()
 }
 
-fn seal(engine: &Engine) {
-    engine.seal(machine_state(engine.applied()));
+fn seal(tree: &Tree) {
+    tree.seal(machine_state(tree.applied()));
 }
 
 /// Runs background work until there is none left.
-fn work_all(engine: &Engine) -> Result<()> {
-    while engine.work(engine.applied())? == Worked::Done {}
+fn work_all(tree: &Tree) -> Result<()> {
+    while tree.work(tree.applied())? == Worked::Done {}
     Ok(())
 }
 

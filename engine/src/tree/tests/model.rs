@@ -12,7 +12,7 @@ const VIEWS_MAX: usize = 6;
 
 /// Installs a checkpoint in a replica that has fallen behind, which then replays the rest.
 fn check_checkpoint(source: &Store, lag: usize) {
-    let checkpoint = source.engine.checkpoint();
+    let checkpoint = source.tree.checkpoint();
     let (included, rest) = source.log.split_at(checkpoint.index().0 as usize);
     let (applied, missed) = included.split_at(included.len().saturating_sub(lag));
 
@@ -29,7 +29,7 @@ fn check_checkpoint(source: &Store, lag: usize) {
     for entry in rest {
         replica.append(entry.clone());
     }
-    source.model.check(&replica.engine.view());
+    source.model.check(&replica.tree.view());
 }
 
 /// Looks up `key` in each keyspace.
@@ -41,32 +41,32 @@ fn check_key(model: &Model, key: &[u8], get: impl Fn(KeyspaceId) -> Result<Optio
 }
 
 fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) {
-    let engine = &store.engine;
+    let tree = &store.tree;
     let key = random_key(random);
     match random.below(100) {
         0..40 => store.write(random_batch(random, KEYSPACES, 6)),
         40..42 => store.append(Logged::Create(format!("keyspace {}", random.below(3)))),
         42 => store.append(Logged::Drop(KeyspaceId(1 + random.below(3) as u32))),
-        43..50 => seal(engine),
+        43..50 => seal(tree),
         50..60 => {
             // Parts start and finish in any order, as they do on several threads.
             for _ in 0..random.below(40) {
                 let budget = 1 + random.index(400);
-                engine.flush_in(random.index(engine.slots), engine.applied(), budget).unwrap();
-                engine.compact_in(random.index(engine.slots), None, budget).unwrap();
+                tree.flush_in(random.index(tree.slots), tree.applied(), budget).unwrap();
+                tree.compact_in(random.index(tree.slots), None, budget).unwrap();
             }
         }
         60..75 => {
-            let synced = Index(engine.applied().0.saturating_sub(random.below(5)));
+            let synced = Index(tree.applied().0.saturating_sub(random.below(5)));
             for _ in 0..random.below(8) {
-                engine.work(synced).unwrap();
+                tree.work(synced).unwrap();
             }
-            assert!(engine.flushed() <= synced.max(engine.trimmable()));
+            assert!(tree.flushed() <= synced.max(tree.trimmable()));
         }
-        75..77 => work_all(engine).unwrap(),
+        75..77 => work_all(tree).unwrap(),
         // A store that has time merges more eagerly.
         77 => store.disk.advance_clock(std::time::Duration::from_secs(random.below(4))),
-        78..83 if views.len() < VIEWS_MAX => views.push((engine.view(), store.model.clone())),
+        78..83 if views.len() < VIEWS_MAX => views.push((tree.view(), store.model.clone())),
         83..86 if !views.is_empty() => drop(views.swap_remove(random.index(views.len()))),
         86..97 if !views.is_empty() => {
             let (view, model) = &views[random.index(views.len())];
@@ -80,7 +80,7 @@ fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) 
             store.reopen();
         }
         98 if random.chance(400) => check_checkpoint(store, random.index(60)),
-        _ => check_key(&store.model, &key, |id| engine.get(id, &key)),
+        _ => check_key(&store.model, &key, |id| tree.get(id, &key)),
     }
 }
 
@@ -101,16 +101,16 @@ fn the_engine_reads_like_a_sorted_map() {
         store.settle();
         store.check();
         assert_eq!(store.digest(), digest, "the digest does not depend on the layout");
-        assert!(store.engine.verify().manifest);
+        assert!(store.tree.verify().manifest);
 
         store.disk.kill();
         store.reopen();
         store.check();
-        assert_eq!((store.engine.flushed(), store.digest()), (store.engine.applied(), digest));
+        assert_eq!((store.tree.flushed(), store.digest()), (store.tree.applied(), digest));
 
         // Only the live tables, one manifest and `CURRENT` may remain.
-        assert_eq!(store.engine.stats().obsolete_tables, 0);
-        assert_eq!(store.disk.files().len(), store.engine.state().version.tables().count() + 2);
+        assert_eq!(store.tree.stats().obsolete_tables, 0);
+        assert_eq!(store.disk.files().len(), store.tree.state().version.tables().count() + 2);
     }
 }
 
@@ -122,7 +122,7 @@ fn replicas_with_different_layouts_have_equal_digests() {
         compacted.write_random(20);
         compacted.settle();
     }
-    assert!(compacted.engine.stats().compactions > 0);
+    assert!(compacted.tree.stats().compactions > 0);
     assert_eq!(in_memory.digest(), compacted.digest());
 
     in_memory.write(batch(b"one more", b""));
@@ -146,10 +146,10 @@ fn a_view_outlives_the_engine_and_keeps_its_files() {
             store.write_random(30);
             store.settle();
         }
-        (store.engine.view(), store.model.clone())
+        (store.tree.view(), store.model.clone())
     });
 
-    assert!(store.engine.stats().obsolete_tables > 0, "the view holds tables that were replaced");
+    assert!(store.tree.stats().obsolete_tables > 0, "the view holds tables that were replaced");
     model.check(&view);
     drop(store);
     model.check(&view);
@@ -162,7 +162,7 @@ fn obsolete_tables_are_removed_between_compactions() {
     let mut store = Store::new(3);
     let mut random = Random::new(3);
     // Each flush writes one table.
-    store.engine.slots = 1;
+    store.tree.slots = 1;
     for _ in 0..150 {
         for _ in 0..10 {
             store.write(random_batch(&mut random, 1, 4));
@@ -171,10 +171,10 @@ fn obsolete_tables_are_removed_between_compactions() {
     }
 
     let mut most = 0;
-    while store.engine.compact_work().unwrap() == Worked::Done {
-        most = most.max(store.engine.stats().obsolete_tables);
+    while store.tree.compact_work().unwrap() == Worked::Done {
+        most = most.max(store.tree.stats().obsolete_tables);
     }
-    assert!((1..50).contains(&most), "{most} of {}", store.engine.stats().tables_removed);
+    assert!((1..50).contains(&most), "{most} of {}", store.tree.stats().tables_removed);
 }
 
 /// Regression: one open view made flushes and compactions keep every later version.
@@ -183,7 +183,7 @@ fn an_open_view_costs_only_the_versions_that_it_sees() {
     let mut store = Store::new(4);
     store.put(0, 0, 8);
     store.settle();
-    let view = store.engine.view();
+    let view = store.tree.view();
     let model = store.model.clone();
     for _ in 0..20 {
         for _ in 0..10 {
@@ -192,7 +192,7 @@ fn an_open_view_costs_only_the_versions_that_it_sees() {
         store.settle();
     }
 
-    let cells: u64 = store.engine.state().version.tables().map(|table| table.meta().cells).sum();
+    let cells: u64 = store.tree.state().version.tables().map(|table| table.meta().cells).sum();
     assert!(cells <= 2, "{cells} versions");
     model.check(&view);
 
@@ -205,7 +205,7 @@ fn an_open_view_costs_only_the_versions_that_it_sees() {
 /// Regression: a view at the previous index already showed the new keyspace.
 #[test]
 fn a_keyspace_is_visible_from_the_entry_that_created_it() {
-    let engine = Store::new(1).engine;
-    engine.create_keyspace(Index(1), "x").unwrap();
-    assert_eq!((engine.view().index(), engine.view().keyspaces().len()), (Index(1), 2));
+    let tree = Store::new(1).tree;
+    tree.create_keyspace(Index(1), "x").unwrap();
+    assert_eq!((tree.view().index(), tree.view().keyspaces().len()), (Index(1), 2));
 }

@@ -30,13 +30,13 @@ fn filled_by(stride: u64, len: usize) -> Store {
 #[test]
 fn a_flush_writes_no_tombstone_for_the_keys_of_a_range() {
     let mut store = filled(100);
-    let before = store.engine.stats();
+    let before = store.tree.stats();
 
     delete(&mut store, 100..1900);
-    assert!(store.engine.is_flush_worthwhile());
+    assert!(store.tree.is_flush_worthwhile());
     store.flush();
 
-    let after = store.engine.stats();
+    let after = store.tree.stats();
     assert_eq!((after.flushed_bytes, after.range_tombstones), (before.flushed_bytes, 1));
     store.check();
 }
@@ -45,12 +45,12 @@ fn a_flush_writes_no_tombstone_for_the_keys_of_a_range() {
 fn hidden_tables_are_removed_without_reading_or_writing_a_table() {
     for len in [100, 1000] {
         let mut store = filled(len);
-        let before = store.engine.stats();
+        let before = store.tree.stats();
 
         delete(&mut store, 0..KEYS);
         store.settle();
 
-        let after = store.engine.stats();
+        let after = store.tree.stats();
         assert_eq!((tables(&store.disk).len(), after.range_tombstones), (0, 0));
         assert_eq!(after.compaction_written_bytes, before.compaction_written_bytes);
         assert_eq!(after.compaction_read_bytes, before.compaction_read_bytes);
@@ -63,12 +63,12 @@ fn value_files_that_other_tables_point_to_stay() {
     // Keys that are written in order have value files of their own, and scattered ones share them.
     for (stride, is_read) in [(1, false), (617, true)] {
         let mut store = filled_by(stride, 1000);
-        let before = store.engine.stats();
+        let before = store.tree.stats();
 
         delete(&mut store, 0..1500);
         store.settle();
 
-        let after = store.engine.stats();
+        let after = store.tree.stats();
         assert_eq!(after.compaction_read_bytes > before.compaction_read_bytes, is_read);
         assert_eq!(after.values.live_bytes, before.values.live_bytes / 4);
         store.check();
@@ -79,7 +79,7 @@ fn value_files_that_other_tables_point_to_stay() {
 fn the_space_of_partly_hidden_tables_returns() {
     for len in [100, 1000] {
         let mut store = filled(len);
-        let before = store.engine.stats().stored_bytes();
+        let before = store.tree.stats().stored_bytes();
 
         // Each table keeps some keys.
         for first in (0..KEYS).step_by(10) {
@@ -87,7 +87,7 @@ fn the_space_of_partly_hidden_tables_returns() {
         }
         store.settle();
 
-        let after = store.engine.stats();
+        let after = store.tree.stats();
         assert!(after.stored_bytes() < before / 4, "{after:?} of {before} bytes");
         store.check();
     }
@@ -96,15 +96,15 @@ fn the_space_of_partly_hidden_tables_returns() {
 #[test]
 fn a_few_small_deletions_cause_no_flush_and_no_compaction() {
     let mut store = filled(100);
-    let before = store.engine.stats();
+    let before = store.tree.stats();
 
     for first in (0..KEYS).step_by(200) {
         delete(&mut store, first..first + 2);
     }
-    assert!(!store.engine.wants_seal() && !store.engine.is_flush_worthwhile());
+    assert!(!store.tree.wants_seal() && !store.tree.is_flush_worthwhile());
     store.settle();
 
-    let after = store.engine.stats();
+    let after = store.tree.stats();
     assert_eq!((after.compactions, after.range_tombstones), (before.compactions, 10));
     store.check();
 }
@@ -119,7 +119,7 @@ fn the_number_of_tombstones_is_bounded() {
 
         if number % 20 == 0 {
             store.settle();
-            assert!(store.engine.stats().range_tombstones < 40, "{:?}", store.engine.stats());
+            assert!(store.tree.stats().range_tombstones < 40, "{:?}", store.tree.stats());
         }
     }
     store.check();
@@ -135,14 +135,14 @@ fn a_tombstone_outlives_a_compaction_that_started_before_it() {
         }
         store.flush();
     }
-    let compactions = store.engine.stats().compactions;
-    assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
-    assert_eq!(store.engine.stats().compactions, compactions);
+    let compactions = store.tree.stats().compactions;
+    assert_eq!(store.tree.compact_work().unwrap(), Worked::Done);
+    assert_eq!(store.tree.stats().compactions, compactions);
 
     delete(&mut store, 700..702);
     store.settle();
 
-    assert!(store.engine.stats().compactions > compactions);
+    assert!(store.tree.stats().compactions > compactions);
     store.check();
 }
 
@@ -162,10 +162,10 @@ fn dropped_keyspaces_give_back_the_space_of_shared_tables() {
     store.settle();
 
     store.append(Logged::Drop(KeyspaceId(1)));
-    assert!(store.engine.is_flush_worthwhile());
+    assert!(store.tree.is_flush_worthwhile());
     store.settle();
 
-    let stats = store.engine.stats();
+    let stats = store.tree.stats();
     assert!(stats.stored_bytes() < 1000 && stats.range_tombstones == 0, "{stats:?}");
     store.check();
 }

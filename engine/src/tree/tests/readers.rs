@@ -15,35 +15,35 @@ fn number_of(value: &[u8]) -> u64 {
 }
 
 /// Scans a new view and then looks up a key. Returns its number, which must not be below `last`.
-fn read(engine: &Engine, range: &Range, last: u64) -> u64 {
-    let view = engine.view();
+fn read(tree: &Tree, range: &Range, last: u64) -> u64 {
+    let view = tree.view();
     let pairs = collect(&view, KEYSPACE, range).unwrap();
     assert_eq!(pairs.len(), if view.index() == Index(0) { 0 } else { usize::from(KEYS) });
     assert!(pairs.iter().all(|(_, value)| number_of(value) == view.index().0));
 
-    let number = engine.get(KEYSPACE, &[KEYS - 1]).unwrap().map_or(0, |value| number_of(&value));
+    let number = tree.get(KEYSPACE, &[KEYS - 1]).unwrap().map_or(0, |value| number_of(&value));
     assert!(number >= view.index().0.max(last), "a later read is older than an earlier one");
     number
 }
 
 #[test]
 fn readers_see_whole_batches_in_order() {
-    let engine = &Store::new(1).engine;
+    let tree = &Store::new(1).tree;
     let is_done = &AtomicBool::new(false);
-    let flush = |engine: &Engine| engine.flush_work(engine.applied());
+    let flush = |tree: &Tree| tree.flush_work(tree.applied());
     thread::scope(|scope| {
         for range in [Range::all(), Range::all().backward()] {
             scope.spawn(move || {
                 let mut last = 0;
                 while !is_done.load(Ordering::Relaxed) {
-                    last = read(engine, &range, last);
+                    last = read(tree, &range, last);
                 }
             });
         }
-        for work in [flush, Engine::compact_work] {
+        for work in [flush, Tree::compact_work] {
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
-                    if work(engine).unwrap() == Worked::Idle {
+                    if work(tree).unwrap() == Worked::Idle {
                         thread::yield_now();
                     }
                 }
@@ -61,32 +61,32 @@ fn readers_see_whole_batches_in_order() {
                 value.resize(40, key);
                 batch.put(KEYSPACE, &[key], &value).unwrap();
             }
-            engine.apply(index, &batch);
-            if engine.wants_seal() {
-                engine.seal(Vec::new());
+            tree.apply(index, &batch);
+            if tree.wants_seal() {
+                tree.seal(Vec::new());
             }
-            while engine.stalled() {
+            while tree.stalled() {
                 thread::yield_now();
             }
         }
         is_done.store(true, Ordering::Relaxed);
     });
-    assert!(engine.stats().flushes > 0);
+    assert!(tree.stats().flushes > 0);
 }
 
 #[test]
 fn the_engine_and_its_views_can_be_sent_to_other_threads() {
     fn check<T: Send + Sync + 'static>() {}
-    check::<Engine>();
+    check::<Tree>();
     check::<View>();
 }
 
 #[test]
 fn reads_do_not_wait_while_the_state_is_replaced() {
-    let engine = Arc::new(Store::new(1).engine);
-    engine.replace_state(|_| {
-        let engine = Arc::clone(&engine);
-        returns(move || (engine.view().index(), engine.get(KEYSPACE, b"key").unwrap()));
+    let tree = Arc::new(Store::new(1).tree);
+    tree.replace_state(|_| {
+        let tree = Arc::clone(&tree);
+        returns(move || (tree.view().index(), tree.get(KEYSPACE, b"key").unwrap()));
     });
 }
 
@@ -94,11 +94,11 @@ fn reads_do_not_wait_while_the_state_is_replaced() {
 /// compaction. It must return even while both jobs and the manifest are locked.
 #[test]
 fn statistics_wait_for_no_background_work() {
-    let engine = Store::new(1).engine;
-    let _flushing = (engine.flushes.suspend(), engine.flushes.job());
-    let _compacting = (engine.suspend_compactions(), engine.compactions.picking());
-    let manifest = engine.manifest();
-    assert_eq!(engine.stats().manifest, manifest.number());
+    let tree = Store::new(1).tree;
+    let _flushing = (tree.flushes.suspend(), tree.flushes.job());
+    let _compacting = (tree.suspend_compactions(), tree.compactions.picking());
+    let manifest = tree.manifest();
+    assert_eq!(tree.stats().manifest, manifest.number());
 }
 
 /// Starts with three runs, and looks up 60,000 keys if `reads` is set. Returns the number of runs
@@ -112,24 +112,24 @@ fn serve(reads: bool, writes_per_1000: u64) -> (usize, u64) {
         store.settle();
     }
 
-    let before = store.engine.stats().compaction_written_bytes;
+    let before = store.tree.stats().compaction_written_bytes;
     for round in 0..60 {
         for number in (0..1000).filter(|_| reads) {
-            assert!(store.engine.get(KEYSPACE, &key(number % 900)).unwrap().is_some());
+            assert!(store.tree.get(KEYSPACE, &key(number % 900)).unwrap().is_some());
         }
         for number in 0..writes_per_1000 {
             store.put(0, round * writes_per_1000 + number, 20);
         }
-        work_all(&store.engine).unwrap();
+        work_all(&store.tree).unwrap();
     }
-    let runs = store.engine.state().version.runs().len();
-    let outcome = (runs, store.engine.stats().compaction_written_bytes - before);
+    let runs = store.tree.state().version.runs().len();
+    let outcome = (runs, store.tree.stats().compaction_written_bytes - before);
 
     // Earlier reads do not pay for another merge.
     if outcome.0 == 1 {
         store.put(0, 5, 20);
         store.settle();
-        assert_eq!(store.engine.state().version.runs().len(), 2);
+        assert_eq!(store.tree.state().version.runs().len(), 2);
     }
     store.check();
     outcome

@@ -97,12 +97,12 @@ fn scans_seek_past_old_and_new_versions() {
     for round in 0..1000 {
         write(&mut store, 0..20, Some(round));
         if round % 333 == 0 {
-            views.push((store.engine.view(), round));
+            views.push((store.tree.view(), round));
         }
     }
     // The earlier views keep the memtable, which has every version.
     store.flush();
-    views.push((store.engine.view(), 999));
+    views.push((store.tree.view(), 999));
     for (view, round) in &views {
         for direction in [Direction::Forward, Direction::Backward] {
             let (mut pairs, moves) = scan(view, direction, usize::MAX);
@@ -122,7 +122,7 @@ fn the_cost_of_a_queue_does_not_grow() {
             write(&mut store, (0..100).map(key), Some(0));
             for round in 0..3000 {
                 write(&mut store, [key(round + 100)], Some(0));
-                let view = store.engine.view();
+                let view = store.tree.view();
                 // Other writers may be ahead of the reader.
                 for _ in 0..lag {
                     write(&mut store, [key(1 << 20)], Some(0));
@@ -145,7 +145,7 @@ fn a_bounded_scan_pauses_and_resumes() {
         let mut store = Store::with(Options::default());
         write(&mut store, 0..30_000, Some(0));
         write(&mut store, (0..30_000).filter(|key| key % 10_000 != 7), None);
-        let view = store.engine.view();
+        let view = store.tree.view();
         let mut range = Some(Range { direction, ..Range::all() });
         let mut keys = Vec::new();
         let mut pauses = 0;
@@ -174,7 +174,7 @@ fn only_the_first_scan_after_a_mass_deletion_steps_over_it() {
     let mut store = Store::with(Options::default());
     write(&mut store, 0..=300_000, Some(0));
     write(&mut store, 0..300_000, None);
-    let [first, second] = [(); 2].map(|()| scan(&store.engine.view(), Direction::Forward, 1));
+    let [first, second] = [(); 2].map(|()| scan(&store.tree.view(), Direction::Forward, 1));
     assert_eq!(second.0, [(300_000, 0)]);
     assert!(first.1 > 300_000 && second.1 < 100, "{} and {} moves", first.1, second.1);
 }
@@ -199,7 +199,7 @@ fn even_the_first_scan_seeks_past_a_deleted_range() {
                 store.flush();
             }
 
-            let (mut pairs, moves) = scan(&store.engine.view(), direction, usize::MAX);
+            let (mut pairs, moves) = scan(&store.tree.view(), direction, usize::MAX);
             pairs.sort_unstable();
             assert_eq!(pairs, [(0, 0), (5000, 1), (9999, 0)]);
             assert!(moves < 50, "{moves} moves {direction:?}");
@@ -215,7 +215,7 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
         println!("seed {seed}");
         let mut store = Store::with(Options { memtable_size: 1 << 20, ..tiny() });
         let mut random = Random::new(seed);
-        let mut views = vec![(store.engine.view(), store.model.clone())];
+        let mut views = vec![(store.tree.view(), store.model.clone())];
         for step in 0..1500 {
             let start = random.below(400) as u32;
             let run = start..start + random.below(150) as u32;
@@ -227,14 +227,14 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
                 35 => store.flush(),
                 36 => {
                     for _ in 0..random.below(10) {
-                        store.engine.compact_work().unwrap();
+                        store.tree.compact_work().unwrap();
                     }
                 }
                 37..60 => {
                     if views.len() == 4 {
                         views.remove(random.index(4));
                     }
-                    views.push((store.engine.view(), store.model.clone()));
+                    views.push((store.tree.view(), store.model.clone()));
                 }
                 choice => {
                     let (view, model) = &views[random.index(views.len())];
@@ -252,11 +252,11 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
 fn an_old_view_does_not_hide_keys_that_were_put_since() {
     let mut store = Store::with(Options::default());
     write(&mut store, 0..100, None);
-    let old = store.engine.view();
+    let old = store.tree.view();
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
     write(&mut store, 100..200, None);
-    let old = store.engine.view();
+    let old = store.tree.view();
     write(&mut store, [150].into_iter().chain(1000..20_000), Some(1));
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
-    assert_eq!(scan(&store.engine.view(), Direction::Forward, 1).0, [(150, 1)]);
+    assert_eq!(scan(&store.tree.view(), Direction::Forward, 1).0, [(150, 1)]);
 }

@@ -42,16 +42,16 @@ fn with_garbage() -> Store {
         }
         store.flush();
     }
-    while store.engine.stats().values.garbage_bytes < 70_000 {
-        assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+    while store.tree.stats().values.garbage_bytes < 70_000 {
+        assert_eq!(store.tree.compact_work().unwrap(), Worked::Done);
     }
-    assert_eq!(store.engine.stats().rewrites, 0);
+    assert_eq!(store.tree.stats().rewrites, 0);
     store
 }
 
 /// Lists the tables, excluding value files.
-fn tree(store: &Store) -> Vec<u64> {
-    store.engine.state().version.shape().iter().flatten().map(|table| table.id.0).collect()
+fn tables_in_levels(store: &Store) -> Vec<u64> {
+    store.tree.state().version.shape().iter().flatten().map(|table| table.id.0).collect()
 }
 
 /// Returns each of 1,000 keys once, in scattered order.
@@ -65,7 +65,7 @@ fn compaction_does_not_write_large_values_again() {
         let mut store = Store::with(Options { large_value_len_min, ..options() });
         fill(&mut store, 0, scattered());
         store.check();
-        let stats = store.engine.stats();
+        let stats = store.tree.stats();
         assert!(stats.compactions > 5, "{stats:?}");
         stats.flushed_bytes + stats.compaction_written_bytes
     };
@@ -80,13 +80,13 @@ fn overwritten_values_take_no_more_space_than_is_allowed() {
         let mut keys = Random::new(2);
         for _ in 0..30 {
             fill(&mut store, 0, (0..50).map(|_| keys.below(200)));
-            let values = store.engine.stats().values;
+            let values = store.tree.stats().values;
             let all = values.live_bytes + values.garbage_bytes;
             let allowed = u64::from(garbage_percent_max) * all / 100 + 1;
             assert!(values.garbage_bytes <= allowed, "{values:?}");
         }
         store.check();
-        assert!(store.engine.stats().rewrites > 5);
+        assert!(store.tree.stats().rewrites > 5);
     }
 }
 
@@ -100,8 +100,8 @@ fn deleted_values_leave_no_file() {
     store.write(batch);
     store.settle();
     store.check();
-    assert_eq!(store.engine.stats().values.files, 0);
-    assert_eq!(tables(&store.disk).len(), tree(&store).len());
+    assert_eq!(store.tree.stats().values.files, 0);
+    assert_eq!(tables(&store.disk).len(), tables_in_levels(&store).len());
 }
 
 /// Removing a table unread, or never compacting a shared one, would leak its values.
@@ -119,27 +119,27 @@ fn a_dropped_keyspace_gives_the_space_of_its_values_back() {
             }
             fill(&mut store, 1, 50 * round..50 * (round + 1));
         }
-        assert!(store.engine.stats().values.bytes > 200_000);
+        assert!(store.tree.stats().values.bytes > 200_000);
         store.append(Logged::Drop(KeyspaceId(1)));
         store.settle();
         store.check();
-        assert_eq!(store.engine.stats().values.files, 0, "beside {others} other keys");
+        assert_eq!(store.tree.stats().values.files, 0, "beside {others} other keys");
     }
 }
 
 #[test]
 fn a_rewrite_changes_neither_tables_nor_views() {
     let store = with_garbage();
-    let view = store.engine.view();
-    let before = store.engine.stats().values.bytes;
-    let mut unchanged = tree(&store);
-    while store.engine.stats().rewrites == 0 {
-        unchanged = tree(&store);
-        assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+    let view = store.tree.view();
+    let before = store.tree.stats().values.bytes;
+    let mut unchanged = tables_in_levels(&store);
+    while store.tree.stats().rewrites == 0 {
+        unchanged = tables_in_levels(&store);
+        assert_eq!(store.tree.compact_work().unwrap(), Worked::Done);
     }
-    assert_eq!(tree(&store), unchanged);
+    assert_eq!(tables_in_levels(&store), unchanged);
     store.settle();
-    assert!(store.engine.stats().values.bytes < before / 2);
+    assert!(store.tree.stats().values.bytes < before / 2);
     store.model.check(&view);
     store.check();
 }
@@ -149,23 +149,23 @@ fn a_rewrite_survives_any_fault_at_any_operation() {
     let undisturbed = with_garbage();
     let before = undisturbed.disk.operations();
     undisturbed.settle();
-    assert!(undisturbed.engine.stats().rewrites > 0);
+    assert!(undisturbed.tree.stats().rewrites > 0);
 
     for fault in Fault::ALL {
         for at in (before + 1..=undisturbed.disk.operations()).step_by(sweep_stride(1, 3)) {
             println!("{fault:?} at {at}");
             let mut store = with_garbage();
             store.disk.fail_at(at, fault);
-            let _ = work_all(&store.engine);
+            let _ = work_all(&store.tree);
             restart(&store.disk);
 
             store.reopen();
             store.check();
             store.settle();
             store.check();
-            let values = store.engine.stats().values;
+            let values = store.tree.stats().values;
             assert!(values.garbage_bytes <= values.live_bytes, "{values:?}");
-            assert_eq!(tables(&store.disk).len(), tree(&store).len() + values.files);
+            assert_eq!(tables(&store.disk).len(), tables_in_levels(&store).len() + values.files);
         }
     }
 }
@@ -182,10 +182,10 @@ fn rewrites_are_not_starved_by_table_compactions() {
             store.flush();
         }
         for _ in 0..2 {
-            assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+            assert_eq!(store.tree.compact_work().unwrap(), Worked::Done);
         }
     }
-    assert!(store.engine.stats().rewrites > 0);
+    assert!(store.tree.stats().rewrites > 0);
 }
 
 #[test]
@@ -193,40 +193,40 @@ fn a_checkpoint_brings_its_value_files_and_their_garbage() {
     let source = with_garbage();
     let mut store = filled(500..550);
     store.install(&source).unwrap();
-    assert_eq!(store.engine.stats().values, source.engine.stats().values);
+    assert_eq!(store.tree.stats().values, source.tree.stats().values);
     store.check();
     store.settle();
     store.check();
-    assert!(store.engine.stats().rewrites > 0);
+    assert!(store.tree.stats().rewrites > 0);
 }
 
 #[test]
 fn a_corrupt_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
     let store = with_garbage();
-    let path = store.engine.state().version.values.all()[0].table.path().to_path_buf();
-    drop(store.engine);
+    let path = store.tree.state().version.values.all()[0].table.path().to_path_buf();
+    drop(store.tree);
     store.disk.flip_bit(&path, 8 * 500);
-    let engine = Engine::open(store.disk.mount(), Path::new(DIR), options()).unwrap();
-    let error = engine.get(KEYSPACE, b"key0000").unwrap_err();
+    let tree = Tree::open(store.disk.mount(), Path::new(DIR), options()).unwrap();
+    let error = tree.get(KEYSPACE, b"key0000").unwrap_err();
     assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
-    assert!(engine.corruption().is_some(), "a replica has its state replaced");
-    assert_eq!(engine.get(KEYSPACE, b"key0004").unwrap().unwrap().len(), LEN);
-    assert_eq!(engine.verify().corruption.len(), 1);
-    work_all(&engine).unwrap_err();
-    assert!(engine.stats().compaction_error.is_some());
-    engine.get(KEYSPACE, b"key0000").unwrap_err();
+    assert!(tree.corruption().is_some(), "a replica has its state replaced");
+    assert_eq!(tree.get(KEYSPACE, b"key0004").unwrap().unwrap().len(), LEN);
+    assert_eq!(tree.verify().corruption.len(), 1);
+    work_all(&tree).unwrap_err();
+    assert!(tree.stats().compaction_error.is_some());
+    tree.get(KEYSPACE, b"key0000").unwrap_err();
 }
 
 /// All checksums are valid, so only following the pointer detects this.
 #[test]
 fn a_pointer_without_its_value_is_corruption() {
     let store = filled(0..50);
-    let removed = vec![(VALUES, store.engine.state().version.values.all()[0].table.meta().id)];
-    store.engine.install(Edit { removed, ..Edit::default() }, &[], |_| ()).unwrap();
-    let error = store.engine.get(KEYSPACE, b"key0007").unwrap_err();
+    let removed = vec![(VALUES, store.tree.state().version.values.all()[0].table.meta().id)];
+    store.tree.install(Edit { removed, ..Edit::default() }, &[], |_| ()).unwrap();
+    let error = store.tree.get(KEYSPACE, b"key0007").unwrap_err();
     assert!(error.to_string().contains("no value file"), "{error}");
-    assert!(store.engine.corruption().is_some());
-    assert!(!store.engine.verify().is_clean());
+    assert!(store.tree.corruption().is_some());
+    assert!(!store.tree.verify().is_clean());
     assert!(!verify_state(&(store.disk as _), Path::new(DIR)).unwrap().is_clean());
 }
 
@@ -247,13 +247,13 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
     }
 
     // A busy store tolerates twice the 200 values, and one that has time far fewer.
-    let values = store.engine.stats().values;
+    let values = store.tree.stats().values;
     assert!(values.live_bytes <= 400 * weight(&[0; 11], LEN), "{values:?}");
     store.disk.advance_clock(std::time::Duration::from_secs(60));
     store.settle();
     store.check();
-    let values = store.engine.stats().values;
-    assert!(values.live_bytes < 220 * weight(&[0; 11], LEN), "{:?}", store.engine.stats());
+    let values = store.tree.stats().values;
+    assert!(values.live_bytes < 220 * weight(&[0; 11], LEN), "{:?}", store.tree.stats());
 }
 
 /// The tables and the manifest disagree about garbage, as after a memory error or a counting bug.
@@ -261,14 +261,14 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
 fn wrong_usage_totals_never_remove_a_value() {
     for is_marked_dead in [true, false] {
         let store = filled(0..50);
-        let file = store.engine.state().version.values.all()[0].clone();
+        let file = store.tree.state().version.values.all()[0].clone();
         let garbage = file.usage.bytes - if is_marked_dead { 0 } else { 10 };
         let usage = vec![(file.table.meta().id, Usage { garbage, ..file.usage })];
-        store.engine.install(Edit { usage, ..Edit::default() }, &[], |_| ()).unwrap();
-        assert!(!store.engine.verify().is_clean());
-        work_all(&store.engine).unwrap_err();
-        assert!(store.engine.stats().compaction_error.is_some());
-        store.model.check(&store.engine.view());
+        store.tree.install(Edit { usage, ..Edit::default() }, &[], |_| ()).unwrap();
+        assert!(!store.tree.verify().is_clean());
+        work_all(&store.tree).unwrap_err();
+        assert!(store.tree.stats().compaction_error.is_some());
+        store.model.check(&store.tree.view());
     }
 }
 
@@ -278,10 +278,10 @@ fn wrong_usage_totals_never_remove_a_value() {
 fn after_a_full_disk_one_file_is_rewritten_at_a_time() {
     let store = with_garbage();
     store.disk.set_full(true);
-    work_all(&store.engine).unwrap_err();
+    work_all(&store.tree).unwrap_err();
     store.disk.set_full(false);
-    while store.engine.stats().rewrites == 0 {
-        assert_eq!(store.engine.compact_work().unwrap(), Worked::Done);
+    while store.tree.stats().rewrites == 0 {
+        assert_eq!(store.tree.compact_work().unwrap(), Worked::Done);
     }
-    assert_eq!(store.engine.stats().values.files, 2, "only one of the two files is rewritten");
+    assert_eq!(store.tree.stats().values.files, 2, "only one of the two files is rewritten");
 }

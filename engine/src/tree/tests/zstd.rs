@@ -38,7 +38,7 @@ fn a_build_without_zstd_refuses_such_a_table_and_does_not_call_it_corrupt() {
     store.put(0, 1, 100);
     store.settle();
     let disk = Arc::clone(&store.disk);
-    stage(&*disk, &store.engine.checkpoint()).unwrap();
+    stage(&*disk, &store.tree.checkpoint()).unwrap();
 
     // Give the table and its staged copy the header that a build with zstd writes.
     let is_table = |path: &PathBuf| path.extension() == Some("table".as_ref());
@@ -50,14 +50,14 @@ fn a_build_without_zstd_refuses_such_a_table_and_does_not_call_it_corrupt() {
     }
     let is_refused = |error: Error| matches!(error, Error::NeedsZstd { .. });
 
-    let mut install = store.engine.begin_install(Path::new(STAGING)).unwrap();
-    let installed = store.engine.continue_install(&mut install, &mut Default::default());
+    let mut install = store.tree.begin_install(Path::new(STAGING)).unwrap();
+    let installed = store.tree.continue_install(&mut install, &mut Default::default());
     assert!(installed.is_err_and(is_refused));
     drop(store);
 
     let dir = Path::new(DIR);
     assert!(crate::verify_state(&(disk.mount() as _), dir).is_err_and(is_refused));
     let log_first = strandline_wal::Lsn(1);
-    let opened = Engine::open_allowing_corruption(disk.mount(), dir, Options::default(), log_first);
+    let opened = Tree::open_allowing_corruption(disk.mount(), dir, Options::default(), log_first);
     assert!(opened.is_err_and(is_refused));
 }

@@ -11,9 +11,9 @@ use crate::compaction::{Compaction, Progress, purge};
 use crate::manifest::LEVELS;
 use crate::manifest::version::Version;
 use crate::stats::ThrottleCause;
-use crate::tree::engine::LIST_LOCK;
+use crate::tree::lsm::LIST_LOCK;
 use crate::value::garbage::Usage;
-use crate::{Engine, Result};
+use crate::{Result, Tree};
 
 /// The measurements of background work. Writers read the atomics, which change once in a slice.
 pub(crate) struct Gauges {
@@ -97,7 +97,7 @@ fn newer_cells(version: &Version) -> u64 {
     version.cells[..LEVELS - 1].iter().fold(0, |sum, cells| cells.saturating_add(sum))
 }
 
-impl Engine {
+impl Tree {
     /// Returns the backpressure on writers, from 0 to [`PRESSURE_MAX`], and its main cause.
     pub(crate) fn pressure(&self) -> (u32, ThrottleCause) {
         let state = self.state();

@@ -18,8 +18,8 @@ use crate::manifest::edit::Edit;
 use crate::manifest::version::Version;
 use crate::manifest::{LEVELS, VALUES};
 use crate::table::TableId;
-use crate::tree::engine::{ERROR_LOCK, LIST_LOCK};
-use crate::{Engine, Error, Index, Result};
+use crate::tree::lsm::{ERROR_LOCK, LIST_LOCK};
+use crate::{Error, Index, Result, Tree};
 
 /// How long a manual compaction sleeps while other threads run the parts that it waits for.
 const MANUAL_PAUSE: Duration = Duration::from_millis(1);
@@ -106,12 +106,12 @@ impl Compactions {
     }
 }
 
-impl Engine {
-    /// Like [`work`](Engine::work), but runs no flushes.
+impl Tree {
+    /// Like [`work`](Tree::work), but runs no flushes.
     ///
     /// # Errors
     ///
-    /// The same as [`work`](Engine::work).
+    /// The same as [`work`](Tree::work).
     pub fn compact_work(&self) -> Result<Worked> {
         self.compact_in(self.next_slot(), None, SLICE_LEN)
     }
@@ -523,19 +523,19 @@ mod tests {
     fn writers_go_on_while_a_manual_compaction_waits_for_its_turn() {
         for keeps_a_value in [false, true] {
             let options = Options { memtable_size: 64 << 10, ..Options::default() };
-            let engine = Engine::open(SimulatedDisk::new(1), Path::new("/db"), options).unwrap();
-            engine.compactions.picking().manual = 1;
+            let tree = Tree::open(SimulatedDisk::new(1), Path::new("/db"), options).unwrap();
+            tree.compactions.picking().manual = 1;
 
             for round in 1..=60 {
                 let mut writes = batch(&key(0), &[7; 8000]);
                 if keeps_a_value {
                     writes.put(KEYSPACE, &key(round), &[7; 1100]).unwrap();
                 }
-                engine.apply(Index(round), &writes);
-                engine.seal(Vec::new());
-                while engine.work(Index(round)).unwrap() == Worked::Done {}
+                tree.apply(Index(round), &writes);
+                tree.seal(Vec::new());
+                while tree.work(Index(round)).unwrap() == Worked::Done {}
             }
-            assert_eq!(engine.write_limit(), None, "{:?}", engine.stats());
+            assert_eq!(tree.write_limit(), None, "{:?}", tree.stats());
         }
     }
 }

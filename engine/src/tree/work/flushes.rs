@@ -7,7 +7,7 @@ use strandline_disk::canary;
 use super::{SLICE_LEN, Worked};
 use crate::compaction::flush::Flush;
 use crate::manifest::edit::{Edit, Flushed};
-use crate::{Engine, Index, Result};
+use crate::{Index, Result, Tree};
 
 /// The `expect` message for the locks of flushes.
 const FLUSH_LOCK: &str = "no earlier flush panicked";
@@ -46,12 +46,12 @@ impl Flushes {
     }
 }
 
-impl Engine {
-    /// Like [`work`](Engine::work), but runs only flushes.
+impl Tree {
+    /// Like [`work`](Tree::work), but runs only flushes.
     ///
     /// # Errors
     ///
-    /// The same as [`work`](Engine::work).
+    /// The same as [`work`](Tree::work).
     pub fn flush_work(&self, synced: Index) -> Result<Worked> {
         self.flush_in(self.next_slot(), synced, SLICE_LEN)
     }

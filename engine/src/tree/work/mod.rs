@@ -17,15 +17,15 @@ use std::sync::{Arc, PoisonError};
 
 use crate::manifest::edit::Edit;
 use crate::table::{Table, TableId, TableMeta};
-use crate::tree::engine::LIST_LOCK;
+use crate::tree::lsm::LIST_LOCK;
 use crate::tree::view::State;
-use crate::{Engine, Index, Result};
+use crate::{Index, Result, Tree};
 
 pub(crate) mod backlog;
 pub(crate) mod compactions;
 pub(crate) mod flushes;
 
-/// The outcome of a call of [`Engine::work`].
+/// The outcome of a call of [`Tree::work`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Worked {
     /// There was nothing to do. That changes only when a memtable is sealed, the log is synced, or
@@ -56,7 +56,7 @@ impl Drop for Slice<'_> {
     }
 }
 
-impl Engine {
+impl Tree {
     /// Runs one slice of background work, preferring flushes to compactions. A memtable is flushed
     /// only if all its entries are at or below `synced`, so a table never holds an entry that the
     /// log could still lose.
@@ -121,7 +121,7 @@ impl Engine {
         self.install_with(edit, tables, &[], change)
     }
 
-    /// Like [`install`](Engine::install), for an edit that also adds the `ingested` tables. They
+    /// Like [`install`](Tree::install), for an edit that also adds the `ingested` tables. They
     /// may be the only copy of a committed entry's data, so no failure removes them.
     fn install_with<T>(
         &self,

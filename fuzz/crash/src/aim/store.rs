@@ -6,7 +6,7 @@ use std::sync::Arc;
 use strandline::testing::TestDisk;
 use strandline::{Db, Durability};
 use strandline_disk::SimulatedDisk;
-use strandline_engine::{self as engine, DbOptions, KeyspaceId};
+use strandline_engine::{self as engine, EngineOptions, KeyspaceId};
 
 use super::recorder::{Promise, Recorder};
 use crate::machine::{STORE, options};
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// Makes one durable commit.
-    pub(super) fn write(&mut self, db: &engine::Db) -> Result {
+    pub(super) fn write(&mut self, db: &engine::Engine) -> Result {
         let (key, value) = self.next_pair();
         db.put(KeyspaceId::DEFAULT, &key, &value).or_fail("write").map(drop)
     }
@@ -121,13 +121,13 @@ impl Promise for Store {
 }
 
 /// Opens a closed store without the library, as the server and the command line do.
-pub(super) fn open_engine(disk: &SimulatedDisk) -> Result<engine::Db> {
-    engine::Db::open_on_disk(disk.mount(), Path::new(STORE), engine_options()).or_fail("open")
+pub(super) fn open_engine(disk: &SimulatedDisk) -> Result<engine::Engine> {
+    engine::Engine::open_on_disk(disk.mount(), Path::new(STORE), engine_options()).or_fail("open")
 }
 
 /// Returns options with small segments, and without threads or random ids.
-pub(super) fn engine_options() -> DbOptions {
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
+pub(super) fn engine_options() -> EngineOptions {
+    let mut options = EngineOptions { background: false, ..EngineOptions::default() };
     options.wal.new_log_id = 1;
     options.wal.segment_size = 64 << 10;
     options.wal.preallocated_segments = 1;

@@ -176,7 +176,7 @@ impl Driver {
     /// Releases the commit workers, when the driver leaves its own thread.
     pub(super) fn become_idle(&mut self) {
         if std::mem::take(&mut self.is_committing) {
-            self.member.replica().db().log().dismiss_leaders();
+            self.member.replica().engine().log().dismiss_leaders();
         }
     }
 
@@ -315,7 +315,7 @@ impl Driver {
             return;
         }
 
-        let log = self.member.replica().db().log();
+        let log = self.member.replica().engine().log();
         if log.last() > log.durable() || self.mailbox.has_stopped.load(Ordering::Acquire) {
             self.is_committing = true;
             self.busy_at = Instant::now();
@@ -328,7 +328,7 @@ impl Driver {
     /// Returns the bytes of log that this replica may retain for others.
     fn retention_share(&self) -> u64 {
         let share = self.retention_bytes_max / self.network.routes.count().max(1) as u64;
-        let reserve = self.member.replica().db().reserve();
+        let reserve = self.member.replica().engine().reserve();
         let scarce = reserve.map_or(share, |reserve| reserve.log_share() / FOLLOWER_LOG_DIVISOR);
         if scarce >= share || self.member.followed().is_none() {
             return share;
@@ -370,10 +370,10 @@ impl Driver {
 
         self.health.report_heartbeats(now, !self.member.is_leader() || self.is_heard(&status));
         if self.member.is_leader() {
-            if self.member.replica().db().is_ingestion_postponed() {
+            if self.member.replica().engine().is_ingestion_postponed() {
                 self.health.report_disk_full();
             }
-            let log = self.member.replica().db().log().stats();
+            let log = self.member.replica().engine().log().stats();
             if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
                 tracing::warn!(%reason, "this node is transferring leadership");
                 self.step_down();
@@ -484,7 +484,7 @@ impl Driver {
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
                 if !self.mailbox.has_stopped.load(Ordering::Acquire) {
-                    let cause = self.member.replica().db().check_running();
+                    let cause = self.member.replica().engine().check_running();
                     let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
                     self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
                     self.mailbox.has_stopped.store(true, Ordering::Release);
@@ -510,7 +510,7 @@ impl Driver {
             let _ = responder.send(Err(Refusal::Stopped));
         }
         let reason = error.to_string();
-        self.member.replica().db().stop(StorageError::Stopped { reason });
+        self.member.replica().engine().stop(StorageError::Stopped { reason });
     }
 
     fn perform_effects(&mut self) {

@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use strandline_engine::{Db, Durability, Error, Index, KeyspaceId, Result};
+use strandline_engine::{Durability, Engine, Error, Index, KeyspaceId, Result};
 use strandline_replication::group::{
     Accepted, Execution, Failure, LogId, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
 };
@@ -29,7 +29,7 @@ use crate::sync::{join, lock};
 const HELPER_ENTRIES_MIN: u64 = 256;
 
 pub(super) struct Local {
-    db: Db,
+    db: Engine,
     shared: Arc<Shared>,
     /// The machine's keyspaces, until they have been appended. They are not created at startup,
     /// because an empty log can still become a copy of another node's.
@@ -59,7 +59,7 @@ struct Helper {
 
 impl Local {
     pub(super) fn start(
-        db: &Db,
+        db: &Engine,
         shared: Arc<Shared>,
         keyspaces: &[(&str, KeyspaceId)],
     ) -> Result<Arc<Self>> {
@@ -312,7 +312,7 @@ impl Local {
 
 impl Helper {
     /// Errors are ignored here because they also reach the machine, which fails the proposals.
-    fn run(&self, db: &Db, signals: &Receiver<()>) {
+    fn run(&self, db: &Engine, signals: &Receiver<()>) {
         while signals.recv().is_ok() && !self.is_closed.load(Ordering::Acquire) {
             self.is_busy.store(true, Ordering::Release);
             let mut is_healthy = db.submit_due().is_ok();
@@ -332,7 +332,7 @@ impl Helper {
 }
 
 /// The number of entries that were appended but not applied.
-fn in_flight(db: &Db) -> u64 {
+fn in_flight(db: &Engine) -> u64 {
     db.log().last().0.saturating_sub(db.applied().0)
 }
 

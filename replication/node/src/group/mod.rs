@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_disk::Disk;
-use strandline_engine::{Db, DbOptions, Durability, Index};
+use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
     AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, NodeId,
@@ -53,7 +53,7 @@ pub struct GroupHandle {
 
 struct Inner {
     id: GroupId,
-    db: Db,
+    db: Engine,
     shared: Arc<Shared>,
     /// See [`GroupHandle::progress`].
     progress: Arc<Notify>,
@@ -108,7 +108,7 @@ impl GroupHandle {
     pub fn open_local(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        mut options: DbOptions,
+        mut options: EngineOptions,
         machine: impl Application + 'static,
     ) -> strandline_engine::Result<GroupHandle> {
         let id = options.group;
@@ -121,7 +121,7 @@ impl GroupHandle {
         let shared = Arc::new(Shared::default());
         let progress = watch_progress(&shared);
         let machine = Box::new(GroupMachine::new(Box::new(machine), shared.clone()));
-        let db = Db::open_with(disk, dir, options, machine)?;
+        let db = Engine::open_with(disk, dir, options, machine)?;
         log_recovery(&db);
         // After a panic during replay, the state lacks acknowledged writes and must not be served.
         db.check_running()?;
@@ -138,7 +138,7 @@ impl GroupHandle {
         network: Arc<Network>,
         options: &GroupOptions,
     ) -> Result<GroupHandle> {
-        let db = replica.replica().db().clone();
+        let db = replica.replica().engine().clone();
         let shared = replica.shared().clone();
         log_recovery(&db);
         let progress = watch_progress(&shared);
@@ -393,7 +393,7 @@ impl GroupHandle {
     }
 
     /// The storage engine, for reads and statistics. Reads through it may be stale.
-    pub fn db(&self) -> &Db {
+    pub fn engine(&self) -> &Engine {
         &self.inner.db
     }
 
@@ -540,7 +540,7 @@ fn watch_progress(shared: &Shared) -> Arc<Notify> {
 }
 
 /// Logs what recovery found. A write torn by a crash is indistinguishable from corruption.
-fn log_recovery(db: &Db) {
+fn log_recovery(db: &Engine) {
     if db.recovery().proven_loss().is_some() {
         tracing::error!(
             last = db.recovery().last.0,

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
-use strandline_engine::Db;
+use strandline_engine::Engine;
 use strandline_replication::ApplyTask;
 use strandline_replication::group::{
     AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, Proposal, Refusal, Round,
@@ -48,7 +48,7 @@ thread_local! {
 }
 
 pub(super) struct Replicated {
-    db: Db,
+    db: Engine,
     pub(super) mailbox: Arc<Mailbox>,
     execution: Option<Arc<Execution>>,
     pub(super) peers: Peers,
@@ -78,7 +78,7 @@ impl Replicated {
         options: &GroupOptions,
         progress: Arc<Notify>,
     ) -> Result<Self> {
-        let db = replica.replica().db().clone();
+        let db = replica.replica().engine().clone();
         let nodes = replica.nodes().clone();
         let (requests, received) = channel::unbounded();
         let mailbox = Arc::new(Mailbox {
@@ -296,8 +296,12 @@ impl Replicated {
     }
 }
 
-fn start_helpers(db: &Db, mailbox: &Arc<Mailbox>, tasks: Receiver<ApplyTask>) -> Result<Helpers> {
-    let start_commit = |db: Db| {
+fn start_helpers(
+    db: &Engine,
+    mailbox: &Arc<Mailbox>,
+    tasks: Receiver<ApplyTask>,
+) -> Result<Helpers> {
+    let start_commit = |db: Engine| {
         Worker::dedicated("commit", move || {
             IS_COMMIT_THREAD.set(true);
             // The log also reports its errors to the replica.

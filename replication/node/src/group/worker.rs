@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use strandline_disk::pool::{Lane, Next};
-use strandline_engine::Db;
+use strandline_engine::Engine;
 use strandline_replication::group::{Execution, Load, Now, Refusal, Round};
 
 use crate::platform::channel::{self, Sender};
@@ -86,7 +86,7 @@ impl ExecutorThread {
     /// Starts the worker, which passes each round to `emit`.
     pub(super) fn start(
         execution: Arc<Execution>,
-        db: Db,
+        db: Engine,
         emit: impl Fn(Round) + Send + 'static,
     ) -> Result<Self> {
         let (wake, signals) = channel::bounded(1);
@@ -123,7 +123,7 @@ impl ExecutorThread {
 /// Runs one round on this thread, and returns whether there was one. See [`Execution::run`].
 pub(super) fn run_round(
     execution: &Arc<Execution>,
-    db: &Db,
+    db: &Engine,
     is_brief: bool,
     emit: impl FnOnce(Round),
 ) -> bool {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::{Disk, Lock, remove_durably, replace_file};
-use strandline_engine::{Db, with_reserve};
+use strandline_engine::{Engine, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId,
@@ -62,7 +62,7 @@ impl Directory {
         let path = std::path::absolute(path).map_err(Error::System)?;
         let disk = disk::open_plain(&path).map_err(storage)?;
         let disk = with_reserve(disk, &path);
-        Db::refuse_incomplete_restore(&*disk, &path)?;
+        Engine::refuse_incomplete_restore(&*disk, &path)?;
 
         let marker = path.join(FENCED_FILE);
         if disk.exists(&marker).map_err(storage)? {

@@ -70,7 +70,7 @@ async fn propose_locally(group: Option<GroupHandle>, entry: &[u8], is_throttled:
 
     // The pause ends at the deadline, because the caller must still get the outcome.
     let throttled = async {
-        let mut pause = group.db().pause_for(entry.len());
+        let mut pause = group.engine().pause_for(entry.len());
         while let Some(sleep) = pause.as_mut().and_then(Pause::next_sleep) {
             Delay::new(sleep).await;
         }

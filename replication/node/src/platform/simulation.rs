@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 
 use strandline_disk::Disk;
-use strandline_engine::Db;
+use strandline_engine::Engine;
 use tokio::io::{ReadBuf, Ready};
 use tokio::task::LocalSet;
 
@@ -65,7 +65,7 @@ pub trait Simulation: Sync {
     /// Deletes a directory with its contents.
     fn remove_dir_all(&self, dir: &Path) -> strandline_disk::Result<()>;
     /// Does the background work of a store that has no threads, until it closes.
-    fn run_store(&self, db: Db);
+    fn run_store(&self, db: Engine);
 
     /// Listens for connections.
     fn listen(&self, address: SocketAddr) -> io::Result<Arc<dyn Listener>>;

@@ -219,5 +219,5 @@ impl Writes for GroupHandle {
 
 pub(crate) fn get(group: &GroupHandle, key: &str) -> Option<Vec<u8>> {
     group.catch_up(Duration::ZERO).expect("a majority answers");
-    group.db().get(KeyspaceId::DEFAULT, key.as_bytes()).unwrap().map(|value| value.to_vec())
+    group.engine().get(KeyspaceId::DEFAULT, key.as_bytes()).unwrap().map(|value| value.to_vec())
 }

@@ -34,8 +34,8 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     set_mode(&mut cluster, mode);
     cluster.start_all();
     wait_for(|| cluster.groups[0].put("key", b"value").ok());
-    let index = cluster.groups.iter().map(|group| group.db().applied()).max().unwrap();
-    assert!(cluster.groups.iter().all(|group| group.db().durable() >= index));
+    let index = cluster.groups.iter().map(|group| group.engine().applied()).max().unwrap();
+    assert!(cluster.groups.iter().all(|group| group.engine().durable() >= index));
     let status = |group: &GroupHandle| group.mode_status().unwrap();
     let is_link = |group: &&GroupHandle| status(group).downstream.len() == 1;
     wait_until(|| cluster.groups.iter().filter(is_link).count() == 2);
@@ -53,7 +53,7 @@ fn every_node_writes_and_reads_and_the_data_survives_a_restart() {
     }
     assert_eq!(cluster.groups[0].execute(b"count").unwrap(), [1]);
     for group in &cluster.groups {
-        group.db().flush().unwrap();
+        group.engine().flush().unwrap();
     }
     cluster.start_all();
     assert_eq!(get(&cluster.groups[0], "key"), Some(vec![2]));
@@ -84,7 +84,7 @@ fn a_follower_serves_bounded_stale_reads_by_itself() {
     wait_for(|| {
         follower.catch_up(Duration::from_secs(5)).unwrap();
         let is_local = follower.status().cluster.unwrap().stale_reads > 0;
-        follower.db().get(KeyspaceId::DEFAULT, b"key").unwrap().filter(|_| is_local)
+        follower.engine().get(KeyspaceId::DEFAULT, b"key").unwrap().filter(|_| is_local)
     });
 }
 

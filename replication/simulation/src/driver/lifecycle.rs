@@ -54,7 +54,7 @@ impl<S: Scenario> World<S> {
         };
         self.trace(|| format!("{id} starts"));
 
-        if let Some(loss) = process.db().recovery().proven_loss() {
+        if let Some(loss) = process.engine().recovery().proven_loss() {
             let is_excused = self.nodes[&id].health.is_corrupt || self.nodes[&id].faults() >= READS;
             ensure!(is_excused, Opening, "replica {id} reports a loss on a healthy disk: {loss}");
         }

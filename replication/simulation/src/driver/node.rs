@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
-use strandline_engine::{Db, Index};
+use strandline_engine::{Engine, Index};
 use strandline_replication::group::{
     Completion, Effects, GroupMember, Input, NodeId, Now, PeerMessage, Round,
 };
@@ -147,8 +147,8 @@ impl<S: Scenario> Process<S> {
     }
 
     /// Returns the replica's engine.
-    pub fn db(&self) -> &Db {
-        self.group.replica().db()
+    pub fn engine(&self) -> &Engine {
+        self.group.replica().engine()
     }
 
     /// Returns true if the pass must end, because no further input is queued for it.
@@ -220,7 +220,7 @@ impl<S: Scenario> Node<S> {
                 _ => true,
             };
             let stepped = process.group.step(input, now, effects);
-            let durable = process.db().durable().max(process.db().applied());
+            let durable = process.engine().durable().max(process.engine().applied());
             self.on_disk = (process.group.replica().hard_state().id, durable);
 
             match stepped {
@@ -242,7 +242,7 @@ impl<S: Scenario> Node<S> {
             && self.random.chance(self.scrub_chance)
             && let Some(process) = &self.process
         {
-            process.db().scrub(64 << 10);
+            process.engine().scrub(64 << 10);
         }
     }
 
@@ -263,7 +263,7 @@ impl<S: Scenario> Node<S> {
 
     /// Returns true if the replica has detected injected corruption in its state.
     pub fn has_corrupt_state(&self) -> bool {
-        let knows = self.replica().is_some_and(|replica| replica.db().corruption().is_some());
+        let knows = self.replica().is_some_and(|replica| replica.engine().corruption().is_some());
         knows && self.health.is_corrupt && !self.disk.is_down()
     }
 

@@ -1,6 +1,6 @@
 //! The settings of a replica, which depend on the fault classes of the run.
 
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 use strandline_replication::group::{GroupConfig, NodeId, NodeList};
 use strandline_replication::{LeaseOptions, Member, MemberRole, Options, ReplicaId};
 
@@ -65,7 +65,7 @@ pub(super) fn options(address: impl Address, swarm: &Swarm) -> Options {
     let shape = &swarm.shape;
     // Large segments would keep a short log from being trimmed.
     let grows_segments = !swarm.has(FaultClass::SmallLogs) && swarm.stream("segments").chance(300);
-    let db = DbOptions {
+    let db = EngineOptions {
         group: address.group(),
         wal: strandline_wal::Options {
             segment_size: if grows_segments { 256 << 10 } else { 64 << 10 },
@@ -79,7 +79,7 @@ pub(super) fn options(address: impl Address, swarm: &Swarm) -> Options {
         },
         engine: engine_options(swarm),
         background: false,
-        ..DbOptions::default()
+        ..EngineOptions::default()
     };
 
     let has_leases = swarm.has(FaultClass::Leases);

@@ -114,16 +114,16 @@ impl<S: Scenario> World<S> {
                 load.run();
             }
         };
-        while execution.run(group.replica().db(), &|| now, false, &mut emit) {}
+        while execution.run(group.replica().engine(), &|| now, false, &mut emit) {}
     }
 
     /// Runs one step of background work (flush, compaction or segment preallocation).
     pub(super) fn do_background_work(&mut self, id: S::Address) -> CheckResult {
         let process = self.process_mut(id).expect("the replica runs");
-        let worked = process.db().work();
+        let worked = process.engine().work();
         let mut duration = 30 * MILLISECOND;
         if matches!(worked, Ok(Worked::Done)) {
-            let rewrites = process.db().stats().0.rewrites;
+            let rewrites = process.engine().stats().0.rewrites;
             let counted = std::mem::replace(&mut process.rewrites, rewrites);
             self.stats.rewrites += rewrites - counted;
             duration = 2 * MILLISECOND;

@@ -144,7 +144,7 @@ impl Consensus {
         hard: &crate::HardState,
         membership: &Membership,
     ) -> Result<Self> {
-        let applied = log.db().applied().0;
+        let applied = log.engine().applied().0;
         let in_flight_max = options.in_flight_messages_max as usize;
         let catching_up_max = peers::catching_up_window(options);
         let config = Config {

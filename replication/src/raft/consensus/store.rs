@@ -54,7 +54,7 @@ impl Storage for Store {
             // raft-rs needs only the terms and types here. The store applies entries from the log.
             return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
         }
-        if low == 1 && self.prefers_snapshots && self.log.db().flushed().0 > 0 {
+        if low == 1 && self.prefers_snapshots && self.log.engine().flushed().0 > 0 {
             return Err(StorageError::Compacted.into());
         }
         let len_max = max_size.into().unwrap_or(u64::MAX);

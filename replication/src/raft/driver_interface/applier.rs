@@ -24,7 +24,7 @@
 
 use std::sync::{Arc, Weak};
 
-use strandline_engine::{Db, Index};
+use strandline_engine::{Engine, Index};
 
 use crate::raft::applied_state::machine::Shared;
 use crate::raft::applied_state::terms::Terms;
@@ -43,7 +43,7 @@ const TASK_BYTES_MAX: u64 = 16 << 20;
 /// because its thread has died, the replica stops at its next step.
 #[must_use = "the replica applies nothing until this task has run and its result is reported"]
 pub struct ApplyTask {
-    db: Db,
+    db: Engine,
     last: Index,
     unapplied_len: Option<u64>,
     ticket: Arc<()>,
@@ -102,7 +102,7 @@ pub(crate) struct TaskResult {
 
 /// Issues apply tasks and holds the replica's view of the applied state.
 pub(crate) struct Applier {
-    db: Db,
+    db: Engine,
     shared: Shared,
     task: TaskState,
     /// Entries up to this index are committed and may be applied.
@@ -124,7 +124,7 @@ pub(crate) struct Applier {
 }
 
 impl Applier {
-    pub(crate) fn new(db: Db, shared: Shared) -> Self {
+    pub(crate) fn new(db: Engine, shared: Shared) -> Self {
         let mut applier = Self {
             limit: db.applied(),
             db,

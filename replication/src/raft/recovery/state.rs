@@ -17,7 +17,7 @@
 //!
 //! Snapshots come only from a leader. While none is available the log keeps growing.
 
-use strandline_engine::{Db, Entry, Index};
+use strandline_engine::{Engine, Entry, Index};
 
 use crate::raft::applied_state::machine::Shared;
 use crate::raft::core::Core;
@@ -62,7 +62,7 @@ fn has_source(membership: &Membership, id: ReplicaId) -> bool {
 ///
 /// Returns the corruption if no peer could replace the state.
 pub(crate) fn check_opened(
-    db: &Db,
+    db: &Engine,
     shared: &Shared,
     id: ReplicaId,
     current_term: Term,
@@ -133,7 +133,7 @@ impl StateRepair {
         if core.applier.is_corrupt() || !has_source(core.applier.membership(), core.id()) {
             return false;
         }
-        let Some(corruption) = core.db().corruption() else { return false };
+        let Some(corruption) = core.engine().corruption() else { return false };
         core.applier.mark_corrupt(corruption.to_string(), false);
         self.corrupt_ticks = 0;
         if matches!(core.consensus.role(), Role::Candidate | Role::PreCandidate) {
@@ -151,7 +151,7 @@ impl StateRepair {
         output: &mut Output,
     ) -> Option<Resign> {
         if !core.applier.is_corrupt() {
-            if self.urgent_passes > 0 && core.db().scrub_tables(URGENT_SCRUB_LEN) {
+            if self.urgent_passes > 0 && core.engine().scrub_tables(URGENT_SCRUB_LEN) {
                 self.urgent_passes -= 1;
             }
             return None;

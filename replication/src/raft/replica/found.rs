@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::Disk;
-use strandline_engine::{Db, DbOptions, GroupId, Index};
+use strandline_engine::{Engine, EngineOptions, GroupId, Index};
 
 use crate::ids::DirectoryId;
 use crate::raft::applied_state::machine::Replicated;
@@ -28,8 +28,8 @@ pub fn found_group(
     cluster: u64,
     id: ReplicaId,
 ) -> Result<Option<DirectoryId>> {
-    let options = DbOptions { group, background: false, ..DbOptions::default() };
-    let db = Db::open_on_disk(disk.clone(), dir, options)?;
+    let options = EngineOptions { group, background: false, ..EngineOptions::default() };
+    let db = Engine::open_on_disk(disk.clone(), dir, options)?;
     if db.applied() == Index(0) {
         return Ok(db.close().map(|()| None)?);
     }

@@ -72,9 +72,9 @@ pub(super) fn assert_store(core: &Core, is_log_corrupt: bool) {
     }
 
     // Other threads raise these meanwhile, so each is read before the one that bounds it.
-    let first = core.db().log().first().0;
-    let flushed = core.db().flushed();
-    let applied = core.db().applied();
+    let first = core.engine().log().first().0;
+    let flushed = core.engine().flushed();
+    let applied = core.engine().applied();
 
     // The canary must show that the simulator finds the loss itself, without this assertion.
     let is_trimming_safe = first <= flushed.0 + 1 || canary::is_on(canary::LOG_TRIMMED_TOO_FAR);

@@ -24,7 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::{Disk, canary};
-use strandline_engine::{Db, Index, StateMachine};
+use strandline_engine::{Engine, Index, StateMachine};
 
 use self::identity::{Assignment, Identity};
 use self::invariants::Invariants;
@@ -243,12 +243,12 @@ impl RaftReplica {
     ///
     /// Panics if a hook is already registered.
     pub fn set_log_hook(&self, hook: Box<dyn Fn() + Send + Sync>) {
-        self.db().log().set_hook(Box::new(move |_| hook()));
+        self.engine().log().set_hook(Box::new(move |_| hook()));
     }
 
     /// The store, for reading. While an apply task runs it may be ahead of [`Status::applied`].
-    pub fn db(&self) -> &Db {
-        self.core.db()
+    pub fn engine(&self) -> &Engine {
+        self.core.engine()
     }
 
     /// The replica's identity, term and vote, as saved on disk.
@@ -382,7 +382,7 @@ impl RaftReplica {
 
     /// Whether proposals that may add data are refused for lack of disk space, or soon will be.
     pub(crate) fn is_short_of_space(&self) -> bool {
-        self.db().reserve().is_some_and(|reserve| reserve.is_low()) || self.is_quorum_full()
+        self.engine().reserve().is_some_and(|reserve| reserve.is_low()) || self.is_quorum_full()
     }
 
     /// Whether this leader needs a follower whose disk is full for its quorum.
@@ -431,7 +431,7 @@ impl RaftReplica {
             recovery_status: self.core.recovery_status(),
             peers: peers.map(peer_status).collect(),
             is_log_corrupt: self.log_repair.is_log_corrupt(),
-            corrupt: self.db().log().corruptions().len(),
+            corrupt: self.engine().log().corruptions().len(),
             repaired: self.log_repair.repaired(),
             state_corruption: applier.corruption().map(str::to_owned),
             states_replaced: self.state_repair.replaced(),
@@ -441,7 +441,7 @@ impl RaftReplica {
             has_lease: self.reads.lease.is_held(&self.core),
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
-            lacks_room: self.receiver.lacks_room() || self.db().is_ingestion_postponed(),
+            lacks_room: self.receiver.lacks_room() || self.engine().is_ingestion_postponed(),
             is_quorum_full: self.is_quorum_full(),
             unusable_snapshot: self.receiver.unusable(applier.applied()),
             membership: membership.clone(),
@@ -455,7 +455,7 @@ impl RaftReplica {
     ///
     /// Fails if the log could not be synced.
     pub fn close(self) -> Result<()> {
-        Ok(self.db().close()?)
+        Ok(self.engine().close()?)
     }
 
     fn handle_event(&mut self, event: Event, output: &mut Output) -> Result<()> {
@@ -535,7 +535,7 @@ impl RaftReplica {
         /// The file is read on the replica's thread, so a high scrub rate must not apply to it.
         const INTERVAL_MIN_US: u64 = 1_000_000;
 
-        let passes = self.db().scrub_passes();
+        let passes = self.engine().scrub_passes();
         let now_us = self.core.now_us();
         let (known_passes, scrubbed_at_us) = self.hard_state_scrubbed;
         if passes == known_passes || now_us < scrubbed_at_us + INTERVAL_MIN_US {
@@ -544,7 +544,7 @@ impl RaftReplica {
 
         self.hard_state_scrubbed = (passes, now_us);
         if self.core.hard_state.scrub(&*self.disk)? {
-            self.db().count_scrub_repair();
+            self.engine().count_scrub_repair();
         }
         Ok(())
     }
@@ -589,7 +589,7 @@ impl RaftReplica {
 
         for (peer, matched) in self.full_disks.awaiting_snapshot(core) {
             // The peer's log may reach beyond `matched`, and then needs a later snapshot.
-            let flushed = core.db().flushed();
+            let flushed = core.engine().flushed();
             let is_sending = self.sender.progress(peer).is_some();
             if !is_sending && flushed < core.applier.applied() && !core.lacks_state() {
                 core.applier.request_flush();
@@ -1062,7 +1062,7 @@ impl RaftReplica {
         error: strandline_engine::Error,
         output: &mut Output,
     ) -> Result<()> {
-        if self.db().corruption().is_none() {
+        if self.engine().corruption().is_none() {
             return Err(error.into());
         }
         self.detect_state_corruption(output);
@@ -1070,7 +1070,7 @@ impl RaftReplica {
             return Ok(());
         }
         let reason = error.to_string();
-        self.db().stop(error);
+        self.engine().stop(error);
         Err(Error::Stopped { reason })
     }
 }

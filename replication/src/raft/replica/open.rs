@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, rename_durably};
-use strandline_engine::{Commit, Db, GroupId, Index, StateMachine};
+use strandline_engine::{Commit, Engine, GroupId, Index, StateMachine};
 use strandline_wal::{Recovery, Tail, Wal};
 
 use crate::ids::{DirectoryId, NodeId};
@@ -51,7 +51,7 @@ pub(super) fn open_core(
     // Opening the log locks the directory, so it comes before the hard state.
     let open_files = || -> Result<_> {
         disk.create_dir_all(&group_dir)?;
-        let log = Db::open_log(disk.clone(), dir, &options.db)?;
+        let log = Engine::open_log(disk.clone(), dir, &options.db)?;
         let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
         Ok((log, hard))
     };
@@ -64,7 +64,7 @@ pub(super) fn open_core(
         }
         opened => opened?,
     };
-    let db = Db::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
+    let db = Engine::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
     let hard = match hard {
         Some(hard) => hard,
         None => create_hard_state(&**disk, &group_dir, &db, &options)?,
@@ -79,7 +79,7 @@ pub(super) fn open_core(
     {
         shared.lock().membership = initial;
     }
-    let mut applier = Applier::new(log.db().clone(), shared);
+    let mut applier = Applier::new(log.engine().clone(), shared);
     if let Some((description, lacks_membership)) = corruption {
         applier.mark_corrupt(description, lacks_membership);
     }
@@ -198,7 +198,7 @@ fn open_hard_state(
 fn create_hard_state(
     disk: &dyn Disk,
     dir: &Path,
-    db: &Db,
+    db: &Engine,
     options: &Options,
 ) -> Result<HardStateFile> {
     if db.applied() > Index(0) || db.log().last().0 > 0 {
@@ -223,7 +223,7 @@ fn create_hard_state(
 #[cfg(test)]
 mod tests {
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::DbOptions;
+    use strandline_engine::EngineOptions;
 
     use super::*;
     use crate::raft::replica::tests::Nothing;
@@ -232,7 +232,7 @@ mod tests {
     const DIR: &str = "/node";
 
     fn open(disk: &Arc<SimulatedDisk>, cluster: u64, id: u64) -> Result<RaftReplica> {
-        let db = DbOptions { background: false, ..DbOptions::default() };
+        let db = EngineOptions { background: false, ..EngineOptions::default() };
         let options =
             Options { id: ReplicaId(id), cluster, starts_dormant: true, db, ..Options::default() };
         RaftReplica::open(disk.clone(), Path::new(DIR), options, Box::new(Nothing))

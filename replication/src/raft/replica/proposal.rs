@@ -77,7 +77,7 @@ pub(super) fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusa
     // no quorum of the new ones. One lost disk could then elect a leader without them.
     let is_overloaded = core.log().has_unapplied_change()
         || core.pipeline.is_stalled()
-        || core.db().stalled()
+        || core.engine().stalled()
         || core.log().bytes_after(core.applier.applied().0) >= core.options.uncommitted_len_max
         || lag_limit.is_exceeded(consensus, core.options.lag_bytes_max);
     is_overloaded.then_some(Refusal::Overloaded)
@@ -99,8 +99,8 @@ fn append(
 
 /// Whether the entries may add data although the leader's disk, or a quorum's, is full.
 fn lacks_space(core: &Core, full_disks: &FullDisks, entries: &[Vec<u8>]) -> bool {
-    core.db().check_space(entries).is_err()
-        || full_disks.lack_quorum(core) && entries.iter().any(|entry| core.db().may_grow(entry))
+    core.engine().check_space(entries).is_err()
+        || full_disks.lack_quorum(core) && entries.iter().any(|entry| core.engine().may_grow(entry))
 }
 
 /// Proposes the entries that a leader adds by itself. Returns whether it proposed one.

@@ -68,7 +68,7 @@ impl FullDisks {
         let is_snapshot_too_large = receiver.lacks_room() && receiver.sender().is_none();
         if self.ticks.is_multiple_of(u64::from(core.options.heartbeat_ticks))
             && let Some(leader) = core.consensus.leader().filter(|leader| *leader != core.id())
-            && let Some(reserve) = core.db().reserve()
+            && let Some(reserve) = core.engine().reserve()
             && (reserve.is_full() || is_stuck(core) || is_snapshot_too_large)
         {
             let report = Body::DiskFull { room: room(core, reserve), spare: reserve.spare() };
@@ -80,7 +80,7 @@ impl FullDisks {
     /// and the leader may not know that yet.
     pub(super) fn declines(&mut self, core: &Core, message: &Message) -> bool {
         let Body::Append { entries, .. } = &message.body else { return false };
-        let Some(reserve) = core.db().reserve() else { return false };
+        let Some(reserve) = core.engine().reserve() else { return false };
 
         let needed = entries.iter().map(|entry| COPIES * entry.len() as u64).sum();
         reserve.expect_growth(needed);
@@ -88,7 +88,7 @@ impl FullDisks {
             self.declining_since = None;
             return false;
         }
-        if !entries.iter().any(|entry| core.db().may_grow(entry)) {
+        if !entries.iter().any(|entry| core.engine().may_grow(entry)) {
             return false;
         }
         if needed <= room(core, reserve) || canary::is_on(canary::FULL_FOLLOWER_TAKES_ALL) {
@@ -121,7 +121,8 @@ impl FullDisks {
     /// whether the message must be dropped.
     pub(super) fn withhold(&mut self, core: &mut Core, to: ReplicaId, body: &Body) -> bool {
         let Body::Append { previous, entries, .. } = body else { return false };
-        if !self.is_left_behind(core, to) || !entries.iter().any(|entry| core.db().may_grow(entry))
+        if !self.is_left_behind(core, to)
+            || !entries.iter().any(|entry| core.engine().may_grow(entry))
         {
             return false;
         }
@@ -164,7 +165,7 @@ impl FullDisks {
             return Vec::new();
         }
 
-        let stored = core.db().stats().0.stored_bytes();
+        let stored = core.engine().stats().0.stored_bytes();
         let is_witness = |peer: &Progress| {
             let member = core.applier.membership().get(peer.id);
             member.is_some_and(|member| member.role == MemberRole::Witness)
@@ -187,12 +188,12 @@ fn room(core: &Core, reserve: &Reserve) -> u64 {
 
 /// Whether a follower can make no use of more entries until it has more space.
 fn is_stuck(core: &Core) -> bool {
-    is_log_stuck(core) || core.db().is_ingestion_postponed()
+    is_log_stuck(core) || core.engine().is_ingestion_postponed()
 }
 
 /// Whether entries wait for a segment that does not fit, although some space may be left.
 pub(super) fn is_log_stuck(core: &Core) -> bool {
-    core.pipeline.is_stalled() && core.db().log().stats().is_full
+    core.pipeline.is_stalled() && core.engine().log().stats().is_full
 }
 
 /// Whether the leader and its active followers are a quorum without the `excluded` ones. A follower

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use strandline_disk::SimulatedDisk;
-use strandline_engine::{Changes, DbOptions, Entry, EntryHeader, EntryKind};
+use strandline_engine::{Changes, EngineOptions, Entry, EntryHeader, EntryKind};
 
 use super::*;
 use crate::Member;
@@ -20,7 +20,7 @@ impl StateMachine for Nothing {
 /// Opens a new replica 1 in a group of `count` voters.
 fn open(disk: &Arc<SimulatedDisk>, count: u64) -> RaftReplica {
     let member = |id| Member { id: ReplicaId(id), role: MemberRole::Voter };
-    let mut db = DbOptions { background: false, ..DbOptions::default() };
+    let mut db = EngineOptions { background: false, ..EngineOptions::default() };
     db.wal.background = false;
     let members = (1..=count).map(member).collect();
     let options = Options { id: ReplicaId(1), members, db, ..Options::default() };
@@ -35,12 +35,12 @@ fn command(term: u64) -> Vec<u8> {
 pub(crate) fn sole_leader() -> RaftReplica {
     let mut replica = open(&SimulatedDisk::new(1), 1);
     let mut output = Output::default();
-    while replica.db().applied() < Index(5) {
+    while replica.engine().applied() < Index(5) {
         replica.step_and_apply(Event::Tick, &mut output).unwrap();
         let entries = vec![command(0)];
         replica.step_and_apply(Event::Propose { token: 1, entries }, &mut output).unwrap();
     }
-    assert_eq!(replica.db().flushed(), Index(0));
+    assert_eq!(replica.engine().flushed(), Index(0));
     replica
 }
 

@@ -310,9 +310,9 @@ impl Receiver {
 
     /// Whether the disk could hold those of the offered files that it does not have yet.
     fn has_room_for(&self, core: &Core, files: &[FileOffer]) -> Result<bool> {
-        let Some(reserve) = core.db().reserve() else { return Ok(true) };
+        let Some(reserve) = core.engine().reserve() else { return Ok(true) };
 
-        let mut present: BTreeSet<String> = core.db().files().into_keys().collect();
+        let mut present: BTreeSet<String> = core.engine().files().into_keys().collect();
         if self.disk.exists(&self.dir)? {
             present.extend(self.disk.list(&self.dir)?);
         }
@@ -333,7 +333,8 @@ impl Receiver {
         self.current = None;
         let offered: BTreeSet<&String> = files.iter().map(|file| &file.name).collect();
         self.verified.retain(|name| offered.contains(name));
-        let staging = Staging::begin(Arc::clone(&self.disk), &self.dir, files, &core.db().files())?;
+        let staging =
+            Staging::begin(Arc::clone(&self.disk), &self.dir, files, &core.engine().files())?;
         self.current = Some(Incoming {
             from,
             id,
@@ -392,7 +393,7 @@ impl Receiver {
             return Ok(());
         }
         incoming.staging.seal()?;
-        match core.db().begin_install(&self.dir) {
+        match core.engine().begin_install(&self.dir) {
             Ok(install) => incoming.install = Some(install),
             Err(error) => {
                 self.back_off_if_incompatible(core, &error);
@@ -446,7 +447,7 @@ impl Receiver {
             return self.clear().map(|()| None);
         }
 
-        let reason = match core.db().continue_install(install, &mut self.verified) {
+        let reason = match core.engine().continue_install(install, &mut self.verified) {
             Ok(InstallProgress::Part) => {
                 incoming.idle_ticks = 0;
                 return Ok(None);
@@ -499,7 +500,7 @@ impl Receiver {
                 return Ok(None);
             }
             let (installed, install) = self.take_verified(meta.index)?;
-            core.db().install_under_log(&install)?;
+            core.engine().install_under_log(&install)?;
             return Ok(Some(installed));
         }
         // A snapshot holds only committed entries, so it can be attributed to the current leader.
@@ -519,12 +520,12 @@ impl Receiver {
     /// that it forgets the snapshot, and the leader will offer it again.
     pub(crate) fn install(&mut self, core: &mut Core, index: Index) -> Result<Option<Installed>> {
         let (installed, install) = self.take_verified(index)?;
-        match core.db().install(&install) {
-            Err(error) if error.is_full() && core.db().applied() < index => {
+        match core.engine().install(&install) {
+            Err(error) if error.is_full() && core.engine().applied() < index => {
                 drop(install);
                 self.wait_for_room();
                 // A restart reads only the durable part of the log.
-                core.db().log().sync().map_err(strandline_engine::Error::from)?;
+                core.engine().log().sync().map_err(strandline_engine::Error::from)?;
                 return Ok(None);
             }
             result => result?,

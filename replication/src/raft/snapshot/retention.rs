@@ -82,10 +82,10 @@ impl Retention {
         {
             core.applier.request_flush();
         }
-        let log = core.db().log().stats();
+        let log = core.engine().log().stats();
         self.check_idleness(core, &log);
 
-        let share = core.db().reserve().map_or(u64::MAX, |reserve| reserve.log_share());
+        let share = core.engine().reserve().map_or(u64::MAX, |reserve| reserve.log_share());
         let mut len_max = core.options.retention_bytes_max.min(share);
         if (lacks_room(&log) || needs_room_for_snapshot(core)) && !core.options.is_witness {
             // Entries kept for peers must not block writes. If all disks were full, no new leader
@@ -133,7 +133,7 @@ impl Retention {
 
     fn trim(&self, core: &Core, sender: &Sender, len: u64, len_max: u64) {
         if canary::is_on(canary::LOG_TRIMMED_TOO_FAR) {
-            return core.db().log().trim(Lsn(core.applier.applied().0));
+            return core.engine().log().trim(Lsn(core.applier.applied().0));
         }
 
         let old = Index(core.applier.applied().0.saturating_sub(core.options.db.retained_entries));
@@ -154,7 +154,7 @@ impl Retention {
         };
 
         let unneeded = unneeded.min(core.applier.flushed());
-        core.db().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
+        core.engine().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
         core.log().close_trimmed_readers();
     }
 }
@@ -199,7 +199,8 @@ fn lacks_room(log: &Stats) -> bool {
 
 /// Whether a follower has begun to spend the space that it keeps for a snapshot.
 fn needs_room_for_snapshot(core: &Core) -> bool {
-    !core.consensus.is_leader() && core.db().reserve().is_some_and(|reserve| reserve.room() == 0)
+    !core.consensus.is_leader()
+        && core.engine().reserve().is_some_and(|reserve| reserve.room() == 0)
 }
 
 /// Whether more than half of the log is kept only for `pin`.

@@ -158,9 +158,9 @@ fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
         return Ok(());
     }
     let Some(peer) = core.consensus.take_snapshot_wanted() else { return Ok(()) };
-    let flushed = core.db().flushed();
+    let flushed = core.engine().flushed();
     if flushed > Index(0) {
-        let meta = SnapshotMeta::decode(flushed, &core.db().machine_state())?;
+        let meta = SnapshotMeta::decode(flushed, &core.engine().machine_state())?;
         let lists_peer = meta.membership.contains(peer);
         core.consensus.set_snapshot_meta(meta);
         if lists_peer {
@@ -238,7 +238,7 @@ impl Sender {
         if core.lacks_state() {
             return None;
         }
-        let checkpoint = core.db().checkpoint();
+        let checkpoint = core.engine().checkpoint();
         let meta = SnapshotMeta::decode(checkpoint.index(), checkpoint.machine_state()).ok();
         let meta = meta.filter(|meta| meta.membership.contains(to))?;
         self.count += 1;
@@ -271,7 +271,7 @@ impl Sender {
         if core.lacks_state() {
             return;
         }
-        if core.db().flushed() >= index {
+        if core.engine().flushed() >= index {
             self.offer(core, rejoin, from, output);
         }
         if !self.transfers.contains_key(&from) {
@@ -372,7 +372,7 @@ impl Sender {
     /// Serves the queued requests round-robin until the tick's budget is used up, or the disk's
     /// I/O budget asks for a pause.
     fn send_chunks(&mut self, core: &mut Core, output: &mut Output) {
-        let pacer = self.pacer.get_or_insert_with(|| core.db().pacer().urgent());
+        let pacer = self.pacer.get_or_insert_with(|| core.engine().pacer().urgent());
         while self.budget > 0
             && pacer.pause().is_none()
             && self.transfers.values().any(|transfer| !transfer.queue.is_empty())

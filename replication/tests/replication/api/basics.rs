@@ -97,11 +97,11 @@ fn replicas_restart_after_more_than_a_thousand_terms() {
             leader = next;
             if is_trimmed && count == 40 {
                 for id in 1..=3 {
-                    cluster.replica(id).db().request_flush();
+                    cluster.replica(id).engine().request_flush();
                 }
             }
         }
-        let first = cluster.replica(leader).db().log().first().0;
+        let first = cluster.replica(leader).engine().log().first().0;
         assert_eq!(first > 1, is_trimmed, "{first}");
         for id in 1..=3 {
             cluster.crash(id, true);

@@ -109,7 +109,7 @@ fn the_disk_cannot_fill_behind_a_dead_follower() {
     for _ in 0..4 {
         flood(&mut cluster, leader, dead, 250);
         let replica = cluster.replica(leader);
-        let segments = replica.db().log().stats().segments_in_use;
+        let segments = replica.engine().log().stats().segments_in_use;
         // Four retained segments, plus the unflushed entries and the active segment.
         assert!(segments <= 4 + 3, "{segments} segments of 64 KiB");
         let status = replica.status();
@@ -129,7 +129,7 @@ fn a_follower_catches_up_from_segment_files() {
     for away in 1..=3 {
         let leader = cluster.elect();
         let others = cluster.others(away);
-        let had = cluster.replica(away).db().log().last();
+        let had = cluster.replica(away).engine().log().last();
         cluster.crash(away, true);
         let leader = if leader == away { cluster.elect() } else { leader };
         let before = cluster.status(leader).last.0;
@@ -147,7 +147,7 @@ fn a_follower_catches_up_from_segment_files() {
         cluster.open(away).unwrap();
         cluster.converge();
         // After a snapshot its log would start later.
-        assert!(cluster.replica(away).db().log().first() <= had.next(), "{away}");
+        assert!(cluster.replica(away).engine().log().first() <= had.next(), "{away}");
     }
 }
 

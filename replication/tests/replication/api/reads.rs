@@ -34,7 +34,10 @@ fn a_follower_bounds_the_age_of_its_state() {
     let replica = cluster.replica(follower);
     assert!(replica.fresh_us().unwrap() > now_us);
     let acknowledged = cluster.acknowledged_index;
-    assert!(replica.db().applied().0 >= acknowledged, "a fresh state has all acknowledged writes");
+    assert!(
+        replica.engine().applied().0 >= acknowledged,
+        "a fresh state has all acknowledged writes"
+    );
 }
 
 /// Empties the network and returns the matching messages.

@@ -45,7 +45,7 @@ pub fn fill(cluster: &mut Cluster) {
 
 /// The paths and lengths of an open replica's tables.
 pub fn tables(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
-    let db = cluster.replica(id).db();
+    let db = cluster.replica(id).engine();
     let files = db.checkpoint().files().into_iter().skip(1);
     files.map(|file| (db.files()[&file.name].clone(), file.len)).collect()
 }
@@ -73,13 +73,13 @@ pub fn replaced(cluster: &Cluster, id: u64) -> u64 {
 
 /// Reads the whole state, which detects any corruption in it.
 pub fn read_all(cluster: &Cluster, id: u64) {
-    let _ = cluster.replica(id).db().digest();
+    let _ = cluster.replica(id).engine().digest();
 }
 
 /// Checks that all replicas converge and that the state of this one verifies.
 pub fn check_valid(cluster: &mut Cluster, id: u64, context: &str) {
     cluster.settle();
-    assert!(cluster.replica(id).db().verify().unwrap().is_clean(), "{context}");
+    assert!(cluster.replica(id).engine().verify().unwrap().is_clean(), "{context}");
 }
 
 /// Cuts the power of a replica, and flips a bit in one of its tables. `offset` gets its length.

@@ -38,7 +38,7 @@ fn round(cluster: &mut Cluster) {
 
 fn work(cluster: &Cluster) {
     for node in cluster.nodes.values() {
-        let db = node.replica.as_ref().unwrap().db();
+        let db = node.replica.as_ref().unwrap().engine();
         for _ in 0..4 {
             let _ = db.work();
         }
@@ -51,7 +51,7 @@ fn idle(cluster: &mut Cluster) {
             round(cluster);
         }
         for node in cluster.nodes.values() {
-            node.replica.as_ref().unwrap().db().reclaim_space().unwrap();
+            node.replica.as_ref().unwrap().engine().reclaim_space().unwrap();
         }
     }
 }
@@ -149,7 +149,7 @@ pub fn outrun_the_report_of_a_follower(seed: u64) {
         cluster.exchange();
         work(&cluster);
     }
-    let reserve = cluster.replica(3).db().reserve().unwrap();
+    let reserve = cluster.replica(3).engine().reserve().unwrap();
     reserve.measure();
     assert!(reserve.spare() > 8 * VALUE_LEN as u64, "only {} bytes are left", reserve.spare());
 

@@ -196,7 +196,7 @@ impl Groups {
     }
 
     pub fn has(&self, id: u64, key: &[u8]) -> bool {
-        self.running[&id].replica().db().get(KeyspaceId::DEFAULT, key).unwrap().is_some()
+        self.running[&id].replica().engine().get(KeyspaceId::DEFAULT, key).unwrap().is_some()
     }
 
     pub fn propose(&mut self, id: u64, keys: &[&[u8]]) {
@@ -308,7 +308,7 @@ impl Groups {
             }
             self.step(id, Input::Tick);
             if !self.without_work.contains(&id) {
-                let _ = self.running[&id].replica().db().work();
+                let _ = self.running[&id].replica().engine().work();
             }
         }
         true

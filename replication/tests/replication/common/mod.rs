@@ -284,7 +284,7 @@ impl Cluster {
         let Some(replica) = &mut node.replica else { return };
         replica.set_time(self.now_us.unwrap_or(0));
         if matches!(event, Event::Tick) && node.scrub_len > 0 {
-            replica.db().scrub(node.scrub_len);
+            replica.engine().scrub(node.scrub_len);
         }
         match replica.step(event, &mut output) {
             Ok(()) => {}
@@ -352,7 +352,7 @@ impl Cluster {
             Outcome::Readable { token, index } => {
                 let needed = self.reads.remove(token).expect("a read is answered once");
                 assert!(index.0 >= needed, "read {token} at {index} after {needed}: stale");
-                assert!(self.replica(id).db().applied() >= *index);
+                assert!(self.replica(id).engine().applied() >= *index);
                 self.reads_done += 1;
             }
             Outcome::Refused { token, .. } => {
@@ -492,7 +492,7 @@ impl Cluster {
                 self.step(id, Event::Tick);
             }
             if let Some(replica) = &self.nodes[&id].replica {
-                let _ = replica.db().work();
+                let _ = replica.engine().work();
             }
         }
         for _ in 0..3 {
@@ -563,7 +563,8 @@ impl Cluster {
         for id in self.ids() {
             self.note(id);
             let Some(replica) = &self.nodes[&id].replica else { continue };
-            let (applied, digest) = (replica.db().applied().0, replica.db().digest().unwrap());
+            let (applied, digest) =
+                (replica.engine().applied().0, replica.engine().digest().unwrap());
             let before = *self.digests.entry(applied).or_insert(digest);
             assert_eq!(before, digest, "replica {id} at index {applied}");
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use strandline_engine::{
-    Changes, DbOptions, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine,
+    Changes, EngineOptions, Entry, EntryHeader, EntryKind, KeyspaceId, StateMachine,
 };
 use strandline_replication::{Member, MemberRole, MembershipChange, Options, ReplicaId};
 
@@ -81,7 +81,7 @@ pub fn set(id: u64, role: MemberRole) -> MembershipChange {
 }
 
 pub fn options(id: u64, members: &[Member], seed: u64) -> Options {
-    let mut db = DbOptions { background: false, ..DbOptions::default() };
+    let mut db = EngineOptions { background: false, ..EngineOptions::default() };
     db.wal.segment_size = 64 << 10;
     db.wal.preallocated_segments = 2;
     db.wal.group_size_max = 8 << 10;

@@ -28,7 +28,7 @@ pub fn start(witnesses: &[u64], memtable_size: usize) -> Groups {
 
 /// Returns the rate to which each node limits its own writers.
 pub fn rates(groups: &Groups) -> [Option<u64>; 3] {
-    [1, 2, 3].map(|id| groups.running[&id].replica().db().stats().0.throttle.rate)
+    [1, 2, 3].map(|id| groups.running[&id].replica().engine().stats().0.throttle.rate)
 }
 
 /// A writer on node 2 that obeys its node's limit, and a slow link from the leader to node 3.

@@ -63,7 +63,7 @@ pub fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
 pub fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) {
     for id in cluster.ids() {
         cluster.step(id, Event::Tick);
-        let _ = cluster.replica(id).db().work();
+        let _ = cluster.replica(id).engine().work();
     }
     for _ in 0..3 {
         look(cluster);

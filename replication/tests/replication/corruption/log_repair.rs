@@ -35,7 +35,7 @@ fn corruption_at_rest_is_found_and_repaired() {
     corrupt_log::segment(&cluster, 2, 4);
     cluster.until("repaired", |cluster| repaired(cluster, 2) > 0);
     assert_eq!(cluster.status(2).corrupt, 0);
-    assert!(cluster.replica(2).db().log().corruptions().is_empty());
+    assert!(cluster.replica(2).engine().log().corruptions().is_empty());
     cluster.converge();
     // A restart reads the whole log again.
     cluster.reopen(2, true);
@@ -130,7 +130,7 @@ fn a_log_without_any_valid_entry_opens() {
     let mut opened_corrupt = 0;
     for at in 0..90_u32 {
         cluster.propose(1, &[&at.to_le_bytes(), &[7; 1000]]);
-        cluster.replica(1).db().work().unwrap();
+        cluster.replica(1).engine().work().unwrap();
         while cluster.disk(1).complete_one().is_some() {
             let disk = cluster.disk(1).fork(1);
             disk.kill();
@@ -163,8 +163,8 @@ fn cluster_with_large_log(seed: u64) -> (Cluster, [u64; 3]) {
         options.uncommitted_len_max = 64 << 20;
     });
     let leader = cluster.elect();
-    cluster.replica(leader).db().request_flush();
-    cluster.until("it is in tables", |cluster| cluster.replica(leader).db().flushed().0 > 0);
+    cluster.replica(leader).engine().request_flush();
+    cluster.until("it is in tables", |cluster| cluster.replica(leader).engine().flushed().0 > 0);
     let others = cluster.others(leader);
     (cluster, [leader, others[0], others[1]])
 }

@@ -29,7 +29,7 @@ fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
 /// anything has read its bad sector.
 fn finish_compactions(cluster: &Cluster, id: u64) {
     cluster.disk(id).advance_clock(Duration::from_secs(60));
-    while cluster.replica(id).db().work().unwrap() == Worked::Done {}
+    while cluster.replica(id).engine().work().unwrap() == Worked::Done {}
 }
 
 /// Each file of the state becomes unreadable at its start, middle or end, while the replica is open
@@ -120,7 +120,7 @@ fn a_transient_read_error_does_not_replace_the_state() {
             cluster.disk(id).fail_reads(&path, offset, 1);
             cluster.open(id).unwrap();
             read_all(&cluster, id);
-            cluster.replica(id).db().scrub_tables(1 << 30);
+            cluster.replica(id).engine().scrub_tables(1 << 30);
             cluster.step(id, Event::Tick);
             assert!(!is_corrupt(&cluster, id), "{} at {offset}", path.display());
             cluster.elect();
@@ -144,7 +144,7 @@ fn a_sole_replica_reports_the_unreadable_sector() {
     cluster.crash(1, true);
     disk.make_unreadable(&path, 1030);
     cluster.open(1).unwrap();
-    let error = cluster.replica(1).db().digest().unwrap_err().to_string();
+    let error = cluster.replica(1).engine().digest().unwrap_err().to_string();
     assert!(error.contains(&format!("{} at offset 1024 failed", path.display())), "{error}");
     cluster.round();
     assert!(!is_corrupt(&cluster, 1) && cluster.nodes[&1].stopped.is_none());

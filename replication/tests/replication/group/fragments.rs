@@ -20,7 +20,7 @@ fn start(witnesses: &[u64]) -> Groups {
 }
 
 fn stored_fragments(groups: &Groups, id: u64) -> usize {
-    groups.running[&id].replica().db().view().range(KeyspaceId::FRAGMENTS, Range::all()).count()
+    groups.running[&id].replica().engine().view().range(KeyspaceId::FRAGMENTS, Range::all()).count()
 }
 
 /// Proposes the large entry on node 1, and stops once every node has stored some of it.
@@ -72,7 +72,7 @@ fn a_small_write_of_another_client_passes_a_large_one_and_one_of_the_same_client
 #[test]
 fn a_replica_that_restarts_after_a_flush_joins_the_fragments_from_its_tables() {
     let mut groups = start_in_the_middle();
-    groups.running[&2].replica().db().flush().unwrap();
+    groups.running[&2].replica().engine().flush().unwrap();
     groups.stop(2);
     groups.open(2);
 

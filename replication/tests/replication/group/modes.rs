@@ -1,6 +1,6 @@
 //! The route `chain`, the commit rule `all`, and the preferred leader of a new group.
 
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 use strandline_replication::cluster::{CommitRule, MapChange, Mode, ModeChange, Route};
 use strandline_replication::group::{Failure, Input, NodeId, PeerMessage, Refusal};
 use strandline_replication::{Body, Envelope, Event, Message, Options, ReplicaId};
@@ -49,7 +49,7 @@ fn the_leader_of_a_chain_sends_each_entry_once_even_if_the_members_windows_diffe
             options.in_flight_messages_max = window;
             options.message_len_max = Options::default().message_len_max;
             options.uncommitted_len_max = Options::default().uncommitted_len_max;
-            options.db = DbOptions { background: false, ..DbOptions::default() };
+            options.db = EngineOptions { background: false, ..EngineOptions::default() };
             options.db.wal.segment_size = 2 << 20;
             options.db.wal.segment_size_min = 2 << 20;
         }));

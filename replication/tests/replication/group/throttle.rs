@@ -66,14 +66,14 @@ fn a_follower_whose_flushes_lag_slows_the_leader_until_they_count_as_hung() {
     groups.without_work.insert(3);
 
     for number in 0..=u8::MAX {
-        if groups.running[&3].replica().db().write_rate().is_some() {
+        if groups.running[&3].replica().engine().write_rate().is_some() {
             break;
         }
         assert!(groups.write(1, &[number; ENTRY_LEN]));
     }
     groups.until("the leader is limited", |groups| rates(groups)[0].is_some());
-    assert_eq!(groups.running[&1].replica().db().write_rate(), None);
+    assert_eq!(groups.running[&1].replica().engine().write_rate(), None);
 
     groups.until("the limit is lifted", |groups| rates(groups)[0].is_none());
-    assert!(groups.running[&3].replica().db().write_rate().is_some());
+    assert!(groups.running[&3].replica().engine().write_rate().is_some());
 }

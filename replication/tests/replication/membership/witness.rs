@@ -19,7 +19,7 @@ fn one_lags(seed: u64) -> (Cluster, u64, u64, Index) {
     cluster.crash(other, true);
     cluster.flood(leader, 200, &[3; 100]);
     cluster.rounds(20);
-    cluster.replica(3).db().flush().unwrap();
+    cluster.replica(3).engine().flush().unwrap();
     (cluster, leader, other, last)
 }
 
@@ -74,7 +74,7 @@ fn a_witness_repairs_corruption_after_an_irreparable_range() {
     cluster.flood(leader, 100, &[4; 100]);
     cluster.rounds(20);
     for id in [leader, 3] {
-        cluster.replica(id).db().flush().unwrap();
+        cluster.replica(id).engine().flush().unwrap();
     }
     cluster.rounds(20);
     let first = cluster.status(leader).first;

@@ -35,10 +35,13 @@ fn a_running_replica_restores_its_hard_state() {
     // The file is scrubbed at most once a second.
     remove_files(cluster.disk(leader), "hard-state");
     cluster.now_us = Some(1_000_000);
-    let repairs = |cluster: &mut Cluster| cluster.replica(leader).db().stats().0.scrub_repairs;
+    let repairs = |cluster: &mut Cluster| cluster.replica(leader).engine().stats().0.scrub_repairs;
     while repairs(&mut cluster) == 0 {
         cluster.rounds(1);
-        assert!(cluster.replica(leader).db().scrub_passes() < 10_000, "the loss goes unnoticed");
+        assert!(
+            cluster.replica(leader).engine().scrub_passes() < 10_000,
+            "the loss goes unnoticed"
+        );
     }
     assert!(cluster.disk(leader).durable_content(&group_file("hard-state")).is_some());
 

@@ -32,7 +32,7 @@ fn a_silently_rolled_back_log_catches_up() {
 fn commit_and_rest(cluster: &mut Cluster, leader: u64) {
     for id in cluster.ids() {
         if let Some(replica) = &cluster.nodes[&id].replica {
-            replica.db().log().seal().unwrap();
+            replica.engine().log().seal().unwrap();
         }
     }
     for at in 0..3 {
@@ -141,7 +141,7 @@ fn the_recovery_status_is_saved_before_the_log_is_reset() {
     cluster.until("all have it", is_settled);
     let node = cluster.node(1);
     node.disk.set_stepped(false);
-    node.replica.as_ref().unwrap().db().flush().unwrap();
+    node.replica.as_ref().unwrap().engine().flush().unwrap();
     cluster.crash(1, true);
     corrupt_log::tail(&cluster, 1, 2);
     let corrupt = cluster.disk(1).clone();

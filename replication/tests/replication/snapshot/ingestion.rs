@@ -49,8 +49,8 @@ impl Staged {
         staged
     }
 
-    fn db(&self, id: u64) -> &engine::Db {
-        self.cluster.replica(id).db()
+    fn engine(&self, id: u64) -> &engine::Engine {
+        self.cluster.replica(id).engine()
     }
 
     /// Proposes an entry of any kind, and waits until it is committed.
@@ -74,8 +74,8 @@ impl Staged {
 
     /// Returns the number of tables on a replica's disk that its state does not use.
     fn unused_tables(&self, id: u64) -> usize {
-        while matches!(self.db(id).work(), Ok(Worked::Done)) {}
-        let used = BTreeSet::from_iter(self.db(id).files().into_values());
+        while matches!(self.engine(id).work(), Ok(Worked::Done)) {}
+        let used = BTreeSet::from_iter(self.engine(id).files().into_values());
         let paths = self.cluster.disk(id).files().into_iter().map(|file| file.path);
         let tables = paths.filter(|path| path.extension() == Some("table".as_ref()));
         tables.filter(|path| path.starts_with(group_file("")) && !used.contains(path)).count()
@@ -104,9 +104,9 @@ impl Staged {
         self.cluster.converge();
 
         for (key, value) in (0..ROWS).map(pair) {
-            assert_eq!(self.db(id).get(KeyspaceId::DEFAULT, &key).unwrap().unwrap()[..], value);
+            assert_eq!(self.engine(id).get(KeyspaceId::DEFAULT, &key).unwrap().unwrap()[..], value);
         }
-        assert!(!self.db(id).has_keyspace(STAGING) && !self.cluster.status(id).lacks_room);
+        assert!(!self.engine(id).has_keyspace(STAGING) && !self.cluster.status(id).lacks_room);
         assert_eq!(self.unused_tables(id), 0);
     }
 }
@@ -120,10 +120,10 @@ fn a_replica_without_room_for_an_ingestion_recovers_by_itself() {
             let mut staged = Staged::new(false);
             let id = staged.follower;
             if is_prepared {
-                staged.db(id).prepare_ingestion(STAGING).unwrap();
+                staged.engine(id).prepare_ingestion(STAGING).unwrap();
             }
             staged.leave_room(id, room);
-            if let Err(error) = staged.db(id).prepare_ingestion(STAGING) {
+            if let Err(error) = staged.engine(id).prepare_ingestion(STAGING) {
                 assert!(error.is_full() && staged.unused_tables(id) == 0);
             }
 
@@ -131,15 +131,15 @@ fn a_replica_without_room_for_an_ingestion_recovers_by_itself() {
             staged.end_pause(id);
             assert!(staged.cluster.node(id).stopped.is_none());
             if !staged.cluster.status(id).lacks_room {
-                assert!(room > 0 && !staged.db(id).has_keyspace(STAGING));
+                assert!(room > 0 && !staged.engine(id).has_keyspace(STAGING));
                 break;
             }
-            assert!(staged.db(id).flush().unwrap_err().is_full());
+            assert!(staged.engine(id).flush().unwrap_err().is_full());
 
             // Background work must not apply the entry without the replica's knowledge.
             staged.cluster.disk(id).set_capacity(None);
-            while staged.db(id).work().unwrap() == Worked::Done {}
-            assert!(staged.db(id).has_keyspace(STAGING));
+            while staged.engine(id).work().unwrap() == Worked::Done {}
+            assert!(staged.engine(id).has_keyspace(STAGING));
 
             staged.propose(command(b"behind the ingestion"));
             staged.end_pause(id);
@@ -159,7 +159,7 @@ fn a_replica_that_waits_for_room_counts_as_full() {
 
         // After a failed attempt has removed its tables, the disk itself has room for other writes.
         staged.cluster.disk(id).set_full(false);
-        staged.db(id).reserve().unwrap().measure();
+        staged.engine(id).reserve().unwrap().measure();
         staged.cluster.rounds(30);
         if is_leader {
             let token = staged.cluster.propose(leader, &[b"more"]);
@@ -178,7 +178,7 @@ fn a_snapshot_or_a_restart_ends_the_wait_for_room() {
     for restarts in [false, true] {
         let mut staged = Staged::new(false);
         let id = staged.follower;
-        staged.db(id).prepare_ingestion(STAGING).unwrap();
+        staged.engine(id).prepare_ingestion(STAGING).unwrap();
         staged.leave_room(id, 6 << 10);
         staged.ingest();
         assert!(staged.cluster.status(id).lacks_room && staged.unused_tables(id) > 0);
@@ -205,7 +205,7 @@ fn a_snapshot_or_a_restart_after_the_preparation_leaks_no_table() {
         for misses_commit in [false, true] {
             let mut staged = Staged::new(false);
             let id = staged.follower;
-            staged.db(id).prepare_ingestion(STAGING).unwrap();
+            staged.engine(id).prepare_ingestion(STAGING).unwrap();
             assert!(staged.unused_tables(id) > 0);
 
             if misses_commit {

@@ -143,7 +143,7 @@ fn a_slow_flush_for_a_new_member_does_not_stall_writes() {
         for id in 1..=4 {
             cluster.turn_applier(id);
         }
-        assert!(!cluster.replica(leader).db().stalled());
+        assert!(!cluster.replica(leader).engine().stalled());
     }
     cluster.converge();
 }
@@ -156,7 +156,7 @@ fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
         for id in 1..=3 {
             cluster.step(id, Event::Tick);
         }
-        cluster.replica(leader).db().work().unwrap();
+        cluster.replica(leader).engine().work().unwrap();
         for envelope in &mut cluster.queue {
             if let Body::Snapshot(SnapshotBody::Chunk { file: 0, offset: 0, bytes, id }) =
                 &mut envelope.message.body

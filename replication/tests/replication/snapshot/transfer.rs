@@ -163,7 +163,7 @@ fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
     let mut longest = 0;
     for _ in 0..60 {
         fill(&mut cluster, leader, 10);
-        longest = longest.max(cluster.replica(leader).db().log().stats().live_bytes);
+        longest = longest.max(cluster.replica(leader).engine().log().stats().live_bytes);
     }
     // The log may pass its limit by two segments before the next tick.
     let limit = 4 * (128 << 10) + 2 * snapshot_len;
@@ -245,7 +245,7 @@ fn a_follower_keeps_its_log_only_while_the_group_is_busy() {
         options.db.engine.memtable_size = 64 << 20;
     });
     let (leader, follower) = cluster.elect_with_follower();
-    let log_len = |cluster: &Cluster| cluster.replica(follower).db().log().stats().live_bytes;
+    let log_len = |cluster: &Cluster| cluster.replica(follower).engine().log().stats().live_bytes;
     while log_len(&cluster) < 9 << 20 {
         cluster.propose(leader, &[&[7; 20_000]]);
         cluster.round();

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::Disk;
-use strandline_engine::{Db, ENTRY_HEADER_LEN, inspect_manifest, keyspace_create_entry};
+use strandline_engine::{ENTRY_HEADER_LEN, Engine, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
 use strandline_server::replicaof::store::state_file;
 use strandline_toolkit::error::{self, Result};
@@ -129,7 +129,7 @@ impl Corruption {
 fn verify(args: &StoreArgs) -> Result<Report> {
     let store = OfflineStore::open(args)?;
     // The part that has been restored is valid, and may be empty.
-    Db::refuse_incomplete_restore(&*store.disk, &store.dir)?;
+    Engine::refuse_incomplete_restore(&*store.disk, &store.dir)?;
     verify_store(&store)
 }
 
@@ -420,7 +420,7 @@ pub(crate) fn describe_flushed(flushed: Option<u64>) -> String {
 mod tests {
     use super::*;
     use std::os::unix::fs::FileExt;
-    use strandline_engine::{DbOptions, GroupId, KeyspaceId, state_dir};
+    use strandline_engine::{EngineOptions, GroupId, KeyspaceId, state_dir};
     use strandline_toolkit::error::Error;
     use strandline_wal::Lsn;
     use tempfile::TempDir;
@@ -428,7 +428,7 @@ mod tests {
     /// Creates a closed store with a few keys in a table and one in the log.
     fn store() -> TempDir {
         let temp = tempfile::tempdir().unwrap();
-        let db = Db::open(temp.path(), DbOptions::default()).unwrap();
+        let db = Engine::open(temp.path(), EngineOptions::default()).unwrap();
         // These bytes are the names of a server's keyspaces, and must not be mistaken for them.
         db.put(KeyspaceId::DEFAULT, b"expiry", b"replies").unwrap();
         for number in 0..100 {
@@ -452,8 +452,11 @@ mod tests {
     #[test]
     fn each_group_of_a_directory_is_checked_separately() {
         let temp = store();
-        let db = Db::open(temp.path(), DbOptions { group: GroupId(12), ..DbOptions::default() })
-            .unwrap();
+        let db = Engine::open(
+            temp.path(),
+            EngineOptions { group: GroupId(12), ..EngineOptions::default() },
+        )
+        .unwrap();
         db.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
         db.flush().unwrap();
         db.close().unwrap();
@@ -531,7 +534,7 @@ mod tests {
     #[test]
     fn a_store_in_use_is_refused() {
         let temp = store();
-        let db = Db::open(temp.path(), DbOptions::default()).unwrap();
+        let db = Engine::open(temp.path(), EngineOptions::default()).unwrap();
         let error = verify(&temp).expect_err("it is open");
         assert!(matches!(error, Error::Log(strandline_wal::Error::Locked { .. })), "{error}");
         drop(db);

@@ -20,7 +20,7 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use strandline_disk::canary;
-use strandline_engine::{Db, Error, Range, Read};
+use strandline_engine::{Engine, Error, Range, Read};
 
 use super::machine::Shared;
 use crate::encoding::databases::DATABASE_COUNT;
@@ -183,7 +183,7 @@ impl ActiveExpiry {
     /// If the store cannot be read.
     pub fn search(
         &mut self,
-        db: &Db,
+        db: &Engine,
         shared: &Shared,
         now_ms: u64,
         expires: bool,
@@ -225,7 +225,7 @@ impl ActiveExpiry {
     pub fn size(
         &self,
         backlog: Backlog,
-        db: &Db,
+        db: &Engine,
         shared: &Shared,
         now_ms: u64,
     ) -> Result<u64, Error> {
@@ -260,7 +260,7 @@ impl ActiveExpiry {
     /// If the store cannot be read.
     pub fn first_expired_ms(
         &mut self,
-        db: &Db,
+        db: &Engine,
         shared: &Shared,
         now_ms: u64,
     ) -> Result<Option<u64>, Error> {
@@ -280,7 +280,7 @@ impl ActiveExpiry {
     /// Returns the time since which there have been flushed keys.
     fn first_flush_ms(
         &mut self,
-        db: &Db,
+        db: &Engine,
         shared: &Shared,
         now_ms: u64,
     ) -> Result<Option<u64>, Error> {
@@ -307,7 +307,7 @@ impl ActiveExpiry {
     /// Returns the time since which the first collection has been in the garbage queue.
     fn first_garbage_ms(
         &mut self,
-        db: &Db,
+        db: &Engine,
         shared: &Shared,
         now_ms: u64,
     ) -> Result<Option<u64>, Error> {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use strandline_engine::{Changes, Db, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
+use strandline_engine::{Changes, Engine, Entry, EntryKind, Error, GroupId, Index, KeyspaceId};
 use strandline_engine::{Range, Read, Result, View};
 use strandline_replication::cluster::SlotSet;
 use strandline_replication::group::{
@@ -287,7 +287,7 @@ impl PublishedState {
     }
 
     /// Returns a view and the counters at the same index.
-    pub(crate) fn snapshot(&self, db: &Db) -> Result<(View, Counters)> {
+    pub(crate) fn snapshot(&self, db: &Engine) -> Result<(View, Counters)> {
         let position = |counters: &Counters| (counters.round, counters.restores);
         loop {
             let before = position(&lock(&self.0).counters);

@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_disk::canary;
-use strandline_engine::{Db, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
+use strandline_engine::{Engine, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
 use strandline_replication::group::{
     Executor, Listener, NodeId, Progress, ReplyBuffer, Work, mark_round_as_reading,
 };
@@ -1192,7 +1192,7 @@ impl Executor for RedisExecutor {
         self.draft.is_disk_full = is_full;
     }
 
-    fn begin_round(&mut self, db: &Db, serial: u64, time_ms: u64) -> Result<View, Error> {
+    fn begin_round(&mut self, db: &Engine, serial: u64, time_ms: u64) -> Result<View, Error> {
         let (view, installed) = self.draft.shared.published.snapshot(db)?;
         self.begin(&view, installed, serial, time_ms)?;
         Ok(view)
@@ -1216,7 +1216,7 @@ impl Executor for RedisExecutor {
         // The later commands of a pipeline would otherwise stop it again, one after another.
         let prefetch = prefetch_of(work, progress.executed, &self.draft.state);
         let time_ms = work.time_ms;
-        let load = move |db: &Db| {
+        let load = move |db: &Engine| {
             // The request reports an error when it runs again and waits for the disk itself.
             let _ = miss.load();
             prefetch.load(&[db.view()], time_ms);
@@ -1372,7 +1372,7 @@ impl Executor for RedisExecutor {
             || !self.draft.reservations.is_empty()
     }
 
-    fn free_memory(&mut self, db: Option<&Db>) {
+    fn free_memory(&mut self, db: Option<&Engine>) {
         if let Some(db) = db {
             // The next round reports an error.
             if let Ok((_, installed)) = self.draft.shared.published.snapshot(db) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use strandline_engine::{Db, GroupId, Result};
+use strandline_engine::{Engine, GroupId, Result};
 use strandline_replication::cluster::{ClusterMap, Database, MapChange, MoveIntent, SlotSet};
 
 use super::Progress;
@@ -93,7 +93,13 @@ impl SlotManager {
     /// # Errors
     ///
     /// If the store cannot be read. The running move is then cancelled.
-    pub fn next(&mut self, map: &ClusterMap, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+    pub fn next(
+        &mut self,
+        map: &ClusterMap,
+        db: &Engine,
+        now_ms: u64,
+        rate: u64,
+    ) -> Result<Action> {
         let has_proposed = std::mem::take(&mut self.has_proposed);
         self.is_relocating = false;
         if let Some(step) = self.overdue_step(map) {
@@ -130,7 +136,7 @@ impl SlotManager {
     fn next_of_mover(
         &mut self,
         map: &ClusterMap,
-        db: &Db,
+        db: &Engine,
         now_ms: u64,
         rate: u64,
     ) -> Result<Action> {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use strandline_disk::canary;
-use strandline_engine::{Db, KeyspaceId, Range, Read, Result};
+use strandline_engine::{Engine, KeyspaceId, Range, Read, Result};
 use strandline_replication::cluster::{MapChange, SlotMove, SlotSet};
 
 use super::Action;
@@ -158,7 +158,7 @@ impl Mover {
     /// # Errors
     ///
     /// If the store cannot be read. The mover then cancels the move.
-    pub(super) fn next(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+    pub(super) fn next(&mut self, db: &Engine, now_ms: u64, rate: u64) -> Result<Action> {
         if self.capture.count().is_none() {
             self.cancel();
         }
@@ -203,7 +203,7 @@ impl Mover {
         self.pending = None;
     }
 
-    fn decide(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Action> {
+    fn decide(&mut self, db: &Engine, now_ms: u64, rate: u64) -> Result<Action> {
         let SlotMove { id, from, to, .. } = self.order;
         let propose = |group, step: Step| Ok(Action::Propose(group, step.encode(now_ms).into()));
 
@@ -240,7 +240,7 @@ impl Mover {
     }
 
     /// Plans the first pass. This and the next two functions return `None` if they changed the phase.
-    fn prepare(&mut self, db: &Db, databases: &Databases) -> Result<Option<Action>> {
+    fn prepare(&mut self, db: &Engine, databases: &Databases) -> Result<Option<Action>> {
         // The rows of a flushed collection would be copied without the head that leads to their
         // deletion, so wait until active expiry has put them in the garbage queue.
         let view = db.view();
@@ -261,7 +261,7 @@ impl Mover {
         Ok(None)
     }
 
-    fn copy(&mut self, db: &Db, now_ms: u64, rate: u64) -> Result<Option<Action>> {
+    fn copy(&mut self, db: &Engine, now_ms: u64, rate: u64) -> Result<Option<Action>> {
         let changed = self.capture.count().unwrap_or(0);
         let mut rows = Rows::new(self.has_small_pieces);
         if self.unread.is_empty() {
@@ -295,7 +295,7 @@ impl Mover {
         Ok(Some(self.send(&rows, None, now_ms)))
     }
 
-    fn drain(&mut self, db: &Db, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
+    fn drain(&mut self, db: &Engine, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
         let mut rows = Rows::new(self.has_small_pieces);
         if canary::is_on(canary::OPENED_BEFORE_TAIL) {
             self.capture.take(usize::MAX);
@@ -333,7 +333,7 @@ impl Mover {
     }
 
     /// Continues the first pass.
-    fn read_unread(&mut self, db: &Db, rows: &mut Rows) -> Result<()> {
+    fn read_unread(&mut self, db: &Engine, rows: &mut Rows) -> Result<()> {
         let view = db.view();
         while let Some((keyspace, range)) = self.unread.front_mut() {
             for row in view.range(*keyspace, range.clone()) {
@@ -350,7 +350,7 @@ impl Mover {
         Ok(())
     }
 
-    fn read_changed(&self, db: &Db, rows: &mut Rows) -> Result<()> {
+    fn read_changed(&self, db: &Engine, rows: &mut Rows) -> Result<()> {
         rows.enlarge(self.scale, 0);
         let mut keys = self.capture.take(rows.count_max()).into_iter();
         // The view must be newer than the keys.
@@ -371,7 +371,12 @@ impl Mover {
 
     /// Adds the deleted collections of the sealed slots, which stay in the queue while they are
     /// sealed. Returns whether that is complete.
-    fn read_garbage(&mut self, db: &Db, databases: &Databases, rows: &mut Rows) -> Result<bool> {
+    fn read_garbage(
+        &mut self,
+        db: &Engine,
+        databases: &Databases,
+        rows: &mut Rows,
+    ) -> Result<bool> {
         let start = self.garbage_position.max(databases.garbage.start);
         let end = key::garbage_key(databases.garbage.end.max(start));
         let view = db.view();

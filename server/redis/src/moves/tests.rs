@@ -7,8 +7,8 @@ use std::task::{Context, Waker};
 
 use strandline_disk::SimulatedDisk;
 use strandline_engine::{
-    Changes, Db, DbOptions, Durability, Entry, GroupId, Index, KeyspaceId, Range, Read, Result,
-    StateMachine,
+    Changes, Durability, Engine, EngineOptions, Entry, GroupId, Index, KeyspaceId, Range, Read,
+    Result, StateMachine,
 };
 use strandline_replication::cluster::{MapChange, MoveIntent, SlotMove, SlotSet};
 use strandline_replication::group::{Application, ReplyBuffer, Work};
@@ -55,7 +55,7 @@ impl StateMachine for Adapter {
 
 struct Group {
     id: GroupId,
-    db: Db,
+    db: Engine,
     shared: Arc<Shared>,
     executor: RefCell<RedisExecutor>,
 }
@@ -66,8 +66,9 @@ impl Group {
         let shared = Arc::new(Shared::sharded(id));
         shared.cache.set_len_max(1 << 20);
         let machine = Box::new(Adapter(RedisMachine::new(shared.clone())));
-        let options = DbOptions { background: false, ..DbOptions::default() };
-        let db = Db::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap();
+        let options = EngineOptions { background: false, ..EngineOptions::default() };
+        let db =
+            Engine::open_with(SimulatedDisk::new(1), "/node".as_ref(), options, machine).unwrap();
         let executor = RefCell::new(RedisExecutor::new(shared.clone()));
         let group = Group { id, db, shared, executor };
         for (name, _) in KEYSPACES {

@@ -7,7 +7,7 @@ use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
 use strandline_disk::random::Random;
-use strandline_engine::{Db, Range, Read, View};
+use strandline_engine::{Engine, Range, Read, View};
 
 use super::budget::{Budget, ELEMENT_OVERHEAD, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
@@ -38,7 +38,7 @@ pub enum Source<'a> {
         /// Consulted first, and filled on a miss.
         cache: &'a Cache,
         /// The store.
-        db: &'a Db,
+        db: &'a Engine,
     },
 }
 
@@ -296,7 +296,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the newest head of the key in `scratch`, from the cache if possible.
-    fn newest(&self, cache: &Cache, db: &Db) -> Result<Option<Head>> {
+    fn newest(&self, cache: &Cache, db: &Engine) -> Result<Option<Head>> {
         let ticket = match cache.find(self.scratch) {
             Found::Hit(head) => return Ok(head),
             Found::Miss(ticket) => ticket,
@@ -306,7 +306,7 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
-    fn take_view(&self, db: &Db) -> View {
+    fn take_view(&self, db: &Engine) -> View {
         if self.may_wait { db.view() } else { db.view().without_waiting() }
     }
 

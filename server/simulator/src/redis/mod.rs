@@ -167,7 +167,7 @@ pub(crate) impl<S: Serving> Process<S> {
         let redis = &self.program.redis;
         let source = match view {
             Some(view) => Source::View(view),
-            None => Source::Newest { cache: &redis.cache, db: self.db() },
+            None => Source::Newest { cache: &redis.cache, db: self.engine() },
         };
         let mut bytes = Vec::new();
         Reader::new(source, redis.directory.get(database.into()), 0, 0, &mut Vec::new())
@@ -234,7 +234,7 @@ pub(crate) impl<S: Serving> World<S> {
     fn reclaim(&mut self, id: S::Address) -> CheckResult {
         let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
         let Process { group, program, .. } = self.process_mut(id).expect("the replica runs");
-        match program.expiry.search(group.replica().db(), &program.redis, now_ms, true) {
+        match program.expiry.search(group.replica().engine(), &program.redis, now_ms, true) {
             Ok(due) => {
                 let requests: Vec<_> = due.into_iter().filter_map(|due| due.request).collect();
                 self.stats.sweeps += u64::from(!requests.is_empty());
@@ -249,7 +249,8 @@ pub(crate) impl<S: Serving> World<S> {
     fn has_rows_to_reclaim(&self, id: S::Address) -> bool {
         let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
         let leader = self.process(id).expect("the leader runs");
-        let due = ActiveExpiry::default().search(leader.db(), &leader.program.redis, now_ms, true);
+        let due =
+            ActiveExpiry::default().search(leader.engine(), &leader.program.redis, now_ms, true);
         due.is_ok_and(|due| due.iter().any(|due| due.request.is_some()))
     }
 
@@ -264,7 +265,7 @@ pub(crate) impl<S: Serving> World<S> {
     /// if other checkers judge this node because it cannot read its state.
     fn peek(&self, id: S::Address, space: Space, line: &str) -> Option<Result<Vec<u8>>> {
         let process = self.process(id).filter(|_| !self.nodes[&id].health.is_corrupt)?;
-        match process.read(Some(&process.db().view()), space.database, &space.expand(line)) {
+        match process.read(Some(&process.engine().view()), space.database, &space.expand(line)) {
             // The disks of a sharded run only lose power, so nothing excuses a failed read there.
             Err(Failure::Store(error))
                 if !S::IS_SHARDED && !matches!(error, Error::Malformed { .. }) =>

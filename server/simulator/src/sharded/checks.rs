@@ -28,7 +28,7 @@ pub(super) impl World {
             return Ok(());
         }
         let (index, open) =
-            (process.db().applied(), process.program.redis.published.ledger().open().clone());
+            (process.engine().applied(), process.program.redis.published.ledger().open().clone());
         if self.state.open.get(&place.0).is_some_and(|(newest, _)| *newest >= index) {
             return Ok(());
         }
@@ -65,9 +65,9 @@ pub(super) impl World {
                 return Some(format!("group {group} has no leader"));
             };
             let (last, ledger) =
-                (leader.db().log().last().0, leader.program.redis.published.ledger());
+                (leader.engine().log().last().0, leader.program.redis.published.ledger());
             let is_importing = ledger.incoming().values().any(|one| one.stage == Stage::Copying);
-            if self.processes_of(group).any(|(_, process)| process.db().applied().0 != last)
+            if self.processes_of(group).any(|(_, process)| process.engine().applied().0 != last)
                 || !self.is_spreading() && ledger.granted().is_empty()
             {
                 return Some(format!("a replica of group {group} lags"));
@@ -100,7 +100,7 @@ pub(super) impl World {
                 if let Some(fault) = find_fault(process, &slots).map_err(failed)? {
                     return Err(Violation::new(Checker::Ownership, format!("{place}: {fault}")));
                 }
-                digests.insert(process.db().view().digest().map_err(failed)?);
+                digests.insert(process.engine().view().digest().map_err(failed)?);
                 for key in (0..REGISTERS).filter(|key| slots.contains(register_slot(&map, *key))) {
                     let value = process.read_register(key);
                     values.push((key, value.map_err(|error| unreadable(place, error))?));
@@ -128,7 +128,7 @@ pub(super) impl World {
 /// Checks that a replica at rest has exactly `slots` open, has rows only of the live keys in them,
 /// and counts those keys correctly.
 fn find_fault(process: &Process, slots: &SlotSet) -> strandline_engine::Result<Option<String>> {
-    let (redis, view) = (&process.program.redis, process.db().view());
+    let (redis, view) = (&process.program.redis, process.engine().view());
     let ownership = redis.slots.owned();
     if ownership.open != *slots || !ownership.sealed.is_empty() {
         return Ok(Some(format!("it has {ownership:?}, but the map gives it {slots}")));

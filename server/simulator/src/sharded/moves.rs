@@ -143,7 +143,7 @@ pub(super) impl World {
         let Some((manager, current)) = manager else { return Ok(()) };
         *current = token;
 
-        let pause = match manager.next(&map, group.replica().db(), now_ms, 1 << 20) {
+        let pause = match manager.next(&map, group.replica().engine(), now_ms, 1 << 20) {
             Err(error) => return self.stops(place, &error.into()),
             Ok(Action::Propose(group, entry)) => {
                 let (to, origin) = (self.any_place(group), Origin::Manager { place, token });

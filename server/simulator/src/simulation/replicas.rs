@@ -138,14 +138,14 @@ pub(super) impl Simulation {
         mut visitor: impl FnMut(Vec<u8>, &[u8]),
     ) -> strandline_engine::Result<Index> {
         let Some(process) = self.process(id) else { return Ok(Index(0)) };
-        let view = process.db().view();
+        let view = process.engine().view();
         for key in 0..self.swarm.shape.keys {
             if let Some(value) = registers::get(process, Some(&view), key)? {
                 visitor(register_key(key), &value);
             }
         }
 
-        if let Some(traces) = process.db().keyspace(TRACES) {
+        if let Some(traces) = process.engine().keyspace(TRACES) {
             for pair in view.range(traces, Range::all()) {
                 let (key, value) = pair?;
                 visitor(key, &value);

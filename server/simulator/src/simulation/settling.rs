@@ -129,7 +129,7 @@ pub(crate) impl Simulation {
     fn is_settled(&self) -> bool {
         let members = self.present_members();
         let has_caught_up = |id: &ReplicaId| {
-            let applied = self.process(*id).map_or(Index(0), |process| process.db().applied());
+            let applied = self.process(*id).map_or(Index(0), |process| process.engine().applied());
             applied >= self.state.oracle.last() && !self.nodes[id].has_corrupt_state()
         };
         let mut statuses = members.iter().filter_map(|id| self.nodes[id].status());
@@ -180,7 +180,7 @@ pub(crate) impl Simulation {
         self.nodes.values().filter(|node| node.health.is_corrupt).any(|node| {
             let is_unreadable = node.replica().is_some_and(|replica| {
                 // The digest covers only the keyspaces that have names.
-                let view = replica.db().view();
+                let view = replica.engine().view();
                 view.digest().is_err()
                     || view.range(KeyspaceId::FRAGMENTS, Range::all()).any(|row| row.is_err())
             });
@@ -223,7 +223,7 @@ pub(crate) impl Simulation {
             }
 
             let Some(process) = self.process(id) else { continue };
-            let view = process.db().view();
+            let view = process.engine().view();
             let fragment = view.range(KeyspaceId::FRAGMENTS, Range::all()).next();
             let is_last = self.leader_status().is_some_and(|leader| {
                 (leader.last, leader.last_term) == (view.index(), leader.term)
@@ -235,7 +235,7 @@ pub(crate) impl Simulation {
                 "replica {id} keeps the fragments of an entry that was given up"
             );
 
-            let digest = process.db().digest().map_err(unreadable)?;
+            let digest = process.engine().digest().map_err(unreadable)?;
             let (first, other) = *digests.entry(index).or_insert((id, digest));
             ensure!(
                 other == digest,

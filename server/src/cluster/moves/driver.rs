@@ -107,7 +107,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
         let own = store.clone();
         let current = map.clone();
         let stepped = spawn_blocking(move || {
-            let action = manager.next(&current, own.db(), own.now_ms(), rate);
+            let action = manager.next(&current, own.engine(), own.now_ms(), rate);
             (manager, action)
         });
         let Ok((returned, action)) = stepped.await else { break };
@@ -173,14 +173,14 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
 /// Proposes a step of a relocation `slices` times at once, and returns the last reply. Each step
 /// continues where the one before it has ended, so their order does not matter.
 async fn relocate(node: &Node, store: &Store, entry: &[u8], slices: u16) -> Option<Vec<u8>> {
-    let logged = || store.db().log().stats().device_bytes;
+    let logged = || store.engine().log().stats().device_bytes;
     let before = logged();
     let mut outcomes =
         join_all((0..slices).map(|_| node.propose_to(store.id(), entry, false))).await;
 
     // The request is tiny, so only the log tells what it has written. Clients add to that too.
     let written = logged().saturating_sub(before).min(SLICE_LEN * u64::from(slices));
-    let mut pause = store.db().pause_for(usize::try_from(written).expect("it is bounded"));
+    let mut pause = store.engine().pause_for(usize::try_from(written).expect("it is bounded"));
     let throttled = async {
         while let Some(time) = pause.as_mut().and_then(Pause::next_sleep) {
             sleep(time).await;

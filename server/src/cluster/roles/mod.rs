@@ -321,7 +321,7 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
         return Ok(());
     };
     let group = store.group();
-    let applied = group.db().applied();
+    let applied = group.engine().applied();
     let status = &*cluster.replica;
     if status.role == Role::Leader {
         write!(out, "role:master\r\n")?;

@@ -207,7 +207,7 @@ pub(super) fn debug(
         }
         (b"digest", 2) => {
             let core = server.core.clone();
-            let db = context.state.route.require()?.db().clone();
+            let db = context.state.route.require()?.engine().clone();
             let digest = slow::run(move |_| {
                 db.digest().map_err(|error| core.error_of(error.into()).to_string())
             });

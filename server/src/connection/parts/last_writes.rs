@@ -47,7 +47,7 @@ impl LastWrites {
         for (store, write) in &mut writes {
             // Replicas are sent only durable entries.
             store.group().drive();
-            *write = write.max(LogId { index: store.db().applied(), term: 0 });
+            *write = write.max(LogId { index: store.engine().applied(), term: 0 });
         }
         let mut deadline =
             (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));

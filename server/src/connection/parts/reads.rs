@@ -114,7 +114,7 @@ impl ReadState {
             let database = directory.get(state.database);
             let ownership = store.redis().slots.ownership();
             let source = if is_single {
-                Source::Newest { cache: &store.redis().cache, db: store.db() }
+                Source::Newest { cache: &store.redis().cache, db: store.engine() }
             } else {
                 Source::View(self.view.get_or_insert_with(|| store.view().without_waiting()))
             };

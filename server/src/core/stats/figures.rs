@@ -149,7 +149,7 @@ fn count_blocked_lanes(core: &Core) -> u64 {
 
 fn engine_bytes(core: &Core) -> Option<u64> {
     // All stores share one budget.
-    Some(core.stores().first()?.db().memory_budget()?.usage().total() as u64)
+    Some(core.stores().first()?.engine().memory_budget()?.usage().total() as u64)
 }
 
 /// Returns the resident memory of the process, or 0 if the system does not report it.

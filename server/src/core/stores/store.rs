@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use strandline_disk::{Disk, SyncMethod};
-use strandline_engine::{Db, EntryHeader, EntryKind, View};
+use strandline_engine::{Engine, EntryHeader, EntryKind, View};
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
 use strandline_node::{GroupHandle, GroupId, MemberRole, Proposed};
@@ -209,13 +209,13 @@ impl Store {
     }
 
     /// The storage engine.
-    pub fn db(&self) -> &Db {
-        self.group.db()
+    pub fn engine(&self) -> &Engine {
+        self.group.engine()
     }
 
     /// A consistent view of everything that is applied on this node.
     pub fn view(&self) -> View {
-        self.db().view()
+        self.engine().view()
     }
 
     /// Waits until the entries that flushed or swapped a database are visible. The directory shows
@@ -230,7 +230,7 @@ impl Store {
     /// what was read since then is valid.
     pub fn is_unmoved(&self, moves: u64) -> bool {
         let is_running = || self.group.failure().is_none() && !self.group.is_closed();
-        while self.db().is_restoring() && is_running() {
+        while self.engine().is_restoring() && is_running() {
             thread::yield_now();
         }
         self.redis.directory.moves() == moves
@@ -258,7 +258,7 @@ impl Store {
 
     /// Whether this node's disk is full, so that it does not let the data grow.
     pub fn is_disk_full(&self) -> bool {
-        self.db().log().stats().space == strandline_wal::Space::Full
+        self.engine().log().stats().space == strandline_wal::Space::Full
     }
 
     /// Returns the backlogs of deletion that are not empty, and when they were measured.
@@ -363,7 +363,7 @@ mod tests {
 
     use strandline_disk::{SimulatedDisk, replace_file};
     use strandline_engine::{
-        Changes, DbOptions, Durability, Entry, InstallProgress, KeyspaceId, Result,
+        Changes, Durability, EngineOptions, Entry, InstallProgress, KeyspaceId, Result,
     };
     use strandline_redis::executor::RedisExecutor;
     use strandline_replication::group::{Application, Executor, ReplyBuffer};
@@ -393,15 +393,17 @@ mod tests {
         let [source, store] = [1, 2].map(|seed| {
             let (disk, dir) = (SimulatedDisk::new(seed), Path::new("/node"));
             let machine = Paused(paused.clone());
-            let group = GroupHandle::open_local(disk.clone(), dir, DbOptions::default(), machine);
+            let group =
+                GroupHandle::open_local(disk.clone(), dir, EngineOptions::default(), machine);
             let role = Arc::new(crate::cluster::elected::Elected);
             Store::new(group.unwrap(), Arc::default(), String::new(), role, disk, dir.into())
         });
         let batch = crate::fixture::put(KeyspaceId::DEFAULT, b"key", b"value");
-        source.db().write(&batch, Durability::Disk).unwrap();
-        source.db().flush().unwrap();
+        source.engine().write(&batch, Durability::Disk).unwrap();
+        source.engine().flush().unwrap();
 
-        let (checkpoint, staging, db) = (source.db().checkpoint(), Path::new("/new"), store.db());
+        let (checkpoint, staging, db) =
+            (source.engine().checkpoint(), Path::new("/new"), store.engine());
         store.disk.create_dir_all(staging).unwrap();
         for (place, file) in checkpoint.files().iter().enumerate() {
             let bytes = checkpoint.read(place, 0, usize::try_from(file.len).unwrap());

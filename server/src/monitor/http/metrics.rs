@@ -281,7 +281,7 @@ impl Metrics {
     }
 
     fn add_storage(&mut self, store: &Store) {
-        let (engine, log) = store.db().stats();
+        let (engine, log) = store.engine().stats();
         let (hits, misses) = store.redis().cache.hits_and_misses();
         let mut syncs = Histogram::default();
         syncs.add(&log.sync_micros);

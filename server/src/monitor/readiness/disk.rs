@@ -22,7 +22,7 @@ pub(in crate::monitor) async fn probe_disk(monitor: Arc<Monitor>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let stores = monitor.core.stores();
-        let durable: u64 = stores.into_iter().map(|store| store.db().durable().0).sum();
+        let durable: u64 = stores.into_iter().map(|store| store.engine().durable().0).sum();
         if std::mem::replace(&mut before, durable) != durable {
             continue;
         }

@@ -72,7 +72,7 @@ impl Replica {
     }
 
     pub(super) fn watch_log(&mut self, passed: Duration) {
-        let db = self.store.db();
+        let db = self.store.engine();
         let durable = db.durable();
         let is_waiting = db.log().last().0 > durable.0 && self.store.group().failure().is_none();
 

@@ -325,8 +325,8 @@ impl NodeReport {
 impl ReplicaReport {
     fn of(store: &Store) -> ReplicaReport {
         let status = store.group().status();
-        let (engine, log) = store.db().stats();
-        let finding = store.db().findings().first().map(ToString::to_string);
+        let (engine, log) = store.engine().stats();
+        let finding = store.engine().findings().first().map(ToString::to_string);
         let corruption = engine.compaction_error.clone().or(finding);
 
         let mut report = ReplicaReport {
@@ -340,7 +340,7 @@ impl ReplicaReport {
             is_executor_stalled: store.look_at_executor().is_some_and(|seen| seen.is_stalled()),
             failure: store.group().failure().map(str::to_owned),
             corruption,
-            repairs: u64::from(store.db().rebuilt().is_some()) + engine.scrub_repairs,
+            repairs: u64::from(store.engine().rebuilt().is_some()) + engine.scrub_repairs,
             engine: EngineReport::of(store, &engine),
             blocks: BlockReport::all_of(store),
             ..ReplicaReport::default()

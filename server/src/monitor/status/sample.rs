@@ -71,7 +71,7 @@ fn is_due(store: &Store, last: Option<&KeySample>) -> bool {
     let is_old = |last: &KeySample| {
         let change = store.redis().directory.get(0).keys.abs_diff(last.keys);
         let has_aged = last.taken.elapsed() >= AGE_MAX || change * CHANGE_DIVISOR > last.keys;
-        has_aged && last.applied != store.db().applied() || last.rules != rules_of(store)
+        has_aged && last.applied != store.engine().applied() || last.rules != rules_of(store)
     };
     is_readable && !store.is_spread() && last.is_none_or(is_old)
 }
@@ -83,7 +83,7 @@ fn rules_of(store: &Store) -> Vec<(u64, u8)> {
 }
 
 fn take(store: &Store, keys_max: usize) -> KeySample {
-    let applied: Index = store.db().applied();
+    let applied: Index = store.engine().applied();
     let keys = store.redis().directory.get(0).keys;
     let rules = rules_of(store);
 

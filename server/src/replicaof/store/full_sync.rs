@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_engine::{
-    Checkpoint, CheckpointInstall, Db, Error, Index, InstallProgress, Result, log_dir, state_dir,
+    Checkpoint, CheckpointInstall, Engine, Error, Index, InstallProgress, Result, log_dir,
+    state_dir,
 };
 use strandline_node::platform::thread;
 use strandline_replication::{FileOffer, Staging, Wrote};
@@ -132,7 +133,11 @@ impl Incoming {
     /// # Errors
     ///
     /// If a file is missing or corrupt, or the disk fails.
-    pub fn finish(self, db: &Db, is_wanted: impl Fn() -> bool) -> Result<(Index, TimelineHistory)> {
+    pub fn finish(
+        self,
+        db: &Engine,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(Index, TimelineHistory)> {
         if !self.staging.is_complete() {
             return Err(malformed("it is incomplete"));
         }
@@ -148,7 +153,11 @@ impl Incoming {
 }
 
 /// Verifies every file in `dir` and links it into the store.
-fn prepare_install(db: &Db, dir: &Path, is_wanted: impl Fn() -> bool) -> Result<CheckpointInstall> {
+fn prepare_install(
+    db: &Engine,
+    dir: &Path,
+    is_wanted: impl Fn() -> bool,
+) -> Result<CheckpointInstall> {
     let mut install = db.begin_install(dir)?;
     let mut checked = BTreeSet::new();
     loop {
@@ -193,7 +202,7 @@ pub fn remove_replaced_store(file: &StateFile, dir: &Path) -> Result<()> {
 /// # Errors
 ///
 /// If the checkpoint is corrupt or the disk fails. The next start tries again.
-pub fn install_staged(file: &mut StateFile, db: &Db) -> Result<()> {
+pub fn install_staged(file: &mut StateFile, db: &Engine) -> Result<()> {
     let Some(index) = file.get().copy else {
         discard(&**file.disk(), file.dir());
         return Ok(());
@@ -221,7 +230,7 @@ mod tests {
     use crate::replicaof::store::timeline::Timeline;
 
     /// Opens a store in the same steps as the server.
-    fn open(disk: &Arc<SimulatedDisk>) -> Result<(Db, StateFile)> {
+    fn open(disk: &Arc<SimulatedDisk>) -> Result<(Engine, StateFile)> {
         let mut file = fixture::state_file(disk.clone())?;
         remove_replaced_store(&file, dir())?;
         let db = fixture::engine(disk.clone())?;
@@ -229,7 +238,7 @@ mod tests {
         Ok((db, file))
     }
 
-    fn put(db: &Db, name: &str, count: usize) {
+    fn put(db: &Engine, name: &str, count: usize) {
         for number in 0..count {
             let key = format!("{name} {number}");
             let batch = fixture::put(KeyspaceId::DEFAULT, key.as_bytes(), &[b'v'; 100]);
@@ -249,7 +258,7 @@ mod tests {
     }
 
     /// Returns the disk of a replica that has staged a checkpoint shorter than its own log.
-    fn staged(source: &Db) -> Result<Arc<SimulatedDisk>> {
+    fn staged(source: &Engine) -> Result<Arc<SimulatedDisk>> {
         let disk = SimulatedDisk::new(2);
         let (db, mut file) = open(&disk)?;
         put(&db, "own", 90);
@@ -278,7 +287,7 @@ mod tests {
         Ok(disk)
     }
 
-    fn source() -> Db {
+    fn source() -> Engine {
         let db = fixture::engine(SimulatedDisk::new(1)).unwrap();
         put(&db, "first", 30);
         db.flush().unwrap();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::{Disk, remove_durably};
-use strandline_engine::{Db, Error, Result, group_dir, log_dir};
+use strandline_engine::{Engine, Error, Result, group_dir, log_dir};
 use strandline_node::backup::{DatabaseLayout, Layout, prepare_founder};
 use strandline_node::platform::disk;
 use strandline_replication::cluster::MAP_FILE;
@@ -40,7 +40,7 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
 ///
 /// If the restore is unfinished, or a standalone server cannot serve its data.
 pub fn check_restored(disk: &dyn Disk, dir: &Path) -> Result<Option<Layout>> {
-    Db::refuse_incomplete_restore(disk, dir)?;
+    Engine::refuse_incomplete_restore(disk, dir)?;
     match Layout::of_restored(dir)? {
         Some(layout) if !layout.is_single() => Err(must_found_cluster(&layout)),
         layout => Ok(layout),
@@ -81,7 +81,7 @@ pub fn is_standalone_with_data(dir: &Path) -> Result<bool> {
 /// Closes a standalone store, and leaves its directory as a restore would, ready to found a cluster.
 /// After a crash at any step, the directory opens with all its data in either role.
 pub(crate) fn convert_to_founder(store: &Store, dir: &Path) -> strandline_node::Result<()> {
-    prepare_founder(store.db(), dir)?;
+    prepare_founder(store.engine(), dir)?;
     store.close()?;
 
     let unmark = || -> Result<()> {

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use strandline_engine::{Db, Index};
+use strandline_engine::{Engine, Index};
 use strandline_node::platform::clock::Instant;
 
 use crate::config::Target;
@@ -38,7 +38,7 @@ pub struct LogEnd {
 
 impl LogEnd {
     /// Returns the present end of the log of `db`.
-    pub fn of(db: &Db) -> Self {
+    pub fn of(db: &Engine) -> Self {
         let last = Index(db.log().last().0);
         Self { last, bytes: db.log().stats().payload_bytes, at: Instant::now() }
     }

@@ -55,7 +55,7 @@ impl Retention {
     /// `retention-bytes-max`. Returns whether writers must wait until the next call.
     pub fn tick(&mut self, store: &StandaloneStore, kept_max: u64) -> bool {
         let replicas = store.replicas();
-        let db = store.db();
+        let db = store.engine();
         let end = LogEnd::of(db);
         replicas.sample(end);
         self.limit_write_rate(store, end, (kept_max / 2).max(LagControl::TARGET_MIN));
@@ -123,7 +123,7 @@ impl Retention {
 
         let rate = rates.into_iter().min();
         if std::mem::replace(&mut self.rate, rate) != rate {
-            store.db().limit_write_rate(rate);
+            store.engine().limit_write_rate(rate);
         }
     }
 
@@ -161,7 +161,7 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Db, Durability, Result};
+    use strandline_engine::{Durability, Engine, Result};
     use strandline_redis::encoding::{DATA, key};
 
     use super::*;
@@ -169,11 +169,11 @@ mod tests {
 
     const VALUE_LEN: u64 = 10 << 10;
 
-    fn write(db: &Db) -> Result<Index> {
+    fn write(db: &Engine) -> Result<Index> {
         let data_key = [&key::epoch_prefix(0)[..], b"hash, slot: key"].concat();
         let batch = put(DATA, &data_key, &[0; VALUE_LEN as usize]);
 
-        // Unlike `Db::write`, this does not pause.
+        // Unlike `Engine::write`, this does not pause.
         let index = db.append(&[batch.as_entry()], Durability::Disk)?;
         db.wait(index).map(|()| index)
     }
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn writers_that_outrun_a_full_sync_are_slowed_until_the_replica_has_caught_up() {
         let store = standalone_store(SimulatedDisk::new(1));
-        let db = store.db();
+        let db = store.engine();
         let replicas = store.replicas();
         let mut retention = Retention::default();
         let mut durable = write(db).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn writers_are_limited_to_the_speed_of_a_slow_replica_while_it_is_connected() {
         let store = standalone_store(SimulatedDisk::new(1));
-        let (db, replicas) = (store.db(), store.replicas());
+        let (db, replicas) = (store.engine(), store.replicas());
         let mut retention = Retention::default();
         let mut durable = write(db).unwrap();
         replicas.begin(1, 1, "h".into(), 1, durable, durable);
@@ -264,9 +264,9 @@ mod tests {
         for (second, sent, must_wait) in
             [(0, 0, false), (1, 0, true), (9, 0, false), (10, 1, false), (11, 1, true)]
         {
-            write(store.db()).unwrap();
+            write(store.engine()).unwrap();
             replicas.count_sent(1, sent);
-            let mut end = LogEnd::of(store.db());
+            let mut end = LogEnd::of(store.engine());
             end.at = start + Duration::from_secs(second);
             replicas.sample(end);
 
@@ -283,7 +283,7 @@ mod tests {
     fn full_disk_releases_the_log_of_disconnected_replicas() {
         let disk = SimulatedDisk::new(2);
         let store = standalone_store(disk.clone());
-        let (db, replicas) = (store.db(), store.replicas());
+        let (db, replicas) = (store.engine(), store.replicas());
         replicas.expect(1, Index(1), 0);
         let mut retention = Retention::default();
         retention.tick(&store, u64::MAX);

@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use strandline_disk::{Disk, RealDisk};
-use strandline_engine::{DbOptions, Error, Index, Result};
+use strandline_engine::{EngineOptions, Error, Index, Result};
 use strandline_node::GroupHandle;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::DEFAULT_DATABASE;
@@ -42,7 +42,7 @@ impl StandaloneStore {
     /// # Errors
     ///
     /// If the directory is in use, corrupt, unreadable, a cluster node's, or in an unknown format.
-    pub fn open(dir: &Path, options: DbOptions) -> Result<Self> {
+    pub fn open(dir: &Path, options: EngineOptions) -> Result<Self> {
         let disk = RealDisk::open(dir, options.sync_method)?;
         Self::open_on(strandline_engine::with_reserve(Arc::new(disk), dir), dir, options)
     }
@@ -52,7 +52,7 @@ impl StandaloneStore {
     /// # Errors
     ///
     /// As for [`open`](Self::open).
-    pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Self> {
+    pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: EngineOptions) -> Result<Self> {
         ownership::refuse_cluster_directory(&*disk, dir)?;
         let restored = ownership::check_restored(&*disk, dir)?;
         let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
@@ -60,12 +60,12 @@ impl StandaloneStore {
         let redis = Arc::new(Shared::default());
         let group =
             GroupHandle::open_local(disk.clone(), dir, options, RedisMachine::new(redis.clone()))?;
-        full_sync::install_staged(&mut file, group.db())?;
+        full_sync::install_staged(&mut file, group.engine())?;
         if let Some(layout) = restored {
             // The file marks the directory as standalone, so it can no longer found a cluster.
             file.save(file.get().clone())?;
             layout.forget(dir)?;
-        } else if group.db().log().last().0 > 0 {
+        } else if group.engine().log().last().0 > 0 {
             file.must_exist()?;
         }
 
@@ -143,7 +143,7 @@ impl Role for PrimaryOrReplica {
         // A restarted primary can still become a replica of its successor as long as it has
         // appended nothing, so it waits a while for a sign that it has none.
         let newest = role.history().newest();
-        let is_unused = newest.is_some_and(|newest| newest.first.0 > store.db().log().last().0);
+        let is_unused = newest.is_some_and(|newest| newest.first.0 > store.engine().log().last().0);
         // On a full disk, clients may be unable to write before housekeeping has freed space.
         let must_wait = is_unused && role.awaits_replica() && !store.is_disk_full();
         let blocking = admission_flags::READ_ONLY | admission_flags::NO_TIMELINE;

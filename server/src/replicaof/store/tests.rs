@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::{Random, Survival};
-use strandline_engine::{Db, Durability, Index, KeyspaceId};
+use strandline_engine::{Durability, Engine, Index, KeyspaceId};
 use strandline_wal::Lsn;
 
 use super::state::ReplicationState;
@@ -23,7 +23,7 @@ const STEPS: usize = 60;
 /// A running node.
 struct Node {
     disk: Arc<SimulatedDisk>,
-    db: Db,
+    db: Engine,
     replication: ReplicationState,
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use strandline_engine::{Db, DbOptions, KeyspaceId, log_dir, state_dir};
+use strandline_engine::{Engine, EngineOptions, KeyspaceId, log_dir, state_dir};
 
 use crate::common::directory::Directory;
 use crate::common::process::{assert_exit, assert_has, clean_command, run_line};
@@ -21,15 +21,15 @@ fn paste(advice: &str, start: &str) {
     assert!(clean_command("sh").args(["-c", command]).status().unwrap().success());
 }
 
-fn open(dir: &Path) -> Db {
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
+fn open(dir: &Path) -> Engine {
+    let mut options = EngineOptions { background: false, ..EngineOptions::default() };
     options.wal.segment_size = 4 << 20;
     options.wal.segment_size_min = 4 << 20;
-    Db::open(dir, options).unwrap()
+    Engine::open(dir, options).unwrap()
 }
 
 /// Writes entries of 100 KiB.
-fn put(db: &Db, numbers: Range<u8>) {
+fn put(db: &Engine, numbers: Range<u8>) {
     for number in numbers {
         db.put(KeyspaceId::DEFAULT, &[number], &vec![number; 100 << 10]).unwrap();
     }

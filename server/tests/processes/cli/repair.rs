@@ -9,15 +9,15 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use strandline_engine::{Db, DbOptions, KeyspaceId, group_dir, log_dir, state_dir};
+use strandline_engine::{Engine, EngineOptions, KeyspaceId, group_dir, log_dir, state_dir};
 use tempfile::TempDir;
 
 use crate::common::process::{binary, run_line, succeed};
 
 const BLOCK: u64 = 4096;
 
-fn options() -> DbOptions {
-    let mut options = DbOptions { background: false, ..DbOptions::default() };
+fn options() -> EngineOptions {
+    let mut options = EngineOptions { background: false, ..EngineOptions::default() };
     options.wal.segment_size = 1 << 20;
     options
 }
@@ -29,7 +29,7 @@ fn key(number: u32) -> Vec<u8> {
 /// Creates a closed store with 40 entries of 100 KiB. Those up to `flushed` are in tables.
 fn store(flushed: u32) -> TempDir {
     let dir = TempDir::new().unwrap();
-    let db = Db::open(dir.path(), options()).unwrap();
+    let db = Engine::open(dir.path(), options()).unwrap();
     for number in 1..=40 {
         let value = vec![u8::try_from(number).unwrap(); 100 << 10];
         db.put(KeyspaceId::DEFAULT, &key(number), &value).unwrap();
@@ -107,7 +107,7 @@ fn apply(flags: &str, dir: &TempDir, code: i32, is_applied: bool) -> Value {
 
 /// Returns the numbers of the entries in a store.
 fn held(dir: &Path) -> Vec<u32> {
-    let db = Db::open(dir, options()).unwrap();
+    let db = Engine::open(dir, options()).unwrap();
     let is_held = |number: &u32| {
         let value = db.get(KeyspaceId::DEFAULT, &key(*number)).unwrap();
         value.is_some_and(|value| {
@@ -139,7 +139,7 @@ fn a_valid_store_needs_no_repair() {
 fn a_lost_end_is_reported_and_discarded_only_with_consent() {
     for flushed in [10, 40] {
         let dir = store(flushed);
-        let db = Db::open(dir.path(), options()).unwrap();
+        let db = Engine::open(dir.path(), options()).unwrap();
         let newest = segments(dir.path()).pop().unwrap();
         let old = fs::read(&newest).unwrap();
         let first_lost = db.log().last().next();
@@ -147,7 +147,7 @@ fn a_lost_end_is_reported_and_discarded_only_with_consent() {
         db.close().unwrap();
         fs::write(newest, old).unwrap();
 
-        let error = Db::open(dir.path(), options()).map(drop).unwrap_err().to_string();
+        let error = Engine::open(dir.path(), options()).map(drop).unwrap_err().to_string();
         assert!(error.contains("lost synced writes") && error.contains("repair"), "{error}");
         expect("verify", &dir, 1);
         apply("", &dir, 1, false);
@@ -167,7 +167,7 @@ fn a_header_is_restored_without_loss() {
     // Only the preallocated segments still identify the log.
     let before = contents(dir.path());
     expect("verify", &dir, 1);
-    assert!(Db::open(dir.path(), options()).is_err(), "it is corrupt");
+    assert!(Engine::open(dir.path(), options()).is_err(), "it is corrupt");
     assert_eq!(contents(dir.path()), before, "verify changes nothing");
 
     let dir = store(10);
@@ -196,7 +196,7 @@ fn discarding_acknowledged_entries_needs_confirmation() {
     let before = contents(dir.path());
     let output = expect("verify", &dir, 1);
     assert_eq!(output["corruptions"].as_array().unwrap().len(), 2, "{output}");
-    assert!(Db::open(dir.path(), options()).is_err(), "it is corrupt");
+    assert!(Engine::open(dir.path(), options()).is_err(), "it is corrupt");
     let output = expect("repair --dry-run", &dir, 1);
     let first = output["discarded"][0].as_u64().unwrap();
     assert_eq!(output["discarded"][1], 40, "{output}");
@@ -274,13 +274,13 @@ fn corruption_of_flushed_entries_loses_nothing() {
 #[test]
 fn restarting_a_short_log_needs_confirmation() {
     let dir = store(40);
-    let db = Db::open(dir.path(), options()).unwrap();
+    let db = Engine::open(dir.path(), options()).unwrap();
     db.close().unwrap();
     let all = segments(dir.path());
     for path in &all[1..] {
         fs::remove_file(path).unwrap();
     }
-    assert!(Db::open(dir.path(), options()).is_err(), "files are missing");
+    assert!(Engine::open(dir.path(), options()).is_err(), "files are missing");
     expect("verify", &dir, 1);
     let before = contents(dir.path());
     let output = apply("--lose-from 1000", &dir, 1, false);
@@ -344,7 +344,7 @@ fn nothing_is_discarded_without_the_manifest() {
 fn an_emptied_directory_is_corruption() {
     let dir = TempDir::new().unwrap();
     let codes = |dir: &TempDir| ["verify", "repair"].map(|subcommand| run(subcommand, dir).0);
-    Db::open(dir.path(), options()).unwrap().close().unwrap();
+    Engine::open(dir.path(), options()).unwrap().close().unwrap();
     assert_eq!(codes(&dir), [0, 0], "a new store");
     for (flushed, emptied) in [(30, state_dir as fn(&Path) -> PathBuf), (30, log_dir), (0, log_dir)]
     {
@@ -354,7 +354,7 @@ fn an_emptied_directory_is_corruption() {
         assert_eq!(codes(&dir), [1, 1], "{} is not there", emptied.display());
         fs::create_dir(&emptied).unwrap();
         assert_eq!(codes(&dir), [1, 1], "{} is empty", emptied.display());
-        assert!(Db::open(dir.path(), options()).is_err(), "{} is empty", emptied.display());
+        assert!(Engine::open(dir.path(), options()).is_err(), "{} is empty", emptied.display());
     }
 }
 

@@ -356,7 +356,7 @@ fn a_slow_reader_is_evicted_at_maxmemory_clients() {
 fn info_reports_value_files() {
     with_client(&[], |client, node| {
         client.exchange(&format!("set large {}", "x".repeat(20_000)), "+OK\r\n");
-        node.server().main_store().unwrap().db().flush().unwrap();
+        node.server().main_store().unwrap().engine().flush().unwrap();
         let info = client.ask("info strandline");
         for line in ["value_files:1\r", "value_live_bytes:200", "value_garbage_bytes:0\r"] {
             assert!(info.contains(line), "{line} is not in {info}");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::{RealDisk, SyncMethod};
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
 
@@ -18,7 +18,7 @@ use crate::common::node::Node;
 /// Starts a node whose log is trimmed after a few hundred kilobytes.
 fn short_log(dir: &Directory) -> RunningServer {
     let open = |dir: &Path| {
-        let mut options = DbOptions::default();
+        let mut options = EngineOptions::default();
         options.wal.segment_size = 256 << 10;
         options.wal.group_size_max = 64 << 10;
         options.engine.memtable_size = 128 << 10;
@@ -109,7 +109,7 @@ fn a_fully_flushed_node_is_not_empty_after_a_restart() {
     let dir = Directory::new();
     let node = short_log(&dir);
     assert_eq!(connect(&node).ask("set own 1"), "OK");
-    node.server().main_store().unwrap().db().flush().unwrap();
+    node.server().main_store().unwrap().engine().flush().unwrap();
     node.finish().unwrap();
     let node = short_log(&dir);
     let mut client = connect(&node);

@@ -9,7 +9,7 @@ use strandline_disk::{
     Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, SimulatedDisk, Submitted,
     WriteQueue, WriterThreads,
 };
-use strandline_engine::DbOptions;
+use strandline_engine::EngineOptions;
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start_with};
 use strandline_wal::Result;
@@ -20,10 +20,14 @@ use crate::common::in_process::{config, connect};
 use crate::common::process::await_answer;
 
 fn node(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> RunningServer {
-    node_with(disk, DbOptions::default(), settings)
+    node_with(disk, EngineOptions::default(), settings)
 }
 
-fn node_with(disk: Arc<dyn Disk>, options: DbOptions, settings: &[(&str, &str)]) -> RunningServer {
+fn node_with(
+    disk: Arc<dyn Disk>,
+    options: EngineOptions,
+    settings: &[(&str, &str)],
+) -> RunningServer {
     // With one connection thread, anything that blocks it affects every client.
     let config = config(Path::new("/node"), &[&[("io-threads", "1")], settings].concat());
     start_with(config, |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, options)?)).unwrap()
@@ -170,7 +174,7 @@ fn a_stalled_write_is_unknown_and_its_late_reply_is_dropped() {
 #[test]
 fn a_hung_disk_does_not_block_the_connection_thread() {
     let disk = StallingDisk::new(5);
-    let mut options = DbOptions::default();
+    let mut options = EngineOptions::default();
     options.wal.group_size_max = 64 << 10;
     options.wal.pending_size_max = 64 << 10;
     let node = node_with(disk.clone(), options, &[("write-timeout-ms", "100")]);
@@ -201,7 +205,7 @@ fn a_waiting_client_holds_no_view() {
     assert_eq!(waits.take().unwrap(), "1");
     // Both clients share one thread, so this reply shows that the thread has reached the `WAIT`.
     assert_eq!(writes.ask("set a 1"), "OK");
-    assert_eq!(node.server().main_store().unwrap().db().stats().0.views, 0);
+    assert_eq!(node.server().main_store().unwrap().engine().stats().0.views, 0);
     drop(waits);
     node.finish().unwrap();
 }
@@ -408,7 +412,7 @@ fn a_failing_backup_target_leaves_a_reported_gap_and_refuses_no_write() {
     let config = config(&dir.0, &[("backup-to", target.to_str().unwrap())]);
     let open = |dir: &Path| {
         let disk = strandline_engine::with_reserve(disk, dir);
-        Ok(StandaloneStore::open_on(disk, dir, DbOptions::default())?)
+        Ok(StandaloneStore::open_on(disk, dir, EngineOptions::default())?)
     };
     let node = start_with(config, open).unwrap();
     let mut client = connect(&node);

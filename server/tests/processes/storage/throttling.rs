@@ -15,7 +15,7 @@ fn a_heavy_writer_waits_beyond_the_write_timeout_while_a_light_one_goes_on() {
     with_server(&[("write-timeout-ms", &WRITE_TIMEOUT_MS.to_string())], |node| {
         let [mut heavy, mut light] = [(); 2].map(|()| connect(node));
         let store = node.server().main_store().unwrap();
-        store.db().limit_write_rate(Some(4 << 10));
+        store.engine().limit_write_rate(Some(4 << 10));
 
         heavy.send(HEAVY_SCRIPT);
         heavy.send("set later 1");
@@ -27,7 +27,7 @@ fn a_heavy_writer_waits_beyond_the_write_timeout_while_a_light_one_goes_on() {
         });
         assert!(light.ask("info storage").contains("throttle_cause=replica,throttle_rate=4096,"));
 
-        store.db().limit_write_rate(None);
+        store.engine().limit_write_rate(None);
         heavy.receives(&["(nil)", "OK"]);
         assert_eq!(light.info("unknown_outcomes"), 0);
     });
@@ -39,7 +39,7 @@ fn the_later_writes_of_a_client_that_leaves_during_its_pause_are_dropped() {
     with_server(&[("write-timeout-ms", &WRITE_TIMEOUT_MS.to_string())], |node| {
         let [mut heavy, mut other] = [(); 2].map(|()| connect(node));
         let store = node.server().main_store().unwrap();
-        store.db().limit_write_rate(Some(4 << 10));
+        store.engine().limit_write_rate(Some(4 << 10));
 
         heavy.send(HEAVY_SCRIPT);
         other.await_answer("strlen large", "2000000");
@@ -47,7 +47,7 @@ fn the_later_writes_of_a_client_that_leaves_during_its_pause_are_dropped() {
         drop(heavy);
         other.await_reply("info clients", |info| field(info, "connected_clients") == 1);
 
-        store.db().limit_write_rate(None);
+        store.engine().limit_write_rate(None);
         assert_eq!(other.ask("exists later"), "0");
     });
 }
@@ -57,14 +57,14 @@ fn a_command_that_blocks_behind_a_heavy_write_does_not_wait_for_its_pause() {
     with_server(&[], |node| {
         let [mut heavy, mut other] = [(); 2].map(|()| connect(node));
         let store = node.server().main_store().unwrap();
-        store.db().limit_write_rate(Some(1));
+        store.engine().limit_write_rate(Some(1));
 
         heavy.send(&format!("set key {}\r\nblpop list 0", "v".repeat(1000)));
         other.await_reply("info clients", |info| field(info, "blocked_clients") == 1);
         other.send("rpush list job");
         heavy.receives(&["OK", "list job"]);
 
-        store.db().limit_write_rate(None);
+        store.engine().limit_write_rate(None);
         other.receives(&["1"]);
     });
 }
@@ -75,7 +75,7 @@ fn large_writes_keep_their_turn_while_they_pause() {
         let [mut light, mut third] = [(); 2].map(|()| connect(node));
         let mut heavy = [(); 2].map(|()| connect(node));
         let store = node.server().main_store().unwrap();
-        store.db().limit_write_rate(Some(4 << 10));
+        store.engine().limit_write_rate(Some(4 << 10));
 
         // These two take all turns.
         for (client, key) in heavy.iter_mut().zip(["first", "second"]) {
@@ -87,7 +87,7 @@ fn large_writes_keep_their_turn_while_they_pause() {
         light.await_answer("set small 1", "OK");
         assert_eq!(light.ask("exists third"), "0");
 
-        store.db().limit_write_rate(None);
+        store.engine().limit_write_rate(None);
         third.receives(&["OK"]);
     });
 }

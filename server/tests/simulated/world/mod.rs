@@ -22,7 +22,7 @@ use rustix::time::ClockId;
 use strandline_disk::Disk;
 use strandline_disk::random::Random;
 use strandline_disk::simulated::SimulatedDisk;
-use strandline_engine::Db;
+use strandline_engine::Engine;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::simulation::{self, Connecting, Datagrams, Listener, Simulation};
 use tokio::task::LocalSet;
@@ -177,7 +177,7 @@ impl Simulation for World {
         threads::process().remove_dir_all(dir)
     }
 
-    fn run_store(&self, db: Db) {
+    fn run_store(&self, db: Engine) {
         threads::process().add_store(db);
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_disk::simulated::SimulatedDisk;
-use strandline_engine::{Db, Worked};
+use strandline_engine::{Engine, Worked};
 use strandline_node::platform::thread::{block_on, sleep};
 use tokio::sync::Notify;
 
@@ -42,7 +42,7 @@ pub(crate) struct Process {
     /// The time that a write of the log takes, or `None` while the disk hangs.
     sync_time: Cell<Option<Duration>>,
     has_writes: Notify,
-    stores: RefCell<Vec<Db>>,
+    stores: RefCell<Vec<Engine>>,
 }
 
 impl Process {
@@ -113,11 +113,11 @@ impl Process {
         self.disk.rename(dir, Path::new(&format!("/removed-{}", below(u64::MAX))))
     }
 
-    pub(super) fn add_store(&self, db: Db) {
+    pub(super) fn add_store(&self, db: Engine) {
         self.stores.borrow_mut().push(db);
     }
 
-    fn open_stores(&self) -> Vec<Db> {
+    fn open_stores(&self) -> Vec<Engine> {
         self.stores.borrow_mut().retain(|db| db.check_running().is_ok());
         self.stores.borrow().clone()
     }

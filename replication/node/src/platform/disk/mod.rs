@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 pub use reads::spawn_read;
 use strandline_disk::{Disk, OpenMode, RealDisk, Result, SyncMethod, Volume};
-use strandline_engine::Db;
+use strandline_engine::Engine;
 use strandline_replication::group::GroupId;
 
 use super::simulation::installed;
@@ -103,7 +103,7 @@ pub(crate) fn has_store_threads() -> bool {
 }
 
 /// Arranges for the background work of a store, if it [has no threads](has_store_threads).
-pub(crate) fn run_store(db: &Db) {
+pub(crate) fn run_store(db: &Engine) {
     if let Some(simulation) = installed() {
         simulation.run_store(db.clone());
     }

@@ -136,7 +136,7 @@ fn is_needed(core: &Core, corruption: &Corruption) -> bool {
 /// The range to fetch for `corruption`. It covers all corruption in the segment, which is rewritten
 /// as a whole, and ends at a readable entry if there is one.
 fn repair_range(log: &Log, all: &[Corruption], corruption: &Corruption) -> (u64, u64) {
-    let segment_end = |first| log.db().log().segment_end(first).map_or(0, |end| end.0);
+    let segment_end = |first| log.engine().log().segment_end(first).map_or(0, |end| end.0);
     let end_of_segment = segment_end(corruption.first);
     let in_segment = || all.iter().filter(|other| segment_end(other.first) == end_of_segment);
     let first = in_segment().map(|other| other.first.0).min().unwrap_or(corruption.first.0);
@@ -234,7 +234,7 @@ impl LogRepair {
 
     /// Looks for the cause of a failed read, and retries postponed ranges if the scrub has news.
     fn scrub(&mut self, core: &Core) -> Result<()> {
-        let wal = core.db().log();
+        let wal = core.engine().log();
         if core.log().take_failed_read() {
             let scrub = wal.scrub(URGENT_SCRUB_LEN)?;
             if scrub.finished || !scrub.corruptions.is_empty() {
@@ -244,7 +244,7 @@ impl LogRepair {
             }
         }
 
-        let scrubbed = (core.db().scrub_passes(), wal.corruptions());
+        let scrubbed = (core.engine().scrub_passes(), wal.corruptions());
         if scrubbed != self.scrubbed {
             self.scrubbed = scrubbed;
             self.postponed.clear();
@@ -254,7 +254,7 @@ impl LogRepair {
 
     /// Chooses the next range to repair, preferring entries that the tables do not cover.
     fn next_corrupt_range(&self, core: &Core) -> Option<Fetch> {
-        let all = core.db().log().corruptions();
+        let all = core.engine().log().corruptions();
         let (needed, mut flushed): (Vec<_>, Vec<_>) =
             all.iter().partition(|corruption| is_needed(core, corruption));
         if self.is_log_corrupt && !needed.is_empty() {
@@ -312,7 +312,7 @@ impl LogRepair {
 
         self.current = None;
         // Only whole segments can be trimmed, and this one may be gone already.
-        let wal = core.db().log();
+        let wal = core.engine().log();
         let segment_end = wal.segment_end(Lsn(first)).filter(|_| wal.first() <= Lsn(first));
         let trim_end = segment_end.map_or(end, |segment_end| segment_end.0.max(end));
         let flushed = core.applier.flushed().0;
@@ -322,7 +322,7 @@ impl LogRepair {
             // A replica without a state keeps the segment. A peer may need its other entries, and
             // corrupt tables can be rebuilt from a complete log.
             if !core.lacks_state() || self.is_log_corrupt {
-                core.db().trim(Index(trim_end - 1));
+                core.engine().trim(Index(trim_end - 1));
                 return Ok(self.restart_if_repaired(core));
             }
             self.postponed.insert(first);
@@ -392,7 +392,7 @@ impl LogRepair {
         let record = |payload| Record { kind: Kind::ENTRY, payload };
         let records: Vec<Record<'_>> = fetch.entries.iter().map(|entry| record(entry)).collect();
 
-        match core.db().log().repair(Lsn(fetch.first), &records) {
+        match core.engine().log().repair(Lsn(fetch.first), &records) {
             Ok(repaired) => {
                 self.repaired += repaired.records;
                 self.postponed.clear();
@@ -434,7 +434,7 @@ impl LogRepair {
 
         // If the corruption was found by a restart of Raft, the memtable may hold applied entries.
         assert!(core.applier.is_idle(), "a log-corrupt replica issues no apply tasks");
-        match core.db().flush().and_then(|()| core.db().confirm()) {
+        match core.engine().flush().and_then(|()| core.engine().confirm()) {
             Err(error) if error.is_full() => return Ok(Next::Continue),
             flushed => flushed?,
         }
@@ -443,21 +443,22 @@ impl LogRepair {
         self.current = None;
 
         let flushed = core.applier.flushed();
-        let all = core.db().log().corruptions();
+        let all = core.engine().log().corruptions();
         let needed = all.iter().filter(|corruption| is_needed(core, corruption));
         let first_corrupt = needed.map(|corruption| corruption.first.0).min().unwrap_or(0);
         let last_valid = Index(first_corrupt.saturating_sub(1));
         // A witness keeps its valid prefix, because another voter may lack those entries.
         if core.options.is_witness && last_valid > flushed {
-            core.db().truncate(last_valid)?
+            core.engine().truncate(last_valid)?
         } else {
-            core.db().reset_log(Index(flushed.0 + 1))?
+            core.engine().reset_log(Index(flushed.0 + 1))?
         }
         Ok(Next::RestartRaft)
     }
 
     fn restart_if_repaired(&self, core: &Core) -> Next {
-        let is_repaired = !core.db().log().corruptions().iter().any(|found| is_needed(core, found));
+        let is_repaired =
+            !core.engine().log().corruptions().iter().any(|found| is_needed(core, found));
         if self.is_log_corrupt && is_repaired { Next::RestartRaft } else { Next::Continue }
     }
 }
@@ -466,7 +467,7 @@ impl LogRepair {
 /// never commit that entry or any later one.
 fn is_blocked_leader(core: &Core, first: u64, end: u64) -> bool {
     let uncommitted = core.consensus.committed().0 + 1;
-    let lost = core.db().log().corruptions().into_iter().find(|corruption| {
+    let lost = core.engine().log().corruptions().into_iter().find(|corruption| {
         corruption.first < corruption.end
             && corruption.end.0 > uncommitted
             && corruption.first.0 >= first

@@ -44,7 +44,7 @@ fn discarding_the_log_keeps_applied_entries() {
     assert_eq!(repair.discard_log(core, ReplicaId(2), term).unwrap(), Next::RestartRaft);
     restart_raft(&mut replica);
     let status = replica.status();
-    assert_eq!((replica.db().applied(), status.last), (applied, applied));
+    assert_eq!((replica.engine().applied(), status.last), (applied, applied));
     assert_eq!(status.recovery_status, RecoveryStatus::RecoveringTail);
     replica.step_and_apply(Event::Tick, &mut Output::default()).unwrap();
 }

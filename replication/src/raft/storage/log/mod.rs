@@ -14,7 +14,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use strandline_engine::{Db, ENTRY_HEADER_LEN, Entry, EntryKind, Index};
+use strandline_engine::{ENTRY_HEADER_LEN, Engine, Entry, EntryKind, Index};
 use strandline_wal::{Lsn, Reader, Records};
 
 use crate::raft::applied_state::terms::Terms;
@@ -34,7 +34,7 @@ const CURSORS_MAX: usize = 8;
 
 /// A replica's log. Nothing else may append to the store's WAL.
 pub(crate) struct Log {
-    db: Db,
+    db: Engine,
     /// The terms of all entries up to the last.
     terms: Terms,
     /// The newest entries, oldest first.
@@ -138,7 +138,7 @@ impl Log {
         self.cursors.borrow_mut().clear();
     }
 
-    pub(crate) fn db(&self) -> &Db {
+    pub(crate) fn engine(&self) -> &Engine {
         &self.db
     }
 
@@ -462,7 +462,7 @@ mod tests {
     use std::path::Path;
 
     use strandline_disk::SimulatedDisk;
-    use strandline_engine::{Commit, DbOptions, EntryHeader};
+    use strandline_engine::{Commit, EngineOptions, EntryHeader};
 
     use super::*;
     use crate::raft::replica::tests::Nothing;
@@ -475,13 +475,16 @@ mod tests {
     }
 
     fn open() -> Log {
-        let mut options =
-            DbOptions { commit: Commit::External, background: false, ..DbOptions::default() };
+        let mut options = EngineOptions {
+            commit: Commit::External,
+            background: false,
+            ..EngineOptions::default()
+        };
         options.wal.segment_size = 4 << 20;
         options.wal.segment_size_min = 4 << 20;
         let disk = SimulatedDisk::new(1);
-        let db =
-            Db::open_with(disk, Path::new("/store"), options.clone(), Box::new(Nothing)).unwrap();
+        let db = Engine::open_with(disk, Path::new("/store"), options.clone(), Box::new(Nothing))
+            .unwrap();
         Log::open(db, Terms::default(), &options).unwrap()
     }
 
@@ -494,7 +497,7 @@ mod tests {
         for (len, count) in [(64 << 10, 64), (1 << 10, 24 << 10)] {
             for batch in vec![payload(len); count].chunks(64) {
                 assert_eq!(log.append(batch).unwrap(), Appended::Done);
-                log.db().log().sync().unwrap();
+                log.engine().log().sync().unwrap();
                 for _ in batch {
                     ends.push(ends[ends.len() - 1] + len as u64);
                 }
@@ -517,14 +520,14 @@ mod tests {
         let mut log = open();
         for _ in 0..4 {
             assert_eq!(log.append(&vec![payload(256 << 10); 64]).unwrap(), Appended::Done);
-            log.db().log().sync().unwrap();
+            log.engine().log().sync().unwrap();
         }
         let newest = log.first_in_memory() - 2;
         for low in [1, newest] {
             assert_eq!(log.entries(low, low + 1, 1).unwrap().len(), 1);
         }
-        log.db().log().trim(Lsn(newest - 1));
-        assert!(log.db().log().first().0 > 2);
+        log.engine().log().trim(Lsn(newest - 1));
+        assert!(log.engine().log().first().0 > 2);
         log.close_trimmed_readers();
         let left: Vec<u64> = log.cursors.borrow().iter().map(|cursor| cursor.next).collect();
         assert_eq!(left, [newest + 1]);

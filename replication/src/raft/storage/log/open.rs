@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use strandline_engine::{Db, DbOptions, Index};
+use strandline_engine::{Engine, EngineOptions, Index};
 use strandline_wal::Lsn;
 
 use super::{Log, corrupt, header_of};
@@ -20,7 +20,7 @@ const APPEND_LEN_MAX: u64 = 16 << 20;
 
 impl Log {
     /// Loads the unflushed entries of `db`. `terms` must reach at least to its flushed index.
-    pub(crate) fn open(db: Db, terms: Terms, options: &DbOptions) -> Result<Self> {
+    pub(crate) fn open(db: Engine, terms: Terms, options: &EngineOptions) -> Result<Self> {
         let mut log = Self {
             terms,
             cache: VecDeque::new(),

@@ -82,7 +82,7 @@ fn act(groups: &mut Groups, verb: &str, id: u64) {
             crate::common::remove_files(&groups.disks[&id], "/log/");
             groups.open(id);
         }
-        "flush" => groups.running[&id].replica().db().flush().unwrap(),
+        "flush" => groups.running[&id].replica().engine().flush().unwrap(),
         "set-apart" => _ = groups.apart.insert(id),
         "add" => groups.add(id),
         "remove" => groups.remove(id),

@@ -246,7 +246,7 @@ fn property(replica: &RaftReplica, name: &str, argument: &str, names: &Names) ->
         "vote" => replica.hard_state().vote.0,
         "successor" => status.successor().map_or(0, |peer| peer.id.0),
         "first" => status.first.0,
-        "flushed" => replica.db().flushed().0,
+        "flushed" => replica.engine().flushed().0,
         "applied" => status.applied.0,
         "committed" => status.committed.0,
         "saved_commit" => replica.hard_state().committed.0,
@@ -274,8 +274,8 @@ fn flag(replica: &RaftReplica, name: &str, argument: &str, names: &Names) -> boo
         "is_recovering" => status.recovery_status == RecoveryStatus::RecoveringTail,
         "is_log_corrupt" => status.is_log_corrupt,
         "is_state_corrupt" => status.state_corruption.is_some(),
-        "is_state_valid" => replica.db().verify().unwrap().is_clean(),
-        "is_rebuilt" => replica.db().rebuilt().is_some(),
+        "is_state_valid" => replica.engine().verify().unwrap().is_clean(),
+        "is_rebuilt" => replica.engine().rebuilt().is_some(),
         "is_joint" => status.membership.is_joint(),
         "is_changing" => status.is_changing,
         "has_unapplied_change" => replica.is_changing(),
@@ -288,7 +288,7 @@ fn flag(replica: &RaftReplica, name: &str, argument: &str, names: &Names) -> boo
         }
         "is_receiving" => status.receiving.is_some(),
         "has_all_files" => status.receiving.is_some_and(|sent| sent.files == sent.files_total),
-        "has" => replica.db().get(KeyspaceId::DEFAULT, argument.as_bytes()).unwrap().is_some(),
+        "has" => replica.engine().get(KeyspaceId::DEFAULT, argument.as_bytes()).unwrap().is_some(),
         _ => panic!("{name} is not a property"),
     }
 }

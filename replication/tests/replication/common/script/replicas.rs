@@ -210,9 +210,9 @@ fn act(cluster: &mut Cluster, verb: &str, id: u64, arguments: &[&str], names: &N
         ("campaign", []) => cluster.step(id, Event::Campaign),
         ("disconnect", ["from", other]) => cluster.step(id, Event::Lost(peer(other))),
         ("tell", ["lost-disk", other]) => cluster.step(id, Event::DisksLost([peer(other)].into())),
-        ("flush", []) => cluster.replica(id).db().flush().unwrap(),
+        ("flush", []) => cluster.replica(id).engine().flush().unwrap(),
         ("scan", []) => corrupt_state::read_all(cluster, id),
-        ("scrub", []) => _ = cluster.replica(id).db().scrub_tables(1 << 30),
+        ("scrub", []) => _ = cluster.replica(id).engine().scrub_tables(1 << 30),
 
         ("lose-log", []) => cluster.lose_log(id),
         ("lose-watermark", []) => remove_files(cluster.disk(id), "/log/WATERMARK"),

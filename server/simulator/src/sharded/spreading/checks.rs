@@ -31,7 +31,7 @@ pub(crate) impl World {
         let Some(process) = self.process(place).filter(|_| self.is_spreading()) else {
             return Ok(());
         };
-        let index = process.db().applied();
+        let index = process.engine().applied();
         let ledger = process.program.redis.published.ledger();
         let ledgers = &self.state.spreading.ledgers;
         let (last, before) = ledgers.get(&place.0).cloned().unwrap_or((Index(0), ledger.clone()));
@@ -102,7 +102,7 @@ fn check_other(place: Place, ledger: &Ledger, home: &Ledger) -> CheckResult {
 
 /// Checks the heads in the open slots of a replica.
 fn check_heads(place: Place, process: &Process, ledger: &Ledger) -> CheckResult {
-    let view = process.db().view();
+    let view = process.engine().view();
     let mut names = BTreeSet::new();
     for row in view.range(DATA, Range::all()) {
         let (data_key, value) = row.map_err(|error| unreadable(place, error))?;

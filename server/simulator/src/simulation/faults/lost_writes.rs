@@ -41,7 +41,7 @@ pub(super) impl Simulation {
         let Some(replica) = self.nodes[&victim].replica() else { return };
 
         // Another fault may keep the watermark from being saved. This is then a plain power cut.
-        let log = replica.db().log();
+        let log = replica.engine().log();
         let is_detectable = log.prepare(true).is_ok() && log.is_watermark_current();
         self.crash(victim, Fault::PowerCut);
         if !is_detectable {

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_client::split_replies;
 use strandline_engine::{
-    Changes, Db, ENTRY_HEADER_LEN, Entry, Error, Index, KeyspaceId, Result, View,
+    Changes, ENTRY_HEADER_LEN, Engine, Entry, Error, Index, KeyspaceId, Result, View,
 };
 use strandline_redis::encoding::REPLIES;
 use strandline_redis::encoding::number::{push_sized, take_sized};
@@ -259,7 +259,7 @@ impl Executor for RecordingExecutor {
         self.redis.set_disk_full(is_full);
     }
 
-    fn begin_round(&mut self, db: &Db, serial: u64, time_ms: u64) -> Result<View> {
+    fn begin_round(&mut self, db: &Engine, serial: u64, time_ms: u64) -> Result<View> {
         self.operation.clear();
         self.redis.begin_round(db, serial, time_ms)
     }

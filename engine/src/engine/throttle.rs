@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 
-use crate::db::background::Background;
+use crate::engine::background::Background;
 use crate::stats::{ThrottleCause, ThrottleStats};
-use crate::{Db, Engine};
+use crate::{Engine, Tree};
 
 /// Shorter pauses are added up, because timers are not finer than this.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -23,9 +23,9 @@ const SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// The throttle of one store.
 pub(crate) struct Throttle {
-    engine: Arc<Engine>,
+    tree: Arc<Tree>,
     background: Arc<Background>,
-    /// The rate that [`Db::limit_write_rate`] has set, or 0.
+    /// The rate that [`Engine::limit_write_rate`] has set, or 0.
     replica_rate: AtomicU64,
     state: Mutex<State>,
 }
@@ -41,9 +41,9 @@ struct State {
 }
 
 impl Throttle {
-    pub(crate) fn new(engine: Arc<Engine>, background: Arc<Background>) -> Arc<Throttle> {
+    pub(crate) fn new(tree: Arc<Tree>, background: Arc<Background>) -> Arc<Throttle> {
         let replica_rate = AtomicU64::new(0);
-        Arc::new(Throttle { engine, background, replica_rate, state: Mutex::default() })
+        Arc::new(Throttle { tree, background, replica_rate, state: Mutex::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -61,7 +61,7 @@ impl Throttle {
     /// Returns the limit that the store's backlog demands, unless writes are about to fail or stop.
     /// Waiting would only delay that answer, and the deletions that a full disk needs.
     fn own_limit(&self) -> Option<(u64, ThrottleCause)> {
-        self.engine.write_limit().filter(|_| !self.background.is_failing_or_closing())
+        self.tree.write_limit().filter(|_| !self.background.is_failing_or_closing())
     }
 
     /// Records that a writer was stopped at the limit of the backlog.
@@ -75,7 +75,7 @@ impl Throttle {
     }
 }
 
-/// The time that a writer must wait for one write. See [`Db::pause_for`].
+/// The time that a writer must wait for one write. See [`Engine::pause_for`].
 ///
 /// It takes a share of the allowed rate until it is dropped.
 pub struct Pause {
@@ -90,7 +90,7 @@ impl Pause {
     /// Returns how long to sleep before calling this again, which is at most 50 ms, or `None` when
     /// the pause is over. The time is that of the disk's [clock](strandline_disk::Disk::now).
     pub fn next_sleep(&mut self) -> Option<Duration> {
-        let now = self.throttle.engine.storage.disk.now();
+        let now = self.throttle.tree.storage.disk.now();
         let limit = self.throttle.limit();
         let mut state = self.throttle.lock();
 
@@ -129,23 +129,23 @@ fn time_for(bytes: u64, rate: u64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-impl Db {
+impl Engine {
     /// Charges a write of `bytes` bytes of keys and values, and returns the pause that its writer
     /// owes, if any. It does not block, and takes no lock unless the store is throttled.
     ///
-    /// [`write`](Db::write) pauses by itself. A caller of [`append`](Db::append) or a replica's
+    /// [`write`](Engine::write) pauses by itself. A caller of [`append`](Engine::append) or a replica's
     /// proposer must pause before or after each write, without holding up other writers. Otherwise
-    /// the backlog grows until the store [stalls](Db::stalled).
+    /// the backlog grows until the store [stalls](Engine::stalled).
     ///
     /// ```
-    /// use strandline_engine::{Db, DbOptions};
+    /// use strandline_engine::{Engine, EngineOptions};
     ///
     /// # let dir = tempfile::tempdir()?;
-    /// let db = Db::open(dir.path(), DbOptions::default())?;
-    /// assert!(db.pause_for(10_000).is_none());
+    /// let engine = Engine::open(dir.path(), EngineOptions::default())?;
+    /// assert!(engine.pause_for(10_000).is_none());
     ///
-    /// db.limit_write_rate(Some(1_000_000));
-    /// let mut pause = db.pause_for(10_000).expect("this takes 10 ms");
+    /// engine.limit_write_rate(Some(1_000_000));
+    /// let mut pause = engine.pause_for(10_000).expect("this takes 10 ms");
     /// while let Some(time) = pause.next_sleep() {
     ///     std::thread::sleep(time);
     /// }
@@ -169,8 +169,8 @@ impl Db {
         Some(Pause { throttle: Arc::clone(throttle), bytes, sleep: None })
     }
 
-    /// Sleeps for the [pause](Db::pause_for) of a write of `bytes` bytes. In a store without
-    /// [background work](crate::DbOptions::background) it returns at once, because nothing would
+    /// Sleeps for the [pause](Engine::pause_for) of a write of `bytes` bytes. In a store without
+    /// [background work](crate::EngineOptions::background) it returns at once, because nothing would
     /// shrink the backlog meanwhile.
     pub fn throttle(&self, bytes: usize) {
         if !self.inner.background.has_jobs() {

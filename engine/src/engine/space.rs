@@ -14,7 +14,7 @@ use strandline_disk::reserve::{Reserve, ReservedDisk, Usage, UsageSource};
 use crate::types::fragment::Join;
 use crate::types::keyspace_entry::{self, Decoded};
 use crate::{
-    Batch, Commit, Db, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result,
+    Batch, Commit, Engine, Entry, EntryKind, Error, GroupId, Index, OpKind, Options, Result, Tree,
 };
 
 /// Returns whether a state machine's command may add data. See
@@ -59,11 +59,11 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    pub(super) fn new(engine: &Arc<Engine>, growth_check: GrowthCheck) -> Claim {
-        let weak = Arc::downgrade(engine);
+    pub(super) fn new(tree: &Arc<Tree>, growth_check: GrowthCheck) -> Claim {
+        let weak = Arc::downgrade(tree);
         let source: Arc<UsageSource> =
-            Arc::new(move || weak.upgrade().map(|engine| engine.usage()).unwrap_or_default());
-        if let Some(reserve) = engine.reserve() {
+            Arc::new(move || weak.upgrade().map(|tree| tree.usage()).unwrap_or_default());
+        if let Some(reserve) = tree.reserve() {
             reserve.register(&source);
         }
         Claim { source: Mutex::new(Some(source)), growth_check, asked_at: AtomicU64::new(u64::MAX) }
@@ -75,7 +75,7 @@ impl Claim {
     }
 }
 
-impl Engine {
+impl Tree {
     pub(super) fn reserve(&self) -> Option<&Reserve> {
         self.storage.disk.reserve()
     }
@@ -103,19 +103,19 @@ impl Engine {
     }
 }
 
-impl Db {
+impl Engine {
     /// Returns the reserve of the store's disk, if it [has one](with_reserve).
     pub fn reserve(&self) -> Option<&Reserve> {
-        self.inner.engine.reserve()
+        self.inner.tree.reserve()
     }
 
     /// Checks that there is disk space for these entries. A replica calls this before it proposes
-    /// them, and [`append`](Db::append) does so itself.
+    /// them, and [`append`](Engine::append) does so itself.
     ///
     /// # Errors
     ///
     /// [`Error::DiskFull`] if the disk is full and one of the entries [may add
-    /// data](Db::may_grow).
+    /// data](Engine::may_grow).
     pub fn check_space(&self, payloads: &[impl AsRef<[u8]>]) -> Result<()> {
         let Some(reserve) = self.reserve() else { return Ok(()) };
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
@@ -129,7 +129,7 @@ impl Db {
         }
 
         // A flush for every write would fill level 0 with tiny tables.
-        let second = self.inner.engine.storage.disk.now().as_secs();
+        let second = self.inner.tree.storage.disk.now().as_secs();
         if self.inner.claim.asked_at.swap(second, Ordering::Relaxed) != second {
             self.inner.background.trim();
             if self.inner.commit == Commit::WhenDurable {

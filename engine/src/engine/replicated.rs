@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 
 use strandline_wal::{Lsn, Wal};
 
-use crate::db::Inner;
+use crate::engine::Inner;
 use crate::manifest::edit::{Edit, Flushed};
-use crate::{Checkpoint, CheckpointInstall, Db, Index, InstallProgress, Result};
+use crate::{Checkpoint, CheckpointInstall, Engine, Index, InstallProgress, Result};
 
-impl Db {
+impl Engine {
     /// Marks all entries up to `index` as committed and applies those that are durable.
     ///
     /// Returns the applied index. It lags behind `index` while flushes cannot keep up or an
@@ -32,7 +32,7 @@ impl Db {
         Ok(self.applied())
     }
 
-    /// Stops applying entries until the next call of [`commit`](Db::commit). A replica calls this
+    /// Stops applying entries until the next call of [`commit`](Engine::commit). A replica calls this
     /// when it restarts its protocol and may know a lower commit index than before.
     pub fn forget_committed(&self) {
         self.inner.committer.forget_limit();
@@ -58,7 +58,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The same as [`Wal::reset`] and [`confirm`](Db::confirm).
+    /// The same as [`Wal::reset`] and [`confirm`](Engine::confirm).
     ///
     /// # Panics
     ///
@@ -78,13 +78,13 @@ impl Db {
     ///
     /// If the disk fails or is [still full](crate::Error::is_full).
     pub fn confirm(&self) -> Result<()> {
-        self.inner.engine.confirm()
+        self.inner.tree.confirm()
     }
 
-    /// Trims the WAL up to `index`, but not beyond the flushed index or a [hold](Db::hold_log).
+    /// Trims the WAL up to `index`, but not beyond the flushed index or a [hold](Engine::hold_log).
     pub fn trim(&self, index: Index) {
-        let Inner { wal, engine, background, .. } = &*self.inner;
-        wal.trim(Lsn(background.holds.limit(index.min(engine.trimmable()), wal, engine).0));
+        let Inner { wal, tree, background, .. } = &*self.inner;
+        wal.trim(Lsn(background.holds.limit(index.min(tree.trimmable()), wal, tree).0));
     }
 
     /// Starts a flush of all memtables in the background.
@@ -96,10 +96,10 @@ impl Db {
         }
     }
 
-    /// Like [`request_flush`](Db::request_flush), for a caller that asks until the flushed index is
+    /// Like [`request_flush`](Engine::request_flush), for a caller that asks until the flushed index is
     /// high enough. It adds no memtable to those that wait, because too many would stall writes.
     pub fn poll_flush(&self) {
-        if self.inner.engine.state().sealed.is_empty() {
+        if self.inner.tree.state().sealed.is_empty() {
             self.request_flush();
         }
     }
@@ -107,22 +107,22 @@ impl Db {
     /// Tries to free space when the WAL is full. Flushes the memtables so that the WAL can be
     /// trimmed, and retries background work that failed or was postponed.
     pub fn request_room(&self) {
-        let Inner { engine, committer, background, .. } = &*self.inner;
+        let Inner { tree, committer, background, .. } = &*self.inner;
         // A crash may have lost an earlier trim, and no further flush would repeat it.
         background.trim();
         // Do not seal while a flush is pending, or every call would add a memtable.
-        if engine.state().sealed.is_empty() {
+        if tree.state().sealed.is_empty() {
             let _ = committer.seal();
         }
         background.wake();
     }
 
-    /// Returns the state machine's state as of [`flushed`](Db::flushed).
+    /// Returns the state machine's state as of [`flushed`](Engine::flushed).
     pub fn machine_state(&self) -> Vec<u8> {
-        self.inner.engine.machine_state()
+        self.inner.tree.machine_state()
     }
 
-    /// Durably replaces the saved [`machine_state`](Db::machine_state), and closes the store. This
+    /// Durably replaces the saved [`machine_state`](Engine::machine_state), and closes the store. This
     /// hands the data over to another state machine, which must open the store next.
     ///
     /// # Errors
@@ -137,13 +137,13 @@ impl Db {
         assert_eq!(index, self.applied(), "the state is flushed");
         let edit = Edit { flushed: Some(Flushed { index, machine_state }), ..Edit::default() };
         self.confirm()?;
-        self.inner.engine.install(edit, &[], |_| ())?;
+        self.inner.tree.install(edit, &[], |_| ())?;
         self.close()
     }
 
     /// Returns a checkpoint of the flushed state. Its files are not removed while it exists.
     pub fn checkpoint(&self) -> Checkpoint {
-        self.inner.engine.checkpoint()
+        self.inner.tree.checkpoint()
     }
 
     /// Starts installing a checkpoint whose files are complete and synced in `staging`.
@@ -152,7 +152,7 @@ impl Db {
     ///
     /// If the checkpoint's manifest is corrupt or has a newer format.
     pub fn begin_install(&self, staging: &Path) -> Result<CheckpointInstall> {
-        self.inner.engine.begin_install(staging)
+        self.inner.tree.begin_install(staging)
     }
 
     /// Links more of the checkpoint's tables into the store and verifies at most one of them.
@@ -166,12 +166,12 @@ impl Db {
         install: &mut CheckpointInstall,
         checked: &mut BTreeSet<String>,
     ) -> Result<InstallProgress> {
-        self.inner.engine.continue_install(install, checked)
+        self.inner.tree.continue_install(install, checked)
     }
 
     /// Returns the path of each table, keyed by the name that it has in checkpoints.
     pub fn files(&self) -> BTreeMap<String, PathBuf> {
-        self.inner.engine.files()
+        self.inner.tree.files()
     }
 
     /// Replaces the state, including the state machine's, with the checkpoint and resets the WAL to
@@ -186,7 +186,7 @@ impl Db {
         self.reset_log(Index(install.index().0 + 1))
     }
 
-    /// Like [`install`](Db::install), but keeps the WAL, which must agree with the checkpoint.
+    /// Like [`install`](Engine::install), but keeps the WAL, which must agree with the checkpoint.
     ///
     /// # Errors
     ///
@@ -201,19 +201,19 @@ impl Db {
     /// Returns the first known corruption of the state. Reads of the affected data fail until a
     /// checkpoint is installed.
     pub fn corruption(&self) -> Option<strandline_wal::Error> {
-        self.inner.engine.corruption()
+        self.inner.tree.corruption()
     }
 
-    /// Advances the [scrub](Db::scrub) of the tables alone, for a replica that suspects them.
+    /// Advances the [scrub](Engine::scrub) of the tables alone, for a replica that suspects them.
     /// Verifies about `len` more bytes and returns whether the last table has been reached.
-    /// [`corruption`](Db::corruption) reports the findings.
+    /// [`corruption`](Engine::corruption) reports the findings.
     pub fn scrub_tables(&self, len: u64) -> bool {
-        self.inner.engine.scrub(len)
+        self.inner.tree.scrub(len)
     }
 
     /// Returns the corruption that caused the state to be rebuilt from the WAL on opening, if any.
     pub fn rebuilt(&self) -> Option<&strandline_wal::Error> {
-        self.inner.engine.rebuilt.get()
+        self.inner.tree.rebuilt.get()
     }
 
     /// Stops the store because of an unrecoverable error.
@@ -225,17 +225,17 @@ impl Db {
     /// restored its state yet. This lasts only for a moment. A reader that combines
     /// rows with that state must wait for it to end, and then check that the state is unchanged.
     pub fn is_restoring(&self) -> bool {
-        self.inner.engine.is_restoring.load(Ordering::Acquire)
+        self.inner.tree.is_restoring.load(Ordering::Acquire)
     }
 
     /// Returns the index up to which all entries are flushed to tables.
     pub fn flushed(&self) -> Index {
-        self.inner.engine.flushed()
+        self.inner.tree.flushed()
     }
 
     /// Returns whether flushes or compactions are so far behind that writers should wait.
     pub fn stalled(&self) -> bool {
-        self.inner.engine.stalled()
+        self.inner.tree.stalled()
     }
 
     /// Returns the WAL, so that a replica can append to it.

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use super::pipeline::Preparation;
 use crate::memtable::Memtable;
-use crate::{Batch, Db, Durability, Index, OpKind, Result};
+use crate::{Batch, Durability, Engine, Index, OpKind, Result};
 
-/// A batch that has its place in the log. [`Db::append_batch`] returns it.
+/// A batch that has its place in the log. [`Engine::append_batch`] returns it.
 ///
 /// No later write becomes visible until this is finished or dropped. Its owner must therefore not
 /// write to the store or wait for it in the meantime. If it is dropped, the batch takes effect once
 /// it is durable.
 #[must_use = "later writes wait until it is finished"]
 pub struct PendingBatch<'a> {
-    db: &'a Db,
+    engine: &'a Engine,
     batch: &'a Batch,
     durability: Durability,
     was_wal_full: bool,
@@ -23,26 +23,26 @@ pub struct PendingBatch<'a> {
 impl<'a> PendingBatch<'a> {
     /// Appends a batch that has been admitted.
     pub(super) fn append(
-        db: &'a Db,
+        engine: &'a Engine,
         batch: &'a Batch,
         durability: Durability,
         then: impl FnOnce(Index),
     ) -> Result<Self> {
-        let engine = &db.inner.engine;
-        let pipeline = db.inner.committer.pipeline();
+        let tree = &engine.inner.tree;
+        let pipeline = engine.inner.committer.pipeline();
 
         // A range deletion replaces the engine's state, which only the applier may do.
         let has_range = batch.ops().any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
-        let memtable = if has_range { None } else { engine.memtable_with_room() };
+        let memtable = if has_range { None } else { tree.memtable_with_room() };
         let early = (durability == Durability::Memory).then(|| batch.as_entry().to_vec());
 
         let mut preparation = None;
-        let (_, was_wal_full) = db.append_to_wal(&[batch.as_entry()], |index| {
+        let (_, was_wal_full) = engine.append_to_wal(&[batch.as_entry()], |index| {
             then(index);
-            preparation = Some(pipeline.add_batch(index, early, memtable, engine.applied()));
+            preparation = Some(pipeline.add_batch(index, early, memtable, tree.applied()));
         })?;
         let preparation = preparation.expect("the WAL has accepted the batch");
-        Ok(Self { db, batch, durability, was_wal_full, preparation })
+        Ok(Self { engine, batch, durability, was_wal_full, preparation })
     }
 
     /// Returns the index of the batch.
@@ -62,17 +62,17 @@ impl<'a> PendingBatch<'a> {
     ///
     /// If the store has stopped. The batch is then in the WAL, but could not be applied.
     pub fn finish(self) -> Result<Index> {
-        let Self { db, batch, durability, was_wal_full, preparation } = self;
+        let Self { engine, batch, durability, was_wal_full, preparation } = self;
         let index = preparation.index();
         let is_early = durability == Durability::Memory;
 
         preparation
-            .finish(is_early, |memtable| db.inner.engine.insert_into(memtable, index, batch));
+            .finish(is_early, |memtable| engine.inner.tree.insert_into(memtable, index, batch));
         if was_wal_full {
-            db.make_room_in_wal();
+            engine.make_room_in_wal();
         }
         if is_early {
-            db.apply_early(index)?;
+            engine.apply_early(index)?;
         }
         Ok(index)
     }

@@ -9,13 +9,13 @@ use strandline_disk::pool::Lane;
 use strandline_disk::{Disk, RealDisk};
 use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
 
-use super::{Commit, Db, DbOptions, Inner, space};
-use crate::db::background::Background;
-use crate::db::commit::{Committer, panicked};
-use crate::db::ingest::needed_tables;
-use crate::db::throttle::Throttle;
+use super::{Commit, Engine, EngineOptions, Inner, space};
+use crate::engine::background::Background;
+use crate::engine::commit::{Committer, panicked};
+use crate::engine::ingest::needed_tables;
+use crate::engine::throttle::Throttle;
 use crate::{
-    Changes, Engine, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Worked,
+    Changes, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Tree, Worked,
 };
 
 /// The file that marks a store directory as incomplete while a backup is restored or a checkpoint is
@@ -54,7 +54,7 @@ pub fn state_dir(dir: &Path) -> PathBuf {
     GroupId::FIRST.state_dir(dir)
 }
 
-impl Db {
+impl Engine {
     /// Opens the store in `dir`, creating it if it does not exist. Only entries that were not
     /// flushed are replayed, so the time to open does not grow with the size of the store.
     ///
@@ -62,46 +62,46 @@ impl Db {
     ///
     /// If the directory is locked by another process, is corrupt, belongs to another program, has a
     /// newer format, or cannot be read.
-    pub fn open(dir: &Path, options: DbOptions) -> Result<Db> {
+    pub fn open(dir: &Path, options: EngineOptions) -> Result<Engine> {
         let disk = RealDisk::open(dir, options.sync_method)?;
-        Db::open_on_disk(space::with_reserve(Arc::new(disk), dir), dir, options)
+        Engine::open_on_disk(space::with_reserve(Arc::new(disk), dir), dir, options)
     }
 
-    /// Like [`open`](Db::open), but on `disk`.
+    /// Like [`open`](Engine::open), but on `disk`.
     ///
     /// # Errors
     ///
-    /// The same as [`open`](Db::open).
-    pub fn open_on_disk(disk: Arc<dyn Disk>, dir: &Path, options: DbOptions) -> Result<Db> {
-        Db::open_with(disk, dir, options, Box::new(Batches))
+    /// The same as [`open`](Engine::open).
+    pub fn open_on_disk(disk: Arc<dyn Disk>, dir: &Path, options: EngineOptions) -> Result<Engine> {
+        Engine::open_with(disk, dir, options, Box::new(Batches))
     }
 
     /// Opens the store in `dir` on `disk`, with `machine` executing its commands.
     ///
     /// If `machine` panics during replay, the store opens stopped; see
-    /// [`check_running`](Db::check_running).
+    /// [`check_running`](Engine::check_running).
     ///
     /// # Errors
     ///
-    /// The same as [`open`](Db::open).
+    /// The same as [`open`](Engine::open).
     pub fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        options: DbOptions,
+        options: EngineOptions,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Db> {
-        let log = Db::open_log(disk.clone(), dir, &options)?;
-        Db::open_on(log, disk, dir, options, machine)
+    ) -> Result<Engine> {
+        let log = Engine::open_log(disk.clone(), dir, &options)?;
+        Engine::open_on(log, disk, dir, options, machine)
     }
 
     /// Returns the value of `Options::predecessor` for a store that replaces this one. There is
     /// none if a table is corrupt, because its file may have been replaced.
     #[doc(hidden)]
     pub fn as_predecessor(&self) -> Option<crate::Predecessor> {
-        let engine = &self.inner.engine;
-        let version = Arc::clone(&engine.state().version);
-        let is_intact = engine.corruption().is_none();
-        is_intact.then(|| crate::Predecessor::new(Arc::clone(&engine.cache), version.tables()))
+        let tree = &self.inner.tree;
+        let version = Arc::clone(&tree.state().version);
+        let is_intact = tree.corruption().is_none();
+        is_intact.then(|| crate::Predecessor::new(Arc::clone(&tree.cache), version.tables()))
     }
 
     /// Checks that `dir` is not the destination of an unfinished restore. Call it before
@@ -118,7 +118,7 @@ impl Db {
         }
     }
 
-    /// Opens only the WAL of the store in `dir`, to be passed to [`open_on`](Db::open_on). With
+    /// Opens only the WAL of the store in `dir`, to be passed to [`open_on`](Engine::open_on). With
     /// [`keep_suspect_tail`](strandline_wal::Options::keep_suspect_tail), the caller can durably
     /// record a suspect tail before anything is appended after it.
     ///
@@ -128,7 +128,7 @@ impl Db {
     pub fn open_log(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        options: &DbOptions,
+        options: &EngineOptions,
     ) -> Result<(Wal, Recovery)> {
         // If there is a manifest, there must have been a WAL. A replica may lose its WAL, because
         // it can recover from its peers.
@@ -142,23 +142,23 @@ impl Db {
         Ok(Wal::open(disk, &options.group.log_dir(dir), wal)?)
     }
 
-    /// Opens the store on a WAL that [`open_log`](Db::open_log) opened with the same options.
+    /// Opens the store on a WAL that [`open_log`](Engine::open_log) opened with the same options.
     ///
     /// # Errors
     ///
-    /// The same as [`open`](Db::open).
+    /// The same as [`open`](Engine::open).
     pub fn open_on(
         (wal, recovery): (Wal, Recovery),
         disk: Arc<dyn Disk>,
         dir: &Path,
-        mut options: DbOptions,
+        mut options: EngineOptions,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Db> {
+    ) -> Result<Engine> {
         let state = options.group.state_dir(dir);
         disk.create_dir_all(&state)?;
         space::fit_to_volume(&mut options.engine, &*disk);
-        let engine = if options.allow_corrupt_tail {
-            Engine::open_allowing_corruption(disk, &state, options.engine, wal.first())
+        let tree = if options.allow_corrupt_tail {
+            Tree::open_allowing_corruption(disk, &state, options.engine, wal.first())
         } else {
             let is_reader = options.engine.is_reader;
             // Only a standalone store has entries that name tables.
@@ -168,28 +168,28 @@ impl Db {
                 }
                 _ => Ok(Vec::new()),
             };
-            Engine::open_keeping(Arc::clone(&disk), &state, options.engine, needed)
+            Tree::open_keeping(Arc::clone(&disk), &state, options.engine, needed)
         };
-        let mut engine = engine?;
+        let mut tree = tree?;
         if options.background {
-            engine.slots = Lane::Compaction.width();
-            engine.threads = engine.slots;
+            tree.slots = Lane::Compaction.width();
+            tree.threads = tree.slots;
         }
-        let engine = Arc::new(engine);
+        let tree = Arc::new(tree);
         let is_replica = options.commit != Commit::WhenDurable;
-        if is_replica && wal.last().0 < engine.flushed().0 {
+        if is_replica && wal.last().0 < tree.flushed().0 {
             // The process crashed after installing a snapshot and before resetting the WAL.
-            engine.confirm()?;
-            wal.reset(Lsn(engine.flushed().0 + 1))?;
+            tree.confirm()?;
+            wal.reset(Lsn(tree.flushed().0 + 1))?;
         }
-        let limit = if is_replica { engine.flushed() } else { Index(u64::MAX) };
+        let limit = if is_replica { tree.flushed() } else { Index(u64::MAX) };
         let keeps_state = options.commit != Commit::WithoutState;
         let has_commands = machine.has_commands();
         let growth_check = machine.growth_check();
-        let committer = Committer::new(engine.clone(), machine, limit, keeps_state)?;
+        let committer = Committer::new(tree.clone(), machine, limit, keeps_state)?;
         let committer = Arc::new(committer);
         let background = Background::new(
-            engine.clone(),
+            tree.clone(),
             committer.clone(),
             wal.clone(),
             !is_replica,
@@ -197,7 +197,7 @@ impl Db {
         );
         let mut can_flush = true;
         committer.replay(&wal, &mut || {
-            while can_flush && engine.stalled() {
+            while can_flush && tree.stalled() {
                 let flushed = background.flush();
                 let compacted = background.compact();
                 if let (Ok(Worked::Idle), Ok(Worked::Idle)) = (&flushed, &compacted) {
@@ -205,11 +205,10 @@ impl Db {
                 }
                 // On a full disk, replay continues in memory. The store then serves reads and
                 // rejects writes. Corruption holds up only compaction.
-                can_flush =
-                    flushed.is_ok() && (compacted.is_ok() || engine.is_compaction_corrupt());
+                can_flush = flushed.is_ok() && (compacted.is_ok() || tree.is_compaction_corrupt());
             }
         })?;
-        let claim = space::Claim::new(&engine, growth_check);
+        let claim = space::Claim::new(&tree, growth_check);
         let hook = (Arc::downgrade(&committer), Arc::downgrade(&background));
         if !is_replica {
             wal.set_hook(Box::new(move |lsn| on_durable(&hook.0, &hook.1, Index(lsn.0))));
@@ -218,12 +217,12 @@ impl Db {
             background.start(options.scrub_bytes_per_second)?;
         }
 
-        let DbOptions { commit, shrink_on_close, .. } = options;
-        let throttle = Throttle::new(Arc::clone(&engine), Arc::clone(&background));
+        let EngineOptions { commit, shrink_on_close, .. } = options;
+        let throttle = Throttle::new(Arc::clone(&tree), Arc::clone(&background));
         let inner = Inner {
             throttle,
             wal,
-            engine,
+            tree,
             committer,
             background,
             recovery,
@@ -232,7 +231,7 @@ impl Db {
             has_commands,
             claim,
         };
-        Ok(Db { inner: Arc::new(inner) })
+        Ok(Engine { inner: Arc::new(inner) })
     }
 }
 

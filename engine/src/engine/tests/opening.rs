@@ -8,9 +8,9 @@ use crate::log_dir;
 /// Returns the setup of a closed store that has flushed one write.
 fn flushed() -> Setup {
     let setup = Setup::new();
-    let db = setup.open();
-    write(&db, b"key", Durability::Disk).unwrap();
-    db.flush().unwrap();
+    let engine = setup.open();
+    write(&engine, b"key", Durability::Disk).unwrap();
+    engine.flush().unwrap();
     setup
 }
 
@@ -18,16 +18,16 @@ fn flushed() -> Setup {
 #[test]
 fn a_store_opens_on_a_full_disk() {
     let setup = Setup::new();
-    let db = setup.open();
+    let engine = setup.open();
     for number in 0..200 {
-        db.put(KEYSPACE, &[number], &[number; 1000]).unwrap();
+        engine.put(KEYSPACE, &[number], &[number; 1000]).unwrap();
     }
-    drop(db);
+    drop(engine);
 
     setup.disk.set_full(true);
-    let db = setup.with(|options| options.engine.memtable_size = 8 << 10).open();
+    let engine = setup.with(|options| options.engine.memtable_size = 8 << 10).open();
     for number in 0..200 {
-        assert_eq!(db.get(KEYSPACE, &[number]).unwrap().unwrap(), [number; 1000]);
+        assert_eq!(engine.get(KEYSPACE, &[number]).unwrap().unwrap(), [number; 1000]);
     }
 }
 
@@ -35,8 +35,8 @@ fn a_store_opens_on_a_full_disk() {
 #[test]
 fn entries_that_cannot_be_applied_are_not_appended() {
     let Setup { disk, options } = Setup::new();
-    let open = || Db::open_on_disk(disk.mount(), Path::new(DIR), options.clone()).unwrap();
-    let db = open();
+    let open = || Engine::open_on_disk(disk.mount(), Path::new(DIR), options.clone()).unwrap();
+    let engine = open();
     let valid = entry(EntryKind::NOOP, b"");
     for other in [
         b"short".to_vec(),
@@ -45,12 +45,12 @@ fn entries_that_cannot_be_applied_are_not_appended() {
         entry(EntryKind::MEMBERSHIP, b"\x01"),
         command("of a server"),
     ] {
-        let refused = db.append(&[&valid, &other], Durability::Disk);
+        let refused = engine.append(&[&valid, &other], Durability::Disk);
         assert!(matches!(refused, Err(Error::Malformed { .. })), "{refused:?}");
     }
 
-    assert_eq!(db.append(&[&valid], Durability::Disk).unwrap(), Index(1));
-    drop(db);
+    assert_eq!(engine.append(&[&valid], Durability::Disk).unwrap(), Index(1));
+    drop(engine);
     assert_eq!(open().applied(), Index(1));
 }
 
@@ -77,14 +77,14 @@ fn a_store_that_has_lost_its_log_is_not_opened_empty() {
 fn log_is_kept_until_the_manifest_is_durable() {
     let setup = flushed();
     setup.disk.set_full(true);
-    let db = setup.open();
-    assert!(db.reset_log(Index(2)).unwrap_err().is_full());
-    assert_eq!(db.log().last().0, 1);
+    let engine = setup.open();
+    assert!(engine.reset_log(Index(2)).unwrap_err().is_full());
+    assert_eq!(engine.log().last().0, 1);
 
     setup.disk.set_full(false);
-    db.reset_log(Index(2)).unwrap();
-    assert_eq!(db.log().first().0, 2);
-    drop(db);
+    engine.reset_log(Index(2)).unwrap();
+    assert_eq!(engine.log().first().0, 2);
+    drop(engine);
     setup.disk.power_cut();
     assert!(has(&setup.open(), b"key"));
 }
@@ -93,22 +93,22 @@ fn log_is_kept_until_the_manifest_is_durable() {
 #[test]
 fn store_opens_when_compaction_finds_corruption_during_replay() {
     let mut setup = Setup::new();
-    let db = setup.open();
+    let engine = setup.open();
     for _ in 0..5 {
-        write(&db, b"key", Durability::Disk).unwrap();
-        db.flush().unwrap();
+        write(&engine, b"key", Durability::Disk).unwrap();
+        engine.flush().unwrap();
     }
-    db.put(KEYSPACE, b"key", b"last").unwrap();
-    drop(db);
+    engine.put(KEYSPACE, b"key", b"last").unwrap();
+    drop(engine);
 
     for path in &tables(&setup.disk) {
         setup.disk.corrupt(path, 40, &[0xa5; 8]);
     }
     setup.options.engine.level_0_trigger = 1;
     setup.options.engine.level_0_max = 3;
-    let db = setup.open();
-    assert!(db.stats().0.compaction_error.is_some());
-    assert_eq!(db.get(KEYSPACE, b"key").unwrap().unwrap(), b"last");
+    let engine = setup.open();
+    assert!(engine.stats().0.compaction_error.is_some());
+    assert_eq!(engine.get(KEYSPACE, b"key").unwrap().unwrap(), b"last");
 }
 
 /// Regression: a closed store wrote a manifest into a directory that it no longer owned.
@@ -116,25 +116,25 @@ fn store_opens_when_compaction_finds_corruption_during_replay() {
 fn a_closed_store_confirms_nothing() {
     let setup = flushed();
     setup.disk.set_full(true);
-    let db = setup.open();
+    let engine = setup.open();
     setup.disk.set_full(false);
-    db.close().unwrap();
-    assert!(matches!(db.confirm(), Err(Error::Closed)));
+    engine.close().unwrap();
+    assert!(matches!(engine.confirm(), Err(Error::Closed)));
 }
 
 /// Regression: a closed handle kept compacting and removed tables that the next opener needed.
 #[test]
 fn a_closed_store_leaves_the_directory_alone() {
     let setup = Setup::new();
-    let db = setup.open();
+    let engine = setup.open();
     for number in 0..6 {
-        db.put(KEYSPACE, b"key", &[number]).unwrap();
-        db.flush().unwrap();
+        engine.put(KEYSPACE, b"key", &[number]).unwrap();
+        engine.flush().unwrap();
     }
-    db.close().unwrap();
+    engine.close().unwrap();
 
     let next = setup.open();
-    assert!((0..30).all(|_| matches!(db.work(), Err(Error::Closed))));
+    assert!((0..30).all(|_| matches!(engine.work(), Err(Error::Closed))));
     drop(next);
     assert_eq!(setup.open().get(KEYSPACE, b"key").unwrap().unwrap(), [5]);
 }
@@ -144,16 +144,16 @@ fn a_closed_store_leaves_the_directory_alone() {
 fn closing_loses_no_write() {
     for seed in 0..50 {
         let setup = Setup { disk: SimulatedDisk::new(seed), ..Setup::new() };
-        let db = setup.open();
-        let writing = db.clone();
+        let engine = setup.open();
+        let writing = engine.clone();
         let writer = std::thread::spawn(move || {
             (0_u64..).take_while(|_| write(&writing, b"a", Durability::Memory).is_ok()).count()
         });
-        while db.applied() < Index(5 + seed) {
+        while engine.applied() < Index(5 + seed) {
             std::thread::yield_now();
         }
 
-        db.close().unwrap();
+        engine.close().unwrap();
         let count = writer.join().unwrap();
         assert_eq!(setup.open().applied(), Index(count as u64), "seed {seed}");
     }

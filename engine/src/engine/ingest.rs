@@ -13,7 +13,7 @@ use crate::compaction::sorter::Sorter;
 use crate::table::{TableId, file_name, may_be_ingested};
 use crate::tree::ingest::{decode_tables, encode_tables};
 use crate::{
-    Batch, Db, ENTRY_HEADER_LEN, Entry, Error, Index, Ingest, IngestSource, KeyspaceId, Result,
+    Batch, ENTRY_HEADER_LEN, Engine, Entry, Error, Index, Ingest, IngestSource, KeyspaceId, Result,
 };
 
 /// Later writes wait while the entry flushes the memtable. A larger one is flushed beforehand.
@@ -26,7 +26,7 @@ const SEARCHED_LEN: usize = 1 << 20;
 /// were [kept](TableIngestion::keep). After an error it must be dropped.
 pub struct TableIngestion {
     sorter: Sorter,
-    db: Db,
+    engine: Engine,
 }
 
 impl std::fmt::Debug for TableIngestion {
@@ -43,7 +43,7 @@ impl TableIngestion {
     ///
     /// If the disk is full or fails, or the store is closed.
     pub fn add(&mut self, batch: &Batch) -> Result<()> {
-        self.db.check_room_for_tables(batch.encoded().len() as u64)?;
+        self.engine.check_room_for_tables(batch.encoded().len() as u64)?;
         for op in batch.ops() {
             self.sorter.add(op)?;
         }
@@ -58,7 +58,7 @@ impl TableIngestion {
     /// The same as [`add`](TableIngestion::add).
     pub fn finish(&mut self, ranges: &Batch) -> Result<Vec<u8>> {
         let tables = encode_tables(&self.sorter.finish()?);
-        self.db.flush_before_ingestion()?;
+        self.engine.flush_before_ingestion()?;
         Ingest { ranges: ranges.encoded(), source: IngestSource::Tables(&tables) }.encode()
     }
 
@@ -68,10 +68,10 @@ impl TableIngestion {
     }
 }
 
-impl Db {
+impl Engine {
     /// Starts writing tables for an ingestion.
     pub fn begin_ingestion(&self) -> TableIngestion {
-        TableIngestion { sorter: self.inner.engine.sorter(), db: self.clone() }
+        TableIngestion { sorter: self.inner.tree.sorter(), engine: self.clone() }
     }
 
     /// Writes the tables for the rows that are staged in `staging`, so that the entry which ingests
@@ -82,13 +82,13 @@ impl Db {
     ///
     /// If the disk is full or fails. The store keeps running.
     pub fn prepare_ingestion(&self, staging: KeyspaceId) -> Result<()> {
-        self.inner.engine.prepare_ingestion(staging)?;
+        self.inner.tree.prepare_ingestion(staging)?;
         self.flush_before_ingestion()
     }
 
     /// Does most of the flushing that the entry of an ingestion needs.
     fn flush_before_ingestion(&self) -> Result<()> {
-        let state = self.inner.engine.state();
+        let state = self.inner.tree.state();
         let is_due = !state.sealed.is_empty() || state.active.size() >= FLUSHED_EARLY_FROM;
         drop(state);
         if is_due { self.flush() } else { Ok(()) }
@@ -96,7 +96,7 @@ impl Db {
 
     /// Returns the present size at which a memtable is sealed, in bytes.
     pub fn memtable_size(&self) -> usize {
-        self.inner.engine.memtable_size()
+        self.inner.tree.memtable_size()
     }
 
     /// Checks that there is disk space for `len` bytes of tables.
@@ -111,18 +111,18 @@ impl Db {
     /// While the entry of an ingestion is being applied, returns a number that rises with each table
     /// that the store writes.
     pub fn ingestion_progress(&self) -> Option<u64> {
-        self.inner.engine.ingestion_progress()
+        self.inner.tree.ingestion_progress()
     }
 
     /// Returns whether this replica applies nothing, because its next entry is an ingestion that
-    /// has found the disk full. Later calls of [`commit`](Db::commit) try again.
+    /// has found the disk full. Later calls of [`commit`](Engine::commit) try again.
     pub fn is_ingestion_postponed(&self) -> bool {
-        self.inner.engine.is_ingestion_postponed.load(Ordering::Relaxed)
+        self.inner.tree.is_ingestion_postponed.load(Ordering::Relaxed)
     }
 
     /// Returns the index of the applied entry that has ingested the rows staged in `staging`.
     pub fn ingested_at(&self, staging: KeyspaceId) -> Option<Index> {
-        self.inner.engine.state().keyspaces.get(staging)?.ingested_at()
+        self.inner.tree.state().keyspaces.get(staging)?.ingested_at()
     }
 }
 

@@ -1,12 +1,12 @@
 //! Methods for servers that drive the WAL themselves, from an event loop or from commit threads.
 
-use crate::{Db, Error, Result};
+use crate::{Engine, Error, Result};
 
-impl Db {
+impl Engine {
     /// Processes completed WAL writes and applies their entries, without blocking.
     ///
     /// An event loop calls this when [`completion_fd`](strandline_wal::Wal::completion_fd) is
-    /// readable, and then calls [`submit_due`](Db::submit_due). The WAL must have been opened with
+    /// readable, and then calls [`submit_due`](Engine::submit_due). The WAL must have been opened with
     /// [`events`](strandline_wal::Options::events).
     pub fn poll_completions(&self) {
         self.inner.wal.poll_completions();

@@ -1,4 +1,4 @@
-//! The [`Engine`]: applies committed entries and serves consistent reads.
+//! The [`Tree`]: applies committed entries and serves consistent reads.
 //!
 //! ```text
 //!   apply ---> active memtable --seal--> sealed memtables --flush--> level 0 --compact--> 1 .. 11
@@ -7,15 +7,15 @@
 //! ```
 //!
 //! The engine has no log and no threads. Its owner applies committed entries in order, from one
-//! thread at a time, and after a restart replays those after [`flushed`](Engine::flushed). Flushes,
-//! compactions and file removal run in bounded slices inside [`work`](Engine::work), on whichever
+//! thread at a time, and after a restart replays those after [`flushed`](Tree::flushed). Flushes,
+//! compactions and file removal run in bounded slices inside [`work`](Tree::work), on whichever
 //! thread calls it.
 //!
 //! Readers take no lock to find the current `State`, which is replaced as a whole through an atomic
 //! pointer. An entry that only adds cells to the active memtable becomes visible when `applied`
 //! reaches its index. Any other entry replaces the state, and becomes visible with it.
 //!
-//! Any number of threads may [insert](Engine::insert_into) the rows of entries that are not applied
+//! Any number of threads may [insert](Tree::insert_into) the rows of entries that are not applied
 //! yet. Once the active memtable is full they use the *next* one, which replaces it when it is
 //! sealed.
 //!
@@ -74,7 +74,7 @@ const LARGE_BATCH_PARTS: usize = 8;
 const OPENING_METADATA_MAX: usize = 4 << 20;
 
 /// An LSM tree: a deterministic, ordered key-value state without a log or threads of its own.
-pub struct Engine {
+pub struct Tree {
     pub(crate) storage: Storage,
     pub(crate) options: Options,
     pub(crate) cache: Arc<BlockCache>,
@@ -109,7 +109,7 @@ pub struct Engine {
     pub(crate) threads: usize,
     /// Counts the calls that take the slots in turn.
     pub(crate) next_slot: AtomicUsize,
-    /// See [`work_offers`](Engine::work_offers).
+    /// See [`work_offers`](Tree::work_offers).
     pub(crate) work_offers: AtomicU64,
     pub(crate) has_work_panicked: AtomicBool,
     /// Whether `compaction_corruption` is set. Every write asks.
@@ -130,13 +130,13 @@ pub struct Engine {
     /// Tables that a manifest on disk may or may not name: those of failed edits, and those of a
     /// state that is being rebuilt. They are removed after the next successful edit.
     pub(crate) uncertain: Mutex<Vec<TableId>>,
-    /// The statistics that record events. [`stats`](Engine::stats) adds the current sizes.
+    /// The statistics that record events. [`stats`](Tree::stats) adds the current sizes.
     pub(crate) counters: Mutex<Stats>,
 }
 
-impl std::fmt::Debug for Engine {
+impl std::fmt::Debug for Tree {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Engine")
+        out.debug_struct("Tree")
             .field("dir", &self.storage.dir)
             .field("applied", &self.applied())
             .field("flushed", &self.flushed())
@@ -144,27 +144,27 @@ impl std::fmt::Debug for Engine {
     }
 }
 
-impl Engine {
+impl Tree {
     /// Opens the engine in `dir`, creating it if necessary. Reads the manifest and the header and
     /// footer of each table, and removes files that the manifest does not name. Filters and indexes
-    /// beyond the first 4 MiB are read by [`work`](Engine::work), or at their first use.
+    /// beyond the first 4 MiB are read by [`work`](Tree::work), or at their first use.
     ///
     /// # Errors
     ///
     /// If the options are invalid, a file is corrupt or has a newer format, or the disk fails. A
     /// full disk is an error only for a new engine.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Engine> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Tree> {
         Self::open_keeping(disk, dir, options, |_, _| Ok(Vec::new()))
     }
 
-    /// Like [`open`](Engine::open), but keeps the tables that `needed` returns. It gets the flushed
+    /// Like [`open`](Tree::open), but keeps the tables that `needed` returns. It gets the flushed
     /// index and the tables that the manifest does not name, and is called only if there are any.
     pub(crate) fn open_keeping(
         disk: Arc<dyn Disk>,
         dir: &Path,
         mut options: Options,
         needed: impl FnOnce(Index, &[TableId]) -> Result<Vec<TableId>>,
-    ) -> Result<Engine> {
+    ) -> Result<Tree> {
         options.validate()?;
         disk.create_dir_all(dir)?;
         let names = disk.list(dir)?;
@@ -195,9 +195,9 @@ impl Engine {
             known.map_or_else(|| open_table(&disk, dir, meta, &cache, reads_metadata), Ok)
         };
         let version = Arc::new(Version::open(contents, open)?);
-        let engine = Self::of(disk, dir, options, (manifest, &names), cache, version);
-        engine.uncertain.lock().expect(LIST_LOCK).extend(uncertain);
-        Ok(engine)
+        let tree = Self::of(disk, dir, options, (manifest, &names), cache, version);
+        tree.uncertain.lock().expect(LIST_LOCK).extend(uncertain);
+        Ok(tree)
     }
 
     /// Builds the engine from a manifest and its version.
@@ -208,7 +208,7 @@ impl Engine {
         (manifest, names): (Manifest, &[String]),
         cache: Arc<BlockCache>,
         version: Arc<Version>,
-    ) -> Engine {
+    ) -> Tree {
         let contents = manifest.contents();
         // Skip the numbers of orphans that could not be removed.
         let seen = names.iter().filter_map(|name| table_of_name(name));
@@ -245,7 +245,7 @@ impl Engine {
             tuning.set_catalogue(&state.keyspaces);
         }
 
-        Engine {
+        Tree {
             storage: Storage {
                 disk,
                 dir: dir.to_path_buf(),
@@ -298,7 +298,7 @@ impl Engine {
     }
 
     /// Returns the index up to which the log may be trimmed. This equals
-    /// [`flushed`](Engine::flushed), except after opening on a full disk: until the next flush, the
+    /// [`flushed`](Tree::flushed), except after opening on a full disk: until the next flush, the
     /// manifest is not known to be durable.
     pub fn trimmable(&self) -> Index {
         Index(self.confirmed.load(Ordering::Acquire))
@@ -318,7 +318,7 @@ impl Engine {
         self.install(Edit::default(), &[], |_| ())
     }
 
-    /// Returns the state machine's state as of [`flushed`](Engine::flushed).
+    /// Returns the state machine's state as of [`flushed`](Tree::flushed).
     pub fn machine_state(&self) -> Vec<u8> {
         self.manifest().contents().machine_state.clone()
     }
@@ -333,7 +333,7 @@ impl Engine {
     ///
     /// # Panics
     ///
-    /// If `index` is not above [`applied`](Engine::applied), unless the entry has changed
+    /// If `index` is not above [`applied`](Tree::applied), unless the entry has changed
     /// keyspaces.
     pub fn apply(&self, index: Index, ops: &Batch) {
         let mut generation = self.applier.lock().expect("an earlier apply panicked");
@@ -344,7 +344,7 @@ impl Engine {
         self.advance(&self.state(), index, &mut generation);
     }
 
-    /// Like [`apply`](Engine::apply), but frees a large batch while the memtable grows.
+    /// Like [`apply`](Tree::apply), but frees a large batch while the memtable grows.
     pub(crate) fn apply_owned(&self, index: Index, mut ops: Batch) {
         // A range deletion decides which of the operations before it are inserted.
         let is_point = |op: Op<'_>| !matches!(op.kind, OpKind::DeleteRange { .. });
@@ -389,7 +389,7 @@ impl Engine {
     }
 
     /// Inserts the rows of a later entry, which stay invisible until it is
-    /// [published](Engine::publish). The batch has no range deletion, and no entry between the
+    /// [published](Tree::publish). The batch has no range deletion, and no entry between the
     /// applied one and this one changes a keyspace.
     pub(crate) fn insert_into(&self, memtable: &Memtable, index: Index, ops: &Batch) {
         let state = self.state();
@@ -506,7 +506,7 @@ impl Engine {
     }
 
     /// Seals the active memtable so that it can be flushed. `machine_state` is the state machine's
-    /// state as of [`applied`](Engine::applied). Call this between entries. It does nothing if no
+    /// state as of [`applied`](Tree::applied). Call this between entries. It does nothing if no
     /// entry was applied since the last call.
     ///
     /// # Panics

@@ -11,14 +11,14 @@ use strandline_wal::{Lsn, Wal};
 use crate::compaction::picker::ManualCompaction;
 use crate::table::{TableId, needs_recompression};
 use crate::types::key::FullRange;
-use crate::{Db, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir, state_dir};
+use crate::{Engine, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir, state_dir};
 
-impl Db {
+impl Engine {
     /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
     /// created with `wal_options`. Returns the index of the last entry in the copy.
     ///
     /// With `may_link`, tables are hard-linked where possible. Until the copy is complete, it is
-    /// marked like an unfinished restore, and [is refused](Db::refuse_incomplete_restore).
+    /// marked like an unfinished restore, and [is refused](Engine::refuse_incomplete_restore).
     ///
     /// # Errors
     ///
@@ -64,9 +64,9 @@ impl Db {
         // This comes first, so that value files which only hold garbage are not read.
         let mut manual = self.compact_tables(keyspace, range)?;
 
-        let engine = &self.inner.engine;
-        let wanted = engine.storage.options.compression_of(&manual.range.start);
-        let mut files: Vec<_> = engine.state().version.values.tables().cloned().collect();
+        let tree = &self.inner.tree;
+        let wanted = tree.storage.options.compression_of(&manual.range.start);
+        let mut files: Vec<_> = tree.state().version.values.tables().cloned().collect();
         files.retain(|file| file.meta().id < manual.first_new_table);
         for file in files {
             if needs_recompression(&file, &manual.range, wanted)? {
@@ -80,12 +80,12 @@ impl Db {
     /// Flushes the store and compacts the tables of `range`. Returns the request that it has met.
     fn compact_tables(&self, keyspace: KeyspaceId, range: &Range) -> Result<ManualCompaction> {
         self.flush()?;
-        let engine = &self.inner.engine;
+        let tree = &self.inner.tree;
         let manual = ManualCompaction {
             range: FullRange::new(keyspace, range),
-            flushed: engine.flushed(),
-            first_new_table: TableId(engine.storage.next_table.load(Ordering::Relaxed)),
-            garbage_percent_max: engine.options.garbage_percent_max,
+            flushed: tree.flushed(),
+            first_new_table: TableId(tree.storage.next_table.load(Ordering::Relaxed)),
+            garbage_percent_max: tree.options.garbage_percent_max,
             value_files: BTreeSet::new(),
         };
         self.compact_manually(&manual)?;
@@ -98,7 +98,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The same as [`compact_range`](Db::compact_range).
+    /// The same as [`compact_range`](Engine::compact_range).
     pub fn free_garbage(&self, keyspaces: &[KeyspaceId]) -> Result<bool> {
         self.flush()?;
         let before = self.stats().0;
@@ -110,7 +110,7 @@ impl Db {
         }
 
         // Each further percent costs more writes than the last, so the caller gets one at a time.
-        let values = self.inner.engine.state().version.values.usage();
+        let values = self.inner.tree.state().version.values.usage();
         let percent = u32::try_from(values.garbage * 100 / values.bytes.max(1)).unwrap_or(100);
         if percent > 0 {
             // No table is as old as this, so only value files are rewritten.
@@ -126,15 +126,15 @@ impl Db {
     }
 
     fn compact_manually(&self, manual: &ManualCompaction) -> Result<()> {
-        let engine = &self.inner.engine;
-        let compacted = engine.compact_manually(manual, || self.inner.background.wake_all());
+        let tree = &self.inner.tree;
+        let compacted = tree.compact_manually(manual, || self.inner.background.wake_all());
         self.inner.background.wake();
         compacted
     }
 
     /// Returns a pacer for background I/O on this store's disk, such as the reads of a backup.
     pub fn pacer(&self) -> Pacer {
-        Pacer::new(&*self.inner.engine.storage.disk)
+        Pacer::new(&*self.inner.tree.storage.disk)
     }
 
     /// Estimates the bytes that `range` occupies in tables, value files and memtables, including
@@ -145,7 +145,7 @@ impl Db {
     ///
     /// If the index of a table is corrupt.
     pub fn estimate_size(&self, keyspace: KeyspaceId, range: &Range) -> Result<u64> {
-        let state = self.inner.engine.state();
+        let state = self.inner.tree.state();
         state.check()?;
         let range = FullRange::new(keyspace, range);
         let is_in_range = |key: &[u8], _| range.contains(key);

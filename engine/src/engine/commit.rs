@@ -27,11 +27,11 @@ use std::time::Duration;
 use strandline_disk::canary;
 use strandline_wal::{Lsn, Reader, Records, Wal};
 
-use crate::db::changes::{Changes, Deferred};
-use crate::db::pipeline::{Pipeline, Slot};
+use crate::engine::changes::{Changes, Deferred};
+use crate::engine::pipeline::{Pipeline, Slot};
 use crate::memtable::Memtable;
 use crate::table::ReadMode;
-use crate::tree::engine::Engine;
+use crate::tree::lsm::Tree;
 use crate::tree::view::View;
 use crate::types::batch::LARGE_BATCH_LEN;
 use crate::types::fragment::{self, Join};
@@ -75,7 +75,7 @@ type Joined = (Join, Vec<u8>);
 
 /// Applies committed entries to the engine and owns the state machine.
 pub(crate) struct Committer {
-    engine: Arc<Engine>,
+    tree: Arc<Tree>,
     applier: Mutex<Applier>,
     /// Shared with the applier.
     pipeline: Arc<Pipeline<Arc<Memtable>>>,
@@ -116,16 +116,16 @@ impl Committer {
     /// Restores the state machine to the flushed index. No entry after `limit` is applied until the
     /// limit is raised.
     pub(crate) fn new(
-        engine: Arc<Engine>,
+        tree: Arc<Tree>,
         mut machine: Box<dyn StateMachine>,
         limit: Index,
         keeps_state: bool,
     ) -> Result<Self> {
         // An engine that was opened without tables may have lost the state machine's state.
-        if engine.flushed() > Index(0)
-            && !(engine.is_without_tables() && engine.machine_state().is_empty())
+        if tree.flushed() > Index(0)
+            && !(tree.is_without_tables() && tree.machine_state().is_empty())
         {
-            machine.restore(&engine.machine_state())?;
+            machine.restore(&tree.machine_state())?;
         }
 
         let pipeline = Arc::new(Pipeline::new());
@@ -145,7 +145,7 @@ impl Committer {
             failed: None,
         };
         Ok(Self {
-            engine,
+            tree,
             applier: Mutex::new(applier),
             pipeline,
             has_failed: AtomicBool::new(false),
@@ -166,7 +166,7 @@ impl Committer {
     /// Applies the entries after the flushed index. Calls `relieve` between groups of entries so
     /// that the caller can flush sealed memtables.
     pub(crate) fn replay(&self, wal: &Wal, relieve: &mut dyn FnMut()) -> Result<()> {
-        let flushed = self.engine.flushed();
+        let flushed = self.tree.flushed();
         let first = wal.first();
         let last = wal.durable();
         if last.0 < flushed.0 || first.0 > flushed.0 + 1 {
@@ -180,7 +180,7 @@ impl Committer {
         self.lock().reader = Some(wal.reader(Lsn(flushed.0 + 1)));
         loop {
             let mut applier = self.lock();
-            let is_done = match applier.apply_some(&self.engine) {
+            let is_done = match applier.apply_some(&self.tree) {
                 Ok(has_applied) => !has_applied,
                 // Failing to open would make the earlier state unreachable, and invite a restart
                 // loop.
@@ -203,7 +203,7 @@ impl Committer {
 
     /// Lowers the limit to the applied index.
     pub(crate) fn forget_limit(&self) {
-        self.lock().limit = self.engine.applied();
+        self.lock().limit = self.tree.applied();
     }
 
     /// Applies durable entries up to `index`, stopping early if the engine stalls. Returns whether
@@ -212,20 +212,20 @@ impl Committer {
         let mut applier = self.lock();
         applier.check()?;
         if applier.is_mid_entry
-            && let Some(corruption) = self.engine.corruption()
+            && let Some(corruption) = self.tree.corruption()
         {
             // An entry failed on corrupt data. Later entries must not be applied before it.
             return Err(corruption.into());
         }
         applier.limit = applier.limit.max(index);
-        while applier.may_continue(&self.engine) {
-            match applier.apply_some(&self.engine) {
+        while applier.may_continue(&self.tree) {
+            match applier.apply_some(&self.tree) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) if error.is_full() && applier.postponed.is_some() => break,
                 // The store does not stop: a checkpoint will replace the state, and the entry is
                 // either included in it or applied again.
-                Err(error) if self.engine.corruption().is_some() => return Err(error),
+                Err(error) if self.tree.corruption().is_some() => return Err(error),
                 Err(error) => {
                     self.fail(&mut applier, error);
                     return Err(applier.check().expect_err("it has just failed"));
@@ -255,7 +255,7 @@ impl Committer {
             applier.check()?;
         }
         // If this fails, the old state remains in use.
-        self.engine.finish_install(install)?;
+        self.tree.finish_install(install)?;
         applier.unfinished = None;
         applier.reader = None;
         applier.postponed = None;
@@ -264,8 +264,8 @@ impl Committer {
             applier.limit = install.index();
         }
         let restored = applier.machine.restore(install.machine_state());
-        self.engine.is_restoring.store(false, Ordering::Release);
-        self.engine.discard_preparations();
+        self.tree.is_restoring.store(false, Ordering::Release);
+        self.tree.discard_preparations();
         restored?;
         applier.is_mid_entry = false;
         applier.failed = None;
@@ -279,7 +279,7 @@ impl Committer {
     pub(crate) fn restart_reader(&self, wal: &Wal) {
         let mut applier = self.lock();
         applier.unfinished = None;
-        applier.reader = Some(wal.reader(Lsn(self.engine.applied().0 + 1)));
+        applier.reader = Some(wal.reader(Lsn(self.tree.applied().0 + 1)));
     }
 
     /// Applies every durable entry. Returns whether a memtable was sealed.
@@ -292,16 +292,16 @@ impl Committer {
             if applier.check_appended().is_err() {
                 return false;
             }
-            match applier.apply_some(&self.engine) {
-                Ok(true) if self.engine.is_overrun() => {
+            match applier.apply_some(&self.tree) {
+                Ok(true) if self.tree.is_overrun() => {
                     drop(applier);
                     relieve();
                 }
                 Ok(true) => {}
                 Ok(false) => {
-                    let memtable_size = self.engine.options.memtable_size;
+                    let memtable_size = self.tree.options.memtable_size;
                     if applier.log_len / LOG_PER_MEMTABLE >= memtable_size {
-                        applier.seal(&self.engine);
+                        applier.seal(&self.tree);
                     }
                     if std::mem::take(&mut applier.has_held_back) {
                         request_sync();
@@ -326,7 +326,7 @@ impl Committer {
         loop {
             let mut applier = self.lock();
             applier.check_appended()?;
-            let is_overrun = match applier.apply_early(&self.engine) {
+            let is_overrun = match applier.apply_early(&self.tree) {
                 Ok(is_overrun) => is_overrun,
                 Err(error) => {
                     self.fail(&mut applier, error);
@@ -334,7 +334,7 @@ impl Committer {
                     false
                 }
             };
-            applier.machine.published(self.engine.applied());
+            applier.machine.published(self.tree.applied());
             if !is_overrun {
                 return Ok(std::mem::take(&mut applier.sealed));
             }
@@ -359,7 +359,7 @@ impl Committer {
 
     /// Returns whether the oldest sealed memtable can be flushed once `durable` is durable.
     pub(crate) fn awaits_flush(&self, durable: Index) -> bool {
-        self.engine.state().sealed.last().is_some_and(|sealed| sealed.last <= durable)
+        self.tree.state().sealed.last().is_some_and(|sealed| sealed.last <= durable)
     }
 
     /// Seals the active memtable regardless of its size.
@@ -368,12 +368,12 @@ impl Committer {
         if applier.is_mid_entry {
             applier.check()?;
             if applier.postponed.is_some() {
-                return Err(Error::DiskFull { dir: self.engine.storage.dir.clone() });
+                return Err(Error::DiskFull { dir: self.tree.storage.dir.clone() });
             }
             let reason = "the state machine is in the middle of a failed entry and cannot be saved";
             return Err(Error::Stopped { reason: reason.into() });
         }
-        applier.seal(&self.engine);
+        applier.seal(&self.tree);
         Ok(())
     }
 
@@ -382,24 +382,24 @@ impl Committer {
         if let Ok(mut applier) = self.applier.try_lock()
             && !applier.is_mid_entry
         {
-            applier.seal(&self.engine);
+            applier.seal(&self.tree);
         }
     }
 }
 
 impl Applier {
     /// Whether a replica may apply its next entry now.
-    fn may_continue(&self, engine: &Engine) -> bool {
+    fn may_continue(&self, tree: &Tree) -> bool {
         match &self.postponed {
             // A stall may be due to the memtable that only the next attempt flushes.
-            Some(postponed) => engine.storage.disk.now() >= postponed.due,
-            None => !engine.stalled(),
+            Some(postponed) => tree.storage.disk.now() >= postponed.due,
+            None => !tree.stalled(),
         }
     }
 
     /// Applies the next run of records from the WAL. Returns false if there were none.
-    fn apply_some(&mut self, engine: &Engine) -> Result<bool> {
-        if self.limit <= engine.applied() {
+    fn apply_some(&mut self, tree: &Tree) -> Result<bool> {
+        if self.limit <= tree.applied() {
             return Ok(false);
         }
 
@@ -407,16 +407,16 @@ impl Applier {
             (Some(records), _) => Some(records),
             (None, Some(reader)) => {
                 // Early entries may already be flushed and trimmed from the WAL.
-                reader.skip_to(Lsn(engine.applied().0 + 1));
+                reader.skip_to(Lsn(tree.applied().0 + 1));
                 reader.next_records()?
             }
             (None, None) => None,
         };
         let Some(records) = records else {
-            let before = engine.applied();
-            let is_overrun = self.apply_early_if_room(engine)?;
-            if engine.applied() > before {
-                self.machine.published(engine.applied());
+            let before = tree.applied();
+            let is_overrun = self.apply_early_if_room(tree)?;
+            if tree.applied() > before {
+                self.machine.published(tree.applied());
             }
             return Ok(is_overrun);
         };
@@ -431,18 +431,18 @@ impl Applier {
             }
 
             let slot = self.pipeline.take_durable(Index(lsn.0));
-            let applied = self.apply(engine, Index(lsn.0), record.payload, slot.as_ref());
+            let applied = self.apply(tree, Index(lsn.0), record.payload, slot.as_ref());
             if applied.is_err() && self.postponed.is_some() {
                 self.unfinished = Some(records.clone());
             }
             let has_sealed = applied?;
-            if has_sealed && engine.is_overrun() {
+            if has_sealed && tree.is_overrun() {
                 // Apply the rest after a flush has freed memory.
                 is_overrun = true;
                 break;
             }
             if lsn.0.is_multiple_of(PUBLISH_EVERY) {
-                self.machine.published(engine.applied());
+                self.machine.published(tree.applied());
             }
         }
 
@@ -450,31 +450,31 @@ impl Applier {
             self.unfinished = Some(records);
         }
         // If these must wait for room, the next call finds that out.
-        if !self.awaits_room(engine) {
-            self.apply_early(engine)?;
+        if !self.awaits_room(tree) {
+            self.apply_early(tree)?;
         }
-        self.machine.published(engine.applied());
+        self.machine.published(tree.applied());
         Ok(true)
     }
 
     /// Like [`apply_early`](Applier::apply_early), but applies nothing and returns false if the
     /// memtables are already over their limit.
-    fn apply_early_if_room(&mut self, engine: &Engine) -> Result<bool> {
-        self.has_held_back = self.awaits_room(engine);
-        if self.has_held_back { Ok(false) } else { self.apply_early(engine) }
+    fn apply_early_if_room(&mut self, tree: &Tree) -> Result<bool> {
+        self.has_held_back = self.awaits_room(tree);
+        if self.has_held_back { Ok(false) } else { self.apply_early(tree) }
     }
 
     /// Whether there are early entries while the memtables are over their limit.
-    fn awaits_room(&self, engine: &Engine) -> bool {
-        engine.is_overrun() && self.pipeline.has_early()
+    fn awaits_room(&self, tree: &Tree) -> bool {
+        tree.is_overrun() && self.pipeline.has_early()
     }
 
     /// Applies the early entries that are next in log order. Returns true if it stopped because the
     /// memtables are over their limit.
-    fn apply_early(&mut self, engine: &Engine) -> Result<bool> {
-        while let Some(slot) = self.pipeline.take_early(engine.applied()) {
+    fn apply_early(&mut self, tree: &Tree) -> Result<bool> {
+        while let Some(slot) = self.pipeline.take_early(tree.applied()) {
             let payload = slot.early.as_ref().expect("an early entry has a copy");
-            if self.apply(engine, slot.index, payload, Some(&slot))? && engine.is_overrun() {
+            if self.apply(tree, slot.index, payload, Some(&slot))? && tree.is_overrun() {
                 return Ok(true);
             }
         }
@@ -484,18 +484,18 @@ impl Applier {
     /// Applies one entry unless it is already applied. Returns whether a memtable was sealed.
     fn apply(
         &mut self,
-        engine: &Engine,
+        tree: &Tree,
         index: Index,
         payload: &[u8],
         slot: Option<&Slot<Arc<Memtable>>>,
     ) -> Result<bool> {
-        if index <= engine.applied() {
+        if index <= tree.applied() {
             return Ok(false);
         }
         if let Some(postponed) = self.postponed.take() {
             assert_eq!(postponed.index, index, "no entry passes a postponed one");
             self.batch = postponed.writes;
-            self.change_keyspaces(engine, index, &postponed.command, None)?;
+            self.change_keyspaces(tree, index, &postponed.command, None)?;
             self.is_mid_entry = false;
             return Ok(true);
         }
@@ -504,58 +504,54 @@ impl Applier {
         // If the next memtable had rows of an entry that was applied to this one, they would hide
         // the later writes in this one.
         let memtable = slot.and_then(|slot| slot.memtable.as_ref());
-        let mut is_active = memtable.is_some_and(|memtable| engine.is_active(memtable));
+        let mut is_active = memtable.is_some_and(|memtable| tree.is_active(memtable));
         let starts_next = !is_active
-            && memtable.is_some_and(|memtable| engine.is_next(memtable))
+            && memtable.is_some_and(|memtable| tree.is_next(memtable))
             && !canary::is_on(canary::NEXT_MEMTABLE_NOT_STARTED);
         if starts_next {
-            self.seal(engine);
+            self.seal(tree);
             is_active = true;
         }
 
         self.is_mid_entry = true;
-        let (joined, deletions) = self.join_fragments(engine, &entry)?.unzip();
+        let (joined, deletions) = self.join_fragments(tree, &entry)?.unzip();
         let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
         catch_panic(index, || self.machine.observe(&entry))?;
         let has_rows = is_active || canary::is_on(canary::INSERTED_IN_SEALED_MEMTABLE);
         if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
-            engine.publish(index, entry.command);
+            tree.publish(index, entry.command);
         } else {
-            let end_len = self.execute(engine, &entry, deletions)?;
+            let end_len = self.execute(tree, &entry, deletions)?;
 
             // A joined command becomes the batch, or else is freed before the memtable grows.
             if let Some(len) = end_len {
-                engine.stage(index, &self.batch);
+                tree.stage(index, &self.batch);
                 let bytes = joined.map_or_else(|| payload.to_vec(), |(_, command)| command);
                 self.batch = Batch::from_end(bytes, len)?;
             } else {
                 drop(joined);
             }
-            self.apply_batch(engine, index);
+            self.apply_batch(tree, index);
         }
         self.is_mid_entry = false;
         self.log_len += payload.len();
 
-        let seals = engine.wants_seal() && !self.defers_seal(engine, index);
+        let seals = tree.wants_seal() && !self.defers_seal(tree, index);
         if seals {
-            self.seal(engine);
+            self.seal(tree);
         }
         Ok(starts_next || seals)
     }
 
     /// Returns the whole command if `entry` is a `JOIN`, and the deletions of its fragments.
-    fn join_fragments(
-        &self,
-        engine: &Engine,
-        entry: &Entry<'_>,
-    ) -> Result<Option<(Joined, Batch)>> {
+    fn join_fragments(&self, tree: &Tree, entry: &Entry<'_>) -> Result<Option<(Joined, Batch)>> {
         if entry.header.kind != EntryKind::JOIN || !self.keeps_state {
             return Ok(None);
         }
 
         let join = Join::decode(entry.command)?;
         let mut deletions = Batch::new();
-        let mut view = engine.view();
+        let mut view = tree.view();
         if join.len as usize >= LARGE_BATCH_LEN {
             // The fragments are never read again, and would displace much of the block cache.
             view = view.with_mode(ReadMode::Uncached);
@@ -568,7 +564,7 @@ impl Applier {
     /// the end of its command has further writes, returns their length.
     fn execute(
         &mut self,
-        engine: &Engine,
+        tree: &Tree,
         entry: &Entry<'_>,
         mut deletions: Option<Batch>,
     ) -> Result<Option<usize>> {
@@ -579,7 +575,7 @@ impl Applier {
             // Without a term, it is not the first entry of a leader.
             EntryKind::NOOP if entry.header.term == 0 || !self.keeps_state => {}
             EntryKind::NOOP => {
-                let state = AtApplied::new(engine);
+                let state = AtApplied::new(tree);
                 fragment::discard_abandoned(&state, entry.header.term, &mut self.batch)?;
             }
             kind if kind.is_fragmenting() && !self.keeps_state => {}
@@ -588,16 +584,16 @@ impl Applier {
             EntryKind::BATCH | EntryKind::KEYSPACE if !self.keeps_state => {}
             EntryKind::BATCH => self.batch.load(entry.command)?,
             EntryKind::KEYSPACE => {
-                self.change_keyspaces(engine, index, entry.command, deletions.take())?
+                self.change_keyspaces(tree, index, entry.command, deletions.take())?
             }
             _ => {
-                let base = AtApplied::new(engine);
+                let base = AtApplied::new(tree);
                 let mut changes = Changes::new(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(entry, &mut changes))??;
 
                 match changes.into_deferred().filter(|_| self.keeps_state) {
                     Some(Deferred::KeyspaceCommand(command)) => {
-                        self.change_keyspaces(engine, index, &command, deletions.take())?;
+                        self.change_keyspaces(tree, index, &command, deletions.take())?;
                     }
                     Some(Deferred::CommandEnd(len)) => end_len = Some(len),
                     None => {}
@@ -609,23 +605,23 @@ impl Applier {
             self.batch.clear();
         }
         if let Some(deletions) = &deletions {
-            engine.stage(index, deletions);
+            tree.stage(index, deletions);
         }
         Ok(end_len)
     }
 
-    fn apply_batch(&mut self, engine: &Engine, index: Index) {
+    fn apply_batch(&mut self, tree: &Tree, index: Index) {
         if self.batch.encoded().len() > REUSED_BATCH_LEN_MAX {
-            engine.apply_owned(index, std::mem::take(&mut self.batch));
+            tree.apply_owned(index, std::mem::take(&mut self.batch));
         } else {
-            engine.apply(index, &self.batch);
+            tree.apply(index, &self.batch);
         }
     }
 
     /// Executes a keyspace command, together with the writes that its entry has made.
     fn change_keyspaces(
         &mut self,
-        engine: &Engine,
+        tree: &Tree,
         index: Index,
         command: &[u8],
         deletions: Option<Batch>,
@@ -638,25 +634,25 @@ impl Applier {
         let decoded = keyspace_entry::decode(command)?;
         if !matches!(decoded, Decoded::Ingest(_)) {
             // The change of the catalogue makes the index visible, so the writes go first.
-            engine.stage(index, &writes);
+            tree.stage(index, &writes);
         }
 
         match decoded {
-            Decoded::Create(name) => engine.create_keyspace(index, name).map(drop),
+            Decoded::Create(name) => tree.create_keyspace(index, name).map(drop),
             // Dropping a keyspace that does not exist has no effect, on every replica.
-            Decoded::Drop(keyspace) => match engine.drop_keyspace(index, keyspace) {
+            Decoded::Drop(keyspace) => match tree.drop_keyspace(index, keyspace) {
                 Err(Error::UnknownKeyspace { .. }) => Ok(()),
                 dropped => dropped,
             },
-            Decoded::Rename(renaming) => engine.rename_keyspaces(index, &renaming),
-            Decoded::Ingest(ingest) => self.ingest(engine, index, (command, ingest.source), writes),
+            Decoded::Rename(renaming) => tree.rename_keyspaces(index, &renaming),
+            Decoded::Ingest(ingest) => self.ingest(tree, index, (command, ingest.source), writes),
         }
     }
 
     /// Makes one attempt at an ingestion. If it fails for lack of space, a replica postpones it.
     fn ingest(
         &mut self,
-        engine: &Engine,
+        tree: &Tree,
         index: Index,
         (command, source): (&[u8], IngestSource<'_>),
         writes: Batch,
@@ -664,14 +660,14 @@ impl Applier {
         self.sealed = true;
         self.log_len = 0;
         let is_replica = self.limit != Index(u64::MAX);
-        let began = engine.storage.disk.now();
+        let began = tree.storage.disk.now();
 
-        match engine.ingest(index, source, &writes, self.machine.state()) {
-            Ok(()) => engine.is_ingestion_postponed.store(false, Ordering::Relaxed),
+        match tree.ingest(index, source, &writes, self.machine.state()) {
+            Ok(()) => tree.is_ingestion_postponed.store(false, Ordering::Relaxed),
             Err(error) if !is_replica || !error.is_full() => return Err(error),
             Err(error) => {
-                if engine.postpone_ingestion(index)? {
-                    let now = engine.storage.disk.now();
+                if tree.postpone_ingestion(index)? {
+                    let now = tree.storage.disk.now();
                     let took = now.saturating_sub(began);
                     let due = now + INGESTION_PAUSE + took * INGESTION_PAUSE_FACTOR;
                     self.postponed =
@@ -685,16 +681,16 @@ impl Applier {
 
     /// Returns whether the full memtable stays active for the rows of entries after `applied`. They
     /// count towards its size, and would have to be inserted again.
-    fn defers_seal(&self, engine: &Engine, applied: Index) -> bool {
-        let state = engine.state();
+    fn defers_seal(&self, tree: &Tree, applied: Index) -> bool {
+        let state = tree.state();
         let first = self.pipeline.first_with_rows(|memtable| Arc::ptr_eq(memtable, &state.active));
 
         // Writers stop choosing a full memtable, but the entries between theirs still add to it.
-        first.is_some_and(|first| first.0 == applied.0 + 1 || !engine.is_seal_overdue())
+        first.is_some_and(|first| first.0 == applied.0 + 1 || !tree.is_seal_overdue())
     }
 
-    fn seal(&mut self, engine: &Engine) {
-        engine.seal(self.machine.state());
+    fn seal(&mut self, tree: &Tree) {
+        tree.seal(self.machine.state());
         self.sealed = true;
         self.log_len = 0;
     }
@@ -743,28 +739,28 @@ pub(crate) fn panicked() -> Error {
 
 /// Reads the engine's state as of the last applied entry.
 struct AtApplied<'a> {
-    engine: &'a Engine,
+    tree: &'a Tree,
     /// Created by the first range read.
     view: OnceCell<View>,
 }
 
 impl<'a> AtApplied<'a> {
-    fn new(engine: &'a Engine) -> Self {
-        Self { engine, view: OnceCell::new() }
+    fn new(tree: &'a Tree) -> Self {
+        Self { tree, view: OnceCell::new() }
     }
 }
 
 impl Read for AtApplied<'_> {
     fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
-        self.engine.keyspace(name)
+        self.tree.keyspace(name)
     }
 
     fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
-        self.engine.has_keyspace(keyspace)
+        self.tree.has_keyspace(keyspace)
     }
 
     fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        self.engine.get(keyspace, key)
+        self.tree.get(keyspace, key)
     }
 
     fn range<'a>(
@@ -772,6 +768,6 @@ impl Read for AtApplied<'_> {
         keyspace: KeyspaceId,
         range: Range,
     ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        self.view.get_or_init(|| self.engine.view()).range(keyspace, range)
+        self.view.get_or_init(|| self.tree.view()).range(keyspace, range)
     }
 }

@@ -7,47 +7,47 @@ use crate::{Batch, Range, Read};
 
 #[test]
 fn inserted_rows_are_invisible_until_they_are_durable() {
-    let db = Setup::new().open();
-    let index = db.append_batch(&batch(b"a", b""), Disk, |_| ()).unwrap().finish().unwrap();
-    assert!(db.stats().0.active_bytes > 0, "the writer has inserted the row");
-    assert!(!has(&db, b"a"));
+    let engine = Setup::new().open();
+    let index = engine.append_batch(&batch(b"a", b""), Disk, |_| ()).unwrap().finish().unwrap();
+    assert!(engine.stats().0.active_bytes > 0, "the writer has inserted the row");
+    assert!(!has(&engine, b"a"));
 
-    let size = db.stats().0.active_bytes;
-    db.wait(index).unwrap();
-    assert!(has(&db, b"a"));
-    assert_eq!(db.stats().0.active_bytes, size, "it is not inserted again");
+    let size = engine.stats().0.active_bytes;
+    engine.wait(index).unwrap();
+    assert!(has(&engine, b"a"));
+    assert_eq!(engine.stats().0.active_bytes, size, "it is not inserted again");
 }
 
 #[test]
 fn the_rows_of_a_write_that_is_never_durable_are_not_flushed() {
     let setup = Setup::new();
-    let db = setup.open();
-    write(&db, b"kept", Disk).unwrap();
-    db.append_batch(&batch(b"lost", b""), Disk, |_| ()).unwrap().finish().unwrap();
-    db.inner.committer.seal().unwrap();
-    while db.inner.background.flush().unwrap() == Worked::Done {}
-    assert_eq!(db.flushed(), Index(1));
+    let engine = setup.open();
+    write(&engine, b"kept", Disk).unwrap();
+    engine.append_batch(&batch(b"lost", b""), Disk, |_| ()).unwrap().finish().unwrap();
+    engine.inner.committer.seal().unwrap();
+    while engine.inner.background.flush().unwrap() == Worked::Done {}
+    assert_eq!(engine.flushed(), Index(1));
 
     // Its index is used again.
     setup.disk.kill();
-    drop(db);
-    let db = setup.open();
-    assert_eq!(write(&db, b"other", Disk).unwrap(), Index(2));
-    assert!(has(&db, b"kept") && !has(&db, b"lost"));
+    drop(engine);
+    let engine = setup.open();
+    assert_eq!(write(&engine, b"other", Disk).unwrap(), Index(2));
+    assert!(has(&engine, b"kept") && !has(&engine, b"lost"));
 }
 
 #[test]
 fn rows_are_not_inserted_twice_when_a_memtable_fills_up() {
-    let db = Setup::new().with(|options| options.engine.memtable_size = 10_000).open();
-    let append = |key| db.append_batch(&batch(&[key], &[0; 1000]), Disk, |_| ())?.finish();
+    let engine = Setup::new().with(|options| options.engine.memtable_size = 10_000).open();
+    let append = |key| engine.append_batch(&batch(&[key], &[0; 1000]), Disk, |_| ())?.finish();
     append(0).unwrap();
-    let row_size = db.stats().0.active_bytes;
+    let row_size = engine.stats().0.active_bytes;
 
     for key in 1..12 {
         append(key).unwrap();
     }
-    db.log().sync().unwrap();
-    let stats = db.stats().0;
+    engine.log().sync().unwrap();
+    let stats = engine.stats().0;
     assert!(stats.sealed_bytes >= 10_000, "{stats:?}");
     assert_eq!(stats.active_bytes + stats.sealed_bytes, 12 * row_size);
 }
@@ -57,10 +57,10 @@ fn rows_are_not_inserted_twice_when_a_memtable_fills_up() {
 #[test]
 fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
     for is_overfilled in [false, true] {
-        let db = Setup::new().with(|options| options.engine.memtable_size = 10_000).open();
-        let append = |key| db.append_batch(&batch(&[key], &[0; 1000]), Disk, |_| ())?.finish();
+        let engine = Setup::new().with(|options| options.engine.memtable_size = 10_000).open();
+        let append = |key| engine.append_batch(&batch(&[key], &[0; 1000]), Disk, |_| ())?.finish();
         append(0).unwrap();
-        let row_size = db.stats().0.active_bytes;
+        let row_size = engine.stats().0.active_bytes;
 
         // A range deletion is a batch, so later writers still insert their own rows.
         let mut deletion = Batch::new();
@@ -69,51 +69,51 @@ fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
             deletion.put(KEYSPACE, b"large", &[0; 15_000]).unwrap();
         }
         for _ in 0..2 {
-            db.append_batch(&deletion, Disk, |_| ()).unwrap().finish().unwrap();
+            engine.append_batch(&deletion, Disk, |_| ()).unwrap().finish().unwrap();
         }
 
         let mut last = Index(0);
         for key in 1..10_000_u64.div_ceil(row_size) {
             last = append(u8::try_from(key).unwrap()).unwrap();
         }
-        db.log().sync().unwrap();
-        assert_eq!(db.flushed(), Index(0), "the first sealed memtable is still in memory");
-        let first_sealed = db.inner.engine.state().sealed.last().unwrap().last;
+        engine.log().sync().unwrap();
+        assert_eq!(engine.flushed(), Index(0), "the first sealed memtable is still in memory");
+        let first_sealed = engine.inner.tree.state().sealed.last().unwrap().last;
         assert_eq!(first_sealed, if is_overfilled { Index(2) } else { last });
     }
 }
 
 #[test]
 fn a_write_waits_for_an_earlier_one_without_syncing() {
-    let db = Setup::new().open();
+    let engine = Setup::new().open();
     let first = batch(b"a", b"");
-    let pending = db.append_batch(&first, Memory, |_| ()).unwrap();
+    let pending = engine.append_batch(&first, Memory, |_| ()).unwrap();
 
     std::thread::scope(|scope| {
-        let later = scope.spawn(|| write(&db, b"b", Memory).unwrap());
-        let waiter = scope.spawn(|| db.wait_until_applied(Index(1)).unwrap());
-        wait_until(|| db.stats().0.active_bytes > 0);
-        assert!(!later.is_finished() && !waiter.is_finished() && !has(&db, b"b"));
+        let later = scope.spawn(|| write(&engine, b"b", Memory).unwrap());
+        let waiter = scope.spawn(|| engine.wait_until_applied(Index(1)).unwrap());
+        wait_until(|| engine.stats().0.active_bytes > 0);
+        assert!(!later.is_finished() && !waiter.is_finished() && !has(&engine, b"b"));
         pending.finish().unwrap();
     });
-    assert_eq!((db.applied(), db.durable()), (Index(2), Index(0)));
+    assert_eq!((engine.applied(), engine.durable()), (Index(2), Index(0)));
 }
 
 #[test]
 fn the_batch_of_a_writer_that_panics_is_applied_from_the_wal() {
-    let db = Setup::new().open();
+    let engine = Setup::new().open();
     let panicked = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let first = batch(b"a", b"");
-            let _pending = db.append_batch(&first, Memory, |_| ()).unwrap();
+            let _pending = engine.append_batch(&first, Memory, |_| ()).unwrap();
             panic!("injected panic");
         });
         writer.join().is_err()
     });
-    assert!(panicked && !has(&db, b"a"));
+    assert!(panicked && !has(&engine, b"a"));
 
-    write(&db, b"b", Memory).unwrap();
-    assert!(has(&db, b"a") && has(&db, b"b"));
+    write(&engine, b"b", Memory).unwrap();
+    assert!(has(&engine, b"a") && has(&engine, b"b"));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn every_view_has_whole_batches_while_threads_write_seal_and_flush() {
     const ROUNDS: u16 = 1500;
 
     let setup = Setup::new().with(|options| options.engine.memtable_size = 64 << 10);
-    let db = setup.with(|options| options.background = true).open();
+    let engine = setup.with(|options| options.background = true).open();
     let write_rounds = |thread: u8| {
         for round in 1..=ROUNDS {
             // All threads write the shared keys, and each counts its rounds in a key of its own.
@@ -132,13 +132,13 @@ fn every_view_has_whole_batches_while_threads_write_seal_and_flush() {
                 batch.put(KEYSPACE, key, &value).unwrap();
             }
             let durability = if (round + u16::from(thread)) % 16 == 0 { Disk } else { Memory };
-            db.write(&batch, durability).unwrap();
-            assert_eq!(db.get(KEYSPACE, &[thread]).unwrap().unwrap(), value);
+            engine.write(&batch, durability).unwrap();
+            assert_eq!(engine.get(KEYSPACE, &[thread]).unwrap().unwrap(), value);
 
             if round % 100 == 0 {
-                db.request_flush();
+                engine.request_flush();
             }
-            let view = db.view();
+            let view = engine.view();
             let pairs: Vec<_> = view.range(KEYSPACE, Range::all()).map(Result::unwrap).collect();
             let [own @ .., (_, first), (_, second)] = &pairs[..] else { panic!("{pairs:?}") };
             let rounds = own.iter().map(|(_, value)| u16::from_le_bytes([value[0], value[1]]));
@@ -152,5 +152,5 @@ fn every_view_has_whole_batches_while_threads_write_seal_and_flush() {
             scope.spawn(move || write_rounds(thread));
         }
     });
-    assert_eq!(db.applied().0, u64::from(THREADS) * u64::from(ROUNDS));
+    assert_eq!(engine.applied().0, u64::from(THREADS) * u64::from(ROUNDS));
 }

@@ -8,8 +8,8 @@ use strandline_disk::SimulatedDisk;
 
 use crate::testing::{KEYSPACE, batch, prepare_install, returns, tables};
 use crate::{
-    Changes, Commit, Db, DbOptions, Durability, Entry, EntryHeader, EntryKind, Error, Index,
-    Result, StateMachine, Worked,
+    Changes, Commit, Durability, Engine, EngineOptions, Entry, EntryHeader, EntryKind, Error,
+    Index, Result, StateMachine, Worked,
 };
 
 mod apply;
@@ -22,13 +22,13 @@ const DIR: &str = "/store";
 /// The disk and the settings of a store, which a test may open more than once.
 struct Setup {
     disk: Arc<SimulatedDisk>,
-    options: DbOptions,
+    options: EngineOptions,
 }
 
 impl Setup {
     /// Returns the setup of a standalone store without background threads.
     fn new() -> Setup {
-        let options = DbOptions { background: false, ..DbOptions::default() };
+        let options = EngineOptions { background: false, ..EngineOptions::default() };
         Setup { disk: SimulatedDisk::new(1), options }
     }
 
@@ -41,17 +41,22 @@ impl Setup {
         })
     }
 
-    fn with(mut self, change: impl FnOnce(&mut DbOptions)) -> Setup {
+    fn with(mut self, change: impl FnOnce(&mut EngineOptions)) -> Setup {
         change(&mut self.options);
         self
     }
 
-    fn open(&self) -> Db {
+    fn open(&self) -> Engine {
         self.open_with(Commands::default()).unwrap()
     }
 
-    fn open_with(&self, machine: impl StateMachine + 'static) -> Result<Db> {
-        Db::open_with(self.disk.mount(), Path::new(DIR), self.options.clone(), Box::new(machine))
+    fn open_with(&self, machine: impl StateMachine + 'static) -> Result<Engine> {
+        Engine::open_with(
+            self.disk.mount(),
+            Path::new(DIR),
+            self.options.clone(),
+            Box::new(machine),
+        )
     }
 }
 
@@ -98,16 +103,16 @@ fn command(name: &str) -> Vec<u8> {
     entry(EntryKind::COMMAND, name.as_bytes())
 }
 
-fn write(db: &Db, key: &[u8], durability: Durability) -> Result<Index> {
-    db.write(&batch(key, b"value"), durability)
+fn write(engine: &Engine, key: &[u8], durability: Durability) -> Result<Index> {
+    engine.write(&batch(key, b"value"), durability)
 }
 
-fn has(db: &Db, key: &[u8]) -> bool {
-    db.get(KEYSPACE, key).unwrap().is_some()
+fn has(engine: &Engine, key: &[u8]) -> bool {
+    engine.get(KEYSPACE, key).unwrap().is_some()
 }
 
-fn work_all(db: &Db) {
-    while db.work().unwrap() == Worked::Done {}
+fn work_all(engine: &Engine) {
+    while engine.work().unwrap() == Worked::Done {}
 }
 
 /// Waits for something that background threads do, and fails the test if it never happens.

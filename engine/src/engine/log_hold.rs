@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use strandline_wal::{Space, Wal};
 
-use crate::{Db, Engine, Index};
+use crate::{Engine, Index, Tree};
 
 /// The most WAL that is kept for a reader, however large the disk is.
 const HELD_BYTES_MAX: u64 = 4 << 30;
@@ -13,7 +13,7 @@ const HELD_BYTES_MAX: u64 = 4 << 30;
 /// The position of a hold that keeps nothing.
 const RELEASED: u64 = u64::MAX;
 
-/// Keeps the WAL from an index on until it is dropped. See [`Db::hold_log`].
+/// Keeps the WAL from an index on until it is dropped. See [`Engine::hold_log`].
 #[derive(Debug)]
 pub struct LogHold(Arc<AtomicU64>);
 
@@ -53,7 +53,7 @@ impl LogHolds {
     }
 
     /// Lowers `last`, the last entry to be trimmed, so that the held entries are kept.
-    pub(crate) fn limit(&self, last: Index, wal: &Wal, engine: &Engine) -> Index {
+    pub(crate) fn limit(&self, last: Index, wal: &Wal, tree: &Tree) -> Index {
         let mut first = self.oldest();
         if first > last.0 {
             return last;
@@ -63,7 +63,7 @@ impl LogHolds {
         if log.space == Space::Full {
             return last;
         }
-        if log.live_bytes > HELD_BYTES_MAX.min(reader_share(engine)) {
+        if log.live_bytes > HELD_BYTES_MAX.min(reader_share(tree)) {
             // Only the slowest reader loses its entries. Later ones are of no use to it.
             for hold in &self.lock().all {
                 let _ = hold.compare_exchange(first, RELEASED, Ordering::AcqRel, Ordering::Acquire);
@@ -78,23 +78,23 @@ impl LogHolds {
     }
 }
 
-fn reader_share(engine: &Engine) -> u64 {
+fn reader_share(tree: &Tree) -> u64 {
     // A volume of unknown size has no share.
-    let reserve = engine.reserve().filter(|reserve| reserve.spare() != u64::MAX);
+    let reserve = tree.reserve().filter(|reserve| reserve.spare() != u64::MAX);
     reserve.map_or(u64::MAX, |reserve| reserve.log_share())
 }
 
-impl Db {
+impl Engine {
     /// Keeps the WAL from `first` on, in a standalone store or a replica. Writes take priority: the
     /// WAL is trimmed anyway when the disk is full. When the WAL exceeds 4 GiB or the
-    /// [reader's share](Db::reader_share), the oldest hold keeps nothing until it is set again.
+    /// [reader's share](Engine::reader_share), the oldest hold keeps nothing until it is set again.
     pub fn hold_log(&self, first: Index) -> LogHold {
         let hold = Arc::new(AtomicU64::new(first.0));
         self.inner.background.holds.lock().all.push(Arc::clone(&hold));
         LogHold(hold)
     }
 
-    /// Returns whether a reader [holds](Db::hold_log) the WAL.
+    /// Returns whether a reader [holds](Engine::hold_log) the WAL.
     pub fn is_log_held(&self) -> bool {
         !self.inner.background.holds.lock().all.is_empty()
     }
@@ -102,6 +102,6 @@ impl Db {
     /// Returns the bytes that this store may keep for a slow reader. It is the store's part of the
     /// space that is still free, or `u64::MAX` if that is unknown.
     pub fn reader_share(&self) -> u64 {
-        reader_share(&self.inner.engine)
+        reader_share(&self.inner.tree)
     }
 }

@@ -22,9 +22,9 @@ use super::scrub::{ScrubRate, Scrubber};
 use super::throttle::Throttle;
 use crate::compaction::backpressure::{self, PRESSURE_MAX, WRITE_AMPLIFICATION};
 use crate::compaction::speed::{SIZE_RATIO_MAX, WINDOW};
-use crate::db::log_hold::LogHolds;
+use crate::engine::log_hold::LogHolds;
 use crate::manifest::LEVELS;
-use crate::tree::engine::Engine;
+use crate::tree::lsm::Tree;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
@@ -42,7 +42,7 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Schedules flushes and compactions for one store.
 pub(crate) struct Background {
-    engine: Arc<Engine>,
+    tree: Arc<Tree>,
     committer: Arc<Committer>,
     wal: Wal,
     /// Whether the WAL is trimmed after each flush.
@@ -105,7 +105,7 @@ const FAILING_MAX: Duration = Duration::from_secs(2);
 
 impl Background {
     pub(crate) fn new(
-        engine: Arc<Engine>,
+        tree: Arc<Tree>,
         committer: Arc<Committer>,
         wal: Wal,
         trims: bool,
@@ -114,7 +114,7 @@ impl Background {
         let kept = AtomicU64::new(u64::MAX);
         let holds = LogHolds::default();
         Arc::new(Self {
-            engine,
+            tree,
             committer,
             wal,
             trims,
@@ -157,8 +157,8 @@ impl Background {
     /// Lowers `last` so that the entries stay that are not flushed or that a reader holds.
     fn unneeded_through(&self, last: Lsn) -> Lsn {
         let kept = self.kept.load(Ordering::Acquire);
-        let last = Index(self.engine.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
-        let last = self.holds.limit(last, &self.wal, &self.engine);
+        let last = Index(self.tree.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
+        let last = self.holds.limit(last, &self.wal, &self.tree);
         Lsn(if self.is_closing() { self.holds.limit_at_close(last) } else { last }.0)
     }
 
@@ -177,16 +177,16 @@ impl Background {
         let Some(last) = self.wal.retire_corrupt_segments()? else { return Ok(()) };
 
         // If the entries are not all applied yet, a later step of the scrub gets here again.
-        if self.engine.state().last_sealed().0 < last.0 && self.engine.applied().0 >= last.0 {
+        if self.tree.state().last_sealed().0 < last.0 && self.tree.applied().0 >= last.0 {
             self.committer.seal()?;
             self.wal.sync()?;
         }
-        while self.engine.flushed().0 < last.0 && self.flush()? == Worked::Done {}
-        self.engine.confirm()?;
+        while self.tree.flushed().0 < last.0 && self.flush()? == Worked::Done {}
+        self.tree.confirm()?;
 
         self.wal.trim(self.unneeded_through(last));
         if self.wal.first() > last {
-            self.engine.counters().scrub_repairs += 1;
+            self.tree.counters().scrub_repairs += 1;
             self.wal.seal()?;
         }
         Ok(())
@@ -200,7 +200,7 @@ impl Background {
 
         let mut flushes = vec![first];
         let mut compactions = Vec::new();
-        for slot in 0..self.engine.slots {
+        for slot in 0..self.tree.slots {
             if slot > 0 {
                 flushes.push(self.job(Lane::Flush, move |this, pace| this.flush_turn(pace, slot))?);
             }
@@ -211,7 +211,7 @@ impl Background {
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
             self.job(Lane::Compaction, move |this, pace| {
                 let next = rate
-                    .turn(&mut pace.pacer, |len| this.scrubber.step(&this.engine, &this.wal, len));
+                    .turn(&mut pace.pacer, |len| this.scrubber.step(&this.tree, &this.wal, len));
                 // After a failure the corruption is still reported, and the next turn tries again.
                 let _ = this.replace_corrupt_segments();
                 next
@@ -234,7 +234,7 @@ impl Background {
         mut turn: impl FnMut(&Background, &mut Pace) -> Next + Send + 'static,
     ) -> Result<Job> {
         let this = Arc::downgrade(self);
-        let mut pace = Pace::new(Pacer::new(&*self.engine.storage.disk));
+        let mut pace = Pace::new(Pacer::new(&*self.tree.storage.disk));
         let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| turn(&this, &mut pace));
         Ok(Job::new(lane, slice)?)
     }
@@ -269,7 +269,7 @@ impl Background {
     }
 
     fn flush_turn(&self, pace: &mut Pace, slot: usize) -> Next {
-        if self.engine.state().sealed.is_empty() || self.leaves_retry_to_first(slot) {
+        if self.tree.state().sealed.is_empty() || self.leaves_retry_to_first(slot) {
             return Next::WhenWoken;
         }
         self.paced(pace, || self.flush_slice(slot))
@@ -280,18 +280,18 @@ impl Background {
             return Next::WhenWoken;
         }
 
-        let offers = self.engine.work_offers();
-        let next = self.paced(pace, || self.engine.compact_in(slot, None, SLICE_LEN));
+        let offers = self.tree.work_offers();
+        let next = self.paced(pace, || self.tree.compact_in(slot, None, SLICE_LEN));
 
         // The other slots may have been waiting for a part, for this one's claim or for its output.
-        if self.engine.work_offers() != offers {
+        if self.tree.work_offers() != offers {
             self.wake_compactions();
         }
 
         // More merges become due as the load ends, which nothing signals.
         let may_calm_down = || {
-            self.engine.state().version.cells != [0; LEVELS]
-                && self.engine.load().size_ratio < SIZE_RATIO_MAX
+            self.tree.state().version.cells != [0; LEVELS]
+                && self.tree.load().size_ratio < SIZE_RATIO_MAX
                 && self.lock().error.is_none()
         };
         if next == Next::WhenWoken && slot == 0 && may_calm_down() {
@@ -313,9 +313,9 @@ impl Background {
         }
 
         // On a full disk, a pause holds up writers whatever the backlog is.
-        let (pressure, cause) = self.engine.pressure();
+        let (pressure, cause) = self.tree.pressure();
         let is_urgent = backpressure::is_urgent(pressure, cause)
-            || self.engine.is_disk_full()
+            || self.tree.is_disk_full()
             || self.lock().error.as_ref().is_some_and(Error::is_full);
 
         let worked = if is_urgent {
@@ -348,14 +348,14 @@ impl Background {
         self.trim();
 
         // A memtable that is younger than one interval will soon fill up by itself.
-        let sealed = Some(self.engine.state().last_sealed());
+        let sealed = Some(self.tree.state().last_sealed());
         let is_old = std::mem::replace(&mut poll.sealed_at_last_poll, sealed) == sealed;
-        let applied = self.engine.applied();
+        let applied = self.tree.applied();
         // A memtable can also outgrow its share without a write, when other stores are opened.
         // Asking whether the disk is full also lets an idle store regain its reserve.
-        let has_changed = self.engine.is_disk_full()
+        let has_changed = self.tree.is_disk_full()
             || applied != poll.applied_at_last_estimate
-            || self.engine.wants_seal();
+            || self.tree.wants_seal();
         // An error can be ignored here, because writers get it too.
         if is_old && has_changed && matches!(self.reclaim_space(), Ok(false)) {
             poll.applied_at_last_estimate = applied;
@@ -371,16 +371,16 @@ impl Background {
     /// shrunk, and makes sure that sealed memtables can be flushed. Returns whether a flush is
     /// pending.
     pub(crate) fn reclaim_space(&self) -> Result<bool> {
-        let engine = &self.engine;
+        let tree = &self.tree;
         // An earlier memtable goes first, so that a failing disk does not pile up small ones.
-        if engine.state().sealed.is_empty() {
-            if !engine.wants_seal() && !engine.is_flush_worthwhile() {
+        if tree.state().sealed.is_empty() {
+            if !tree.wants_seal() && !tree.is_flush_worthwhile() {
                 return Ok(false);
             }
             self.committer.seal()?;
         }
         // Only durable entries can be flushed, and writers at level `Memory` never sync.
-        if self.wal.durable().0 < engine.applied().0 {
+        if self.wal.durable().0 < tree.applied().0 {
             self.wal.sync()?;
         }
         self.wake();
@@ -390,9 +390,9 @@ impl Background {
     /// Like [`reclaim_space`](Self::reclaim_space) in a replica, whose applied entries are durable,
     /// but never waits. If an entry is being applied, a later call seals the memtable.
     pub(crate) fn reclaim_space_if_idle(&self) {
-        let engine = &self.engine;
-        if engine.state().sealed.is_empty() {
-            if !engine.wants_seal() && !engine.is_flush_worthwhile() {
+        let tree = &self.tree;
+        if tree.state().sealed.is_empty() {
+            if !tree.wants_seal() && !tree.is_flush_worthwhile() {
                 return;
             }
             self.committer.seal_if_idle();
@@ -401,7 +401,7 @@ impl Background {
     }
 
     pub(crate) fn note_failure(&self, error: Error) {
-        let flushed = self.engine.flushed();
+        let flushed = self.tree.flushed();
         let mut state = self.lock();
         if error.is_full() {
             state.failing = None;
@@ -474,9 +474,9 @@ impl Background {
         let state = self.lock();
         let lasts = state.failing.is_some_and(|(_, since)| since.elapsed() > FAILING_MAX);
         match &state.error {
-            Some(error) if error.is_full() || self.engine.corruption().is_some() => Ok(()),
+            Some(error) if error.is_full() || self.tree.corruption().is_some() => Ok(()),
             Some(Error::ReadOnly { reason }) => Err(Error::ReadOnly { reason: reason.clone() }),
-            Some(error) if lasts && self.engine.stalled() => {
+            Some(error) if lasts && self.tree.stalled() => {
                 Err(Error::Stalled { reason: error.to_string() })
             }
             _ => Ok(()),
@@ -493,7 +493,7 @@ impl Background {
 
     /// Runs one slice of a flush on the calling thread.
     pub(crate) fn flush(&self) -> Result<Worked> {
-        self.hand_back(self.flush_slice(self.engine.next_slot()))
+        self.hand_back(self.flush_slice(self.tree.next_slot()))
     }
 
     /// Wakes the jobs after a caller has run a slice. They may have found the work taken and gone
@@ -507,17 +507,17 @@ impl Background {
 
     /// Runs one slice of a flush, and trims the WAL if the flush completed.
     fn flush_slice(&self, slot: usize) -> Result<Worked> {
-        let before = self.engine.trimmable();
-        let offers = self.engine.work_offers();
+        let before = self.tree.trimmable();
+        let offers = self.tree.work_offers();
         let durable = Index(self.wal.durable().0);
 
-        let worked = self.engine.flush_in(slot, durable, SLICE_LEN)?;
-        if self.engine.trimmable() > before {
+        let worked = self.tree.flush_in(slot, durable, SLICE_LEN)?;
+        if self.tree.trimmable() > before {
             self.trim();
         }
 
         // There are new parts, or the new tables may trigger a compaction.
-        if self.engine.work_offers() != offers {
+        if self.tree.work_offers() != offers {
             self.wake_all();
         }
         Ok(worked)
@@ -525,15 +525,15 @@ impl Background {
 
     /// Runs one slice of a compaction on the calling thread.
     pub(crate) fn compact(&self) -> Result<Worked> {
-        self.hand_back(self.engine.compact_work())
+        self.hand_back(self.tree.compact_work())
     }
 
     /// Flushes until the memtables are within their limit. Gives up if the disk fails.
     pub(crate) fn relieve(&self) {
-        while self.engine.is_overrun() {
+        while self.tree.is_overrun() {
             match self.flush() {
                 Ok(Worked::Done) => {}
-                Ok(Worked::Idle) if self.engine.flushes.is_running() => std::thread::sleep(PAUSE),
+                Ok(Worked::Idle) if self.tree.flushes.is_running() => std::thread::sleep(PAUSE),
                 Ok(Worked::Idle) | Err(_) => return,
             }
         }
@@ -549,7 +549,7 @@ impl Background {
 
     /// Blocks while the engine is stalled, which happens only to writers that outrun the throttle.
     pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
-        let (pressure, _) = self.engine.pressure();
+        let (pressure, _) = self.tree.pressure();
         // Without jobs, a pause would not shrink the backlog, so the writer runs a slice instead.
         if pressure >= HELP_FROM && !self.has_jobs() && self.flush()? == Worked::Idle {
             self.compact()?;
@@ -558,7 +558,7 @@ impl Background {
             return Ok(());
         }
 
-        let clock = &self.engine.storage.disk;
+        let clock = &self.tree.storage.disk;
         let began = clock.now();
         let waited = self.wait_while_stalled();
         throttle.note_stop(clock.now().saturating_sub(began));
@@ -566,9 +566,9 @@ impl Background {
     }
 
     fn wait_while_stalled(&self) -> Result<()> {
-        while self.engine.stalled() {
+        while self.tree.stalled() {
             // Only durable entries can be flushed, and writers at level `Memory` never sync.
-            let oldest = self.engine.state().sealed.last().map(|sealed| sealed.last);
+            let oldest = self.tree.state().sealed.last().map(|sealed| sealed.last);
             if oldest.is_some_and(|last| self.wal.durable().0 < last.0) {
                 self.wal.sync()?;
             }
@@ -581,7 +581,7 @@ impl Background {
             if self.is_closing() {
                 return Err(Error::Closed);
             }
-            assert!(!self.engine.has_work_panicked(), "a flush or compaction panicked");
+            assert!(!self.tree.has_work_panicked(), "a flush or compaction panicked");
 
             // Without jobs, nobody else may ever do the work.
             if !self.has_jobs() && [self.flush()?, self.compact()?] != [Worked::Idle; 2] {

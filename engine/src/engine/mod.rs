@@ -10,9 +10,9 @@ use std::sync::Arc;
 use strandline_disk::SyncMethod;
 use strandline_wal::{Lsn, Recovery, Wal};
 
-use crate::db::background::Background;
-use crate::db::commit::Committer;
-use crate::tree::engine::Engine;
+use crate::engine::background::Background;
+use crate::engine::commit::Committer;
+use crate::tree::lsm::Tree;
 use crate::tree::view::View;
 use crate::types::keyspace_entry;
 use crate::{
@@ -63,8 +63,8 @@ pub enum Commit {
     /// An entry is committed when it is durable in the local WAL.
     #[default]
     WhenDurable,
-    /// An entry is committed when it is durable and [`Db::commit`] has been called with its index.
-    /// Replicas use this to wait for a quorum. The replica appends to the WAL through [`Db::log`]
+    /// An entry is committed when it is durable and [`Engine::commit`] has been called with its index.
+    /// Replicas use this to wait for a quorum. The replica appends to the WAL through [`Engine::log`]
     /// and trims it itself.
     External,
     /// Like [`External`](Commit::External), but the writes of each entry are discarded. A witness
@@ -73,9 +73,9 @@ pub enum Commit {
     WithoutState,
 }
 
-/// The settings of a [`Db`].
+/// The settings of an [`Engine`].
 #[derive(Clone, Debug)]
-pub struct DbOptions {
+pub struct EngineOptions {
     /// The group that the store holds, which selects its subdirectory. The default is
     /// [`GroupId::FIRST`].
     pub group: GroupId,
@@ -92,9 +92,9 @@ pub struct DbOptions {
     /// waits to be [repaired](strandline_wal::Wal::repair). The default is false.
     pub allow_corrupt_tail: bool,
     /// Whether background work runs on the [pool](strandline_disk::pool) of the process. Otherwise
-    /// the caller must call [`Db::work`] and [`Db::scrub`] regularly. The default is true.
+    /// the caller must call [`Engine::work`] and [`Engine::scrub`] regularly. The default is true.
     pub background: bool,
-    /// The rate at which the store's files are [scrubbed](Db::scrub) in the background. The stores
+    /// The rate at which the store's files are [scrubbed](Engine::scrub) in the background. The stores
     /// of a process take turns, so this is also their combined rate. The default is 1 MiB/s, and 0
     /// turns scrubbing off.
     pub scrub_bytes_per_second: u64,
@@ -106,7 +106,7 @@ pub struct DbOptions {
     pub shrink_on_close: bool,
 }
 
-impl Default for DbOptions {
+impl Default for EngineOptions {
     fn default() -> Self {
         Self {
             group: GroupId::FIRST,
@@ -125,32 +125,32 @@ impl Default for DbOptions {
 
 /// An ordered map from keys to values, stored in one directory.
 ///
-/// `Db` is a handle that is cheap to clone and can be shared between threads. The store closes when
+/// `Engine` is a handle that is cheap to clone and can be shared between threads. The store closes when
 /// the last handle is dropped.
 ///
 /// ```
-/// use strandline_engine::{Db, DbOptions, Durability, KeyspaceId, Batch};
+/// use strandline_engine::{Engine, EngineOptions, Durability, KeyspaceId, Batch};
 ///
 /// let dir = std::env::temp_dir().join(format!("strandline-db-doc-{}", std::process::id()));
-/// let db = Db::open(&dir, DbOptions::default())?;
-/// db.put(KeyspaceId::DEFAULT, b"tide", b"high")?; // returns when it is on disk
+/// let engine = Engine::open(&dir, EngineOptions::default())?;
+/// engine.put(KeyspaceId::DEFAULT, b"tide", b"high")?; // returns when it is on disk
 /// let mut batch = Batch::new();
 /// batch.put(KeyspaceId::DEFAULT, b"moon", b"full")?;
 /// batch.delete(KeyspaceId::DEFAULT, b"tide")?;
-/// db.write(&batch, Durability::Disk)?;
-/// assert!(db.get(KeyspaceId::DEFAULT, b"tide")?.is_none());
-/// db.close()?;
+/// engine.write(&batch, Durability::Disk)?;
+/// assert!(engine.get(KeyspaceId::DEFAULT, b"tide")?.is_none());
+/// engine.close()?;
 /// # std::fs::remove_dir_all(&dir)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
-pub struct Db {
+pub struct Engine {
     pub(crate) inner: Arc<Inner>,
 }
 
 pub(crate) struct Inner {
     pub(crate) wal: Wal,
-    pub(crate) engine: Arc<Engine>,
+    pub(crate) tree: Arc<Tree>,
     pub(crate) committer: Arc<Committer>,
     pub(crate) background: Arc<Background>,
     throttle: Arc<throttle::Throttle>,
@@ -163,7 +163,7 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    /// Implements [`Db::close`].
+    /// Implements [`Engine::close`].
     fn close(&self) -> Result<()> {
         // Sync before waiting for the jobs, which may be stuck on a hanging disk. If the sync fails,
         // closing the WAL reports the error.
@@ -171,18 +171,18 @@ impl Inner {
         let is_first = self.background.begin_close();
         let shrinks = self.shrink_on_close && is_first && is_synced && self.may_shrink();
 
-        let has_replay = self.engine.flushed() < self.engine.applied();
+        let has_replay = self.tree.flushed() < self.tree.applied();
         if shrinks && has_replay && self.wal.stats().live_bytes > REPLAYED_LOG_LEN_MAX {
             // After a failure the entries stay in the WAL.
             let _ = self.flush_applied();
         }
         self.background.stop();
-        self.engine.close();
+        self.tree.close();
 
         let source = self.claim.close();
         // Closing the WAL releases the directory lock.
         let closed = if shrinks {
-            if let Some((reserve, source)) = self.engine.reserve().zip(source) {
+            if let Some((reserve, source)) = self.tree.reserve().zip(source) {
                 reserve.shrink_for_close(source);
             }
             self.wal.shrink_and_close(self.background.unneeded())
@@ -200,19 +200,19 @@ impl Inner {
     /// Whether the store is healthy, and could get back the space that it gives up.
     fn may_shrink(&self) -> bool {
         !std::thread::panicking()
-            && !self.engine.has_work_panicked()
+            && !self.tree.has_work_panicked()
             && self.committer.check().is_ok()
-            && self.engine.corruption().is_none()
-            && !self.engine.is_short_of_space()
+            && self.tree.corruption().is_none()
+            && !self.tree.is_short_of_space()
     }
 
     fn flush_applied(&self) -> Result<()> {
-        let applied = self.engine.applied();
+        let applied = self.tree.applied();
         self.committer.seal()?;
         // The sealed memtable may hold writes at level `Memory`, and only durable entries can be
         // flushed.
         self.wal.sync()?;
-        while self.engine.flushed() < applied {
+        while self.tree.flushed() < applied {
             if self.background.flush()? == Worked::Idle {
                 // Other threads are running the remaining parts.
                 std::thread::sleep(std::time::Duration::from_millis(1));
@@ -229,7 +229,7 @@ impl Drop for Inner {
     }
 }
 
-impl Db {
+impl Engine {
     /// Returns the report of the WAL recovery that ran when the store was opened.
     pub fn recovery(&self) -> &Recovery {
         &self.inner.recovery
@@ -239,7 +239,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The same as [`write`](Db::write).
+    /// The same as [`write`](Engine::write).
     pub fn put(&self, keyspace: KeyspaceId, key: &[u8], value: &[u8]) -> Result<Index> {
         let mut batch = Batch::new();
         batch.put(keyspace, key, value)?;
@@ -250,7 +250,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The same as [`write`](Db::write).
+    /// The same as [`write`](Engine::write).
     pub fn delete(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Index> {
         let mut batch = Batch::new();
         batch.delete(keyspace, key)?;
@@ -281,13 +281,13 @@ impl Db {
         Ok(index)
     }
 
-    /// Gives a batch its index, and calls `then` as [`append_then`](Db::append_then) does. The
+    /// Gives a batch its index, and calls `then` as [`append_then`](Engine::append_then) does. The
     /// caller must [finish](PendingBatch::finish) the batch, which any number of threads can do at
     /// once. Writes to a keyspace that does not exist are ignored.
     ///
     /// # Errors
     ///
-    /// The same as [`write`](Db::write).
+    /// The same as [`write`](Engine::write).
     ///
     /// # Panics
     ///
@@ -310,23 +310,23 @@ impl Db {
     /// This method does not wait for the disk. At [`Durability::Memory`] the entries are applied as
     /// soon as all earlier entries are and the memtables have room, which may be before it returns.
     ///
-    /// It blocks while the store is [stalled](Db::stalled). The caller avoids that by
-    /// [pausing](Db::pause_for).
+    /// It blocks while the store is [stalled](Engine::stalled). The caller avoids that by
+    /// [pausing](Engine::pause_for).
     ///
     /// # Errors
     ///
-    /// The same as [`write`](Db::write), and [`Error::Malformed`] if an entry could never be
+    /// The same as [`write`](Engine::write), and [`Error::Malformed`] if an entry could never be
     /// applied.
     pub fn append(&self, payloads: &[&[u8]], durability: Durability) -> Result<Index> {
         self.append_then(payloads, durability, |_| ())
     }
 
-    /// Like [`append`](Db::append), but calls `then` with the last index before any of the entries
+    /// Like [`append`](Engine::append), but calls `then` with the last index before any of the entries
     /// can be applied. `then` runs under the WAL's lock, so it must not call the store.
     ///
     /// # Errors
     ///
-    /// The same as [`append`](Db::append). At level `Memory` an error can also follow the call of
+    /// The same as [`append`](Engine::append). At level `Memory` an error can also follow the call of
     /// `then`: the entries are then in the WAL but could not be applied.
     ///
     /// # Panics
@@ -343,18 +343,18 @@ impl Db {
         self.append_unchecked(payloads, durability, then)
     }
 
-    /// Like [`append`](Db::append), for entries that another store has accepted. They may use the
-    /// [reserve](Db::reserve), because the deletions that free space come after them in the log.
+    /// Like [`append`](Engine::append), for entries that another store has accepted. They may use the
+    /// [reserve](Engine::reserve), because the deletions that free space come after them in the log.
     ///
     /// # Errors
     ///
-    /// The same as [`append`](Db::append).
+    /// The same as [`append`](Engine::append).
     pub fn append_from_primary(&self, payloads: &[&[u8]], durability: Durability) -> Result<Index> {
         Entry::check_appended(payloads, self.inner.has_commands)?;
         self.append_unchecked(payloads, durability, |_| ())
     }
 
-    /// Like [`append_then`](Db::append_then), for entries that are known to be valid.
+    /// Like [`append_then`](Engine::append_then), for entries that are known to be valid.
     fn append_unchecked(
         &self,
         payloads: &[&[u8]],
@@ -403,9 +403,9 @@ impl Db {
     }
 
     /// Returns the last index, and whether the WAL was full at first. The caller must then [make
-    /// room](Db::make_room_in_wal), as soon as it may wait for the WAL.
+    /// room](Engine::make_room_in_wal), as soon as it may wait for the WAL.
     fn append_to_wal(&self, payloads: &[&[u8]], then: impl FnOnce(Index)) -> Result<(Index, bool)> {
-        let Inner { wal, engine, .. } = &*self.inner;
+        let Inner { wal, tree, .. } = &*self.inner;
         let mut then = Some(then);
         let mut append = || {
             wal.append_each(payloads, |lsn| then.take().expect("it is accepted once")(Index(lsn.0)))
@@ -416,7 +416,7 @@ impl Db {
         // A compaction can take the whole reserve before it finds that it does not fit. It can be
         // repeated later, while only deletions get the store out of a full disk.
         if was_full && !payloads.iter().any(|payload| self.may_grow(payload)) {
-            appended = engine.with_space_of_compactions(append)?;
+            appended = tree.with_space_of_compactions(append)?;
         }
         if was_full && appended.is_err() {
             self.make_room_in_wal();
@@ -430,7 +430,7 @@ impl Db {
         self.request_room();
     }
 
-    /// Asks a thread that is running [`lead`](Db::lead) to make all entries up to `index` durable.
+    /// Asks a thread that is running [`lead`](Engine::lead) to make all entries up to `index` durable.
     pub fn request(&self, index: Index) {
         self.inner.wal.request(Lsn(index.0));
     }
@@ -449,12 +449,12 @@ impl Db {
         Ok(())
     }
 
-    /// Waits until all entries up to `index` are applied. Unlike [`wait`](Db::wait), this does not
+    /// Waits until all entries up to `index` are applied. Unlike [`wait`](Engine::wait), this does not
     /// sync the WAL for entries at [`Durability::Memory`].
     ///
     /// # Errors
     ///
-    /// The same as [`wait`](Db::wait).
+    /// The same as [`wait`](Engine::wait).
     pub fn wait_until_applied(&self, index: Index) -> Result<()> {
         if self.applied() >= index {
             return Ok(());
@@ -472,19 +472,19 @@ impl Db {
     ///
     /// If a table is corrupt or cannot be read.
     pub fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        self.inner.engine.get(keyspace, key)
+        self.inner.tree.get(keyspace, key)
     }
 
     /// Returns a consistent snapshot of everything applied so far.
     pub fn view(&self) -> View {
-        self.inner.engine.view()
+        self.inner.tree.view()
     }
 
     /// Returns the keyspace with this name, creating it if it does not exist.
     ///
     /// # Errors
     ///
-    /// The same as [`write`](Db::write).
+    /// The same as [`write`](Engine::write).
     pub fn create_keyspace(&self, name: &str) -> Result<KeyspaceId> {
         if let Some(keyspace) = self.keyspace(name) {
             return Ok(keyspace);
@@ -500,7 +500,7 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// The same as [`write`](Db::write), and [`Error::UnknownKeyspace`].
+    /// The same as [`write`](Engine::write), and [`Error::UnknownKeyspace`].
     pub fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
         self.check_keyspace(keyspace)?;
         if keyspace == KeyspaceId::DEFAULT {
@@ -514,18 +514,18 @@ impl Db {
 
     /// Looks up a keyspace by name.
     pub fn keyspace(&self, name: &str) -> Option<KeyspaceId> {
-        self.inner.engine.keyspace(name)
+        self.inner.tree.keyspace(name)
     }
 
     /// Returns the name of a keyspace that exists or was dropped.
     pub fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
-        self.inner.engine.state().keyspaces.get(keyspace).map(|keyspace| keyspace.name.clone())
+        self.inner.tree.state().keyspaces.get(keyspace).map(|keyspace| keyspace.name.clone())
     }
 
     /// Returns the name that a keyspace had after the applied entry at `index`. It is `None` if the
     /// keyspace was never created, or has been renamed 1,024 times since.
     pub fn keyspace_name_at(&self, keyspace: KeyspaceId, index: Index) -> Option<String> {
-        self.inner.engine.state().keyspaces.get(keyspace)?.name_at(index).map(str::to_owned)
+        self.inner.tree.state().keyspaces.get(keyspace)?.name_at(index).map(str::to_owned)
     }
 
     /// Returns the keyspace that an applied `KEYSPACE` entry has created or dropped, if any.
@@ -534,7 +534,7 @@ impl Db {
     ///
     /// [`Error::Malformed`] if the entry is invalid.
     pub fn keyspace_changed_by(&self, entry: &Entry<'_>) -> Result<Option<KeyspaceId>> {
-        let keyspaces = &self.inner.engine.state().keyspaces;
+        let keyspaces = &self.inner.tree.state().keyspaces;
         let changed = match keyspace_entry::decode(entry.command)? {
             keyspace_entry::Decoded::Create(_) => keyspaces.created_at(entry.index),
             keyspace_entry::Decoded::Drop(id) => {
@@ -547,11 +547,11 @@ impl Db {
 
     /// Returns whether the keyspace exists.
     pub fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
-        self.inner.engine.has_keyspace(keyspace)
+        self.inner.tree.has_keyspace(keyspace)
     }
 
     fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
-        if self.inner.engine.has_keyspace(keyspace) {
+        if self.inner.tree.has_keyspace(keyspace) {
             Ok(())
         } else {
             Err(Error::UnknownKeyspace { keyspace: keyspace.0.to_string() })
@@ -573,7 +573,7 @@ impl Db {
 
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> Index {
-        self.inner.engine.applied()
+        self.inner.tree.applied()
     }
 
     /// Returns the index of the last durable entry.
@@ -590,12 +590,12 @@ impl Db {
     /// Returns the statistics of the engine and of the WAL.
     pub fn stats(&self) -> (crate::Stats, strandline_wal::Stats) {
         let throttle = self.inner.throttle.stats();
-        (crate::Stats { throttle, ..self.inner.engine.stats() }, self.inner.wal.stats())
+        (crate::Stats { throttle, ..self.inner.tree.stats() }, self.inner.wal.stats())
     }
 
     /// Returns the memory budget that the store was opened with, if any.
     pub fn memory_budget(&self) -> Option<&crate::MemoryBudget> {
-        self.inner.engine.options.memory_budget.as_ref()
+        self.inner.tree.options.memory_budget.as_ref()
     }
 
     /// Hashes all visible data. Stores with equal contents have equal digests.
@@ -613,7 +613,7 @@ impl Db {
     ///
     /// If the WAL is corrupt. Corrupt tables are listed in the report.
     pub fn verify(&self) -> Result<VerifyReport> {
-        let report = self.inner.engine.verify();
+        let report = self.inner.tree.verify();
         let mut reader = self.inner.wal.reader(self.inner.wal.first());
         loop {
             match reader.next_records() {
@@ -652,7 +652,7 @@ impl Db {
     }
 
     /// Runs one slice of background work, or two under load, for stores opened without
-    /// [`DbOptions::background`].
+    /// [`EngineOptions::background`].
     ///
     /// # Errors
     ///
@@ -661,7 +661,7 @@ impl Db {
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {
             // Under load there is always a flush, and level 0 would fill up behind it.
-            if self.inner.engine.pressure().0 > 0 {
+            if self.inner.tree.pressure().0 > 0 {
                 self.inner.background.compact()?;
             }
             return Ok(Worked::Done);
@@ -686,8 +686,8 @@ impl Db {
     }
 }
 
-impl std::fmt::Debug for Db {
+impl std::fmt::Debug for Engine {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Db").field("applied", &self.applied()).finish_non_exhaustive()
+        out.debug_struct("Engine").field("applied", &self.applied()).finish_non_exhaustive()
     }
 }

@@ -18,7 +18,7 @@ use strandline_disk::Pacer;
 use strandline_disk::pool::Next;
 use strandline_wal::Wal;
 
-use crate::{Db, Engine};
+use crate::{Engine, Tree};
 
 /// A small store rests after each pass as if it had this many bytes, so that it stays idle.
 const PASS_LEN_MIN: u64 = 4 << 20;
@@ -27,19 +27,19 @@ const REST_MIN: Duration = Duration::from_millis(100);
 /// The longest time for which one step keeps other stores from scrubbing.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
-impl Db {
+impl Engine {
     /// Verifies about `len` more bytes of the store's files, and returns whether a pass over all
-    /// of them has ended. [`findings`](Db::findings) reports the result.
+    /// of them has ended. [`findings`](Engine::findings) reports the result.
     ///
-    /// A store with [background work](crate::DbOptions::background) calls this by itself.
+    /// A store with [background work](crate::EngineOptions::background) calls this by itself.
     pub fn scrub(&self, len: u64) -> bool {
         let inner = &*self.inner;
-        inner.background.scrubber.step(&inner.engine, &inner.wal, len).has_ended_pass
+        inner.background.scrubber.step(&inner.tree, &inner.wal, len).has_ended_pass
     }
 
     /// Returns the corrupt or missing files that scrubbing, reads or compactions have found, and
     /// that the store still uses. Each error names its file. Only the first corrupt table is
-    /// listed; [`verify`](Db::verify) finds all of them. This call does no I/O.
+    /// listed; [`verify`](Engine::verify) finds all of them. This call does no I/O.
     pub fn findings(&self) -> Vec<strandline_wal::Error> {
         let in_log = self.inner.wal.corruptions().into_iter().map(|corruption| {
             let expected = format!("the log entries from {} on", corruption.first);
@@ -60,7 +60,7 @@ impl Db {
 
     /// Counts the repair of a file that the store's owner keeps beside it and scrubs by itself.
     pub fn count_scrub_repair(&self) {
-        self.inner.engine.counters().scrub_repairs += 1;
+        self.inner.tree.counters().scrub_repairs += 1;
     }
 }
 
@@ -92,21 +92,21 @@ pub(super) struct Step {
 
 impl Scrubber {
     /// Continues the pass for about `len` bytes, but not beyond its end.
-    pub(super) fn step(&self, engine: &Engine, wal: &Wal, len: u64) -> Step {
+    pub(super) fn step(&self, tree: &Tree, wal: &Wal, len: u64) -> Step {
         let mut phase = self.phase.lock().unwrap_or_else(PoisonError::into_inner);
         let mut step = Step { len: 0, has_ended_pass: false };
 
         if *phase == Phase::Manifest {
             let known = self.manifest_finding().as_ref().map(strandline_wal::Error::duplicate);
-            let finding = engine.scrub_manifest(known);
+            let finding = tree.scrub_manifest(known);
             *self.manifest_finding() = finding;
             *phase = Phase::Tables;
         }
 
         if *phase == Phase::Tables {
-            let scrubbed = || engine.counters().scrubbed_bytes;
+            let scrubbed = || tree.counters().scrubbed_bytes;
             let before = scrubbed();
-            if engine.scrub(len) {
+            if tree.scrub(len) {
                 *phase = Phase::Log;
             }
             step.len = scrubbed() - before;
@@ -117,7 +117,7 @@ impl Scrubber {
             && step.len < len
             && let Ok(log) = wal.scrub(len - step.len)
         {
-            engine.counters().scrubbed_bytes += log.bytes;
+            tree.counters().scrubbed_bytes += log.bytes;
             step = Step { len: step.len + log.bytes, has_ended_pass: log.finished };
         }
 
