@@ -33,7 +33,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let file = disk.open(&temporary, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
-    if canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_RENAME) {
+    if canary!("disk/no-directory-sync-after-rename") {
         return disk.rename(&temporary, path);
     }
     rename_durably(disk, &temporary, path)

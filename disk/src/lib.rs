@@ -5,7 +5,7 @@
 //! disk, which injects crashes and I/O errors.
 //!
 //! This crate also has what every layer above it shares: the [`Error`] of a file, the [`pool`] of
-//! background threads, and the [`canary`] switches.
+//! background threads, and the [`canary`](mod@canary) switches.
 //!
 //! # Crash semantics
 //!

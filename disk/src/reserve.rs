@@ -134,7 +134,7 @@ impl ReserveState {
             return (now.saturating_sub(self.needed_at) > SHRINK_AFTER).then_some(len);
         }
         self.needed_at = now;
-        (held < target && held < len && !canary::is_on(canary::RESERVE_NOT_HELD)).then_some(len)
+        (held < target && held < len && !canary!("disk/reserve-not-held")).then_some(len)
     }
 }
 
@@ -170,7 +170,7 @@ impl Reserve {
         if is_admitted && self.is_lending() && self.surplus() == 0 {
             self.borrowed.fetch_add(len, Ordering::Relaxed);
         }
-        is_admitted || canary::is_on(canary::RESERVE_SPENT_ON_GROWTH)
+        is_admitted || canary!("disk/reserve-spent-on-growth")
     }
 
     /// Counts `len` bytes that are about to be written, and measures again if the last result may no

@@ -132,11 +132,11 @@ pub(crate) fn restart(disk: &SimulatedDisk) {
 }
 
 /// Enables the canary (injected bug) named by an environment variable. The tests must then fail:
-/// `STRANDLINE_CANARY=30 cargo test -p strandline-engine -- --include-ignored`.
+/// `STRANDLINE_CANARY=engine/compaction-drops-needed cargo test -p strandline-engine -- --include-ignored`.
 pub(crate) fn switch_on_canary() {
     #[cfg(any(feature = "canary", debug_assertions))]
-    if let Ok(number) = std::env::var("STRANDLINE_CANARY") {
-        strandline_disk::canary::switch_on(number.parse().unwrap());
+    if let Ok(name) = std::env::var("STRANDLINE_CANARY") {
+        strandline_disk::canary::switch_on(&name);
     }
 }
 

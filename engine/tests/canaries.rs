@@ -12,23 +12,23 @@ use strandline_disk::canary;
 /// Runs a simulation with one seed.
 type Simulation = fn(u64) -> Result<u64, String>;
 
-/// Each canary's number, its budget of seeds, and the simulation that must find it.
-const CANARIES: &[(u8, u64, Simulation)] = &[
-    (canary::COMPACTIONS_OVERLAP, 20, common::compactions::run),
-    (canary::CONCURRENT_GARBAGE_LOST, 20, common::compactions::run_in_steps),
-    (canary::PARTS_INSTALLED_OUT_OF_ORDER, 20, common::compactions::run_in_steps),
-    (canary::CONTINUING_INPUT_NOT_TRIMMED, 20, common::compactions::run_in_steps),
-    (canary::FLUSH_INSTALLED_IN_PART, 20, common::compactions::run_in_steps),
-    (canary::WRITERS_NOT_THROTTLED, 1, |seed| common::sustained::run(seed).map(|_| 0)),
-    (canary::RESERVE_SPENT_ON_GROWTH, 20, common::full_disk::run),
-    (canary::RESERVE_NOT_HELD, 20, common::full_disk::run),
-    (canary::WRITE_BACK_ERROR_IGNORED, 50, common::failed_flush::run),
-    (canary::INSERTED_BEFORE_KEYSPACE_CHANGE, 50, common::writers::run),
-    (canary::INSERTED_IN_SEALED_MEMTABLE, 50, common::writers::run),
-    (canary::SEALED_MEMTABLE_SHOWS_LATER_ROWS, 50, common::writers::run),
-    (canary::NEXT_MEMTABLE_NOT_STARTED, 50, common::writers::run),
-    (canary::DEAD_RANGES_OUTLIVE_INGESTION, 1, common::ingestion::run),
-    (canary::BLOCK_VERIFIED_ONLY_ONCE, 50, |seed| {
+/// Each canary's name, its budget of seeds, and the simulation that must find it.
+const CANARIES: &[(&str, u64, Simulation)] = &[
+    ("engine/compactions-overlap", 20, common::compactions::run),
+    ("engine/concurrent-garbage-lost", 20, common::compactions::run_in_steps),
+    ("engine/parts-installed-out-of-order", 20, common::compactions::run_in_steps),
+    ("engine/continuing-input-not-trimmed", 20, common::compactions::run_in_steps),
+    ("engine/flush-installed-in-part", 20, common::compactions::run_in_steps),
+    ("engine/writers-not-throttled", 1, |seed| common::sustained::run(seed).map(|_| 0)),
+    ("disk/reserve-spent-on-growth", 20, common::full_disk::run),
+    ("disk/reserve-not-held", 20, common::full_disk::run),
+    ("engine/write-back-error-ignored", 50, common::failed_flush::run),
+    ("engine/inserted-before-keyspace-change", 50, common::writers::run),
+    ("engine/inserted-in-sealed-memtable", 50, common::writers::run),
+    ("engine/sealed-memtable-shows-later-rows", 50, common::writers::run),
+    ("engine/next-memtable-not-started", 50, common::writers::run),
+    ("engine/dead-ranges-outlive-ingestion", 1, common::ingestion::run),
+    ("engine/block-verified-only-once", 50, |seed| {
         common::bit_rot::run(seed, ".table").map(u64::from)
     }),
 ];
@@ -37,20 +37,20 @@ const CANARIES: &[(u8, u64, Simulation)] = &[
 #[test]
 fn every_canary_is_caught_within_its_budget() {
     let mut missed = Vec::new();
-    for &(number, budget, simulation) in CANARIES {
-        canary::switch_on(number);
+    for &(name, budget, simulation) in CANARIES {
+        canary::switch_on(name);
         let found =
             (1..=budget).find_map(|seed| match std::panic::catch_unwind(|| simulation(seed)) {
                 Ok(Ok(_)) => None,
                 Ok(Err(reason)) => Some((seed, reason)),
                 Err(_) => Some((seed, "a panic".into())),
             });
-        canary::switch_on(0);
+        canary::switch_off();
         match found {
-            Some((seed, reason)) => println!("canary {number}: caught at seed {seed}: {reason}"),
-            None => missed.push((number, budget)),
+            Some((seed, reason)) => println!("canary {name}: caught at seed {seed}: {reason}"),
+            None => missed.push((name, budget)),
         }
     }
 
-    assert!(missed.is_empty(), "not caught (number, budget): {missed:?}");
+    assert!(missed.is_empty(), "not caught (name, budget): {missed:?}");
 }

@@ -361,63 +361,63 @@ fn corrupt_uncommitted_entries(seed: u64) {
     cluster.settle();
 }
 
-/// Each canary's number, its budget of seeds, and the scenario that must catch it.
-const CANARIES: &[(u8, u64, Checker)] = &[
-    (canary::LEADER_COUNTS_UNSYNCED, 1_000, unsynced_leader),
-    (canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED, 500, unsynced_follower),
-    (canary::VOTE_NOT_PERSISTED, 2_000, double_vote),
-    (canary::VOTE_ANSWERED_BEFORE_SYNC, 10_000, double_vote),
-    (canary::TERM_NOT_PERSISTED, 100, random),
-    (canary::CONFLICT_NOT_TRUNCATED, 10_000, divergence),
-    (canary::PREVIOUS_TERM_NOT_CHECKED, 50, divergence),
-    (canary::OLD_TERM_COMMITTED_BY_COUNTING, 2_000, figure_8),
-    (canary::APPLIED_BEFORE_COMMITTED, 50, random),
-    (canary::SNAPSHOT_NOT_SYNCED, 500, snapshot),
-    (canary::SNAPSHOT_NEWER_THAN_DATA, 500, snapshot),
-    (canary::LOG_TRIMMED_TOO_FAR, 500, random),
-    (canary::STALE_READ_ON_DEPOSED_LEADER, 50, deposed_reader),
-    (canary::READ_BEFORE_FIRST_COMMIT, 50, early_reader),
-    (canary::READ_BEFORE_APPLY, 2_000, random),
-    (canary::JOINT_QUORUM_AS_ONE_MAJORITY, 1_000, joint),
-    (canary::EMPTY_DISK_VOTES, 1, |_| cluster_map("An empty disk does not vote")),
-    (canary::ELECTION_BY_HALF, 50, random),
-    (canary::REPAIRED_BEHIND_ANOTHER_TERM, 100, corrupt_uncommitted_entries),
-    (canary::MEMBERS_FORGOTTEN, 10, |seed| lost_logs("A replica that lost a membership", seed)),
-    (canary::CONDITIONAL_VOTE_COUNTED, 50, |seed| lost_logs("The followers elect nobody", seed)),
-    (canary::HARD_STATE_WRITTEN_ONCE, 10, |seed| {
+/// Each canary's name, its budget of seeds, and the scenario that must catch it.
+const CANARIES: &[(&str, u64, Checker)] = &[
+    ("raft/leader-counts-unsynced", 1_000, unsynced_leader),
+    ("raft/follower-acknowledges-unsynced", 500, unsynced_follower),
+    ("raft/vote-not-persisted", 2_000, double_vote),
+    ("raft/vote-answered-before-sync", 10_000, double_vote),
+    ("raft/term-not-persisted", 100, random),
+    ("raft/conflict-not-truncated", 10_000, divergence),
+    ("raft/previous-term-not-checked", 50, divergence),
+    ("raft/old-term-committed-by-counting", 2_000, figure_8),
+    ("raft/applied-before-committed", 50, random),
+    ("engine/snapshot-not-synced", 500, snapshot),
+    ("engine/snapshot-newer-than-data", 500, snapshot),
+    ("raft/log-trimmed-too-far", 500, random),
+    ("raft/stale-read-on-deposed-leader", 50, deposed_reader),
+    ("raft/read-before-first-commit", 50, early_reader),
+    ("raft/read-before-apply", 2_000, random),
+    ("raft/joint-quorum-as-one-majority", 1_000, joint),
+    ("cluster/empty-disk-votes", 1, |_| cluster_map("An empty disk does not vote")),
+    ("raft/election-by-half", 50, random),
+    ("raft/repaired-behind-another-term", 100, corrupt_uncommitted_entries),
+    ("raft/members-forgotten", 10, |seed| lost_logs("A replica that lost a membership", seed)),
+    ("raft/conditional-vote-counted", 50, |seed| lost_logs("The followers elect nobody", seed)),
+    ("raft/hard-state-written-once", 10, |seed| {
         run_one::<Replicas>("corruption", "A corrupt slot", seed)
     }),
-    (canary::REMOVED_CANDIDATE_GETS_VOTE, 10, |seed| lost_logs("A removed node", seed)),
-    (canary::UNINFORMED_CANDIDATE_GETS_VOTE, 10, |seed| lost_logs("A node that still", seed)),
-    (canary::OLD_MEMBER_NOT_FENCED, 1, |_| cluster_map("Old members are fenced")),
-    (canary::NEWER_SURVIVOR_KEEPS_DATA, 1, |_| cluster_map("A survivor that is ahead")),
-    (canary::REFUSED_FORWARD_EXECUTED, 1, |_| member_rules::overtake_a_forward()),
-    (canary::ADMITTED_FORWARD_REFUSED, 1, |_| member_rules::query_a_slow_write()),
-    (canary::BROADCAST_GAP_IGNORED, 1, |_| member_rules::lose_broadcasts()),
-    (canary::CLOSED_WITH_FORWARDS, 1, |_| member_rules::stop_a_follower()),
-    (canary::CLOSED_AS_LEADER, 1, |_| member_rules::stop_a_leader()),
-    (canary::LEAVING_NODE_FORWARDS, 1, |_| member_rules::write_on_a_leaving_node()),
-    (canary::NOTICE_HELD_FROM_CLIENT, 1, |_| member_rules::hold_notices()),
-    (canary::FULL_FOLLOWERS_IGNORED, 1, full_followers),
-    (canary::FULL_FOLLOWER_TAKES_ALL, 1, full_disks::outrun_the_report_of_a_follower),
-    (canary::WRITERS_OUTRUN_SNAPSHOT, 1, common::transfers::outrun_a_transfer),
-    (canary::SLOW_VOTERS_IGNORED, 1, |_| common::throttling::follow_a_slow_voter()),
-    (canary::STALLED_ENTRIES_KEPT, 1, full_disks::a_stalled_follower_learns_of_a_new_leader),
-    (canary::STALLED_FOLLOWER_SILENT, 1, full_disks::a_stalled_follower_keeps_its_leader_in_office),
+    ("raft/removed-candidate-gets-vote", 10, |seed| lost_logs("A removed node", seed)),
+    ("raft/uninformed-candidate-gets-vote", 10, |seed| lost_logs("A node that still", seed)),
+    ("group/old-member-not-fenced", 1, |_| cluster_map("Old members are fenced")),
+    ("group/newer-survivor-keeps-data", 1, |_| cluster_map("A survivor that is ahead")),
+    ("group/refused-forward-executed", 1, |_| member_rules::overtake_a_forward()),
+    ("group/admitted-forward-refused", 1, |_| member_rules::query_a_slow_write()),
+    ("group/broadcast-gap-ignored", 1, |_| member_rules::lose_broadcasts()),
+    ("group/closed-with-forwards", 1, |_| member_rules::stop_a_follower()),
+    ("group/closed-as-leader", 1, |_| member_rules::stop_a_leader()),
+    ("group/leaving-node-forwards", 1, |_| member_rules::write_on_a_leaving_node()),
+    ("group/notice-held-from-client", 1, |_| member_rules::hold_notices()),
+    ("raft/full-followers-ignored", 1, full_followers),
+    ("raft/full-follower-takes-all", 1, full_disks::outrun_the_report_of_a_follower),
+    ("raft/writers-outrun-snapshot", 1, common::transfers::outrun_a_transfer),
+    ("group/slow-voters-ignored", 1, |_| common::throttling::follow_a_slow_voter()),
+    ("raft/stalled-entries-kept", 1, full_disks::a_stalled_follower_learns_of_a_new_leader),
+    ("raft/stalled-follower-silent", 1, full_disks::a_stalled_follower_keeps_its_leader_in_office),
     (
-        canary::STALLED_FOLLOWER_IGNORES_SNAPSHOT,
+        "raft/stalled-follower-ignores-snapshot",
         1,
         full_disks::a_stalled_follower_fetches_a_snapshot,
     ),
-    (canary::VERSION_RAISED_WITHOUT_ALL_NODES, 1, upgrades::raise_beside_an_old_or_silent_node),
-    (canary::VERSION_ACTIVATED_EARLY, 100, upgrades::raise_under_faults),
-    (canary::OLD_PROGRAM_TAKES_PART, 1, upgrades::raise_under_faults),
-    (canary::FOUNDED_WITH_TWO_STORES, 1, joining::two_nodes_with_data_found_no_cluster),
-    (canary::INIT_IGNORES_DATA, 1, joining::init_spares_a_node_with_data),
-    (canary::FAILED_CALL_IGNORED, 1, joining::init_waits_for_a_node_whose_handshake_fails),
-    (canary::DEAD_CLUSTER_CAPTURES_NODE, 1, joining::a_called_node_prefers_the_living_cluster),
-    (canary::STRANGER_CAPTURES_NODE, 1, joining::a_called_node_does_not_follow_a_stranger),
-    (canary::STALLED_PROCESS_DISPLACED, 1, joining::a_clone_waits_for_a_stalled_process),
+    ("cluster/version-raised-without-all-nodes", 1, upgrades::raise_beside_an_old_or_silent_node),
+    ("cluster/version-activated-early", 100, upgrades::raise_under_faults),
+    ("cluster/old-program-takes-part", 1, upgrades::raise_under_faults),
+    ("cluster/founded-with-two-stores", 1, joining::two_nodes_with_data_found_no_cluster),
+    ("cluster/init-ignores-data", 1, joining::init_spares_a_node_with_data),
+    ("cluster/failed-call-ignored", 1, joining::init_waits_for_a_node_whose_handshake_fails),
+    ("cluster/dead-cluster-captures-node", 1, joining::a_called_node_prefers_the_living_cluster),
+    ("cluster/stranger-captures-node", 1, joining::a_called_node_does_not_follow_a_stranger),
+    ("cluster/stalled-process-displaced", 1, joining::a_clone_waits_for_a_stalled_process),
 ];
 
 #[test]
@@ -425,27 +425,26 @@ const CANARIES: &[(u8, u64, Checker)] = &[
 fn every_canary_is_caught_within_its_budget() {
     // A canary is caught by a panic, whose message is printed below.
     std::panic::set_hook(Box::new(|_| {}));
-    let only: Option<u8> =
-        std::env::var("STRANDLINE_CANARY").ok().and_then(|text| text.parse().ok());
+    let only = std::env::var("STRANDLINE_CANARY").ok();
     let mut missed = Vec::new();
-    for &(number, budget, checker) in CANARIES {
-        if only.is_some_and(|only| only != number) {
+    for &(name, budget, checker) in CANARIES {
+        if only.as_ref().is_some_and(|only| only != name) {
             continue;
         }
-        canary::switch_on(number);
+        canary::switch_on(name);
         let found = (1..=budget).find_map(|seed| {
             let panic = catch_unwind(|| checker(seed)).err()?;
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string()));
             Some((seed, text.unwrap_or_default()))
         });
-        canary::switch_on(0);
+        canary::switch_off();
         match found {
             Some((seed, reason)) => {
                 let reason: String = reason.chars().take(160).collect();
-                println!("canary {number}: caught at seed {seed}: {}", reason.replace('\n', " "));
+                println!("canary {name}: caught at seed {seed}: {}", reason.replace('\n', " "));
             }
-            None => missed.push((number, budget)),
+            None => missed.push((name, budget)),
         }
     }
 

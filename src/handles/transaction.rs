@@ -327,7 +327,7 @@ impl Transaction {
     /// [`Error::InvalidArgument`] if there is no savepoint.
     pub fn rollback_to_savepoint(&mut self) -> Result<()> {
         let savepoint = self.take_savepoint()?;
-        if !canary::is_on(canary::UNDONE_WRITES_COMMITTED) {
+        if !canary!("library/undone-writes-committed") {
             self.batch.truncate(savepoint.batch_len, savepoint.batch_size);
         }
 

@@ -685,7 +685,7 @@ impl Writer {
         reads.watch.get().is_none()
             && self.is_local()
             && lock(&self.history).forgotten() > reads.sequence
-            && !canary::is_on(canary::FORGOTTEN_WRITES_IGNORED)
+            && !canary!("library/forgotten-writes-ignored")
     }
 
     /// Does the slow part of validating a transaction that is older than the history, so that

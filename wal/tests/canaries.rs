@@ -35,19 +35,19 @@ fn flipped_bit(seed: u64, family: Family) {
 
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(u8, u64, Checker, &str); 12] = [
-    (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 50, simulation, ""),
-    (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 200, flipped_bit, "no error was reported"),
-    (canary::SYNC_ERROR_IGNORED, 50, simulation, ""),
-    (canary::SYNC_RETRIED_AND_BELIEVED, 50, simulation, ""),
-    (canary::RECOVERY_TRUSTS_PAGE_CACHE, 1000, simulation, ""),
-    (canary::RECYCLED_GROUPS_VALID_AGAIN, 200, simulation, ""),
-    (canary::CHECKSUM_NOT_VERIFIED, 200, flipped_bit, "no error was reported"),
-    (canary::POSITION_NOT_COVERED, 1000, misdirected_write, "no error was reported"),
-    (canary::HALF_BATCH_VISIBLE, 200, simulation, "leaves nothing behind"),
-    (canary::WATERMARK_STANDS_STILL, 50, simulation, "hangs"),
-    (canary::LATE_WRITES_NOT_AWAITED, 200, orphaned_writes, ""),
-    (canary::BATCH_SPANS_GROUPS, 200, simulation, "a batch is torn"),
+const CANARIES: [(&str, u64, Checker, &str); 12] = [
+    ("wal/no-directory-sync-after-create", 50, simulation, ""),
+    ("wal/corruption-taken-for-torn-tail", 200, flipped_bit, "no error was reported"),
+    ("wal/sync-error-ignored", 50, simulation, ""),
+    ("wal/sync-retried-and-believed", 50, simulation, ""),
+    ("wal/recovery-trusts-page-cache", 1000, simulation, ""),
+    ("wal/recycled-groups-valid-again", 200, simulation, ""),
+    ("wal/checksum-not-verified", 200, flipped_bit, "no error was reported"),
+    ("wal/position-not-covered", 1000, misdirected_write, "no error was reported"),
+    ("wal/half-batch-visible", 200, simulation, "leaves nothing behind"),
+    ("wal/watermark-stands-still", 50, simulation, "hangs"),
+    ("disk/late-writes-not-awaited", 200, orphaned_writes, ""),
+    ("wal/batch-spans-groups", 200, simulation, "a batch is torn"),
 ];
 
 /// Runs a checker on its own thread, so that a hang can be detected.
@@ -64,19 +64,19 @@ fn every_canary_is_caught_within_its_budget() {
     let mut missed = Vec::new();
     let families = Family::ALL.into_iter();
     let cases = families.flat_map(|family| CANARIES.map(|canary| (family, canary)));
-    for (family, (number, budget, checker, by)) in cases {
-        canary::switch_on(number);
+    for (family, (name, budget, checker, by)) in cases {
+        canary::switch_on(name);
         let found = (1..=budget).find_map(|seed| {
             let reason = caught(checker, seed, family)?;
             reason.contains(by).then_some((seed, reason))
         });
-        canary::switch_on(0);
+        canary::switch_off();
         match found {
             Some((seed, reason)) => {
-                println!("canary {number}, {family:?}: caught at seed {seed}: {reason}")
+                println!("canary {name}, {family:?}: caught at seed {seed}: {reason}")
             }
-            None => missed.push((family, number, budget)),
+            None => missed.push((family, name, budget)),
         }
     }
-    assert!(missed.is_empty(), "not caught (family, number, budget): {missed:?}");
+    assert!(missed.is_empty(), "not caught (family, name, budget): {missed:?}");
 }

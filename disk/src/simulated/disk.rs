@@ -72,7 +72,7 @@ fn lock_file(state: &mut DiskState, path: &Path) -> io::Result<Option<(FileId, u
     if !state.locks.insert(file) {
         return Ok(None);
     }
-    if !canary::is_on(canary::LATE_WRITES_NOT_AWAITED) {
+    if !canary!("disk/late-writes-not-awaited") {
         state.apply_orphaned_writes(true);
     }
     state.content(file).users += 1;

@@ -34,11 +34,11 @@ enum Writer {
 use Writer::{Abandoned, Refused, Synced, Unsynced};
 
 /// The writers of each model, and the canaries that it must detect.
-const MODELS: &[(&[Writer], &[u8])] = &[
-    (&[Unsynced, Unsynced, Unsynced], &[canary::EARLY_WHILE_PREPARED]),
-    (&[Synced, Synced, Synced], &[canary::APPLIED_WHILE_PREPARED]),
+const MODELS: &[(&[Writer], &[&str])] = &[
+    (&[Unsynced, Unsynced, Unsynced], &["engine/early-while-prepared"]),
+    (&[Synced, Synced, Synced], &["engine/applied-while-prepared"]),
     (&[Synced, Unsynced, Unsynced], &[]),
-    (&[Refused, Unsynced], &[canary::EARLY_WITHOUT_JOURNAL]),
+    (&[Refused, Unsynced], &["engine/early-without-journal"]),
     (&[Abandoned, Unsynced, Synced], &[]),
 ];
 
@@ -150,7 +150,7 @@ fn run(writers: &'static [Writer]) {
 }
 
 /// Runs a model with a canary switched on, in a child process, and checks that it is detected.
-fn check_canary(model: usize, bug: u8) {
+fn check_canary(model: usize, bug: &str) {
     let program = std::env::current_exe().expect("the executable exists");
     let mut command = Command::new(program);
     command.args([model.to_string(), bug.to_string()]).env("RUST_BACKTRACE", "0");
@@ -166,7 +166,7 @@ fn check_canary(model: usize, bug: u8) {
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [model, bug] = &arguments[..] {
-        canary::switch_on(bug.parse().expect("the number of a canary"));
+        canary::switch_on(bug);
         return run(MODELS[model.parse::<usize>().expect("the number of a model")].0);
     }
 
@@ -174,7 +174,7 @@ fn main() {
         run(writers);
         println!("{writers:?}: passed");
         for bug in *canaries {
-            check_canary(model, *bug);
+            check_canary(model, bug);
         }
     }
 }

@@ -63,7 +63,7 @@ impl Claim {
 
     fn overlaps(&self, other: &Claim) -> bool {
         // The injected bug overlooks that compactions of adjacent levels share one level.
-        if canary::is_on(canary::COMPACTIONS_OVERLAP) && self.levels != other.levels {
+        if canary!("engine/compactions-overlap") && self.levels != other.levels {
             return false;
         }
 

@@ -212,7 +212,7 @@ impl Flush {
     /// Returns the edit that adds the output, once all parts are done. It has no files if every
     /// cell was dropped.
     pub(crate) fn take_edit(&mut self) -> Option<Edit> {
-        let is_done = self.parts.is_empty() || canary::is_on(canary::FLUSH_INSTALLED_IN_PART);
+        let is_done = self.parts.is_empty() || canary!("engine/flush-installed-in-part");
         let is_done = is_done && self.waiting.is_empty();
         is_done.then(|| std::mem::take(&mut self.edit))
     }

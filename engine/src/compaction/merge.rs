@@ -77,7 +77,7 @@ impl Keep {
                 }
                 Ok(keeps)
             }
-            Keep::PointedAt(version) if canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE) => {
+            Keep::PointedAt(version) if canary!("engine/rewrite-drops-live-value") => {
                 // The injected bug ignores pointers in level 0.
                 let pointing = version.pointing_at(cell.key, cell.index)?;
                 let is_new = |table| version.levels[0].iter().any(|new| Arc::ptr_eq(new, table));
@@ -194,7 +194,7 @@ impl Merge {
         let written = self.sink.finish()?;
         self.edit.add(self.to, written, self.purged);
         if let Keep::PointedAt(version) = &self.keep
-            && !canary::is_on(canary::REWRITE_DROPS_LIVE_VALUE)
+            && !canary!("engine/rewrite-drops-live-value")
         {
             version.values.check_rewrite(&self.edit.removed, written)?;
         }
@@ -224,7 +224,7 @@ impl Merge {
         }
 
         for Continuing { level, table, pointed, trimmed } in self.continuing.into_iter().flatten() {
-            if level != self.to && canary::is_on(canary::CONTINUING_INPUT_NOT_TRIMMED) {
+            if level != self.to && canary!("engine/continuing-input-not-trimmed") {
                 continue;
             }
 

@@ -64,7 +64,7 @@ impl Retention {
         if self.range_tombstones.hides(cell.key, cell.index) {
             return false;
         }
-        if canary::is_on(canary::COMPACTION_DROPS_NEEDED) {
+        if canary!("engine/compaction-drops-needed") {
             // The injected bug loses needed tombstones, and sometimes the newest version.
             let is_unlucky = cell.key[KEYSPACE_LEN..].last().is_some_and(|byte| byte % 16 == 0);
             return !is_unlucky && cell.kind != CellKind::Delete;
@@ -188,7 +188,7 @@ impl OutputWriter {
     /// If the disk fails. The output must then be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Written<'_>> {
         self.finish_table()?;
-        if !self.finished.is_empty() && !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
+        if !self.finished.is_empty() && !canary!("wal/no-directory-sync-after-create") {
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }
         Ok(Written { tables: &self.finished, bytes: self.bytes })

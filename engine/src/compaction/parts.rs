@@ -95,7 +95,7 @@ impl<P> Parts<P> {
     pub(crate) fn pop_done(&mut self) -> Option<P> {
         let is_done = |state: &State<P>| matches!(state, State::Done(_));
         let position = self.states.iter().position(is_done)?;
-        if position > 0 && !canary::is_on(canary::PARTS_INSTALLED_OUT_OF_ORDER) {
+        if position > 0 && !canary!("engine/parts-installed-out-of-order") {
             return None;
         }
 

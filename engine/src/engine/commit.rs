@@ -507,7 +507,7 @@ impl Applier {
         let mut is_active = memtable.is_some_and(|memtable| tree.is_active(memtable));
         let starts_next = !is_active
             && memtable.is_some_and(|memtable| tree.is_next(memtable))
-            && !canary::is_on(canary::NEXT_MEMTABLE_NOT_STARTED);
+            && !canary!("engine/next-memtable-not-started");
         if starts_next {
             self.seal(tree);
             is_active = true;
@@ -517,7 +517,7 @@ impl Applier {
         let (joined, deletions) = self.join_fragments(tree, &entry)?.unzip();
         let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
         catch_panic(index, || self.machine.observe(&entry))?;
-        let has_rows = is_active || canary::is_on(canary::INSERTED_IN_SEALED_MEMTABLE);
+        let has_rows = is_active || canary!("engine/inserted-in-sealed-memtable");
         if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
             tree.publish(index, entry.command);
         } else {

@@ -137,7 +137,7 @@ pub(super) fn needed_tables(
     is_reader: bool,
 ) -> Result<Vec<TableId>> {
     let mut needed = Vec::new();
-    if canary::is_on(canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS) {
+    if canary!("engine/ingested-tables-taken-for-orphans") {
         return Ok(needed);
     }
 

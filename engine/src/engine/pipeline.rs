@@ -114,7 +114,7 @@ impl<M: Clone> Pipeline<M> {
 
         // Another kind of entry may drop a keyspace. Until it is applied, the writer cannot know
         // which of its rows belong in the memtable.
-        if applied < queue.last_other && !canary::is_on(canary::INSERTED_BEFORE_KEYSPACE_CHANGE) {
+        if applied < queue.last_other && !canary!("engine/inserted-before-keyspace-change") {
             memtable = None;
         }
 
@@ -146,7 +146,7 @@ impl<M: Clone> Pipeline<M> {
 
     /// Removes the slot of a durable entry, if it has one. Waits until that entry is prepared.
     pub(crate) fn take_durable(&self, index: Index) -> Option<Slot<M>> {
-        let is_hasty = canary::is_on(canary::APPLIED_WHILE_PREPARED);
+        let is_hasty = canary!("engine/applied-while-prepared");
         let mut queue = if is_hasty { self.lock() } else { self.lock_when_prepared(index) };
 
         // A checkpoint may have replaced earlier entries.
@@ -160,7 +160,7 @@ impl<M: Clone> Pipeline<M> {
     pub(crate) fn take_early(&self, applied: Index) -> Option<Slot<M>> {
         let mut queue = self.lock();
         let first = queue.slots.front()?;
-        let is_prepared = first.is_prepared || canary::is_on(canary::EARLY_WHILE_PREPARED);
+        let is_prepared = first.is_prepared || canary!("engine/early-while-prepared");
         let is_committed = first.early.is_some() && first.index.0 <= applied.0 + 1;
         if is_prepared && is_committed { queue.slots.pop_front() } else { None }
     }
@@ -233,7 +233,7 @@ impl<M: Clone> Drop for Preparation<'_, M> {
         let slot = &mut queue.slots[position];
         slot.is_prepared = true;
         slot.is_inserted = self.is_inserted;
-        if !self.stays_early && !canary::is_on(canary::EARLY_WITHOUT_JOURNAL) {
+        if !self.stays_early && !canary!("engine/early-without-journal") {
             slot.early = None;
         }
         if pipeline.first_unprepared.load(Ordering::Relaxed) != self.index.0 {

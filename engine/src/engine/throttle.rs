@@ -154,7 +154,7 @@ impl Engine {
     pub fn pause_for(&self, bytes: usize) -> Option<Pause> {
         let throttle = &self.inner.throttle;
         let (rate, _) = throttle.limit()?;
-        if canary::is_on(canary::WRITERS_NOT_THROTTLED) {
+        if canary!("engine/writers-not-throttled") {
             return None;
         }
 

@@ -351,7 +351,7 @@ impl Manifest {
         let file = self.disk.open(&path, OpenMode::Create)?;
         file.write_at(bytes, 0)?;
         file.sync()?;
-        if !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
+        if !canary!("wal/no-directory-sync-after-create") {
             self.disk.sync_dir(&self.dir)?;
         }
         let current = encode_current(number);

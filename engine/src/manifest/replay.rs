@@ -90,7 +90,7 @@ impl Header {
         let fields = Bytes(header);
         let expected = fields.u32(HEADER_COVERED);
         let found = crc32fast::hash(&header[..HEADER_COVERED]);
-        if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
+        if expected != found && !canary!("wal/checksum-not-verified") {
             let found = format!("{found:#010x}");
             return Err(corruption(path, 0, format!("header checksum {expected:#010x}"), found));
         }
@@ -173,7 +173,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
             Err(reason) => {
                 let proof = proof_of_durability(bytes, offset + 1, position);
                 if (records < header.base_records || proof.is_some())
-                    && !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL)
+                    && !canary!("wal/corruption-taken-for-torn-tail")
                 {
                     return Err(corruption(path, offset, "a durable record".into(), reason));
                 }
@@ -183,7 +183,7 @@ pub(crate) fn replay(path: &Path, bytes: &[u8]) -> strandline_wal::Result<Replay
         }
     }
 
-    if records < header.base_records && !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL) {
+    if records < header.base_records && !canary!("wal/corruption-taken-for-torn-tail") {
         let expected = format!("{} records or more", header.base_records);
         return Err(corruption(path, offset, expected, format!("{records}")));
     }
@@ -208,7 +208,7 @@ fn check_position(
     position: RecordPosition,
 ) -> Result<(Record, usize), String> {
     let found = decoded.0.position;
-    if found != position && !canary::is_on(canary::POSITION_NOT_COVERED) {
+    if found != position && !canary!("wal/position-not-covered") {
         return Err(format!(
             "record {} of manifest {} where record {} of {} belongs",
             found.sequence, found.number, position.sequence, position.number

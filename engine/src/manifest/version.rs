@@ -142,7 +142,7 @@ impl Version {
         let is_needed = |RangeTombstone { range, index }: &RangeTombstone| {
             let sorted =
                 shape[1..].iter().flat_map(|level| overlapping(level, &range.start, &range.end));
-            let ignores_level_0 = canary::is_on(canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY);
+            let ignores_level_0 = canary!("engine/range-tombstone-forgotten-early");
             let mut tables = shape[0].iter().filter(|_| !ignores_level_0).chain(sorted);
             tables.any(|table| {
                 table.purged < *index && range.overlaps(&table.smallest, &table.largest)

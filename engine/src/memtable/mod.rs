@@ -183,7 +183,7 @@ impl Memtable {
 
     /// Hides the cells of the entries after `last`. No reader may be above that index yet.
     pub(crate) fn seal(&self, last: Index) {
-        if !canary::is_on(canary::SEALED_MEMTABLE_SHOWS_LATER_ROWS) {
+        if !canary!("engine/sealed-memtable-shows-later-rows") {
             self.last.store(last.0, Ordering::Release);
         }
     }

@@ -161,7 +161,7 @@ impl Tree {
         // Versions change only under the manifest's lock.
         let manifest = self.manifest();
         let mut contents = manifest.contents().clone();
-        if canary::is_on(canary::SNAPSHOT_NEWER_THAN_DATA) {
+        if canary!("engine/snapshot-newer-than-data") {
             contents.flushed = self.applied();
         }
         let version = Arc::clone(&self.state().version);

@@ -198,7 +198,7 @@ impl Tree {
             self.set_aside(corruption);
         }
 
-        if !canary::is_on(canary::SNAPSHOT_NOT_SYNCED) {
+        if !canary!("engine/snapshot-not-synced") {
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }
 

@@ -147,7 +147,7 @@ impl TableMeta {
 
     /// Returns the index to which a reader raises that of a stored cell.
     fn index_floor(&self) -> Index {
-        if canary::is_on(canary::INGESTED_INDEX_IGNORED) { INGESTED } else { self.index_min }
+        if canary!("engine/ingested-index-ignored") { INGESTED } else { self.index_min }
     }
 
     /// Returns a name derived from the file's contents, which is the same on every node.

@@ -665,7 +665,7 @@ impl Table {
     }
 
     fn canary_skips_check(&self, number: usize) -> bool {
-        canary::is_on(canary::BLOCK_VERIFIED_ONLY_ONCE)
+        canary!("engine/block-verified-only-once")
             && !self.read_before.lock().unwrap_or_else(PoisonError::into_inner).insert(number)
     }
 

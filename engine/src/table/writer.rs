@@ -334,7 +334,7 @@ impl Output {
 
         // The system reports a failed write only once. If that was here, the final sync succeeds
         // although the data is lost.
-        if canary::is_on(canary::WRITE_BACK_ERROR_IGNORED) {
+        if canary!("engine/write-back-error-ignored") {
             return Ok(());
         }
         Ok(written_back?)

@@ -156,7 +156,7 @@ pub(crate) fn store(entry: &Entry<'_>, batch: &mut Batch) -> Result<()> {
 
 /// Adds the deletion of all stored fragments to `batch`.
 pub(crate) fn discard(batch: &mut Batch) -> Result<()> {
-    if canary::is_on(canary::FRAGMENTS_NOT_DISCARDED) {
+    if canary!("engine/fragments-not-discarded") {
         return Ok(());
     }
     batch.delete_range(KeyspaceId::FRAGMENTS, &Range::all())

@@ -254,7 +254,7 @@ impl Keyspaces {
         for rename in renaming.iter() {
             let keyspace = self.get(rename.keyspace).expect("it was found by its name");
             self.store(keyspace.renamed(index, rename.to));
-            if canary::is_on(canary::SWAP_HALF_APPLIED) {
+            if canary!("engine/swap-half-applied") {
                 break;
             }
         }
@@ -263,7 +263,7 @@ impl Keyspaces {
     /// Returns the keyspaces that were created, renamed or dropped since `older`.
     pub(crate) fn changed_since(&self, older: &Keyspaces) -> Vec<Keyspace> {
         let changed = |keyspace: &&Keyspace| match older.get(keyspace.id) {
-            Some(old) if canary::is_on(canary::RENAME_NOT_IN_MANIFEST) => {
+            Some(old) if canary!("engine/rename-not-in-manifest") => {
                 old.dropped != keyspace.dropped
             }
             old => old != Some(*keyspace),

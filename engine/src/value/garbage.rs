@@ -69,7 +69,7 @@ impl GarbageMeter {
         for (index, bytes) in self.dropped.values() {
             let Some(file) = current.covering(*index) else { continue };
             let before = match self.files.covering(*index) {
-                Some(old) if canary::is_on(canary::CONCURRENT_GARBAGE_LOST) => {
+                Some(old) if canary!("engine/concurrent-garbage-lost") => {
                     Usage { garbage: old.usage.garbage.min(file.usage.bytes), ..file.usage }
                 }
                 _ => file.usage,

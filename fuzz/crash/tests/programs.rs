@@ -85,7 +85,7 @@ fn a_failure_that_needs_an_aimed_crash_replays_by_its_number_and_shrinks() {
     use strandline_disk::canary;
 
     let _turn = take_turn();
-    canary::switch_on(canary::NO_DIRECTORY_SYNC_AFTER_RENAME);
+    canary::switch_on("disk/no-directory-sync-after-rename");
     let aim = Aim::LeastTried(Arc::default());
     let outcome = (0..500).find_map(|seed| {
         let program = Program::from_seed(seed).aiming(aim.clone());
@@ -95,7 +95,7 @@ fn a_failure_that_needs_an_aimed_crash_replays_by_its_number_and_shrinks() {
         let (shrunk, failure) = shrink(program.clone(), found.clone(), || false);
         Some((found, replayed, program, shrunk, failure))
     });
-    canary::switch_on(0);
+    canary::switch_off();
 
     let (found, replayed, program, shrunk, failure) = outcome.expect("an aimed crash fails");
     println!("{shrunk}{failure}");
@@ -127,42 +127,42 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
     const SEEDS: u64 = 5000;
     /// Each canary, with the seed at which the search starts. That seed has caught it before, which
     /// keeps this test short. If a change to the store moves it, copy the new one from the output.
-    const CANARIES: &[(u8, u64)] = &[
-        (canary::NO_DIRECTORY_SYNC_AFTER_CREATE, 0),
-        (canary::NO_DIRECTORY_SYNC_AFTER_RENAME, 6),
-        (canary::CORRUPTION_TAKEN_FOR_TORN_TAIL, 231),
-        (canary::SYNC_ERROR_IGNORED, 4),
-        (canary::SYNC_RETRIED_AND_BELIEVED, 14),
-        (canary::RECOVERY_TRUSTS_PAGE_CACHE, 79),
-        (canary::RECYCLED_GROUPS_VALID_AGAIN, 0),
-        (canary::CHECKSUM_NOT_VERIFIED, 257),
-        (canary::COMPACTION_DROPS_NEEDED, 0),
-        (canary::POSITION_NOT_COVERED, 878),
-        (canary::REWRITE_DROPS_LIVE_VALUE, 63),
-        (canary::GAP_ACKNOWLEDGED, 23),
-        (canary::BLOCK_VERIFIED_ONLY_ONCE, 466),
-        (canary::RESERVE_SPENT_ON_GROWTH, 34),
-        (canary::RESERVE_NOT_HELD, 34),
-        (canary::RANGE_TOMBSTONE_FORGOTTEN_EARLY, 3),
-        (canary::SEGMENT_BEGINS_EARLY, 1097),
-        (canary::INGESTED_TABLES_TAKEN_FOR_ORPHANS, 48),
-        (canary::INGESTED_INDEX_IGNORED, 1),
-        (canary::RANGE_DELETION_CAUSES_NO_CONFLICT, 179),
-        (canary::UNDONE_WRITES_COMMITTED, 3),
-        (canary::RENAME_NOT_IN_MANIFEST, 5),
-        (canary::SWAP_HALF_APPLIED, 8),
-        (canary::RENEWED_KEY_PURGED, 2),
+    const CANARIES: &[(&str, u64)] = &[
+        ("wal/no-directory-sync-after-create", 0),
+        ("disk/no-directory-sync-after-rename", 6),
+        ("wal/corruption-taken-for-torn-tail", 231),
+        ("wal/sync-error-ignored", 4),
+        ("wal/sync-retried-and-believed", 14),
+        ("wal/recovery-trusts-page-cache", 79),
+        ("wal/recycled-groups-valid-again", 0),
+        ("wal/checksum-not-verified", 257),
+        ("engine/compaction-drops-needed", 0),
+        ("wal/position-not-covered", 878),
+        ("engine/rewrite-drops-live-value", 63),
+        ("wal/gap-acknowledged", 23),
+        ("engine/block-verified-only-once", 466),
+        ("disk/reserve-spent-on-growth", 34),
+        ("disk/reserve-not-held", 34),
+        ("engine/range-tombstone-forgotten-early", 3),
+        ("wal/segment-begins-early", 1097),
+        ("engine/ingested-tables-taken-for-orphans", 48),
+        ("engine/ingested-index-ignored", 1),
+        ("library/range-deletion-causes-no-conflict", 179),
+        ("library/undone-writes-committed", 3),
+        ("engine/rename-not-in-manifest", 5),
+        ("engine/swap-half-applied", 8),
+        ("library/renewed-key-purged", 2),
     ];
 
     let _turn = take_turn();
     let failure_of = |seed| run(&Program::from_seed(seed), TIMEOUT).1;
-    for &(number, first) in CANARIES {
-        canary::switch_on(number);
+    for &(name, first) in CANARIES {
+        canary::switch_on(name);
         let found = (first..first + SEEDS).find_map(|seed| Some((seed, failure_of(seed)?)));
-        canary::switch_on(0);
+        canary::switch_off();
 
-        let (seed, failure) = found.unwrap_or_else(|| panic!("canary {number} was not caught"));
-        println!("canary {number}: caught at seed {seed}: {failure}");
+        let (seed, failure) = found.unwrap_or_else(|| panic!("canary {name} was not caught"));
+        println!("canary {name}: caught at seed {seed}: {failure}");
         assert_eq!(failure_of(seed), None, "seed {seed} also fails without the canary");
     }
 }
@@ -189,8 +189,8 @@ fn the_canary_of_old_transactions_is_caught() {
     };
 
     let _turn = take_turn();
-    let outcomes = [canary::FORGOTTEN_WRITES_IGNORED, 0].map(|number| {
-        canary::switch_on(number);
+    let outcomes = ["library/forgotten-writes-ignored", "none"].map(|name| {
+        canary::switch_on(name);
         commit()
     });
     assert!(matches!(outcomes, [Ok(_), Err(Error::Conflict)]), "{outcomes:?}");

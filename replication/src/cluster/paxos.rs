@@ -143,7 +143,7 @@ impl<V: Clone> Acceptor<V> {
     /// Phase 2b: accepts `proposal` unless a higher ballot was promised.
     pub fn accept(&mut self, proposal: Proposal<V>) -> Reply<V> {
         let ballot = proposal.ballot;
-        if ballot < self.promised && !canary::is_on(canary::PROMISE_BROKEN) {
+        if ballot < self.promised && !canary!("cluster/promise-broken") {
             return Reply::Rejected { ballot, promised: self.promised };
         }
         // The acceptor may have missed phase 1. Without this promise, a delayed proposal from a
@@ -211,7 +211,7 @@ impl<V> Proposer<V> {
             return None;
         }
         let value = match self.highest {
-            Some(highest) if !canary::is_on(canary::ACCEPTED_VALUE_IGNORED) => highest.value,
+            Some(highest) if !canary!("cluster/accepted-value-ignored") => highest.value,
             _ => own()?,
         };
         Some(Proposal { ballot: self.ballot, value })

@@ -86,7 +86,7 @@ impl Broadcasts {
         let last = count_in(&self.received, from, term).unwrap_or(count - count % SERIES_LEN);
         let expected = last.saturating_add(is_new.into());
         self.received.insert(from, (term, count));
-        let has_gap = count != expected && !canary::is_on(canary::BROADCAST_GAP_IGNORED);
+        let has_gap = count != expected && !canary!("group/broadcast-gap-ignored");
 
         // The replica drops a broadcast that one of a later leader has overtaken.
         let mut all = self.received.values().chain(self.sent.values());

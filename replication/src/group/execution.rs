@@ -421,7 +421,7 @@ impl Pipeline {
         let is_settled = self.installed_term >= term && self.held_len == 0;
         let can_start = self.started == Some((term, self.generation))
             || is_settled
-            || canary::is_on(canary::EXECUTOR_STARTS_EARLY);
+            || canary!("group/executor-starts-early");
         let has_room =
             self.held_len < self.held_len_max.unwrap_or(HELD_LEN_MAX) && !self.has_broadcast;
         (has_work && can_start && has_room).then_some(term)
@@ -441,7 +441,7 @@ impl Pipeline {
 
     /// Drops the round `serial` and all later ones. None of them may have been appended.
     fn drop_from(&mut self, serial: u64, refusal: &Refusal) {
-        if !canary::is_on(canary::ROUND_KEPT_AFTER_REFUSAL) {
+        if !canary!("group/round-kept-after-refusal") {
             self.generation += 1;
         }
         self.refusal = Some(refusal.clone());
@@ -587,7 +587,7 @@ impl Execution {
         pipeline.term = term;
         pipeline.executor_has_work = false;
         pipeline.lost_nodes.clear();
-        if !canary::is_on(canary::ROUND_APPENDED_IN_LATER_TERM) {
+        if !canary!("group/round-appended-in-later-term") {
             pipeline.generation += 1;
         }
         pipeline.refusal = Some(reason.clone());
@@ -631,7 +631,7 @@ impl Execution {
     /// Passes a broadcast of a leader to this replica, unless a later one has arrived.
     pub(super) fn receive(&self, term: u64, serial: u64, broadcast: &[u8]) {
         let mut last = lock(&self.last_broadcast);
-        if (term, serial) > *last || canary::is_on(canary::LATE_BROADCAST_DELIVERED) {
+        if (term, serial) > *last || canary!("group/late-broadcast-delivered") {
             *last = (term, serial);
             (self.listener)(broadcast);
         }
@@ -848,7 +848,7 @@ impl Execution {
 
     /// Wraps a broadcast as a reply, so that it shares the fate of the other replies of its round.
     fn broadcast(self: &Arc<Self>, serial: u64, mut bytes: Vec<u8>) -> Answered {
-        if canary::is_on(canary::BROADCAST_BEFORE_COMMIT) {
+        if canary!("group/broadcast-before-commit") {
             (self.listener)(&std::mem::take(&mut bytes));
         }
         let sink = Arc::new(BroadcastSink(self.clone()));
@@ -947,7 +947,7 @@ impl Execution {
             len += earlier.len;
         }
         let mut early = Released::new();
-        if has_entry && canary::is_on(canary::REPLY_BEFORE_COMMIT) {
+        if has_entry && canary!("group/reply-before-commit") {
             let last = LogId { index: Index(0), term: pipeline.term.unwrap_or(0) };
             early.push((std::mem::take(&mut answers), Ok(last)));
         }
@@ -985,7 +985,7 @@ impl Execution {
         }
 
         let mut released = pipeline.release();
-        if canary::is_on(canary::REPLY_BEFORE_EARLIER_COMMIT)
+        if canary!("group/reply-before-earlier-commit")
             && let Some(held) = pipeline.held.iter_mut().find(|held| held.serial == serial)
         {
             released.extend(

@@ -64,7 +64,7 @@ pub(super) struct Duties {
 
 impl Duties {
     fn has_proposals(self) -> bool {
-        self.has_pending || self.has_forwarded && !canary::is_on(canary::CLOSED_WITH_FORWARDS)
+        self.has_pending || self.has_forwarded && !canary!("group/closed-with-forwards")
     }
 }
 
@@ -145,7 +145,7 @@ impl Handover {
     pub(super) fn may_close(&self, duties: Duties, status: &Status, now_us: u64) -> bool {
         let Some(stop) = &self.stop else { return false };
         let is_relieved = if duties.is_leader {
-            status.peers.is_empty() || canary::is_on(canary::CLOSED_AS_LEADER)
+            status.peers.is_empty() || canary!("group/closed-as-leader")
         } else {
             stop.idle_since_us.is_some_and(|since_us| now_us >= since_us + stop.linger_us)
         };
@@ -175,7 +175,7 @@ impl Handover {
     /// Whether writes must be refused instead of being forwarded. The other nodes disconnect a
     /// removed node, so their outcome could stay unknown.
     pub(super) fn refuses_forwarding(&self) -> bool {
-        self.is_node_leaving && !canary::is_on(canary::LEAVING_NODE_FORWARDS)
+        self.is_node_leaving && !canary!("group/leaving-node-forwards")
     }
 
     /// Notes that this leader has told a peer to succeed it.

@@ -639,7 +639,7 @@ impl GroupMember {
         };
         while let Some(round) = self.rounds.front() {
             if self.fragmenter.has_source(Source::Executor)
-                && !canary::is_on(canary::ROUND_OVERTAKES_FRAGMENTS)
+                && !canary!("group/round-overtakes-fragments")
             {
                 return;
             }
@@ -660,9 +660,7 @@ impl GroupMember {
             let round = self.rounds.pop_front().expect("the front was just examined");
             match execution.accept(round) {
                 None => {}
-                Some(Accepted::Confirm(serial))
-                    if canary::is_on(canary::REPLY_WITHOUT_CONFIRMATION) =>
-                {
+                Some(Accepted::Confirm(serial)) if canary!("group/reply-without-confirmation") => {
                     execution.confirm(serial, Ok(()));
                 }
                 Some(Accepted::Confirm(serial)) => {
@@ -1012,7 +1010,7 @@ impl GroupMember {
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
                         self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
-                        if canary::is_on(canary::FORWARD_RESENT) {
+                        if canary!("group/forward-resent") {
                             for proposal in self.forwarding.take_for_resending(new) {
                                 self.held.push(Queued { proposal, term: None });
                             }
@@ -1128,7 +1126,7 @@ impl GroupMember {
                     && self.held.is_empty()
                     && self.fragmenter.len() == 0
                     && !self.has_logged_proposals();
-                if !is_settled && !canary::is_on(canary::EXECUTOR_TRIGGERED_EARLY) {
+                if !is_settled && !canary!("group/executor-triggered-early") {
                     self.held.push(queued);
                     continue;
                 }

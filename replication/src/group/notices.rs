@@ -75,7 +75,7 @@ impl Notices {
 
     /// Notes that a node has forwarded a request.
     pub(super) fn note_client(&mut self, node: NodeId, now_us: u64) {
-        if !canary::is_on(canary::NOTICE_HELD_FROM_CLIENT) {
+        if !canary!("group/notice-held-from-client") {
             self.clients.insert(node, now_us + CLIENT_US);
         }
     }

@@ -152,7 +152,7 @@ pub(super) struct Forwarded {
     /// Whether this replica will see the entries if they are committed. A witness does not, and a
     /// snapshot can skip them.
     pub(super) is_traceable: bool,
-    /// A copy of the entries for [`canary::FORWARD_RESENT`].
+    /// A copy of the entries for the canary `group/forward-resent`.
     pub(super) canary_entries: Option<Vec<Vec<u8>>>,
 }
 
@@ -248,7 +248,7 @@ impl Matcher {
                 first.term < term || first.index <= index && first.term != term
             };
             if !self.pending.front().is_some_and(is_overwritten)
-                || canary::is_on(canary::REPLY_MATCHED_BY_INDEX)
+                || canary!("group/reply-matched-by-index")
             {
                 break;
             }

@@ -120,7 +120,7 @@ impl ReplyCache {
     ) -> Result<RequestState> {
         let highest = self.sessions.highest(request.session);
         match self.sessions.execute(index.0, request) {
-            Some(Skipped::Repeated) if canary::is_on(canary::RETRY_APPLIED_TWICE) => {
+            Some(Skipped::Repeated) if canary!("group/retry-applied-twice") => {
                 Ok(RequestState::New)
             }
             None => {
@@ -177,7 +177,7 @@ impl ReplyCache {
 
     /// Appends the table of sessions to a state machine's state.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        if canary::is_on(canary::SESSIONS_NOT_IN_SNAPSHOT) {
+        if canary!("group/sessions-not-in-snapshot") {
             return Sessions::default().encode(out);
         }
         self.sessions.encode(out);

@@ -261,7 +261,7 @@ impl GroupThrottle {
 
     /// Returns the lowest rate that a healthy voter other than this leader sustains.
     fn rate_of_voters(&mut self, review: &Review<'_>) -> Option<u64> {
-        if canary::is_on(canary::SLOW_VOTERS_IGNORED) {
+        if canary!("group/slow-voters-ignored") {
             return None;
         }
 

@@ -98,10 +98,10 @@ pub struct ClusterArgs {
     seconds: u64,
     #[command(flatten)]
     common: CommonArgs,
-    /// Switch on the deliberate bug with this number in the nodes.
+    /// Switch on the deliberate bug with this name in the nodes.
     #[cfg(feature = "canary")]
-    #[arg(long, value_name = "NUMBER")]
-    canary: Option<u8>,
+    #[arg(long, value_name = "NAME")]
+    canary: Option<String>,
 }
 
 /// Flags of both `fuzz cluster` and `fuzz soak`.
@@ -171,9 +171,9 @@ impl ClusterArgs {
         }
     }
 
-    fn canary(&self) -> Option<u8> {
+    fn canary(&self) -> Option<String> {
         #[cfg(feature = "canary")]
-        return self.canary;
+        return self.canary.clone();
         #[cfg(not(feature = "canary"))]
         None
     }
@@ -187,7 +187,7 @@ impl ClusterArgs {
             let faults: Vec<String> = self.common.faults.iter().map(name).collect();
             command += &format!(" --faults {}", faults.join(","));
         }
-        command.extend(self.canary().map(|number| format!(" --canary {number}")));
+        command.extend(self.canary().map(|name| format!(" --canary {name}")));
         command
     }
 }

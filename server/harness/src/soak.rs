@@ -54,10 +54,10 @@ pub struct SoakArgs {
     charts: Option<PathBuf>,
     #[command(flatten)]
     common: CommonArgs,
-    /// Switch on the deliberate bug with this number in the nodes.
+    /// Switch on the deliberate bug with this name in the nodes.
     #[cfg(feature = "canary")]
-    #[arg(long, value_name = "NUMBER")]
-    canary: Option<u8>,
+    #[arg(long, value_name = "NAME")]
+    canary: Option<String>,
 }
 
 /// Returns whether the cluster has passed.
@@ -71,7 +71,7 @@ pub fn run(soak: &SoakArgs) -> Result<bool> {
         seconds: soak.seconds,
         common,
         #[cfg(feature = "canary")]
-        canary: soak.canary,
+        canary: soak.canary.clone(),
     };
     super::run_with(&args, Some(soak))
 }

@@ -232,7 +232,7 @@ async fn reveal_losses(cluster: Weak<ClusterState>, node: Node) {
 
         let has_unheard = node.liveness().nodes.values().any(|one| *one == Health::Suspected);
         unheard_intervals = if has_unheard { unheard_intervals + 1 } else { 0 };
-        if unheard_intervals == UNHEARD_INTERVALS && !canary::is_on(canary::CUT_LINK_IGNORED) {
+        if unheard_intervals == UNHEARD_INTERVALS && !canary!("server/cut-link-ignored") {
             cut_off(&cluster.core);
             unheard_intervals = 0;
         }
@@ -296,7 +296,7 @@ impl Receiver {
         let last = self.counts.insert(from, count).filter(|last| last[0] == count[0]);
         let is_counted = !matches!(notice, Notice::Reports(_));
         let expected = last.map_or(0, |last| last[1]).saturating_add(is_counted.into());
-        if count[1] != expected && !canary::is_on(canary::MESSAGE_GAP_IGNORED) {
+        if count[1] != expected && !canary!("server/message-gap-ignored") {
             cut_off(core);
         }
 

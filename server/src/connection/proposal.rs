@@ -641,7 +641,7 @@ impl Connection {
             // The time behind slow work or a full link must not be missing for the election.
             if is_transient
                 && extensions < EXTENSIONS_MAX
-                && !canary::is_on(canary::SLOW_WORK_USES_UP_RETRIES)
+                && !canary!("server/slow-work-uses-up-retries")
                 && group
                     .since_delayed(first_began.elapsed())
                     .is_some_and(|since| since < began.elapsed())

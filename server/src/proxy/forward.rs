@@ -328,7 +328,7 @@ impl Forwarder {
             let is_blocking = first.request.is_blocking;
             let open = Call::count_open(&calls);
             let is_recalled =
-                cluster.is_recalled.get() && !canary::is_on(canary::RECALLED_COMMAND_REPEATED);
+                cluster.is_recalled.get() && !canary!("server/recalled-command-repeated");
             let has_waited = is_blocking && !is_recalled && began.elapsed() > core.write_timeout();
             if has_waited || open.0 < open_before.0 {
                 retry = None;

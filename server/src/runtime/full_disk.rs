@@ -54,14 +54,13 @@ impl FullDisk {
         now: Instant,
         patience: Duration,
     ) -> Option<&'static str> {
-        let steps_aside =
-            outlook.steps_aside && !canary::is_on(canary::FULL_LEADER_REFUSES_AT_ONCE);
+        let steps_aside = outlook.steps_aside && !canary!("server/full-leader-refuses-at-once");
         if steps_aside && now < self.postponed_since(outlook.term, now) + patience {
             return None;
         }
 
         let lacks_majority =
-            outlook.has_missing_voter && !canary::is_on(canary::FULL_DISK_ADVICE_IGNORES_MAJORITY);
+            outlook.has_missing_voter && !canary!("server/full-disk-advice-ignores-majority");
         Some(if lacks_majority { FULL_AND_DOWN } else { DISK_FULL })
     }
 

@@ -39,7 +39,8 @@ fn seeds(count: u64) -> Range<u64> {
 fn failures(title: &str, subject: &str, seeds: Range<u64>) -> usize {
     let mut count = 0;
     for seed in seeds {
-        if let Err(log) = (Run { subject: subject.into(), seed, canary: 0 }).in_child() {
+        if let Err(log) = (Run { subject: subject.into(), seed, canary: String::new() }).in_child()
+        {
             println!("== {title}\n{log}\n");
             count += 1;
         }
@@ -54,7 +55,9 @@ fn a_replay_has_the_same_trace() {
         run.here();
     }
 
-    let trace = |seed| Run { subject: "failover:1".into(), seed, canary: 0 }.in_child().unwrap();
+    let trace = |seed| {
+        Run { subject: "failover:1".into(), seed, canary: String::new() }.in_child().unwrap()
+    };
     let first = trace(1);
     assert_eq!(first, trace(1));
     assert_ne!(first, trace(2));

@@ -27,8 +27,8 @@ pub(crate) struct Run {
     /// `random`, `zones`, or `NAME:NUMBER` for one test of a script.
     pub(crate) subject: String,
     pub(crate) seed: u64,
-    /// The deliberate bug, or 0.
-    pub(crate) canary: u8,
+    /// The name of the canary to switch on, or an empty string.
+    pub(crate) canary: String,
 }
 
 pub(crate) fn scripts_dir() -> PathBuf {
@@ -70,8 +70,7 @@ impl Run {
         let [subject, seed, canary] = value.split(',').collect::<Vec<_>>()[..] else {
             panic!("{VARIABLE} must be SUBJECT,SEED,CANARY");
         };
-        let (seed, canary) = (seed.parse().unwrap(), canary.parse().unwrap());
-        Some(Run { subject: subject.into(), seed, canary })
+        Some(Run { subject: subject.into(), seed: seed.parse().unwrap(), canary: canary.into() })
     }
 
     /// Runs the simulation, and ends the process.
@@ -85,7 +84,7 @@ impl Run {
         }));
         start_log();
         #[cfg(any(debug_assertions, feature = "canary"))]
-        strandline_disk::canary::switch_on(self.canary);
+        strandline_disk::canary::switch_on(&self.canary);
 
         std::thread::spawn(move || world::run(self.seed, move || self.play()));
         loop {

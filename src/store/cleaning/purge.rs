@@ -137,7 +137,7 @@ fn prepare(
 
         let current = row.map(|row| layout.split(row)).transpose()?;
         let is_current = current.is_some_and(|(current, _)| current == deadline);
-        if is_current || canary::is_on(canary::RENEWED_KEY_PURGED) {
+        if is_current || canary!("library/renewed-key-purged") {
             if deadline.has_passed(now_ms) {
                 batch.delete(keyspace, &row_key)?;
             } else {

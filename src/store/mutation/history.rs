@@ -172,9 +172,7 @@ impl ReadSet {
     /// Returns, for each operation of a write, the positions of the ranges that it changes.
     pub(crate) fn changed_by(&self, footprint: &Footprint) -> impl Iterator<Item = Range<usize>> {
         footprint.keys.ops().map(|op| match op.kind {
-            OpKind::DeleteRange { .. }
-                if canary::is_on(canary::RANGE_DELETION_CAUSES_NO_CONFLICT) =>
-            {
+            OpKind::DeleteRange { .. } if canary!("library/range-deletion-causes-no-conflict") => {
                 0..0
             }
             OpKind::DeleteRange { end } => self.touched(op.keyspace, op.key, end),

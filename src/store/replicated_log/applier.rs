@@ -63,7 +63,7 @@ impl ApplierState {
         if !proof.is_empty() {
             let proof = Proof::decode(proof)?;
             let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
-            let has_expired = has_expired && !canary::is_on(canary::DEADLINE_IGNORED);
+            let has_expired = has_expired && !canary!("library/deadline-ignored");
             if has_expired || !self.holds(&proof, state, pending)? {
                 return Ok((Outcome::Conflict, Vec::new()));
             }
@@ -100,7 +100,7 @@ impl ApplierState {
 pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request) -> bool {
     kind == FOLLOWING_REQUEST
         && sessions.leaves_gap(request)
-        && !canary::is_on(canary::EARLY_REQUEST_EXECUTED)
+        && !canary!("library/early-request-executed")
 }
 
 /// Applies the log of a replicated store's group.
@@ -187,7 +187,7 @@ impl RequestApplier {
         }
         changes.put_command_end(batch)?;
 
-        let is_faulty = canary::is_on(canary::RECENT_DELETIONS_IGNORED);
+        let is_faulty = canary!("library/recent-deletions-ignored");
         let ops = engine::Batch::decode(batch).flatten();
         let footprint =
             Footprint::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)));
@@ -293,7 +293,7 @@ impl group::Application for RequestApplier {
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
         // A snapshot skips entries, whose writes are then unknown.
-        if !canary::is_on(canary::RECENT_WRITES_OUTLIVE_SNAPSHOT) {
+        if !canary!("library/recent-writes-outlive-snapshot") {
             *lock(&self.0.recent) = RecentWrites::default();
         }
 

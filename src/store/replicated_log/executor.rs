@@ -90,8 +90,7 @@ impl CommandExecutor {
         // The applier skips a request that is repeated or out of order, so it has no effect here.
         let (request, owner, body) = decode_request(command)?;
         let is_due = self.sessions.as_ref().is_some_and(|sessions| {
-            let is_new =
-                sessions.is_new(request) || canary::is_on(canary::REPEATED_REQUEST_FOLLOWED);
+            let is_new = sessions.is_new(request) || canary!("library/repeated-request-followed");
             is_new && !is_early(sessions, header.kind, request)
         });
 
@@ -160,7 +159,7 @@ impl CommandExecutor {
     /// Anticipates the effect of a request that the applier will execute.
     fn predict(&mut self, body: &Body<'_>, round: &Round) {
         match body {
-            Body::Write { .. } if canary::is_on(canary::COMMAND_MISSES_PENDING_WRITES) => {}
+            Body::Write { .. } if canary!("library/command-misses-pending-writes") => {}
             Body::Write { proof, batch } => self.predict_write(proof, batch, round),
             Body::Claim { .. } => {}
             Body::Keyspace(_) | Body::Command(_) | Body::Result { .. } => self.stop_predicting(),
@@ -179,7 +178,7 @@ impl CommandExecutor {
 
         match verdict {
             Ok((Outcome::Done, _)) => self.pending.push(self.serial, batch),
-            Ok(_) if canary::is_on(canary::COMMAND_READS_CONFLICTING_WRITE) => {
+            Ok(_) if canary!("library/command-reads-conflicting-write") => {
                 self.pending.push(self.serial, batch);
             }
             Ok(_) => {}
@@ -257,7 +256,7 @@ impl Executor for CommandExecutor {
 
     fn held_len_max(&self) -> usize {
         let may_continue =
-            self.sessions.is_some() || canary::is_on(canary::UNFOLLOWED_REQUEST_NOT_AWAITED);
+            self.sessions.is_some() || canary!("library/unfollowed-request-not-awaited");
         if may_continue { PENDING_LEN_MAX } else { 1 }
     }
 

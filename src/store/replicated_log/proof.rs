@@ -126,9 +126,9 @@ impl Proof {
     /// Returns whether `state` has the pairs from which the proof was made. `written` tells for each
     /// range whether it was written since the proof's index, if that is known.
     pub(crate) fn holds(&self, state: &dyn Read, written: Option<&[bool]>) -> engine::Result<bool> {
-        if !canary::is_on(canary::PROOF_NOT_CHECKED) {
+        if !canary!("library/proof-not-checked") {
             for part in &self.parts {
-                let is_committed = !part.is_pending || canary::is_on(canary::PENDING_READS_TRUSTED);
+                let is_committed = !part.is_pending || canary!("library/pending-reads-trusted");
                 if is_committed && written.is_some_and(|written| !part.is_among(written)) {
                     continue;
                 }
@@ -188,7 +188,7 @@ fn pairs<'a>(
     keyspace: KeyspaceId,
     bounds: &Bounds,
 ) -> Box<dyn Iterator<Item = engine::Result<Pair>> + 'a> {
-    if canary::is_on(canary::PROOF_OMITS_SCANS) && !bounds.is_one_key() {
+    if canary!("library/proof-omits-scans") && !bounds.is_one_key() {
         return Box::new(std::iter::empty());
     }
     bounds.pairs(state, keyspace)

@@ -49,8 +49,7 @@ impl RecentWrites {
 
     /// Returns for each range of a proof whether a later entry has written to it, if that is known.
     pub(crate) fn written(&self, proof: &Proof) -> Option<Vec<bool>> {
-        if proof.at < self.complete_after? && !canary::is_on(canary::RECENT_WRITES_TRUSTED_TOO_FAR)
-        {
+        if proof.at < self.complete_after? && !canary!("library/recent-writes-trusted-too-far") {
             return None;
         }
 

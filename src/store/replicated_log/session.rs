@@ -193,7 +193,7 @@ impl Session {
         }
 
         self.sent = 0;
-        if self.uncertain > 0 && canary::is_on(canary::RETRY_GETS_NEW_NUMBER) {
+        if self.uncertain > 0 && canary!("library/retry-gets-new-number") {
             self.skip(SESSION_WINDOW);
         }
     }
@@ -204,7 +204,7 @@ impl Session {
         let in_flight = if self.attempts.is_empty() { 0 } else { self.sent };
         let unknown = std::mem::take(&mut self.uncertain).max(in_flight);
         if unknown > 0 {
-            let is_faulty = canary::is_on(canary::ABANDONED_REQUEST_STAYS_VALID);
+            let is_faulty = canary!("library/abandoned-request-stays-valid");
             self.skip(if is_faulty { SESSION_WINDOW / 8 } else { 2 * SESSION_WINDOW });
         }
 

@@ -43,7 +43,7 @@ struct Model {
     pending_size_max: usize,
     work: Work,
     /// The canaries that the model must detect, each with a fragment of the expected message.
-    canaries: &'static [(u8, &'static str)],
+    canaries: &'static [(&'static str, &'static str)],
 }
 
 /// The settings of most models. No write fails.
@@ -67,7 +67,7 @@ const MODELS: &[Model] = &[
         depth: 1,
         fails: &[0..0, 1..2, 2..3, 2..9],
         work: commit_twice,
-        canaries: &[(canary::WATERMARK_STANDS_STILL, "deadlock")],
+        canaries: &[("wal/watermark-stands-still", "deadlock")],
         ..USUAL
     },
     Model { name: "waking: a group of three", depth: 1, work: commit_once, ..USUAL },
@@ -78,14 +78,14 @@ const MODELS: &[Model] = &[
         depth: 1,
         work: commit_or_ask,
         // The futex of the models spins, so a lost wakeup exceeds loom's branch limit.
-        canaries: &[(canary::LEADER_PARKS_ON_SHARED_WAITER, "maximum number of branches")],
+        canaries: &[("wal/leader-parks-on-shared-waiter", "maximum number of branches")],
         ..USUAL
     },
     Model {
         name: "reservation: batches",
         preemptions: 1,
         work: reserve,
-        canaries: &[(canary::LSN_READ_LATE, "another record")],
+        canaries: &[("wal/lsn-read-late", "another record")],
         ..USUAL
     },
     Model {
@@ -98,14 +98,14 @@ const MODELS: &[Model] = &[
     Model {
         name: "sealing: a segment each",
         work: seal,
-        canaries: &[(canary::SEGMENT_BEGINS_EARLY, "segment begins")],
+        canaries: &[("wal/segment-begins-early", "segment begins")],
         ..USUAL
     },
     Model {
         name: "reaping: groups of one",
         order: Order::Oldest,
         work: commit_large,
-        canaries: &[(canary::REAPER_NOT_REPLACED, "deadlock")],
+        canaries: &[("wal/reaper-not-replaced", "deadlock")],
         ..USUAL
     },
     Model {
@@ -122,8 +122,8 @@ const MODELS: &[Model] = &[
         fails: &[0..0, 1..2, 2..3, 3..4, 1..9, 2..9],
         work: commit_two_groups,
         canaries: &[
-            (canary::GAP_ACKNOWLEDGED, "not durable"),
-            (canary::SYNC_ERROR_IGNORED, "not durable"),
+            ("wal/gap-acknowledged", "not durable"),
+            ("wal/sync-error-ignored", "not durable"),
         ],
         ..USUAL
     },
@@ -307,10 +307,10 @@ fn open(disk: &ModelDisk, options: Options) -> Result<Wal> {
 }
 
 /// Runs a model with a canary switched on, in a child process, and checks that it is detected.
-fn check_canary(at: usize, model: &Model, (bug, word): (u8, &str)) {
+fn check_canary(at: usize, model: &Model, (bug, word): (&str, &str)) {
     let program = std::env::current_exe().expect("the executable exists");
     let mut command = Command::new(program);
-    command.args(["canary", &at.to_string(), &bug.to_string()]).env("RUST_BACKTRACE", "0");
+    command.args(["canary", &at.to_string(), bug]).env("RUST_BACKTRACE", "0");
     let found = command.output().expect("the child process starts");
     let stderr = String::from_utf8_lossy(&found.stderr);
     assert!(
@@ -324,7 +324,7 @@ fn check_canary(at: usize, model: &Model, (bug, word): (u8, &str)) {
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [_, at, bug] = &arguments[..] {
-        canary::switch_on(bug.parse().expect("the number of a canary"));
+        canary::switch_on(bug);
         return MODELS[at.parse::<usize>().expect("the number of a model")].run();
     }
     for (at, model) in MODELS.iter().enumerate() {

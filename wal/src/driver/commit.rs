@@ -287,7 +287,7 @@ impl Shared {
 
     /// Returns `result` unchanged. Only a canary retries a failed sync and trusts the answer.
     fn or_retried(&self, result: Result<()>) -> Result<()> {
-        if result.is_err() && canary::is_on(canary::SYNC_RETRIED_AND_BELIEVED) {
+        if result.is_err() && canary!("wal/sync-retried-and-believed") {
             let file = self.lock().core.segments().active().segment.file.clone();
             return file.sync();
         }
@@ -336,7 +336,7 @@ impl Shared {
         let writes = state.core.can_write() && !reaper_submits && !state.waiters.is_delaying;
         let reaps = state.waiters.queued > 0
             && !state.waiters.is_reaping
-            && !canary::is_on(canary::REAPER_NOT_REPLACED);
+            && !canary!("wal/reaper-not-replaced");
         if !writes && !reaps && !state.core.lacks_segment() {
             return None;
         }

@@ -79,7 +79,7 @@ impl Shared {
                 Ok(lsn) => {
                     then(lsn);
                     drop(state);
-                    let is_late = canary::is_on(canary::LSN_READ_LATE);
+                    let is_late = canary!("wal/lsn-read-late");
                     return Ok(if is_late { self.lock().core.last() } else { lsn });
                 }
                 Err(refused) => refused,

@@ -264,7 +264,7 @@ impl Waiters {
         group: Option<Lsn>,
         was_woken_to_lead: bool,
     ) -> WaitHandle {
-        let shares = !was_woken_to_lead || canary::is_on(canary::LEADER_PARKS_ON_SHARED_WAITER);
+        let shares = !was_woken_to_lead || canary!("wal/leader-parks-on-shared-waiter");
         if let Some(group) = group.filter(|group| *group <= lsn && shares) {
             match self.shared.back_mut().filter(|last| last.group == group) {
                 Some(last) => {

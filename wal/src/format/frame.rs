@@ -193,7 +193,7 @@ impl GroupHeader {
 
         let expected = u32_at(bytes, 60);
         let found = header_crc(bytes, log_id);
-        if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
+        if expected != found && !canary!("wal/checksum-not-verified") {
             return Err(GroupDecodeError::HeaderChecksum { expected, found });
         }
 
@@ -214,10 +214,10 @@ impl GroupHeader {
             body_crc: u32_at(bytes, 56),
         };
 
-        if header.sequence != sequence && !canary::is_on(canary::RECYCLED_GROUPS_VALID_AGAIN) {
+        if header.sequence != sequence && !canary!("wal/recycled-groups-valid-again") {
             return Err(GroupDecodeError::Stale(header.sequence));
         }
-        if header.offset != offset && !canary::is_on(canary::POSITION_NOT_COVERED) {
+        if header.offset != offset && !canary!("wal/position-not-covered") {
             return Err(GroupDecodeError::Misplaced { offset: header.offset });
         }
         header.check_known(version)?;
@@ -255,7 +255,7 @@ impl GroupHeader {
     /// [`GroupDecodeError::BodyChecksum`] if it does not match.
     pub fn check_body(&self, body: &[u8]) -> Result<(), GroupDecodeError> {
         let found = crc32fast::hash(body);
-        if found != self.body_crc && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
+        if found != self.body_crc && !canary!("wal/checksum-not-verified") {
             return Err(GroupDecodeError::BodyChecksum { expected: self.body_crc, found });
         }
         Ok(())
@@ -267,9 +267,7 @@ impl GroupHeader {
     ///
     /// [`GroupDecodeError::OutOfSequence`] or [`GroupDecodeError::Chain`].
     pub fn check_sequence(&self, next: Lsn, chain: u64) -> Result<(), GroupDecodeError> {
-        if canary::is_on(canary::RECYCLED_GROUPS_VALID_AGAIN)
-            || canary::is_on(canary::POSITION_NOT_COVERED)
-        {
+        if canary!("wal/recycled-groups-valid-again") || canary!("wal/position-not-covered") {
             return Ok(());
         }
         if self.first != next {

@@ -160,7 +160,7 @@ fn encode(kind: Kind, form: u8, payload_len: usize, cover: impl FnOnce(&mut Hash
 pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), DecodeError> {
     let framed = Framing::decode(bytes)?;
     match framed.corrupt_parts().next() {
-        Some(part) if !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) => Err(part),
+        Some(part) if !canary!("wal/checksum-not-verified") => Err(part),
         _ => Ok((Record { kind: framed.kind, payload: framed.payload }, framed.len)),
     }
 }
@@ -201,7 +201,7 @@ impl<'a> Framing<'a> {
         let (payload, table) = body.split_at(payload_len);
         let expected = u32_at(header, 4);
         let found = checksum(header, |crc| crc.update(if is_in_parts { table } else { payload }));
-        if expected != found && !canary::is_on(canary::CHECKSUM_NOT_VERIFIED) {
+        if expected != found && !canary!("wal/checksum-not-verified") {
             return Err(DecodeError::Checksum { expected, found });
         }
         Ok(Self { kind: Kind(header[8]), payload, table, len: RECORD_HEADER_LEN + body_len })

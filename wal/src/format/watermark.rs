@@ -43,7 +43,7 @@ impl Watermark {
         let path = dir.join(WATERMARK_FILE);
         let mut bytes = [0; LEN];
         match twice(|| disk.open(&path, OpenMode::Read)?.read_at(&mut bytes, 0)) {
-            Ok(_) if canary::is_on(canary::WATERMARK_FILE_IGNORED) => Ok(None),
+            Ok(_) if canary!("wal/watermark-file-ignored") => Ok(None),
             Ok(_) => Self::decode(&bytes, &path),
             Err(error) if error.is_not_found() || error.is_unreadable() => Ok(None),
             Err(error) => Err(error),

@@ -158,7 +158,7 @@ impl Reader {
             }
         };
 
-        if records.first > self.next && !canary::is_on(canary::POSITION_NOT_COVERED) {
+        if records.first > self.next && !canary!("wal/position-not-covered") {
             return Err(Error::Corruption {
                 path: self.shared.dir.clone(),
                 offset: 0,

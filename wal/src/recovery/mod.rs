@@ -171,7 +171,7 @@ pub(crate) fn recover(
     scan.has_residue |= is_corrupt;
     let is_unreadable = is_suspect && window.unreadable > 0;
     let is_deferred = is_unreadable || (is_suspect && options.keep_suspect_tail);
-    let rewrite = if canary::is_on(canary::RECOVERY_TRUSTS_PAGE_CACHE) {
+    let rewrite = if canary!("wal/recovery-trusts-page-cache") {
         TailRewrite::none(&scan)
     } else {
         tail_rewrite::write(disk, queue, dir, (&active, &header), &scan, &sealed, &free)?
@@ -215,7 +215,7 @@ fn scan_newest(groups: &mut Groups<'_>, options: &Options) -> Result<(Scan, bool
     let supported = |scan: Scan| scan.unsupported(&active.path).map_or(Ok(scan), Err);
     let mut scan = supported(scan(groups, None))?;
     let corruption = scan.corruption(active);
-    let corruption = corruption.filter(|_| !canary::is_on(canary::CORRUPTION_TAKEN_FOR_TORN_TAIL));
+    let corruption = corruption.filter(|_| !canary!("wal/corruption-taken-for-torn-tail"));
     let is_corrupt = corruption.is_some();
     if let Some(error) = corruption {
         let rest = options.allow_corrupt_tail.then_some(scan);

@@ -66,7 +66,7 @@ pub(crate) fn create_segment(
         name = &path;
         // Reopen the file so that later errors report its final name.
         let file = disk.open(&path, OpenMode::Log)?;
-        if !canary::is_on(canary::NO_DIRECTORY_SYNC_AFTER_CREATE) {
+        if !canary!("wal/no-directory-sync-after-create") {
             disk.sync_dir(dir)?;
         }
         Ok(Segment { id, path: path.clone(), file, len })

@@ -139,7 +139,7 @@ impl Wal {
             return Err(Error::TooLarge { size: len, size_max: record::len(size_max) });
         }
 
-        let is_kept_together = is_batch && !canary::is_on(canary::BATCH_SPANS_GROUPS);
+        let is_kept_together = is_batch && !canary!("wal/batch-spans-groups");
         let together = if is_kept_together { payloads.len() } else { 1 };
         if !limits.is_whole(len, together < payloads.len()) {
             let framed = payloads.iter().map(|payload| FramedRecord::new(Kind::ENTRY, payload));

@@ -286,7 +286,7 @@ impl Core {
 
         self.try_finish_resize();
         let is_unchecked =
-            canary::is_on(canary::HALF_BATCH_VISIBLE) && matches!(append, Append::Shared { .. });
+            canary!("wal/half-batch-visible") && matches!(append, Append::Shared { .. });
         match self.pending.segments_needed(append) {
             Some(count) if count == 0 || count <= self.segments_available() || is_unchecked => {}
             needed => return Err(self.refuse(append.len(), needed)),
@@ -418,7 +418,7 @@ impl Core {
 
         // Recovery relies on a segment being durable to its end before the next one starts.
         let may_roll = self.pool.len() > 0
-            && (self.in_flight.is_empty() || canary::is_on(canary::SEGMENT_BEGINS_EARLY));
+            && (self.in_flight.is_empty() || canary!("wal/segment-begins-early"));
         (!next.new_segment || may_roll).then_some(reason)
     }
 
@@ -525,10 +525,10 @@ impl Core {
             return;
         }
 
-        let is_ignored = canary::is_on(canary::SYNC_ERROR_IGNORED);
+        let is_ignored = canary!("wal/sync-error-ignored");
         let error = result.err().filter(|_| !is_ignored);
         write.complete(error.is_none());
-        if canary::is_on(canary::GAP_ACKNOWLEDGED)
+        if canary!("wal/gap-acknowledged")
             && let (None, Some(group)) = (&error, write.group())
         {
             self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
@@ -560,7 +560,7 @@ impl Core {
             };
             bytes += group.records_len();
             records = records.saturating_add(group.header.count);
-            if !canary::is_on(canary::WATERMARK_STANDS_STILL) {
+            if !canary!("wal/watermark-stands-still") {
                 self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
             }
             if group.header.count > 0 {

@@ -145,7 +145,7 @@ impl Tree {
             if sealed.ingested.is_some() {
                 state.keyspaces = Arc::clone(&sealed.keyspaces);
                 state.applied_min = index;
-                if !canary::is_on(canary::DEAD_RANGES_OUTLIVE_INGESTION) {
+                if !canary!("engine/dead-ranges-outlive-ingestion") {
                     state.dead_ranges = Arc::default();
                 }
             }

@@ -188,7 +188,7 @@ impl<S: Scenario> Node<S> {
     /// Reads the clocks of the process.
     pub fn now(&self, time: Time) -> Now {
         let wall_ms = self.clock.wall_ms(time);
-        let is_buggy = canary::is_on(canary::LEASE_BY_WALL_CLOCK);
+        let is_buggy = canary!("simulation/lease-by-wall-clock");
         let steady_us = if is_buggy { wall_ms * 1000 } else { self.clock.steady_us(time) };
         Now { steady_us, wall_ms }
     }

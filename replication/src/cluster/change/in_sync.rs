@@ -97,7 +97,7 @@ impl GroupPlan {
     /// term has been recorded.
     pub fn set_in_sync(&mut self, change: &InSyncChange) {
         let is_current = change.epoch == self.in_sync_epoch && change.term >= self.in_sync_term;
-        let is_late_but_applied = canary::is_on(canary::LATE_IN_SYNC_CHANGE_APPLIED)
+        let is_late_but_applied = canary!("cluster/late-in-sync-change-applied")
             && self.commit == CommitRule::All
             && change.members != self.in_sync;
         if !is_current && !is_late_but_applied {

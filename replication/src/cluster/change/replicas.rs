@@ -50,7 +50,7 @@ pub(super) fn claim(
         return Ok(());
     };
     let is_taken = seen.directory.is_some_and(|owner| owner != directory);
-    if is_taken && !canary::is_on(canary::EMPTY_DISK_VOTES) {
+    if is_taken && !canary!("cluster/empty-disk-votes") {
         replace_lost(map, group, at)?;
     }
     map.plan_mut(group)?.replicas[at].directory = Some(directory);

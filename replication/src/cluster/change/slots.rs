@@ -35,7 +35,7 @@ pub(super) fn start(
 
     // A mover keeps the slots with which it began, so the source's first move must not grow. A move
     // that is not first now has not been first in any version, so no mover has begun it.
-    let begun = usize::from(!canary::is_on(canary::RUNNING_MOVE_EXTENDED));
+    let begun = usize::from(!canary!("cluster/running-move-extended"));
     let mut waiting = database.moves.iter_mut().filter(|other| other.from == from).skip(begun);
     if let Some(batch) = waiting.find(|other| is_promise && is_alike(other)) {
         batch.slots = batch.slots.union(slots);

@@ -116,7 +116,7 @@ impl Lease {
             return effects.results.push((token, Err(ChangeError::Overloaded)));
         }
 
-        let wait_us = if canary::is_on(canary::USERS_ACKNOWLEDGED_EARLY) { 0 } else { EXPIRY_US };
+        let wait_us = if canary!("cluster/users-acknowledged-early") { 0 } else { EXPIRY_US };
         let expiry_us = self.changed_us + wait_us;
         self.waiters.push(Waiter { token, version: self.changed_version, expiry_us });
     }
@@ -173,7 +173,7 @@ impl Lease {
         let mut times: Vec<u64> = map.acceptors.keys().filter_map(confirmed_by).collect();
         times.sort_unstable();
 
-        let is_buggy = canary::is_on(canary::USERS_LEASE_WITHOUT_MAJORITY);
+        let is_buggy = canary!("cluster/users-lease-without-majority");
         let minority = if is_buggy { 0 } else { map.acceptors.len() / 2 };
         self.confirmed_us = self.confirmed_us.max(times.into_iter().nth_back(minority));
 

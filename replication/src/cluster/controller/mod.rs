@@ -486,7 +486,7 @@ impl Controller {
         }
 
         let saved = self.detector.reports().filter(|(_, report)| report.required >= required);
-        if saved.count() == self.map.nodes.len() || canary::is_on(canary::VERSION_ACTIVATED_EARLY) {
+        if saved.count() == self.map.nodes.len() || canary!("cluster/version-activated-early") {
             self.suggest(MapChange::ActivateVersion(required));
         }
     }
@@ -588,7 +588,7 @@ impl Controller {
         let mut record = self.file.get().clone();
         let reply = record.acceptor.handle(request);
         record.check_version(self.config.supported)?;
-        if canary::is_on(canary::ACCEPTOR_NOT_SAVED) {
+        if canary!("cluster/acceptor-not-saved") {
             self.file.set_without_saving(record);
         } else {
             self.file.save(record)?;
@@ -730,7 +730,7 @@ impl Controller {
 
     fn is_acceptor(&self) -> bool {
         self.map.acceptors.get(&self.own).is_some_and(|directory| {
-            *directory == self.directory() || canary::is_on(canary::WIPED_ACCEPTOR_ANSWERS)
+            *directory == self.directory() || canary!("cluster/wiped-acceptor-answers")
         })
     }
 

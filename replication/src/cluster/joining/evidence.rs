@@ -71,7 +71,7 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
     let (Some(ours), Some(theirs)) = (own.affiliation(), other.affiliation()) else { return false };
     let rank = |place: &Affiliation| (Reverse(place.nodes), place.founded_ms, place.cluster);
     let takes_precedence = rank(theirs) < rank(ours);
-    let is_alive = theirs.has_leader || canary::is_on(canary::DEAD_CLUSTER_FENCES);
+    let is_alive = theirs.has_leader || canary!("cluster/dead-cluster-fences");
     if theirs.cluster == ours.cluster || !takes_precedence || !is_alive {
         return false;
     }
@@ -79,7 +79,7 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
     // A list that only one side has may be a typing error, or name a machine that has been reused.
     // The other side may also have copied this one's, so the node's own list must name its rival.
     let names = |one: &Introduction, two: &Introduction| one.join.contains(&two.entry.peer_address);
-    let is_named = names(own, other) || canary::is_on(canary::COPIED_LIST_FENCES);
+    let is_named = names(own, other) || canary!("cluster/copied-list-fences");
     let do_lists_agree = is_named && (own.has_same_list(other) || names(other, own));
 
     // Several nodes with a list of their own are no accident of `cluster init`. The other cluster
@@ -87,10 +87,10 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
     let is_stranger = ours.nodes > 1
         && !names(own, other)
         && other.join.iter().any(|address| !own.join.contains(address))
-        && !canary::is_on(canary::STRANGER_FENCES);
+        && !canary!("cluster/stranger-fences");
 
     let is_meant_as_one = do_lists_agree || is_listed && !is_stranger;
-    is_meant_as_one && !canary::is_on(canary::YOUNGER_CLUSTER_SERVES)
+    is_meant_as_one && !canary!("cluster/younger-cluster-serves")
 }
 
 /// Returns the objection of `map` to a link from `caller`, a member of the same cluster, if any.
@@ -135,7 +135,7 @@ impl Processes {
 
     /// Accepts `run` as the process of `node`. Returns false if another one is still running.
     pub fn accept(&mut self, node: NodeId, run: u64, now_us: u64) -> bool {
-        if self.has_other(node, run, now_us) && !canary::is_on(canary::CLONE_IS_LINKED) {
+        if self.has_other(node, run, now_us) && !canary!("cluster/clone-is-linked") {
             return false;
         }
 
@@ -157,7 +157,7 @@ impl Processes {
         // take its place meanwhile, or the original would be the one that is fenced.
         let may_have_stalled = !self.has_other(node, run, now_us)
             && self.has_other(node, run, now_us.saturating_sub(STALL_MAX_US));
-        if has_moved && may_have_stalled && !canary::is_on(canary::STALLED_PROCESS_DISPLACED) {
+        if has_moved && may_have_stalled && !canary!("cluster/stalled-process-displaced") {
             let reason = format!("node {node} may still be running at its old address");
             return Some(Verdict::Busy(reason));
         }
@@ -302,7 +302,7 @@ impl Starts {
 
     /// Looks for a start that found less than a peer has `seen` in an earlier run, and describes it.
     pub fn find_rollback(&self, seen: &[(u64, Position)]) -> Option<String> {
-        if canary::is_on(canary::ROLLBACK_IGNORED) {
+        if canary!("cluster/rollback-ignored") {
             return None;
         }
 

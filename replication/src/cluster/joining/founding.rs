@@ -70,7 +70,7 @@ pub enum Decision {
 /// If `own` is not waiting.
 pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decision {
     let applicant = own.applicant().expect("only a waiting node decides");
-    if !canary::is_on(canary::FOUNDED_BESIDE_A_CLUSTER) || trigger == Trigger::Round {
+    if !canary!("cluster/founded-beside-a-cluster") || trigger == Trigger::Round {
         if let Some(decision) = join_existing(applicant, replies) {
             return decision;
         }
@@ -114,7 +114,7 @@ pub fn decide_when_called(
     let is_stranger = own.join.iter().any(|address| *address != own.entry.peer_address)
         && !listed().any(is_caller)
         && !callers().any(|node| node.has_same_list(own))
-        && !canary::is_on(canary::STRANGER_CAPTURES_NODE);
+        && !canary!("cluster/stranger-captures-node");
 
     // The nodes that are left over from a dead cluster have the same list as its successor.
     let is_successor = |node: &Introduction| node.has_same_list(own) && has_leader(node);
@@ -122,8 +122,7 @@ pub fn decide_when_called(
     let has_rival = rivals.any(|node| is_stranger || is_successor(node));
 
     // A caller that has a leader could fence this node as soon as it had joined the other cluster.
-    if has_rival && !callers().any(has_leader) && !canary::is_on(canary::DEAD_CLUSTER_CAPTURES_NODE)
-    {
+    if has_rival && !callers().any(has_leader) && !canary!("cluster/dead-cluster-captures-node") {
         let mut others = replies.clone();
         others.retain(|_, node| !node.as_ref().is_ok_and(is_caller));
         let applicant = Applicant { replaces: None, ..applicant.clone() };
@@ -166,7 +165,7 @@ fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
 
     // Only the member knows whether its cluster was founded with this node's part.
     let is_whole = applicant.has_data && applicant.part.is_none();
-    if is_whole && !canary::is_on(canary::NODE_WITH_DATA_JOINS) {
+    if is_whole && !canary!("cluster/node-with-data-joins") {
         return Some(Decision::Wait(format!(
             "{} belongs to a cluster, and joining it would discard this node's data; use an empty \
              directory, and copy the data with `strandline import`, or stop that node if its cluster \
@@ -253,7 +252,7 @@ fn check_reachable_nodes(replies: &Replies) -> Result<(), String> {
         .filter(|(_, failure)| !failure.is_unreachable)
         .map(|(address, failure)| format!("{address} ({})", failure.reason))
         .collect();
-    if running.is_empty() || canary::is_on(canary::FAILED_CALL_IGNORED) {
+    if running.is_empty() || canary!("cluster/failed-call-ignored") {
         return Ok(());
     }
 
@@ -273,7 +272,7 @@ fn sole_founder<'a>(
 
     let mut others = replies.values().flatten().filter(|node| node.run != own.run);
     if let Some(holder) = others.find(|node| has_data(node))
-        && !canary::is_on(canary::INIT_IGNORES_DATA)
+        && !canary!("cluster/init-ignores-data")
     {
         return Err(format!("{} has data; found the cluster there", holder.label()));
     }
@@ -309,7 +308,7 @@ fn agreed_founders<'a>(
     }
 
     check_reachable_nodes(replies)?;
-    if !silent.is_empty() && !canary::is_on(canary::FOUNDED_WITHOUT_ALL_NODES) {
+    if !silent.is_empty() && !canary!("cluster/founded-without-all-nodes") {
         return Err(format!(
             "no answer from {}; start every listed node, or {INIT}",
             silent.join(", ")
@@ -334,7 +333,7 @@ fn agreed_founders<'a>(
         (Some(part), _) => Some(check_parts(part, &holders)?),
         (None, []) => founders.iter().copied().min_by_key(|node| &node.entry.peer_address),
         (None, [holder]) => Some(*holder),
-        (None, [first, ..]) if canary::is_on(canary::FOUNDED_WITH_TWO_STORES) => Some(*first),
+        (None, [first, ..]) if canary!("cluster/founded-with-two-stores") => Some(*first),
         (None, [first, second, ..]) => {
             return Err(format!(
                 "both {} and {} have data, and only one founder may; move the directory of one away",

@@ -266,7 +266,7 @@ impl Call {
     /// Whether the caller has dialled the peer address of `callee`. Otherwise a relay or an
     /// outdated DNS record may have brought a call that was meant for another node.
     pub fn has_dialled(&self, callee: &NodeEntry) -> bool {
-        self.dialled == callee.peer_address || canary::is_on(canary::RELAYED_CALL_COUNTS)
+        self.dialled == callee.peer_address || canary!("cluster/relayed-call-counts")
     }
 
     /// Like [`has_dialled`](Self::has_dialled), for a caller from the cluster of `callee`. It may
@@ -279,7 +279,7 @@ impl Call {
     /// Whether the node that has `answered` at the caller's announced address is the caller. Equal
     /// addresses do not show that, because two networks can use the same ones.
     pub fn is_confirmed_by(&self, answered: &Introduction) -> bool {
-        answered.run == self.from.run || canary::is_on(canary::CALL_BACK_UNCHECKED)
+        answered.run == self.from.run || canary!("cluster/call-back-unchecked")
     }
 
     /// Encodes the call as a record of `docs/format/cluster-map.md`.

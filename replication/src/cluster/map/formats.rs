@@ -34,7 +34,7 @@ impl ClusterVersion {
     ///
     /// If the program is too old.
     pub fn check_supports(self, required: ClusterVersion) -> Result<(), UnsupportedVersion> {
-        if self < required && !canary::is_on(canary::OLD_PROGRAM_TAKES_PART) {
+        if self < required && !canary!("cluster/old-program-takes-part") {
             return Err(UnsupportedVersion { required, supported: self });
         }
         Ok(())
@@ -99,7 +99,7 @@ impl ClusterMap {
             None => Some(format!("node {id} does not answer; start it or remove it")),
         });
         if let Some(obstacle) = obstacle
-            && !canary::is_on(canary::VERSION_RAISED_WITHOUT_ALL_NODES)
+            && !canary!("cluster/version-raised-without-all-nodes")
         {
             let reason = format!("cannot raise the cluster version to {version}: {obstacle}");
             return Err(MapError::Invalid(reason));

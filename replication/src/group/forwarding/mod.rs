@@ -155,7 +155,7 @@ impl Forwarding {
             arrival_us,
             deadline_us: now_us + FORWARD_TIMEOUT_US,
             is_traceable,
-            canary_entries: canary::is_on(canary::FORWARD_RESENT).then(|| entries.clone()),
+            canary_entries: canary!("group/forward-resent").then(|| entries.clone()),
         };
         self.registry.with_forwarded(|all| all.insert(id, sent));
         effects.messages.push((leader, PeerMessage::Forward { id, number, term, format, entries }));

@@ -118,7 +118,7 @@ impl ReceivedForwards {
         match run.decide(number.sequence, Decision::Admitted) {
             None => true,
             Some(Decision::Admitted) => false,
-            Some(Decision::Refused) => canary::is_on(canary::REFUSED_FORWARD_EXECUTED),
+            Some(Decision::Refused) => canary!("group/refused-forward-executed"),
         }
     }
 
@@ -164,7 +164,7 @@ impl ReceivedForwards {
         for &(id, sequence) in forwards.iter().filter(|(id, _)| unanswered.contains(id)) {
             let Some(known) = self.run_of(from, ForwardNumber { run, sequence }) else { continue };
             let is_admitted = known.decide(sequence, Decision::Refused) == Some(Decision::Admitted);
-            if !is_admitted || canary::is_on(canary::ADMITTED_FORWARD_REFUSED) {
+            if !is_admitted || canary!("group/admitted-forward-refused") {
                 replies.push(PeerMessage::ForwardReply {
                     id,
                     executed: 0,

@@ -89,15 +89,15 @@ impl InSyncTracker {
             return None;
         }
         let mut gate = CommitGate { term: plan.in_sync_term, members: plan.in_sync.clone() };
-        if !canary::is_on(canary::UNDECIDED_MEMBER_NOT_AWAITED) {
+        if !canary!("group/undecided-member-not-awaited") {
             gate.members.extend(&self.joining);
             gate.members.extend(self.undecided.iter().flat_map(|change| &change.members));
         }
         if let Some(change) = &self.undecided {
-            if canary::is_on(canary::REMOVED_BEFORE_DECISION) {
+            if canary!("group/removed-before-decision") {
                 gate.members.retain(|id| change.members.contains(id));
             }
-            if canary::is_on(canary::COMMIT_BEFORE_TERM_RECORDED) && gate.term != change.term {
+            if canary!("group/commit-before-term-recorded") && gate.term != change.term {
                 return None;
             }
         }
@@ -111,7 +111,7 @@ impl InSyncTracker {
         }
         let is_synced = |member: &Candidate| {
             view.committed.is_some_and(|committed| member.matched >= committed)
-                || canary::is_on(canary::ADDED_BEFORE_SYNCED)
+                || canary!("group/added-before-synced")
         };
         let is_ready = |member: &Candidate| self.joining.contains(&member.id) && is_synced(member);
         // The first set is recorded whole. Otherwise `min_in_sync` would refuse writes meanwhile.

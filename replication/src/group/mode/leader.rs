@@ -146,7 +146,7 @@ impl Leader {
             |node| self.reports.get(&node).is_some_and(|report| report.map_version >= version);
         // During a change of the membership, a voter that has been removed can still be elected.
         !status.is_changing && other_nodes(status, plan).into_iter().all(knows)
-            || canary::is_on(canary::COMMIT_RULE_NOT_CONFIRMED)
+            || canary!("group/commit-rule-not-confirmed")
     }
 
     /// Whether the member receives new entries as they are appended, and lags by at most an

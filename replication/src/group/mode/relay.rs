@@ -33,7 +33,7 @@ impl Relay {
         if self.upstream.is_none_or(|(_, term)| term <= append.message.term) {
             self.upstream = Some((from, append.message.term));
         }
-        if canary::is_on(canary::RELAY_ACKNOWLEDGES_FOR_DOWNSTREAM) {
+        if canary!("group/relay-acknowledges-for-downstream") {
             for id in rest {
                 self.acknowledge_for(*id, append);
             }

@@ -225,7 +225,7 @@ impl PlanFollower {
             let peer = status.peers.iter().find(|peer| peer.id == id);
             // A new leader may not have heard yet from the node that has made way for it.
             let is_up = !suspected.contains(&NodeId::hosting(id))
-                && !canary::is_on(canary::REMOVAL_WITHOUT_GRACE);
+                && !canary!("group/removal-without-grace");
             peer.is_some_and(|peer| (peer.is_active || is_up) && peer.role == MemberRole::Voter)
                 && plan.placement_on(NodeId::hosting(id)).is_none()
         };

@@ -67,7 +67,7 @@ fn check_member(plan: &GroupPlan, status: &Status) -> Verdict {
         let is_usable = if is_seed {
             order != Ordering::Less && !status.is_log_corrupt
         } else {
-            order != Ordering::Greater || canary::is_on(canary::NEWER_SURVIVOR_KEEPS_DATA)
+            order != Ordering::Greater || canary!("group/newer-survivor-keeps-data")
         };
         return if is_usable {
             Verdict::Take(Assignment { id: *id, is_seed })
@@ -75,7 +75,7 @@ fn check_member(plan: &GroupPlan, status: &Status) -> Verdict {
             Verdict::Fence
         };
     }
-    if plan.lists(status.id) || canary::is_on(canary::OLD_MEMBER_NOT_FENCED) {
+    if plan.lists(status.id) || canary!("group/old-member-not-fenced") {
         Verdict::Participate
     } else {
         Verdict::Fence

@@ -70,7 +70,7 @@ impl Consensus {
 
     /// Passes an applied membership change to Raft.
     pub(crate) fn change_membership(&mut self, changes: &[MembershipChange]) -> Result<()> {
-        if canary::is_on(canary::JOINT_QUORUM_AS_ONE_MAJORITY) && changes.len() > 1 {
+        if canary!("raft/joint-quorum-as-one-majority") && changes.len() > 1 {
             let _ = self.force_membership(changes);
             return Ok(());
         }

@@ -255,15 +255,14 @@ impl Consensus {
     /// Injects the canaries that would otherwise need a change to raft-rs.
     fn run_canaries(&mut self) {
         let raft = &mut self.node.raft;
-        if canary::is_on(canary::OLD_TERM_COMMITTED_BY_COUNTING) && raft.state == StateRole::Leader
-        {
+        if canary!("raft/old-term-committed-by-counting") && raft.state == StateRole::Leader {
             let counted = raft.mut_prs().maximal_committed_index().0;
             let last = raft.raft_log.last_index();
             raft.raft_log.commit_to(counted.min(last));
         }
         let is_candidate = matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate);
         let is_persisted = raft.raft_log.persisted == raft.raft_log.last_index();
-        if canary::is_on(canary::ELECTION_BY_HALF) && is_candidate && is_persisted {
+        if canary!("raft/election-by-half") && is_candidate && is_persisted {
             let (granted, _, _) = raft.prs().tally_votes();
             let voters: Vec<u64> = raft.prs().conf().voters().ids().iter().collect();
             if 2 * granted + 1 >= voters.len() {
@@ -437,8 +436,7 @@ impl Consensus {
             self.suspicion = None;
         }
         let Some(mut raw) = self.decode(from, message) else { return Ok(()) };
-        if canary::is_on(canary::PREVIOUS_TERM_NOT_CHECKED)
-            && raw.get_msg_type() == MessageType::MsgAppend
+        if canary!("raft/previous-term-not-checked") && raw.get_msg_type() == MessageType::MsgAppend
         {
             raw.log_term = self.log().term(raw.index).unwrap_or(raw.log_term);
         }

@@ -59,7 +59,7 @@ impl Pipeline {
         if ready.entries.is_empty() {
             return Ok(true);
         }
-        if ready.first <= log.last() && canary::is_on(canary::CONFLICT_NOT_TRUNCATED) {
+        if ready.first <= log.last() && canary!("raft/conflict-not-truncated") {
             let kept = usize::try_from(log.last() + 1 - ready.first).expect("it is in memory");
             ready.entries.drain(..kept.min(ready.entries.len()));
         } else if ready.first <= log.last() {

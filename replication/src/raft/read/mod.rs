@@ -90,8 +90,8 @@ impl Reads {
         }
 
         let start = BatchStart { at_us: now_us, led_in: is_leader.then(|| consensus.term()) };
-        if is_leader && canary::is_on(canary::STALE_READ_ON_DEPOSED_LEADER)
-            || is_new_leader && canary::is_on(canary::READ_BEFORE_FIRST_COMMIT)
+        if is_leader && canary!("raft/stale-read-on-deposed-leader")
+            || is_new_leader && canary!("raft/read-before-first-commit")
         {
             if let Some(context) = self.batches.start(start) {
                 self.batches.confirm(consensus.committed(), &context);
@@ -171,8 +171,7 @@ impl Reads {
             reject(self.batches.take_unconfirmed(), &reason, output);
         }
         let applied = core.applier.applied();
-        let up_to =
-            if canary::is_on(canary::READ_BEFORE_APPLY) { Index(u64::MAX) } else { applied };
+        let up_to = if canary!("raft/read-before-apply") { Index(u64::MAX) } else { applied };
         for token in self.batches.take_readable(up_to) {
             output.outcomes.push(Outcome::Readable { token, index: applied });
         }

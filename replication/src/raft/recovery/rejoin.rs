@@ -133,9 +133,9 @@ fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut
     let has_change = core.log().term(saved.committed.0) == Some(saved.committed_in.0);
     match rules::admit_candidate(&saved, has_change, CandidateLog { last, last_term, committed }) {
         Admission::Pass => return true,
-        _ if canary::is_on(canary::REMOVED_CANDIDATE_GETS_VOTE) => return true,
+        _ if canary!("raft/removed-candidate-gets-vote") => return true,
         Admission::Ignore => return false,
-        Admission::Inform if canary::is_on(canary::UNINFORMED_CANDIDATE_GETS_VOTE) => return true,
+        Admission::Inform if canary!("raft/uninformed-candidate-gets-vote") => return true,
         Admission::Inform => {}
     }
 
@@ -327,7 +327,7 @@ impl Rejoin {
         self.votes.granted.insert(from);
         let mut counted = Vec::new();
         let counts = rules::vote_counts(&core.hard_state.get(), self.elected_in, lost_in);
-        if counts || canary::is_on(canary::CONDITIONAL_VOTE_COUNTED) {
+        if counts || canary!("raft/conditional-vote-counted") {
             counted.push((from, vote));
         } else {
             self.votes.held.insert(from, vote);

@@ -77,7 +77,7 @@ pub(super) fn assert_store(core: &Core, is_log_corrupt: bool) {
     let applied = core.engine().applied();
 
     // The canary must show that the simulator finds the loss itself, without this assertion.
-    let is_trimming_safe = first <= flushed.0 + 1 || canary::is_on(canary::LOG_TRIMMED_TOO_FAR);
+    let is_trimming_safe = first <= flushed.0 + 1 || canary!("raft/log-trimmed-too-far");
     assert!(is_trimming_safe, "the log starts at {first}, but only {flushed} is flushed");
     assert!(flushed <= applied, "entry {flushed} is flushed, but only {applied} is applied");
 }

@@ -70,7 +70,7 @@ pub struct RaftReplica {
     /// The store's number of scrub passes when the hard state was last scrubbed, and that time in
     /// microseconds.
     hard_state_scrubbed: (u64, u64),
-    /// The hard state that the canary `VOTE_ANSWERED_BEFORE_SYNC` saves one step too late.
+    /// The hard state that the canary `raft/vote-answered-before-sync` saves one step too late.
     unsaved: Option<HardState>,
     /// The error that stopped the replica.
     failure: Option<String>,
@@ -726,7 +726,7 @@ impl RaftReplica {
                 if (message.term > core.consensus.term() || core.consensus.leader().is_none())
                     && space::is_log_stuck(core) =>
             {
-                if !canary::is_on(canary::STALLED_ENTRIES_KEPT) && self.drop_stalled_entries()? {
+                if !canary!("raft/stalled-entries-kept") && self.drop_stalled_entries()? {
                     self.dispatch(from, message, output)?
                 }
             }
@@ -740,7 +740,7 @@ impl RaftReplica {
                 | SnapshotBody::Chunk { .. }
                 | SnapshotBody::Gone { .. }),
             ) if core.pipeline.is_stalled() && message.term == core.consensus.term() => {
-                if !canary::is_on(canary::STALLED_FOLLOWER_IGNORES_SNAPSHOT) {
+                if !canary!("raft/stalled-follower-ignores-snapshot") {
                     self.dispatch_snapshot(from, body, output)?
                 }
             }
@@ -761,7 +761,7 @@ impl RaftReplica {
         let term = core.consensus.term();
         if heartbeat.term != term
             || core.consensus.leader() != Some(from)
-            || canary::is_on(canary::STALLED_FOLLOWER_SILENT)
+            || canary!("raft/stalled-follower-silent")
         {
             return;
         }
@@ -948,7 +948,7 @@ impl RaftReplica {
         let core = &mut self.core;
         reconfigure::save_committed_change(core)?;
         core.applier.commit(ready.committed.unwrap_or_default());
-        if canary::is_on(canary::APPLIED_BEFORE_COMMITTED) {
+        if canary!("raft/applied-before-committed") {
             core.applier.commit(Index(core.log().last()));
         }
         for (index, context) in std::mem::take(&mut ready.reads) {
@@ -961,13 +961,13 @@ impl RaftReplica {
     fn save_term_and_vote(&mut self, term: Term, vote: ReplicaId) -> Result<()> {
         let saved = self.core.hard_state.get();
         let mut state = HardState { term, vote, ..saved };
-        if canary::is_on(canary::VOTE_NOT_PERSISTED) {
+        if canary!("raft/vote-not-persisted") {
             state.vote = ReplicaId(0);
         }
-        if canary::is_on(canary::TERM_NOT_PERSISTED) {
+        if canary!("raft/term-not-persisted") {
             return Ok(());
         }
-        if canary::is_on(canary::VOTE_ANSWERED_BEFORE_SYNC) {
+        if canary!("raft/vote-answered-before-sync") {
             self.unsaved = Some(state);
             return Ok(());
         }
@@ -980,11 +980,11 @@ impl RaftReplica {
         let sends_now = ready.sends_now;
         let mut messages = self.core.consensus.finish_ready(ready);
         self.rejoin.stamp_run_ids(&mut messages);
-        let skips_sync = canary::is_on(if self.core.consensus.is_leader() {
-            canary::LEADER_COUNTS_UNSYNCED
+        let skips_sync = if self.core.consensus.is_leader() {
+            canary!("raft/leader-counts-unsynced")
         } else {
-            canary::FOLLOWER_ACKNOWLEDGES_UNSYNCED
-        });
+            canary!("raft/follower-acknowledges-unsynced")
+        };
         let last = if skips_sync { 0 } else { self.core.log().last() };
         let mut held = Vec::new();
         if !sends_now {

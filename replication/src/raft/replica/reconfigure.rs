@@ -71,7 +71,7 @@ pub(super) fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
 
 /// Raises the commit index in the hard state. Replaying older changes never lowers it.
 fn save_committed(core: &mut Core, committed: Index) -> Result<()> {
-    if committed <= core.hard_state.get().committed || canary::is_on(canary::MEMBERS_FORGOTTEN) {
+    if committed <= core.hard_state.get().committed || canary!("raft/members-forgotten") {
         return Ok(());
     }
     // The term lets a restarted replica recognize the entry without asking a leader.

@@ -91,7 +91,7 @@ impl FullDisks {
         if !entries.iter().any(|entry| core.engine().may_grow(entry)) {
             return false;
         }
-        if needed <= room(core, reserve) || canary::is_on(canary::FULL_FOLLOWER_TAKES_ALL) {
+        if needed <= room(core, reserve) || canary!("raft/full-follower-takes-all") {
             self.declining_since = None;
             return false;
         }
@@ -109,7 +109,7 @@ impl FullDisks {
     }
 
     pub(super) fn is_full(&self, peer: ReplicaId) -> bool {
-        self.reports.contains_key(&peer) && !canary::is_on(canary::FULL_FOLLOWERS_IGNORED)
+        self.reports.contains_key(&peer) && !canary!("raft/full-followers-ignored")
     }
 
     /// Whether the group needs a follower whose disk is full for its quorum.

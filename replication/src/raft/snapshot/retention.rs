@@ -101,8 +101,7 @@ impl Retention {
 
             if log.live_bytes > allowance.saturating_mul(2) {
                 sender.unpin_log();
-            } else if log.live_bytes > allowance && !canary::is_on(canary::WRITERS_OUTRUN_SNAPSHOT)
-            {
+            } else if log.live_bytes > allowance && !canary!("raft/writers-outrun-snapshot") {
                 self.throttle = Some(Throttle::after(before, core, &log, pin, allowance));
             }
         }
@@ -132,7 +131,7 @@ impl Retention {
     }
 
     fn trim(&self, core: &Core, sender: &Sender, len: u64, len_max: u64) {
-        if canary::is_on(canary::LOG_TRIMMED_TOO_FAR) {
+        if canary!("raft/log-trimmed-too-far") {
             return core.engine().log().trim(Lsn(core.applier.applied().0));
         }
 

@@ -257,7 +257,7 @@ impl Staging {
             return Ok(Wrote::Mismatch);
         }
 
-        if !canary::is_on(canary::SNAPSHOT_NOT_SYNCED) {
+        if !canary!("engine/snapshot-not-synced") {
             part.sync()?;
         }
         self.disk.rename(&part_path, &path)?;

@@ -263,7 +263,7 @@ impl HardStateFile {
     /// Writes and syncs a new state. After an error the replica must stop.
     pub(crate) fn save(&mut self, state: HardState) -> Result<()> {
         assert!(state.term >= self.state.term, "the term never decreases");
-        let slots = if canary::is_on(canary::HARD_STATE_WRITTEN_ONCE) { 1 } else { 2 };
+        let slots = if canary!("raft/hard-state-written-once") { 1 } else { 2 };
         for _ in 0..slots {
             // The older or invalid slot comes first.
             let sequence = self.sequence + 1;

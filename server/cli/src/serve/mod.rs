@@ -43,12 +43,9 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
         source,
     })?;
     #[cfg(feature = "canary")]
-    if let Some(number) = std::env::var(strandline_cluster_fuzzer::CANARY_VARIABLE)
-        .ok()
-        .and_then(|text| text.parse().ok())
-    {
-        tracing::warn!("canary {number} is on: this server has a deliberate bug");
-        strandline_disk::canary::switch_on(number);
+    if let Ok(name) = std::env::var(strandline_cluster_fuzzer::CANARY_VARIABLE) {
+        tracing::warn!("canary {name} is on: this server has a deliberate bug");
+        strandline_disk::canary::switch_on(&name);
     }
 
     // The kernel drops signals that PID 1 does not handle, so install the handlers before the

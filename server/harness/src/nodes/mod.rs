@@ -107,7 +107,7 @@ pub(crate) struct Nodes<'a> {
     topology: Topology,
     sandbox: &'a Sandbox,
     endpoints: &'a Endpoints,
-    canary: Option<u8>,
+    canary: Option<String>,
     /// Flags for all nodes, beyond those of the topology.
     settings: Vec<String>,
     has_relays: bool,
@@ -147,7 +147,7 @@ impl<'a> Nodes<'a> {
             topology,
             sandbox,
             endpoints,
-            canary: preset.canary,
+            canary: preset.canary.clone(),
             settings,
             has_relays: preset.has_relays,
             has_probes: preset.has_probes,
@@ -236,8 +236,7 @@ impl<'a> Nodes<'a> {
             if self.hanging_flags.is_some() {
                 disks::allow_tracing(command);
             }
-            let canary = self.canary.map(|number| number.to_string());
-            command.envs(canary.map(|number| (crate::CANARY_VARIABLE, number)));
+            command.envs(self.canary.iter().map(|name| (crate::CANARY_VARIABLE, name)));
         };
         // A node calls its peers before it is ready.
         let spawned = |process| self.network.register(place, process);

@@ -19,7 +19,7 @@ pub(crate) struct Preset {
     /// Whether most nodes are started in a way that lets strace hang their disks.
     pub(crate) has_hanging_disks: bool,
     /// The deliberate bug to switch on.
-    pub(crate) canary: Option<u8>,
+    pub(crate) canary: Option<String>,
 }
 
 /// A kind of cluster.

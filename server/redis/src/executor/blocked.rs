@@ -141,7 +141,7 @@ impl Blocked {
 
     /// Ends a wait, and returns whether the client was still waiting.
     pub(super) fn cancel(&mut self, ticket: u64) -> bool {
-        if canary::is_on(canary::CANCELLED_WAITER_SERVED) {
+        if canary!("redis/cancelled-waiter-served") {
             return self.arrivals.contains_key(&ticket);
         }
         self.discard(ticket)

@@ -44,7 +44,7 @@ impl Broadcasts {
     /// Returns whether the messages of a later round are ahead of a broadcast.
     pub(super) fn is_overtaken(&self, bytes: &[u8]) -> bool {
         round::decode(bytes).is_ok_and(|(after, _)| after < self.last_logged)
-            && !canary::is_on(canary::LATE_BROADCAST_DELIVERED)
+            && !canary!("group/late-broadcast-delivered")
     }
 
     pub(super) fn clear(&mut self) {
@@ -56,7 +56,7 @@ impl Broadcasts {
     /// `position` keyspace events.
     pub(super) fn take(&mut self, last: u64, position: usize, messages: &mut Vec<Message>) {
         // The leader also holds a broadcast back, so the canary has to remove both safeguards.
-        let last = if canary::is_on(canary::BROADCAST_BEFORE_COMMIT) { u64::MAX } else { last };
+        let last = if canary!("group/broadcast-before-commit") { u64::MAX } else { last };
         while self.queue.front().is_some_and(|(after, _)| *after <= last) {
             let (_, bytes) = self.queue.pop_front().expect("the front was just examined");
             self.len -= bytes.len() + OVERHEAD;

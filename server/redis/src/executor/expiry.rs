@@ -378,7 +378,7 @@ fn note_since(since_ms: &mut Option<u64>, exists: bool, now_ms: u64) -> Option<u
 
 /// Returns the slices for a backlog of this age, after clients have written this many rows.
 fn slices_for(written: u64, age_ms: u64) -> u16 {
-    if canary::is_on(canary::DELETION_SLOWED) {
+    if canary!("redis/deletion-slowed") {
         return 1;
     }
     let rows = written.saturating_mul(age_ms.min(2 * BALANCED_AGE_MS)) / BALANCED_AGE_MS;

@@ -869,7 +869,7 @@ impl RedisExecutor {
                         let place = table::index_of(args.at(0)).ok_or_else(malformed_request)?;
                         let writes = calls.apply.changes.overlay.writes();
                         execute_declared(calls, place, args, request.sender(), reply)?;
-                        if canary::is_on(canary::TRANSACTION_HALF_APPLIED)
+                        if canary!("redis/transaction-half-applied")
                             && writes == calls.apply.changes.overlay.writes()
                         {
                             break;
@@ -1059,7 +1059,7 @@ impl RedisExecutor {
         // The request that has woken it may be running on a connection's thread.
         self.draft.budget = Budget::brief();
         let result = self.change(base, &header, reply, |calls, _, reply| {
-            if canary::is_on(canary::WAITER_SERVED_OUTSIDE_ROUND) {
+            if canary!("redis/waiter-served-outside-round") {
                 let reply = &mut Reply::new(&mut unlogged, waiter.protocol);
                 waiter.command.execute(calls.apply, waiter.args.args(), reply)?;
                 return refuse(CommandError::Aborted(String::new()));
@@ -1261,7 +1261,7 @@ impl Executor for RedisExecutor {
                 break;
             }
             count += 1;
-            if effects.is_new(keyspace, key) || canary::is_on(canary::HEAD_IN_PART) {
+            if effects.is_new(keyspace, key) || canary!("redis/head-in-part") {
                 Change::Row(keyspace, key, value).push(entry);
             }
         }

@@ -112,7 +112,7 @@ impl Watches {
 
     /// Breaks the watches on the key of an event.
     pub(super) fn touch(&mut self, event: Event<'_>) {
-        if !canary::is_on(canary::WATCH_MISSES_WRITE) {
+        if !canary!("redis/watch-misses-write") {
             let tickets = self.by_key[event.database].remove(event.key);
             for ticket in tickets.into_iter().flatten() {
                 self.remove(ticket);
@@ -149,7 +149,7 @@ impl Watches {
     /// Returns whether none of the keys of a watch has changed.
     pub(super) fn holds(&self, ticket: u64, apply: &Apply<'_>) -> Result<bool> {
         let Some(watch) = self.intact.get(&ticket) else {
-            return Ok(canary::is_on(canary::UNKNOWN_WATCH_HOLDS));
+            return Ok(canary!("redis/unknown-watch-holds"));
         };
         // A key or a field can expire, and a key can arrive with a swap, without an event.
         for watched in &watch.keys {

@@ -181,7 +181,7 @@ impl Mover {
         }
         let answer = reply.and_then(Answer::decode).unwrap_or(Answer::Busy);
         self.phase = match (self.phase, answer) {
-            (Phase::Drain, Answer::Busy) if canary::is_on(canary::UNSEALED_ON_TIMEOUT) => {
+            (Phase::Drain, Answer::Busy) if canary!("redis/unsealed-on-timeout") => {
                 Phase::Finish { has_moved: false }
             }
             // An obsolete move is in a map that is out of date, and the driver will get a newer one.
@@ -297,7 +297,7 @@ impl Mover {
 
     fn drain(&mut self, db: &Engine, databases: &Databases, now_ms: u64) -> Result<Option<Action>> {
         let mut rows = Rows::new(self.has_small_pieces);
-        if canary::is_on(canary::OPENED_BEFORE_TAIL) {
+        if canary!("redis/opened-before-tail") {
             self.capture.take(usize::MAX);
         }
         self.read_changed(db, &mut rows)?;
@@ -361,7 +361,7 @@ impl Mover {
             // A piece has no epochs. The target would take the deletion of a flushed head for that
             // of the live key with the same name.
             let is_flushed = keyspace == DATA && key::epoch_of(&key) != self.epoch;
-            if !is_flushed || canary::is_on(canary::FLUSHED_HEAD_MOVED) {
+            if !is_flushed || canary!("redis/flushed-head-moved") {
                 rows.push(keyspace, &key, view.get(keyspace, &key)?.as_deref());
             }
         }

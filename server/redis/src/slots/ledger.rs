@@ -285,7 +285,7 @@ impl Ledger {
     fn may_leave(&self, slots: &SlotSet) -> bool {
         !self.is_home()
             || slots.is_subset(&self.rules().slots_in(RuleStage::Apart))
-            || canary::is_on(canary::HOME_TRUSTS_PLANNER) && !slots.contains(0)
+            || canary!("redis/home-trusts-planner") && !slots.contains(0)
     }
 
     /// Takes the outgoing move `id` to the stage `to` if it is in the stage `from`.

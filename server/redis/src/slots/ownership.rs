@@ -149,7 +149,7 @@ impl Ownership {
         let slot = slot_by_rule(rule, key);
         let unless_home = |is_in_block: bool| if is_in_block { slot } else { 0 };
         let may_be_home =
-            *placement == Placement::Both && !canary::is_on(canary::RELOCATION_WITHOUT_FALLBACK);
+            *placement == Placement::Both && !canary!("redis/relocation-without-fallback");
         Slots {
             location: Location { slot: unless_home(*placement != Placement::Home), may_be_home },
             unit: unless_home(rule.stage.is_apart()),
@@ -267,9 +267,8 @@ impl Ownership {
     }
 
     fn check_in_request(&self, slot: u16) -> Result<(), Closed> {
-        let is_ignored = |closed: &Closed| {
-            closed.is_sealed && canary::is_on(canary::OWNERSHIP_NOT_CHECKED_AT_APPLY)
-        };
+        let is_ignored =
+            |closed: &Closed| closed.is_sealed && canary!("redis/ownership-not-checked-at-apply");
         self.check(slot).or_else(|closed| if is_ignored(&closed) { Ok(()) } else { Err(closed) })
     }
 

@@ -120,10 +120,9 @@ impl HeldRule {
         }
 
         let is_relocated = self.placement == Placement::Block && !facts.is_swapped
-            || self.placement == Placement::Both
-                && canary::is_on(canary::RELEASED_BEFORE_RELOCATION);
+            || self.placement == Placement::Both && canary!("redis/released-before-relocation");
         let is_back =
-            wanted.slots().is_subset(&facts.settled) || canary::is_on(canary::JOINED_WHILE_AWAY);
+            wanted.slots().is_subset(&facts.settled) || canary!("redis/joined-while-away");
 
         let stage = match (self.rule.stage, wanted.stage) {
             (Apart | Returning, Apart) => Apart,
@@ -163,7 +162,7 @@ impl Prefixes {
     /// Moves the home's rules towards those of the map. A rule that the map lacks is left alone,
     /// because the map must learn of it first.
     pub(super) fn follow(&mut self, wanted: &Rules, facts: &Facts) {
-        if wanted.version < self.version && !canary::is_on(canary::LATE_RULES_FOLLOWED) {
+        if wanted.version < self.version && !canary!("redis/late-rules-followed") {
             return;
         }
         self.version = wanted.version;
@@ -184,7 +183,7 @@ impl Prefixes {
             let is_gathered = rule.stage == RuleStage::Together
                 && wanted.list.iter().any(|other| other.places_like(rule));
             let is_empty = rule.slots().is_disjoint(&facts.occupied)
-                || canary::is_on(canary::RULE_REMOVED_WITH_KEYS);
+                || canary!("redis/rule-removed-with-keys");
             !(is_gathered && is_empty)
         });
     }
@@ -203,7 +202,7 @@ impl Prefixes {
     /// Forgets the rules of which a group other than the home has no slot. Their blocks may get
     /// other prefixes.
     pub(super) fn forget_unused(&mut self, held: &SlotSet) {
-        if !canary::is_on(canary::OLD_RULE_KEPT) {
+        if !canary!("redis/old-rule-kept") {
             self.list.retain(|one| !one.rule.slots().is_disjoint(held));
         }
     }

@@ -318,7 +318,7 @@ impl<'a> Apply<'a> {
         if result.is_err() {
             reply.rewind(mark);
         }
-        if result.is_ok() || canary::is_on(canary::FAILED_REQUEST_NOT_UNDONE) {
+        if result.is_ok() || canary!("redis/failed-request-not-undone") {
             self.changes.overlay.release(savepoint);
             return result;
         }
@@ -704,7 +704,7 @@ impl<'a> Apply<'a> {
     pub fn set_expiry(&mut self, key: &KeyState, expire_ms: Option<u64>) -> Result {
         let Some(head) = key.live() else { return Ok(()) };
         let has_new_value = self.changes.overlay.has_new_value(&key.data_key)
-            && !canary::is_on(canary::RENEWAL_HIDES_WRITE);
+            && !canary!("redis/renewal-hides-write");
         self.put_head(key, head.kind(), head.payload(), expire_ms)?;
 
         // A head with element rows is short, and gets another id if those have had to move.
@@ -793,7 +793,7 @@ impl<'a> Apply<'a> {
         len_max: usize,
     ) -> Result<Option<Vec<u8>>> {
         let old_id = head::elements_id(kind, payload).filter(|id| key::slot_of_id(*id) != slot);
-        let Some(old_id) = old_id.filter(|_| !canary::is_on(canary::ID_KEPT_ACROSS_SLOTS)) else {
+        let Some(old_id) = old_id.filter(|_| !canary!("redis/id-kept-across-slots")) else {
             return Ok(None);
         };
         self.grow()?;

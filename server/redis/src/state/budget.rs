@@ -428,7 +428,7 @@ impl Slice {
 
     /// Whether the slice would take another row.
     pub(crate) fn has_room(&self) -> bool {
-        let rows_max = if canary::is_on(canary::DELETION_SLOWED) { 2 } else { SLICE_KEYS_MAX };
+        let rows_max = if canary!("redis/deletion-slowed") { 2 } else { SLICE_KEYS_MAX };
         self.rows < rows_max && self.bytes < SLICE_BYTES_MAX
     }
 

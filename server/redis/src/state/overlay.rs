@@ -281,7 +281,7 @@ impl Overlay {
         };
         self.retain_ranges(|stamp| stamp >= next_stamp);
 
-        let drops_early = canary::is_on(canary::OVERLAY_DROPS_ROW_EARLY);
+        let drops_early = canary!("redis/overlay-drops-row-early");
         for id in self.changed.drain(..row_count) {
             self.rows.remove_if(id, |version| version.stamp < next_stamp || drops_early);
         }

@@ -223,8 +223,8 @@ pub(crate) fn delete_rows(
 
     // A mover may have copied some of the rows, and passes on only the deletions of single rows.
     let is_leaving = apply.state.shard.is_leaving(key::slot_of_id(id));
-    let is_row_by_row = is_leaving && !canary::is_on(canary::RANGE_DELETED_DURING_MOVE)
-        || canary::is_on(canary::DELETION_SLOWED);
+    let is_row_by_row = is_leaving && !canary!("redis/range-deleted-during-move")
+        || canary!("redis/deletion-slowed");
 
     let mut keys = Vec::new();
     let mut len = 0;

@@ -6,7 +6,7 @@ use crate::Common;
 
 /// Reports that this build has no canaries.
 #[cfg(not(any(feature = "canary", debug_assertions)))]
-pub(crate) fn run(_: &[u8], _: &Common) -> ExitCode {
+pub(crate) fn run(_: &[String], _: &Common) -> ExitCode {
     eprintln!("canaries are not compiled in: build with --features canary");
     ExitCode::from(2)
 }
@@ -14,25 +14,28 @@ pub(crate) fn run(_: &[u8], _: &Common) -> ExitCode {
 /// Runs the canaries in `only`, or all of them if it is empty. Succeeds if each one is caught by an
 /// expected checker within its budget.
 #[cfg(any(feature = "canary", debug_assertions))]
-pub(crate) fn run(only: &[u8], options: &Common) -> ExitCode {
+pub(crate) fn run(only: &[String], options: &Common) -> ExitCode {
     use serde_json::json;
-    use strandline_disk::canary::switch_on;
+    use strandline_disk::canary::{switch_off, switch_on};
     use strandline_simulator::runner::canaries::{CANARIES, search};
 
-    if let Some(number) = only.iter().find(|n| CANARIES.iter().all(|known| known.number != **n)) {
-        eprintln!("the simulator has no canary {number}; omit --only to run all of them");
+    if let Some(name) = only.iter().find(|name| CANARIES.iter().all(|known| known.name != **name)) {
+        eprintln!("the simulator has no canary {name}; omit --only to run all of them");
         return ExitCode::from(2);
     }
     let mut rows = Vec::new();
     let mut missed = 0;
-    for canary in CANARIES.iter().filter(|c| only.is_empty() || only.contains(&c.number)) {
-        switch_on(canary.number);
+    for canary in CANARIES
+        .iter()
+        .filter(|canary| only.is_empty() || only.iter().any(|name| name == canary.name))
+    {
+        switch_on(canary.name);
         let result = search(canary, options.from.unwrap_or(1), options.threads);
-        switch_on(0);
+        switch_off();
         let checkers: Vec<_> = canary.by.iter().map(ToString::to_string).collect();
         missed += u64::from(result.caught.is_none());
         if !options.json {
-            print!("canary {:2} {}: ", canary.number, canary.name);
+            print!("canary {}: ", canary.name);
             if let Some(failure) = &result.caught {
                 let (seed, violation) = (failure.seed, &failure.violation);
                 println!("caught at seed {seed} (budget {}): {violation}", canary.seeds);
@@ -47,8 +50,7 @@ pub(crate) fn run(only: &[u8], options: &Common) -> ExitCode {
             }
         }
         rows.push(json!({
-            "canary": canary.number,
-            "name": canary.name,
+            "canary": canary.name,
             "profile": canary.profile,
             "checkers": checkers.join(" "),
             "budget": canary.seeds,

@@ -67,9 +67,9 @@ struct Common {
 enum Command {
     /// Check that every deliberate bug is caught (needs `--features canary`).
     Canaries {
-        /// Run only the canaries with these numbers.
-        #[arg(long, value_name = "N,...", value_delimiter = ',')]
-        only: Vec<u8>,
+        /// Run only the canaries with these names.
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+        only: Vec<String>,
     },
     /// List the profiles and fault classes.
     Profiles,
@@ -139,8 +139,11 @@ mod tests {
         let cli = parse("--seed 5 --without loss,kills --minimise --trace").unwrap();
         assert_eq!(cli.without, [FaultClass::Loss, FaultClass::Kills]);
         assert_eq!(parse("--seeds 9 --profile all").unwrap().profile.len(), profiles::ALL.len());
-        let cli = parse("canaries --only 1,28 --json").unwrap();
-        assert!(matches!(cli.command, Some(Command::Canaries { only }) if only == [1, 28]));
+        let cli = parse("canaries --only raft/leader-counts-unsynced,raft/election-by-half --json")
+            .unwrap();
+        assert!(
+            matches!(cli.command, Some(Command::Canaries { only }) if only == ["raft/leader-counts-unsynced", "raft/election-by-half"])
+        );
     }
 
     #[test]

@@ -12,9 +12,7 @@ use crate::runner::{self, Failure, Plan};
 /// A deliberate bug and the conditions under which it must be found.
 #[derive(Debug)]
 pub struct Canary {
-    /// The number that enables it in `strandline_disk::canary`.
-    pub number: u8,
-    /// A short description of the bug.
+    /// The name that the code gives it with `canary!`.
     pub name: &'static str,
     /// The number of seeds within which it must be found.
     pub seeds: u64,
@@ -24,8 +22,8 @@ pub struct Canary {
     pub by: &'static [Checker],
 }
 
-const fn canary(number: u8, name: &'static str) -> Canary {
-    Canary { number, name, seeds: 0, profile: "", by: &[] }
+const fn canary(name: &'static str) -> Canary {
+    Canary { name, seeds: 0, profile: "", by: &[] }
 }
 
 impl Canary {
@@ -40,294 +38,172 @@ impl Canary {
 
 /// The canaries that the simulator must find. The WAL's and the engine's own tests find the others.
 pub const CANARIES: &[Canary] = &[
-    canary(1, "leader counts itself before its own sync").within(1000, "crashes").by(&[
+    canary("raft/leader-counts-unsynced").within(1000, "crashes").by(&[
         Durability,
         Agreement,
         Linearizability,
     ]),
     // The in-sync checker compares a follower's disk with what it has acknowledged.
-    canary(2, "follower acknowledges before its sync").within(500, "crashes").by(&[
+    canary("raft/follower-acknowledges-unsynced").within(500, "crashes").by(&[
         Durability,
         Agreement,
         Linearizability,
         InSync,
     ]),
-    canary(3, "vote not persisted").within(2000, "votes").by(&[Election, Agreement, Promises]),
-    canary(4, "vote answered before its sync")
+    canary("raft/vote-not-persisted").within(2000, "votes").by(&[Election, Agreement, Promises]),
+    canary("raft/vote-answered-before-sync")
         .within(10_000, "votes")
         .by(&[Election, Agreement, Promises]),
-    canary(5, "term not persisted").within(100, "votes").by(&[Election, Agreement, Promises]),
-    canary(8, "conflicting suffix not truncated").within(10_000, "figure8").by(&[Agreement]),
-    canary(9, "no check of the previous entry's term")
-        .within(50, "figure8")
-        .by(&[Agreement, Durability]),
-    canary(10, "old-term entry committed by counting")
+    canary("raft/term-not-persisted").within(100, "votes").by(&[Election, Agreement, Promises]),
+    canary("raft/conflict-not-truncated").within(10_000, "figure8").by(&[Agreement]),
+    canary("raft/previous-term-not-checked").within(50, "figure8").by(&[Agreement, Durability]),
+    canary("raft/old-term-committed-by-counting")
         .within(2000, "figure8")
         .by(&[Agreement, Durability]),
     // The consensus crate asserts that every applied entry is committed.
-    canary(11, "applied before committed").within(50, "figure8").by(&[Agreement, Panic]),
-    canary(12, "snapshot installed without sync")
+    canary("raft/applied-before-committed").within(50, "figure8").by(&[Agreement, Panic]),
+    canary("engine/snapshot-not-synced")
         .within(500, "snapshots")
         .by(&[Agreement, Durability, Opening]),
-    canary(13, "snapshot's metadata newer than its data")
-        .within(500, "snapshots")
-        .by(&[Agreement, Durability]),
-    canary(14, "log trimmed beyond the slowest durable checkpoint")
+    canary("engine/snapshot-newer-than-data").within(500, "snapshots").by(&[Agreement, Durability]),
+    canary("raft/log-trimmed-too-far")
         .within(500, "snapshots")
         .by(&[Agreement, Durability, Opening, Liveness]),
     // A bounded-staleness read falls back to the same path when its node is not fresh.
-    canary(15, "stale read on a deposed leader")
+    canary("raft/stale-read-on-deposed-leader")
         .within(50, "reads")
         .by(&[Linearizability, Staleness]),
-    canary(16, "linearizable read before the leader's first commit of its term")
-        .within(50, "new-leader")
-        .by(&[Linearizability]),
-    canary(17, "read before apply").within(2000, "reads").by(&[Linearizability]),
-    canary(24, "joint quorum counted as one majority")
+    canary("raft/read-before-first-commit").within(50, "new-leader").by(&[Linearizability]),
+    canary("raft/read-before-apply").within(2000, "reads").by(&[Linearizability]),
+    canary("raft/joint-quorum-as-one-majority")
         .within(1000, "joint")
         .by(&[Election, Agreement, Durability]),
-    canary(25, "a node with an empty disk votes under its old identity")
+    canary("cluster/empty-disk-votes")
         .within(500, "corruption")
         .by(&[Agreement, Election, Durability, Identity, Promises]),
-    canary(26, "a retried request is applied twice").within(50, "default").by(&[ExactlyOnce]),
-    canary(27, "the table of sessions is missing from the snapshot")
-        .within(500, "snapshots")
-        .by(&[Agreement, ExactlyOnce]),
-    canary(28, "election by half the votes").within(50, "votes").by(&[Election]),
-    canary(29, "lease measured by the wall clock").within(200, "leases").by(&[Linearizability]),
-    canary(48, "a reply is matched to a proposal by its index alone")
-        .within(50, "figure8")
-        .by(&[Replies]),
-    canary(49, "a forwarded write is sent again although its outcome is unknown")
-        .within(200, "network")
-        .by(&[ExactlyOnce]),
-    canary(59, "the target opens slots without the last changed rows")
-        .within(50, "sharded")
-        .by(&[Linearizability]),
-    canary(60, "the source reopens sealed slots after a timeout")
-        .within(200, "sharded")
-        .by(&[Ownership]),
-    canary(61, "the ownership of a slot is checked only when a write is proposed")
-        .within(200, "sharded")
-        .by(&[Linearizability]),
-    canary(62, "promised slots join a move that may have begun")
-        .within(50, "sharded")
-        .by(&[Ownership]),
-    canary(67, "a watch does not notice that its key was written")
-        .within(100, "default")
-        .by(&[Transactions]),
-    canary(68, "a watch that the executor does not know counts as unchanged")
-        .within(200, "default")
-        .by(&[Transactions]),
-    canary(69, "a transaction ends at its first failing command")
-        .within(50, "default")
-        .by(&[Transactions]),
-    canary(69, "a transaction on a moving slot ends at its first failing command")
-        .within(50, "sharded")
-        .by(&[Transactions]),
-    canary(73, "an acceptor breaks its promise").within(200, "paxos").by(&[Map]),
-    canary(74, "a proposer ignores an accepted value").within(200, "paxos").by(&[Map]),
-    canary(75, "an acceptor answers without saving").within(200, "paxos").by(&[Map]),
-    canary(76, "a wiped acceptor answers under its old identity").within(200, "paxos").by(&[Map]),
-    canary(81, "new leader commits before the map records its term")
-        .within(200, "in-sync")
-        .by(&[InSync]),
-    canary(82, "leader stops waiting for a member before its removal is decided")
-        .within(200, "in-sync")
-        .by(&[InSync]),
-    canary(83, "member added to the in-sync set before it has all committed entries")
-        .within(500, "in-sync")
-        .by(&[InSync]),
-    canary(84, "leader does not wait for a member whose addition is undecided")
-        .within(200, "in-sync")
-        .by(&[InSync]),
-    canary(85, "late change of the in-sync set applied").within(500, "in-sync").by(&[InSync]),
-    canary(86, "first in-sync set recorded before all replicas know the commit rule")
-        .within(500, "modes")
-        .by(&[InSync]),
-    canary(87, "chain member acknowledges for its downstream").within(200, "in-sync").by(&[InSync]),
-    canary(97, "a leader ignores the reports of full followers")
-        .within(20, "full-log")
-        .by(&[Liveness]),
-    canary(110, "the executor starts before an entry of its term is installed")
-        .within(200, "default")
-        .by(&[Agreement, Opening, Panic, Linearizability]),
-    canary(111, "a round is appended after its term has ended")
+    canary("group/retry-applied-twice").within(50, "default").by(&[ExactlyOnce]),
+    canary("group/sessions-not-in-snapshot").within(500, "snapshots").by(&[Agreement, ExactlyOnce]),
+    canary("raft/election-by-half").within(50, "votes").by(&[Election]),
+    canary("simulation/lease-by-wall-clock").within(200, "leases").by(&[Linearizability]),
+    canary("group/reply-matched-by-index").within(50, "figure8").by(&[Replies]),
+    canary("group/forward-resent").within(200, "network").by(&[ExactlyOnce]),
+    canary("redis/opened-before-tail").within(50, "sharded").by(&[Linearizability]),
+    canary("redis/unsealed-on-timeout").within(200, "sharded").by(&[Ownership]),
+    canary("redis/ownership-not-checked-at-apply").within(200, "sharded").by(&[Linearizability]),
+    canary("cluster/running-move-extended").within(50, "sharded").by(&[Ownership]),
+    canary("redis/watch-misses-write").within(100, "default").by(&[Transactions]),
+    canary("redis/unknown-watch-holds").within(200, "default").by(&[Transactions]),
+    canary("redis/transaction-half-applied").within(50, "default").by(&[Transactions]),
+    canary("redis/transaction-half-applied").within(50, "sharded").by(&[Transactions]),
+    canary("cluster/promise-broken").within(200, "paxos").by(&[Map]),
+    canary("cluster/accepted-value-ignored").within(200, "paxos").by(&[Map]),
+    canary("cluster/acceptor-not-saved").within(200, "paxos").by(&[Map]),
+    canary("cluster/wiped-acceptor-answers").within(200, "paxos").by(&[Map]),
+    canary("group/commit-before-term-recorded").within(200, "in-sync").by(&[InSync]),
+    canary("group/removed-before-decision").within(200, "in-sync").by(&[InSync]),
+    canary("group/added-before-synced").within(500, "in-sync").by(&[InSync]),
+    canary("group/undecided-member-not-awaited").within(200, "in-sync").by(&[InSync]),
+    canary("cluster/late-in-sync-change-applied").within(500, "in-sync").by(&[InSync]),
+    canary("group/commit-rule-not-confirmed").within(500, "modes").by(&[InSync]),
+    canary("group/relay-acknowledges-for-downstream").within(200, "in-sync").by(&[InSync]),
+    canary("raft/full-followers-ignored").within(20, "full-log").by(&[Liveness]),
+    canary("group/executor-starts-early").within(200, "default").by(&[
+        Agreement,
+        Opening,
+        Panic,
+        Linearizability,
+    ]),
+    canary("group/round-appended-in-later-term")
         .within(1000, "late-rounds")
         .by(&[Agreement, Opening, Panic, Replies]),
-    canary(112, "the executor continues after a round was refused")
+    canary("group/round-kept-after-refusal")
         .within(500, "default")
         .by(&[Agreement, Opening, Panic]),
-    canary(113, "a round without changes replies before earlier rounds are committed")
-        .within(500, "reads")
-        .by(&[Linearizability]),
-    canary(114, "a round without changes replies without confirming the leader")
-        .within(500, "rare-writes")
-        .by(&[Linearizability]),
-    canary(115, "the overlay drops a row before its last change is installed")
-        .within(200, "default")
-        .by(&[Agreement, Transactions, Panic, Linearizability]),
-    canary(116, "a request that fails keeps its rows").within(100, "default").by(&[Transactions]),
-    canary(117, "a waiter is served after it has withdrawn")
-        .within(100, "default")
-        .by(&[Transactions]),
-    canary(118, "a round without changes publishes before earlier rounds are committed")
-        .within(200, "default")
-        .by(&[Messages]),
-    canary(119, "a waiter gets an element whose removal is in no round")
-        .within(100, "default")
-        .by(&[Transactions]),
-    canary(120, "the parts of a large round include the head of the new collection")
-        .within(500, "default")
-        .by(&[Transactions]),
-    canary(122, "a first attempt is executed after its repetition")
-        .within(50, "sharded")
-        .by(&[ExactlyOnce]),
-    canary(127, "a replica delivers a broadcast that a later message has overtaken")
-        .within(200, "messages")
-        .by(&[Messages]),
-    canary(140, "a transaction of the library is applied without validation")
-        .within(40, "library")
-        .by(&[Transactions]),
-    canary(141, "the proof of a transaction omits its scans")
-        .within(40, "library")
-        .by(&[Transactions]),
-    canary(142, "the library repeats a request under a new number")
-        .within(40, "library")
-        .by(&[ExactlyOnce, Rejection]),
-    canary(143, "a request that the library has abandoned stays valid")
-        .within(40, "library")
-        .by(&[Linearizability]),
-    canary(144, "a replica of the library forgets recent deletions")
+    canary("group/reply-before-earlier-commit").within(500, "reads").by(&[Linearizability]),
+    canary("group/reply-without-confirmation").within(500, "rare-writes").by(&[Linearizability]),
+    canary("redis/overlay-drops-row-early").within(200, "default").by(&[
+        Agreement,
+        Transactions,
+        Panic,
+        Linearizability,
+    ]),
+    canary("redis/failed-request-not-undone").within(100, "default").by(&[Transactions]),
+    canary("redis/cancelled-waiter-served").within(100, "default").by(&[Transactions]),
+    canary("group/broadcast-before-commit").within(200, "default").by(&[Messages]),
+    canary("redis/waiter-served-outside-round").within(100, "default").by(&[Transactions]),
+    canary("redis/head-in-part").within(500, "default").by(&[Transactions]),
+    canary("redis/late-attempt-executed").within(50, "sharded").by(&[ExactlyOnce]),
+    canary("group/late-broadcast-delivered").within(200, "messages").by(&[Messages]),
+    canary("library/proof-not-checked").within(40, "library").by(&[Transactions]),
+    canary("library/proof-omits-scans").within(40, "library").by(&[Transactions]),
+    canary("library/retry-gets-new-number").within(40, "library").by(&[ExactlyOnce, Rejection]),
+    canary("library/abandoned-request-stays-valid").within(40, "library").by(&[Linearizability]),
+    canary("library/recent-deletions-ignored")
         .within(200, "library")
         .by(&[Transactions, Agreement]),
-    canary(145, "a replica of the library trusts its memory of writes too far back")
+    canary("library/recent-writes-trusted-too-far")
         .within(200, "library")
         .by(&[Transactions, Agreement]),
-    canary(146, "a replica of the library keeps its memory of writes after a snapshot")
+    canary("library/recent-writes-outlive-snapshot")
         .within(200, "library")
         .by(&[Transactions, Agreement]),
-    canary(147, "a replica of the library trusts reads of uncommitted writes")
-        .within(200, "library")
-        .by(&[Transactions, Agreement]),
-    canary(148, "a replica of the library executes a request before the one that it follows")
-        .within(40, "library")
-        .by(&[Linearizability]),
-    canary(149, "a replica of the library applies a transaction after its deadline")
-        .within(40, "library")
-        .by(&[Transactions]),
-    canary(150, "a cluster is founded although a listed node has not answered")
-        .within(200, "forming")
-        .by(&[Split]),
-    canary(151, "`cluster init` ignores a listed member").within(200, "forming").by(&[Split]),
-    canary(152, "a node with data joins a cluster").within(200, "forming").by(&[Durability]),
-    canary(153, "a node keeps serving after it has met an older cluster")
-        .within(200, "forming")
-        .by(&[Split]),
-    canary(154, "a node of a dead cluster fences its successor")
-        .within(200, "forming")
-        .by(&[Fencing]),
-    canary(155, "a rolled-back directory takes part").within(200, "forming").by(&[Identity]),
-    canary(156, "a second process of a running node is accepted")
-        .within(200, "forming")
-        .by(&[Identity]),
-    canary(161, "a collection is deleted as a range while its slot is being copied")
-        .within(200, "sharded")
-        .by(&[Ownership]),
-    canary(170, "a lookup ignores slot 0 during a relocation")
-        .within(20, "spread")
-        .by(&[Spreading]),
-    canary(171, "a collection keeps its id in another slot").within(20, "spread").by(&[Spreading]),
-    canary(172, "a block is released before its relocation has ended")
-        .within(20, "spread")
-        .by(&[Spreading]),
-    canary(173, "the home begins any move that it is asked for")
-        .within(20, "spread")
-        .by(&[Spreading]),
-    canary(174, "a block joins the home before its slots are back")
-        .within(20, "spread")
-        .by(&[Spreading]),
-    canary(175, "a group keeps a rule after its slots have left")
-        .within(20, "spread")
-        .by(&[Spreading]),
-    canary(176, "a rule is removed while its block has keys").within(20, "spread").by(&[Spreading]),
-    canary(177, "the home follows rules that arrive late").within(20, "spread").by(&[Spreading]),
-    canary(178, "a move sends the deletion of a flushed head")
-        .within(50, "sharded")
-        .by(&[Durability]),
-    canary(184, "a change of the users does not wait for leases").within(200, "paxos").by(&[Map]),
-    canary(185, "a minority renews a lease on the users").within(200, "paxos").by(&[Map]),
-    canary(211, "a round overtakes the fragments of an earlier round").within(50, "default").by(&[
+    canary("library/pending-reads-trusted").within(200, "library").by(&[Transactions, Agreement]),
+    canary("library/early-request-executed").within(40, "library").by(&[Linearizability]),
+    canary("library/deadline-ignored").within(40, "library").by(&[Transactions]),
+    canary("cluster/founded-without-all-nodes").within(200, "forming").by(&[Split]),
+    canary("cluster/founded-beside-a-cluster").within(200, "forming").by(&[Split]),
+    canary("cluster/node-with-data-joins").within(200, "forming").by(&[Durability]),
+    canary("cluster/younger-cluster-serves").within(200, "forming").by(&[Split]),
+    canary("cluster/dead-cluster-fences").within(200, "forming").by(&[Fencing]),
+    canary("cluster/rollback-ignored").within(200, "forming").by(&[Identity]),
+    canary("cluster/clone-is-linked").within(200, "forming").by(&[Identity]),
+    canary("redis/range-deleted-during-move").within(200, "sharded").by(&[Ownership]),
+    canary("redis/relocation-without-fallback").within(20, "spread").by(&[Spreading]),
+    canary("redis/id-kept-across-slots").within(20, "spread").by(&[Spreading]),
+    canary("redis/released-before-relocation").within(20, "spread").by(&[Spreading]),
+    canary("redis/home-trusts-planner").within(20, "spread").by(&[Spreading]),
+    canary("redis/joined-while-away").within(20, "spread").by(&[Spreading]),
+    canary("redis/old-rule-kept").within(20, "spread").by(&[Spreading]),
+    canary("redis/rule-removed-with-keys").within(20, "spread").by(&[Spreading]),
+    canary("redis/late-rules-followed").within(20, "spread").by(&[Spreading]),
+    canary("redis/flushed-head-moved").within(50, "sharded").by(&[Durability]),
+    canary("cluster/users-acknowledged-early").within(200, "paxos").by(&[Map]),
+    canary("cluster/users-lease-without-majority").within(200, "paxos").by(&[Map]),
+    canary("group/round-overtakes-fragments").within(50, "default").by(&[
         Opening,
         Agreement,
         Transactions,
         Linearizability,
     ]),
-    canary(212, "the fragments of an entry that was given up stay in the store")
-        .within(200, "default")
-        .by(&[Agreement]),
-    canary(220, "a leader executes a forwarded write that it has refused as lost")
-        .within(100, "messages")
-        .by(&[ExactlyOnce, Rejection]),
-    canary(221, "a leader refuses a forwarded write as lost although it is in progress")
-        .within(100, "messages")
-        .by(&[ExactlyOnce, Rejection]),
-    canary(222, "a replica does not notice a gap in the broadcasts")
-        .within(50, "messages")
-        .by(&[Messages]),
-    canary(223, "a stopping follower does not wait for its forwarded writes")
-        .within(100, "planned")
-        .by(&[Handover]),
-    canary(224, "a stopping leader does not wait for a successor")
-        .within(50, "planned")
-        .by(&[Handover]),
-    canary(227, "a command runs before a request with an unknown effect is applied")
-        .within(200, "library")
-        .by(&[Transactions]),
-    canary(228, "a command sees the writes of a repeated request")
-        .within(400, "library")
-        .by(&[Transactions]),
-    canary(229, "a command sees the writes of a transaction that will be refused")
-        .within(100, "library")
-        .by(&[Transactions]),
-    canary(230, "a follower with a full log keeps its stalled entries")
-        .within(20, "full-log")
-        .by(&[Liveness]),
-    canary(231, "a follower with a full log answers no heartbeats")
-        .within(20, "full-log")
-        .by(&[Liveness]),
-    canary(232, "a follower with a full log ignores snapshots")
-        .within(20, "full-log")
-        .by(&[Liveness]),
-    canary(233, "a cluster is founded although two listed nodes have data")
-        .within(200, "forming")
-        .by(&[Split]),
-    canary(234, "`cluster init` ignores a listed node with data")
-        .within(1000, "forming")
-        .by(&[Split]),
-    canary(235, "a running node whose call fails counts as unreachable")
-        .within(200, "forming")
-        .by(&[Split]),
-    canary(236, "an empty node follows a dead cluster instead of its successor")
-        .within(1000, "forming")
-        .by(&[Split]),
-    canary(237, "an empty node follows a stranger").within(200, "forming").by(&[Split]),
-    canary(238, "a clone takes the place of a node that has stalled")
-        .within(200, "forming")
-        .by(&[Identity]),
-    canary(239, "a relayed call fences a node").within(20, "forming").by(&[Fencing]),
-    canary(240, "any answer confirms a caller").within(20, "forming").by(&[Fencing]),
-    canary(241, "a copied list fences a node").within(20, "forming").by(&[Fencing]),
-    canary(242, "a stranger fences a cluster").within(20, "forming").by(&[Fencing]),
-    canary(243, "a command does not see the uncommitted writes before it")
-        .within(100, "library")
-        .by(&[Transactions]),
-    canary(244, "a replica does not notice that its log has become shorter")
-        .within(50, "lost-writes")
-        .by(&[Agreement, Durability, Linearizability]),
-    canary(254, "the first command of a term runs before the earlier writes are applied")
-        .within(200, "library")
-        .by(&[Transactions]),
+    canary("engine/fragments-not-discarded").within(200, "default").by(&[Agreement]),
+    canary("group/refused-forward-executed").within(100, "messages").by(&[ExactlyOnce, Rejection]),
+    canary("group/admitted-forward-refused").within(100, "messages").by(&[ExactlyOnce, Rejection]),
+    canary("group/broadcast-gap-ignored").within(50, "messages").by(&[Messages]),
+    canary("group/closed-with-forwards").within(100, "planned").by(&[Handover]),
+    canary("group/closed-as-leader").within(50, "planned").by(&[Handover]),
+    canary("library/unfollowed-request-not-awaited").within(200, "library").by(&[Transactions]),
+    canary("library/repeated-request-followed").within(400, "library").by(&[Transactions]),
+    canary("library/command-reads-conflicting-write").within(100, "library").by(&[Transactions]),
+    canary("raft/stalled-entries-kept").within(20, "full-log").by(&[Liveness]),
+    canary("raft/stalled-follower-silent").within(20, "full-log").by(&[Liveness]),
+    canary("raft/stalled-follower-ignores-snapshot").within(20, "full-log").by(&[Liveness]),
+    canary("cluster/founded-with-two-stores").within(200, "forming").by(&[Split]),
+    canary("cluster/init-ignores-data").within(1000, "forming").by(&[Split]),
+    canary("cluster/failed-call-ignored").within(200, "forming").by(&[Split]),
+    canary("cluster/dead-cluster-captures-node").within(1000, "forming").by(&[Split]),
+    canary("cluster/stranger-captures-node").within(200, "forming").by(&[Split]),
+    canary("cluster/stalled-process-displaced").within(200, "forming").by(&[Identity]),
+    canary("cluster/relayed-call-counts").within(20, "forming").by(&[Fencing]),
+    canary("cluster/call-back-unchecked").within(20, "forming").by(&[Fencing]),
+    canary("cluster/copied-list-fences").within(20, "forming").by(&[Fencing]),
+    canary("cluster/stranger-fences").within(20, "forming").by(&[Fencing]),
+    canary("library/command-misses-pending-writes").within(100, "library").by(&[Transactions]),
+    canary("wal/watermark-file-ignored").within(50, "lost-writes").by(&[
+        Agreement,
+        Durability,
+        Linearizability,
+    ]),
+    canary("group/executor-triggered-early").within(200, "library").by(&[Transactions]),
 ];
 
 /// The result of searching for one canary.
@@ -384,7 +260,9 @@ mod tests {
             assert!(crate::profiles::named(canary.profile).is_some(), "{}", canary.name);
             assert!(!canary.by.is_empty());
         }
-        let key = |canary: &Canary| (canary.number, canary.profile);
-        assert!(CANARIES.windows(2).all(|pair| key(&pair[0]) < key(&pair[1])));
+
+        let rows: std::collections::BTreeSet<_> =
+            CANARIES.iter().map(|canary| (canary.name, canary.profile)).collect();
+        assert_eq!(rows.len(), CANARIES.len(), "a row is repeated");
     }
 }

@@ -109,9 +109,7 @@ impl Assignment<'_> {
             if !is_assigned {
                 self.move_now(node).await?;
             }
-        } else if self.promised_group(&map).is_none()
-            && !canary::is_on(canary::SETSLOT_TRUSTS_OLD_MAP)
-        {
+        } else if self.promised_group(&map).is_none() && !canary!("server/setslot-trusts-old-map") {
             // This node's map may still lack a move that has taken the slot away.
             self.move_now(node).await?;
         }

@@ -442,7 +442,7 @@ async fn await_entries(
             connection.sit_out_pause().await;
         }
         connection.server.users.await_confirmation().await;
-        if canary::is_on(canary::READER_FAILS_WITH_GROUP)
+        if canary!("server/reader-fails-with-group")
             && connection.state.route.store().group().is_closed()
         {
             return Err(Miss::denied(CLOSED));

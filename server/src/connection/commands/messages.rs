@@ -127,7 +127,7 @@ pub(in crate::connection) async fn end_series(connection: &mut Connection) {
     series.change = None;
 
     let node = connection.server.node().expect("only a node of a cluster begins a series");
-    if !canary::is_on(canary::SUBSCRIPTION_CONFIRMED_EARLY) {
+    if !canary!("server/subscription-confirmed-early") {
         connection.server.subscriptions.announced(node).await;
     }
     connection.place = Place::None;

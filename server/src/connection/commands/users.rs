@@ -96,7 +96,7 @@ fn needs_no_confirmation(connection: &Connection, command: &Command) -> bool {
     let stops_open_node = ends_node && server.users.were_confirmed() && !server.needs_password();
 
     !state.login.is_authenticated()
-        || canary::is_on(canary::NEW_NODE_TRUSTS_ITS_USERS) && !server.users.were_confirmed()
+        || canary!("server/new-node-trusts-its-users") && !server.users.were_confirmed()
         || state.login.is_reliable(server) && !is_kept
         || state.is_sentinel && command.has(Trait::Subscribes)
         || stops_open_node
@@ -181,7 +181,7 @@ pub(in crate::connection) async fn change_users(
     let server = &connection.server;
     if !reply.starts_with(b"-") {
         if let Some(node) = server.node()
-            && !canary::is_on(canary::USERS_NOT_AWAITED)
+            && !canary!("server/users-not-awaited")
             && node.await_users().await.is_err()
         {
             reply = encode_error(NOT_EVERYWHERE);

@@ -231,10 +231,7 @@ impl Endpoint {
     /// node has dialed its sender. The response then waits, if there is room for it. The caller of a
     /// lost response would wait for the whole [`REQUEST_TIMEOUT`].
     fn respond(self: Arc<Self>, to: NodeId, body: Vec<u8>, number: u64, status: u8) {
-        if to == self.own
-            || self.peers.is_connected(to)
-            || canary::is_on(canary::EARLY_RESPONSE_DROPPED)
-        {
+        if to == self.own || self.peers.is_connected(to) || canary!("node/early-response-dropped") {
             self.send(to, FrameKind::Response, body, number, status);
             return;
         }

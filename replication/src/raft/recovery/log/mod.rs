@@ -165,8 +165,8 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     } else {
         log.term(before)
     };
-    let matches_start = own_before_term == Some(before_term.0)
-        || canary::is_on(canary::REPAIRED_BEHIND_ANOTHER_TERM);
+    let matches_start =
+        own_before_term == Some(before_term.0) || canary!("raft/repaired-behind-another-term");
     let end = match end_term {
         _ if matches_end => end,
         Term(0) if matches_start && is_tail => end,

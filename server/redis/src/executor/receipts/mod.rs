@@ -70,7 +70,7 @@ impl Attempt {
         reply: &mut Reply<'_>,
     ) -> Result<bool, Error> {
         let row = read(draft, base, &self.key.0)?;
-        let row = row.filter(|_| self.is_repeated || !canary::is_on(canary::LATE_ATTEMPT_EXECUTED));
+        let row = row.filter(|_| self.is_repeated || !canary!("redis/late-attempt-executed"));
         let is_doubtful = self.is_repeated
             && draft.state.databases.receipts.may_have_forgotten(self.key.sent_ms());
 
