@@ -293,7 +293,7 @@ pub trait Lock: Send + Sync + fmt::Debug {}
 /// A way of making a write durable, like PostgreSQL's `wal_sync_method`.
 ///
 /// All methods produce the same files. Systems other than Linux support only
-/// [`PortableFsync`](SyncMethod::PortableFsync). See `docs/reference/durability.md`.
+/// [`PortableFsync`](SyncMethod::PortableFsync). See `docs/durability.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SyncMethod {
     /// An io_uring write with `RWF_DSYNC` to an `O_DIRECT` file.

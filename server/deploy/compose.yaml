@@ -1,4 +1,4 @@
-# A three-node cluster on one host. See docs/guides/deploying.md for the secrets that it needs.
+# A three-node cluster on one host. See docs/server/deploying.md for the secrets that it needs.
 name: strandline
 
 x-node: &node

@@ -1,4 +1,4 @@
-//! The command line of the comparisons. `docs/benchmarks/README.md` describes the workloads.
+//! The command line of the comparisons. `benches/README.md` describes the workloads.
 
 use std::process::ExitCode;
 

@@ -1,7 +1,7 @@
 //! Adapters for Strandline and the stores that it is compared with.
 //!
 //! Each adapter configures its store for the best speed at which an acknowledged write is still
-//! durable. `docs/benchmarks/README.md` lists the settings.
+//! durable. `benches/README.md` lists the settings.
 
 pub(crate) mod ledgers;
 pub mod logs;

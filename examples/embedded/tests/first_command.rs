@@ -32,8 +32,8 @@ fn the_documents_survive_a_kill_in_the_middle() {
         assert!(output.contains(&format!(" {count} acknowledged writes: 0 lost")), "{output}");
     }
 
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/embedding.md");
-    assert_eq!(run(dir.path(), "--get guides/embedding.md", 0), fs::read_to_string(page).unwrap());
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/library/embedding.md");
+    assert_eq!(run(dir.path(), "--get library/embedding.md", 0), fs::read_to_string(page).unwrap());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-# See docs/guides/deploying.md. The chart creates no Secret, so no password is stored with a release.
+# See docs/server/deploying.md. The chart creates no Secret, so no password is stored with a release.
 
 image:
   repository: strandline

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Strandline. See docs/guides/monitoring.md.
+# Prometheus alert rules for Strandline. See docs/server/monitoring.md.
 #
 # They assume one scrape job per cluster, whose name starts with "strandline". Conditions of the whole cluster are
 # aggregated by job, so each fires once although every node reports it.

@@ -1,7 +1,7 @@
 //! The table of settings.
 //!
 //! This table is the only definition of a setting. The configuration files, the environment
-//! variables, the flags, `CONFIG`, `--help`, `docs/reference/configuration.md` and the fields of
+//! variables, the flags, `CONFIG`, `--help`, `docs/server/reference/configuration.md` and the fields of
 //! [`Values`] all derive from it. A setting has Redis's name if Redis has one with the same meaning.
 
 use std::path::PathBuf;

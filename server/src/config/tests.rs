@@ -207,7 +207,7 @@ fn percentages_refer_to_the_memory_budget() {
     assert_eq!(config.engine_memory(), 84_000_000 - (1 << 20));
 }
 
-/// Renders the generated part of `docs/reference/configuration.md`.
+/// Renders the generated part of `docs/server/reference/configuration.md`.
 fn reference() -> std::result::Result<String, fmt::Error> {
     let mut text = String::new();
     for Section { title, settings } in SECTIONS {
@@ -247,7 +247,8 @@ fn reference() -> std::result::Result<String, fmt::Error> {
 #[test]
 fn the_reference_page_matches_the_table() {
     const MARKER: &str = "<!-- The rest of this page is generated from the settings table. -->\n";
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/configuration.md");
+    let path =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/server/reference/configuration.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (introduction, _) = page.split_once(MARKER).unwrap();
     let expected = format!("{introduction}{MARKER}{}", reference().unwrap());

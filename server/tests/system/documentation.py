@@ -116,7 +116,7 @@ def run_clients(binary, directory):
     listener = socket.create_server(("127.0.0.1", 6379))
     threading.Thread(target=relay, args=(listener, server, faults), daemon=True).start()
 
-    programs = [block for block in blocks("docs/guides/clients.md", "## Ride out") if block[0] in CLIENTS]
+    programs = [block for block in blocks("docs/server/clients.md", "## Ride out") if block[0] in CLIENTS]
     assert len(programs) == len(CLIENTS)
     try:
         server.start()
@@ -147,8 +147,8 @@ def work(parsed, directory):
 
     for page, until in (
         ("README.md", None),
-        ("docs/guides/getting-started.md", None),
-        ("docs/guides/cluster.md", "### Use a witness"),
+        ("docs/server/getting-started.md", None),
+        ("docs/server/cluster.md", "### Use a witness"),
     ):
         os.mkdir(own := f"{directory}/{Path(page).stem}")
         follow(page, own, until)

@@ -11,7 +11,7 @@
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
 //! | a segment takes more than a sixteenth of the spare disk space | the largest that takes half as much |
 //!
-//! The caller passes the time in. See `docs/decisions/storage.md`.
+//! The caller passes the time in. See `docs/internals/decisions/storage.md`.
 
 use std::time::Duration;
 

@@ -16,7 +16,7 @@ const ROCKSDB: Result<(Opener, MapOpener, MapOpener), &str> =
     Ok((rocksdb::OPENER, rocksdb::MAP, rocksdb::MAP_WITH_DEFAULTS));
 #[cfg(not(feature = "rocksdb"))]
 const ROCKSDB: Result<(Opener, MapOpener, MapOpener), &str> =
-    Err("build with `--features rocksdb` (see docs/benchmarks/README.md)");
+    Err("build with `--features rocksdb` (see benches/README.md)");
 
 /// Returns the peers for concurrent durable puts.
 pub fn put_peers() -> [Peer; 4] {

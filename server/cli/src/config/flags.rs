@@ -27,7 +27,7 @@ const COMMON_SETTINGS: [&str; 12] = [
     "backup-to",
 ];
 const OTHER_SETTINGS: &str = "These are the common settings. `strandline config show` lists the \
-    others, and docs/reference/configuration.md is their reference.";
+    others, and docs/server/reference/configuration.md is their reference.";
 
 /// Holds an argument that contains a secret, followed by the number of that argument. The prefix
 /// of settings is avoided, because the server would reject the name.

@@ -45,5 +45,5 @@ fn the_compatibility_page_lists_every_command() {
     let mut commands = COMMANDS.to_vec();
     commands.sort_by_key(|command| command.name);
     let entries = commands.iter().map(|command| (command.group, command.name.to_uppercase()));
-    check_section("reference/redis-compatibility.md", &list(entries));
+    check_section("server/reference/redis-compatibility.md", &list(entries));
 }

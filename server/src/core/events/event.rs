@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A change that an operator may want to know about. `docs/guides/alerts.md` lists the JSON fields.
+/// A change that an operator may want to know about. `docs/server/alerts.md` lists the JSON fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the fields have the same meaning in every variant")]

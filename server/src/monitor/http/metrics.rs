@@ -1,7 +1,7 @@
 //! The Prometheus metrics of one node.
 //!
 //! The server keeps plain counters, and a scrape copies them. A scrape asks no other node, so it
-//! also works during a partition. Each metric is listed in `docs/reference/metrics.md`.
+//! also works during a partition. Each metric is listed in `docs/server/reference/metrics.md`.
 
 use std::fmt;
 use std::sync::atomic::AtomicU64;

@@ -35,7 +35,7 @@ pub(super) fn script(dir: &Directory, body: &str) -> PathBuf {
 }
 
 pub(super) fn assert_documented(metrics: &str) {
-    let reference = include_str!("../../../../docs/reference/metrics.md");
+    let reference = include_str!("../../../../docs/server/reference/metrics.md");
     for line in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = line.split_once(' ').unwrap();
         assert!(reference.contains(&format!("| `{name}` | {kind} |")), "{line} is not documented");

@@ -42,7 +42,7 @@ def start(command):
 
 def guide(page, heading):
     """Returns the code blocks between a heading of a guide and the next one."""
-    section = (ROOT / "docs/guides" / page).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
+    section = (ROOT / "docs/server" / page).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
     return re.findall(r"^```\w+\n(.*?)^```", section, re.M | re.S)
 
 

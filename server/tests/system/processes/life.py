@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Lives the life of a deployment as docs/guides/scaling.md tells it, and checks that nothing is lost.
+"""Lives the life of a deployment as docs/server/scaling.md tells it, and checks that nothing is lost.
 
 Each machine has its own network namespace and directory. There is no plain port and no user
 `default`, and the settings are those of the guide, apart from the trial of a prefix and the ten
@@ -38,7 +38,7 @@ sys.path.insert(0, str(ROOT / "server/tests/system/applications"))
 from run import is_installed  # noqa: E402
 from steady import Application  # noqa: E402
 
-GUIDE = ROOT / "docs/guides/scaling.md"
+GUIDE = ROOT / "docs/server/scaling.md"
 WAIT_MAX_S = 90
 PORT, FORWARD_PORT = 6379, 6380
 PASSWORD = "tide"

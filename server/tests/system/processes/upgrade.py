@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Upgrades a loaded cluster one node at a time, rolls it back, and then upgrades it for good.
 
-The steps are those of docs/guides/upgrading.md. They run on one replicated group with TLS between the
+The steps are those of docs/server/upgrading.md. They run on one replicated group with TLS between the
 nodes, and on a sharded cluster behind its proxies. While both versions run, each leads, each rebuilds
 a lost disk from the other, and slots move. No acknowledged write may be lost or applied twice.
 Once the cluster version is raised, the old program must neither start, join, repair nor restore.
