@@ -46,6 +46,19 @@ pub enum Error {
         /// The mismatch.
         reason: String,
     },
+    /// A put could erase a stored field that this version of the value's type lacks. See
+    /// [unknown fields](crate::ValueType#unknown-fields).
+    #[error(
+        "the put could erase the field `{field}` of a value in keyspace {keyspace:?}, which this \
+         version of its type lacks; upgrade the program, or remove the field on purpose by \
+         declaring it with its type and `#[serde(default, skip_serializing)]`"
+    )]
+    UnknownField {
+        /// The name of the keyspace in which the field is stored.
+        keyspace: String,
+        /// The name of the field.
+        field: String,
+    },
     /// The keyspace of this handle was dropped.
     #[error("keyspace {name:?} was dropped")]
     KeyspaceDropped {

@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 
 use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
-use crate::keys::typed::fields::lost_field;
 use crate::keys::typed::value;
 use crate::store::Store;
 use crate::store::mutation::command::{Command, Context, Effect, Run};
@@ -244,16 +243,14 @@ fn apply<M: Machine>(
     Ok(Effect { write: batch.into_write(), reply })
 }
 
-/// Unlike a stored value, a command must not lose a field that a newer version has added. The caller
-/// would be told that something was done which was not.
+/// A command must not lose a field that a newer version has added. The caller would be told that
+/// something was done which was not.
 fn decode_command<C: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<C, CommandError> {
     let unrecognized = |reason: &dyn Display| CommandError::Unrecognized(message(reason));
-    let command = value::decode(bytes).map_err(|error| unrecognized(&error))?;
-    let kept = rmp_serde::to_vec_named(&command).map_err(|error| unrecognized(&error))?;
 
-    match lost_field(bytes, &kept).map_err(|error| unrecognized(&error))? {
-        Some(name) => Err(unrecognized(&format!("unknown field `{name}`"))),
-        None => Ok(command),
+    match value::decode_with_loss(bytes).map_err(|error| unrecognized(&error))? {
+        (_, Some(loss)) => Err(unrecognized(&format!("unknown field `{}`", loss.field))),
+        (command, None) => Ok(command),
     }
 }
 

@@ -25,7 +25,9 @@ use crate::keys::range::Bounds;
 use crate::store::cleaning::abandoned;
 use crate::store::mutation::room::Staged;
 use crate::store::mutation::{Action, Write};
-use crate::{AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result};
+use crate::{
+    AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result, ValueType,
+};
 
 /// A batch is full at this many bytes, or at this fraction of a memtable if that is less.
 const BATCH_SIZE_MAX: usize = 1 << 20;
@@ -123,7 +125,7 @@ impl Db {
 
 impl Ingestion {
     /// Sets `key` to `value`.
-    pub fn put<K, V>(
+    pub fn put<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
@@ -134,7 +136,7 @@ impl Ingestion {
 
     /// Sets `key` to `value` until `ttl` has passed, counted from this call. See
     /// [`Keyspace::put_with_ttl`].
-    pub fn put_with_ttl<K, V>(
+    pub fn put_with_ttl<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,

@@ -11,7 +11,9 @@ use crate::keys::layout::{Deadline, index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::mutation::{Action, Write};
-use crate::{AsKey, AsPrefix, AsValue, Durability, Error, KeyRange, Keyspace, Position, Result};
+use crate::{
+    AsKey, AsPrefix, AsValue, Durability, Error, KeyRange, Keyspace, Position, Result, ValueType,
+};
 
 /// One write of a program, with its key and value encoded.
 pub(super) enum Edit<'a> {
@@ -130,14 +132,15 @@ impl Batch {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] if a [limit](crate#limits) would be exceeded, a typed value could
-    /// not be read back, or the keyspace belongs to another store. The call then has no effect.
-    pub fn put<K, V>(
+    /// not be read back, or the keyspace belongs to another store. [`Error::UnknownField`] if a
+    /// stored field could be erased. The call then has no effect.
+    pub fn put<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
         value: impl AsValue<V>,
     ) -> Result<()> {
-        self.add(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, None), |_| ())
+        self.add_put(keyspace, key.to_key()?, &value.to_value()?, None)
     }
 
     /// Sets `key` to `value` until `ttl` has passed, counted from this call. See
@@ -146,7 +149,7 @@ impl Batch {
     /// # Errors
     ///
     /// The same as [`put`](Batch::put).
-    pub fn put_with_ttl<K, V>(
+    pub fn put_with_ttl<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
@@ -154,7 +157,21 @@ impl Batch {
         ttl: Duration,
     ) -> Result<()> {
         let deadline = Deadline::after(self.store.now_ms(), ttl);
-        self.add(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)), |_| ())
+        self.add_put(keyspace, key.to_key()?, &value.to_value()?, Some(deadline))
+    }
+
+    fn add_put<K, V: ValueType>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: Cow<'_, [u8]>,
+        value: &[u8],
+        deadline: Option<Deadline>,
+    ) -> Result<()> {
+        // This node has applied all that was read through it, so the others need not be asked.
+        if self.store.losses().has_any() {
+            keyspace.check_put(&self.store, &self.store.engine()?.view(), &key, value)?;
+        }
+        self.add(keyspace, Edit::Put(key, value, deadline), |_| ())
     }
 
     /// Deletes `key`.

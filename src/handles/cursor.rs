@@ -168,6 +168,6 @@ impl<K: KeyType, V: ValueType> Cursor<K, V> {
         self.direction = Some(direction);
 
         let name = self.layout.name();
-        Ok(Some((K::decode_key(key, name)?, V::decode_value(content.into_value(), name)?)))
+        Ok(Some((K::decode_key(key, name)?, scan.decode::<V>(content, name)?)))
     }
 }

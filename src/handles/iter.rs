@@ -4,10 +4,11 @@ use std::iter::FusedIterator;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use strandline_engine::Direction;
+use strandline_engine::{Direction, KeyspaceId};
 
 use crate::handles::transaction::ScanRecorder;
 use crate::keys::layout::Layout;
+use crate::keys::losses::Losses;
 use crate::keys::overlay::{Content, Merge, Row};
 use crate::keys::range::Bounds;
 use crate::store::Lifecycle;
@@ -47,6 +48,8 @@ pub(crate) struct Scan {
     pub recorder: Option<ScanRecorder>,
     /// The time by which keys count as expired.
     pub now_ms: u64,
+    pub keyspace: KeyspaceId,
+    pub losses: Arc<Losses>,
 }
 
 impl Scan {
@@ -56,6 +59,15 @@ impl Scan {
             recorder.restart(&bounds);
         }
         self.merge.restart(bounds);
+    }
+
+    /// Decodes the value of a row of the keyspace `name`.
+    pub(super) fn decode<V: ValueType>(&self, content: Content, name: &str) -> Result<V::Owned> {
+        self.losses.decode::<V>(content.into_value(), self.keyspace, name, |error| {
+            if let Some(recorder) = &self.recorder {
+                recorder.record_loss::<V>(error);
+            }
+        })
     }
 
     /// Returns the next key that has not expired.
@@ -122,19 +134,18 @@ impl<K: KeyType, V: ValueType> Iter<K, V> {
     fn step<T>(
         &mut self,
         direction: Direction,
-        decode: impl FnOnce(Content, &str) -> Result<T>,
+        decode: impl FnOnce(&Scan, Content, &str) -> Result<T>,
     ) -> Option<Result<(K::Owned, T)>> {
-        let row = match (self.scan.as_mut()?, self.lifecycle.check()) {
-            (Err(error), _) => Err(error.clone()),
-            (_, Err(error)) => Err(error),
-            (Ok(scan), Ok(())) => scan.step(&self.layout, direction),
+        let name = self.layout.name();
+        let next = match (self.scan.as_mut()?, self.lifecycle.check()) {
+            (Err(error), _) => Some(Err(error.clone())),
+            (_, Err(error)) => Some(Err(error)),
+            (Ok(scan), Ok(())) => scan.step(&self.layout, direction).transpose().map(|row| {
+                let (key, content) = row?;
+                Ok((K::decode_key(key, name)?, decode(scan, content, name)?))
+            }),
         };
 
-        let name = self.layout.name();
-        let next = row.transpose().map(|row| {
-            let (key, content) = row?;
-            Ok((K::decode_key(key, name)?, decode(content, name)?))
-        });
         if !matches!(next, Some(Ok(_))) {
             self.scan = None;
         }
@@ -146,7 +157,7 @@ impl<K: KeyType, V: ValueType> Iterator for Iter<K, V> {
     type Item = Result<(K::Owned, V::Owned)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.step(Direction::Forward, |content, name| V::decode_value(content.into_value(), name))
+        self.step(Direction::Forward, Scan::decode::<V>)
     }
 
     fn last(mut self) -> Option<Self::Item> {
@@ -156,7 +167,7 @@ impl<K: KeyType, V: ValueType> Iterator for Iter<K, V> {
 
 impl<K: KeyType, V: ValueType> DoubleEndedIterator for Iter<K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.step(Direction::Backward, |content, name| V::decode_value(content.into_value(), name))
+        self.step(Direction::Backward, Scan::decode::<V>)
     }
 }
 
@@ -168,12 +179,12 @@ impl<K: KeyType, V: ValueType> Iterator for Sizes<K, V> {
     type Item = Result<(K::Owned, usize)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.0.step(Direction::Forward, |content, _| Ok(content.len()))
+        self.0.step(Direction::Forward, |_, content, _| Ok(content.len()))
     }
 }
 
 impl<K: KeyType, V: ValueType> DoubleEndedIterator for Sizes<K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.0.step(Direction::Backward, |content, _| Ok(content.len()))
+        self.0.step(Direction::Backward, |_, content, _| Ok(content.len()))
     }
 }

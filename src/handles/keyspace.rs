@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::{KeyspaceId, Range};
+use strandline_engine::{KeyspaceId, Range, Read};
 
 use crate::handles::retry::transact;
 use crate::handles::view::Source;
@@ -29,7 +29,8 @@ use crate::{
 ///
 /// Reads fail with [`Error::Corruption`] if they need a corrupt file, and with
 /// [`Error::WrongType`] if a typed key or value cannot be decoded. Writes fail with
-/// [`Error::InvalidArgument`] if a [limit](crate#limits) is exceeded, and with [`Error::ReadOnly`],
+/// [`Error::InvalidArgument`] if a [limit](crate#limits) is exceeded, with [`Error::UnknownField`]
+/// if they could erase a field of a typed value, and with [`Error::ReadOnly`],
 /// [`Error::DiskFull`] or [`Error::Storage`]. Both fail with [`Error::KeyspaceDropped`],
 /// [`Error::Closed`] or [`Error::Forked`]. A replicated store adds [`Error::Unavailable`],
 /// [`Error::Removed`], and [`Error::Unknown`] for writes.
@@ -95,6 +96,26 @@ impl<K, V> Keyspace<K, V> {
     pub fn current_name(&self) -> String {
         let stored = self.store.keyspace_name(self.id);
         Layout::decode(stored.as_deref().unwrap_or(self.name())).name().into()
+    }
+}
+
+impl<K, V: ValueType> Keyspace<K, V> {
+    /// Fails if a put on top of `state` could erase a field that a read has
+    /// [lost](crate::keys::losses).
+    pub(super) fn check_put(
+        &self,
+        store: &Arc<Store>,
+        state: &impl Read,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<()> {
+        let id = self.id_in(store)?;
+        store.losses().check_put::<V>(value, id, self.name(), || {
+            let Some(row) = state.get(id, &self.layout.row_key(key.into()))? else {
+                return Ok(None);
+            };
+            Ok(self.layout.live(row, store.now_ms())?.map(|(_, replaced)| replaced))
+        })
     }
 }
 

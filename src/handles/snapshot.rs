@@ -155,6 +155,7 @@ impl Snapshot {
     pub(super) fn scan(&self, keyspace: KeyspaceId, bounds: Bounds) -> Result<Scan> {
         let view = Arc::clone(self.source(keyspace)?);
         let merge = Merge::new(Layered { view, overlay: Overlay::default() }, keyspace, bounds);
-        Ok(Scan { merge, recorder: None, now_ms: self.now_ms })
+        let losses = Arc::clone(self.store().losses());
+        Ok(Scan { merge, recorder: None, now_ms: self.now_ms, keyspace, losses })
     }
 }

@@ -1,6 +1,8 @@
 //! Transactions. The [`writer`](crate::store::writer) explains why they are serializable and finish.
 
-use std::collections::BTreeSet;
+use std::any::TypeId;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -104,6 +106,8 @@ struct Workspace {
     deadline: Option<Deadline>,
     /// The expiring rows that the transaction has put itself. Reading them depends on nobody.
     own_deadlines: OwnDeadlines,
+    /// The types of which a read has lost a field, each with the error for a put.
+    losses: BTreeMap<TypeId, Error>,
     /// How often `writes` has returned to a savepoint.
     rollbacks: u64,
 }
@@ -236,13 +240,13 @@ impl Transaction {
     }
 
     /// Sets `key` to `value`.
-    pub fn put<K, V>(
+    pub fn put<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
         value: impl AsValue<V>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, None))
+        self.write_put(keyspace, key.to_key()?, &value.to_value()?, None)
     }
 
     /// Sets `key` to `value` until `ttl` has passed. See [`Keyspace::put_with_ttl`].
@@ -257,7 +261,7 @@ impl Transaction {
     /// })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn put_with_ttl<K, V>(
+    pub fn put_with_ttl<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
@@ -266,7 +270,7 @@ impl Transaction {
     ) -> Result<()> {
         let deadline = Deadline::after(self.now_ms, ttl);
         let key = key.to_key()?;
-        self.write(keyspace, Edit::Put(key.clone(), &value.to_value()?, Some(deadline)))?;
+        self.write_put(keyspace, key.clone(), &value.to_value()?, Some(deadline))?;
 
         let id = keyspace.id_in(self.store())?;
         let row_key = keyspace.layout().row_key(key).into_owned();
@@ -286,6 +290,22 @@ impl Transaction {
         range: impl KeyRange<K>,
     ) -> Result<()> {
         self.write(keyspace, Edit::DeleteRange(Bounds::of(&range)?))
+    }
+
+    fn write_put<K, V: ValueType>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: Cow<'_, [u8]>,
+        value: &[u8],
+        deadline: Option<Deadline>,
+    ) -> Result<()> {
+        if self.store().losses().has_any() {
+            if let Some(error) = lock(&self.workspace).losses.get(&TypeId::of::<V>()) {
+                return Err(error.clone());
+            }
+            keyspace.check_put(self.store(), &self.open()?.snapshot, &key, value)?;
+        }
+        self.write(keyspace, Edit::Put(key, value, deadline))
     }
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
@@ -436,6 +456,11 @@ impl Transaction {
         lock(&self.workspace).record_live(keyspace, row_key, deadline);
     }
 
+    /// Records that a read has lost a field, so that puts of a `V` fail with `error`.
+    pub(super) fn record_loss<V: ValueType>(&self, error: Error) {
+        lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
+    }
+
     /// Records a read of `key`, and returns its new value if it was written.
     fn written(
         &self,
@@ -492,7 +517,8 @@ impl Transaction {
         let workspace = Arc::clone(&self.workspace);
         let rollbacks = lock(&workspace).rollbacks;
         let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2], rollbacks };
-        Ok(Scan { merge, recorder: Some(recorder), now_ms: self.now_ms })
+        let losses = Arc::clone(self.store().losses());
+        Ok(Scan { merge, recorder: Some(recorder), now_ms: self.now_ms, keyspace, losses })
     }
 }
 
@@ -512,6 +538,11 @@ impl ScanRecorder {
     /// Records that a row was read before its deadline.
     pub(crate) fn record_live(&self, row_key: &[u8], deadline: Deadline) {
         lock(&self.workspace).record_live(self.keyspace, row_key, deadline);
+    }
+
+    /// Like [`Transaction::record_loss`].
+    pub(crate) fn record_loss<V: ValueType>(&self, error: Error) {
+        lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
     }
 
     /// Begins to record another range. The keys that were passed so far stay read.

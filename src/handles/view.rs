@@ -214,7 +214,15 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     fn decode(&self, entry: Option<(Deadline, Value)>) -> Result<Option<V::Owned>> {
-        entry.map(|(_, value)| V::decode_value(value, self.keyspace.name())).transpose()
+        let Some((_, value)) = entry else { return Ok(None) };
+        let on_loss = |error| {
+            if let Source::Transaction(tx) = self.source {
+                tx.record_loss::<V>(error);
+            }
+        };
+
+        let losses = self.keyspace.store().losses();
+        losses.decode::<V>(value, self.id()?, self.keyspace.name(), on_loss).map(Some)
     }
 
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use super::losses::Loss;
 use crate::{Result, Value};
 
 /// The default type of keys and values, which are stored as they are.
@@ -64,12 +65,62 @@ pub trait KeyType: 'static {
 /// assert_eq!(moons.get(1)?.unwrap().planet, "Mars");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Unknown fields
+///
+/// A version of a type can read a value with fields that it lacks, but cannot write it back.
+/// That would erase them. A field that is `None` does not count. After such a read, and until the
+/// store is closed, a put of that type fails with [`UnknownField`](crate::Error::UnknownField) if:
+///
+/// - it replaces a value with an unknown field,
+/// - its transaction or command has read such a value,
+/// - it equals one of the last 1,024 such values that were read, or
+/// - it adds a key to another keyspace than the one that was read, as a migration does.
+///
+/// To remove a field on purpose, keep it in the type, but do not serialise it:
+///
+/// ```
+/// # use serde::{Deserialize, Serialize};
+/// # let db = strandline::Db::temporary()?;
+/// {
+///     #[derive(Serialize, Deserialize)]
+///     struct Moon { planet: String, craters: u32 }
+///
+///     let moons = db.typed_keyspace::<u32, Moon>("moons")?;
+///     moons.put(1, Moon { planet: "Mars".into(), craters: 9 })?;
+/// }
+/// {
+///     #[derive(Serialize, Deserialize)]
+///     struct Moon { planet: String }
+///
+///     let moons = db.typed_keyspace::<u32, Moon>("moons")?;
+///     let refused = moons.put(1, moons.get(1)?.unwrap());
+///     assert!(matches!(refused, Err(strandline::Error::UnknownField { .. })));
+/// }
+/// {
+///     #[derive(Serialize, Deserialize)]
+///     struct Moon {
+///         planet: String,
+///         #[serde(rename = "craters", default, skip_serializing)]
+///         _craters: u32,
+///     }
+///
+///     let moons = db.typed_keyspace::<u32, Moon>("moons")?;
+///     moons.put(1, moons.get(1)?.unwrap())?;
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait ValueType: 'static {
     /// The type that a read returns.
     type Owned;
 
     #[doc(hidden)]
     fn decode_value(value: Value, keyspace: &str) -> Result<Self::Owned>;
+
+    #[doc(hidden)]
+    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(Self::Owned, Option<Loss>)> {
+        Ok((Self::decode_value(value, keyspace)?, None))
+    }
 }
 
 /// An argument that stands for a key of type `K`: a `K` or a reference to one. A `&str` also

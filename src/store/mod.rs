@@ -38,6 +38,7 @@ use self::journal::{Journal, PageCache};
 use self::mutation::{Action, Write, closure, lock, waiting};
 use self::queue::Queue;
 use self::writer::{Log, Writer};
+use crate::keys::losses::Losses;
 use crate::{Durability, Error, Options, Position, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
@@ -57,6 +58,7 @@ impl Drop for RetryPermit {
 pub(crate) struct Store {
     access: Access,
     lifecycle: Arc<Lifecycle>,
+    losses: Arc<Losses>,
     durability: Durability,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -112,6 +114,7 @@ impl Store {
         Ok(Self {
             access,
             lifecycle: Arc::new(Lifecycle::new()),
+            losses: Arc::default(),
             durability: options.durability,
             disk,
             dir: dir.into(),
@@ -124,6 +127,10 @@ impl Store {
 
     pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.lifecycle
+    }
+
+    pub(crate) fn losses(&self) -> &Arc<Losses> {
+        &self.losses
     }
 
     /// Returns the writer, unless the store is closed or belongs to the parent process.

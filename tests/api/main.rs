@@ -23,6 +23,7 @@ mod relay;
 mod replicated;
 mod space;
 mod types;
+mod unknown_fields;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,96 +1,152 @@
-//! Finds the fields that a type loses when it decodes a value from another version of itself.
+//! Finds a field that a type ignores when it decodes a value from another version of itself.
 //!
 //! Serde ignores unknown fields, and inside a tagged enum or a flattened struct no decoder can see
-//! that. This module therefore compares the value with what the type encodes again.
+//! that. This module therefore works on the encodings:
+//!
+//! 1. It compares the stored value with what the type encodes again. A field is a *suspect* if its
+//!    path occurs less often afterwards. A field that is `None` does not count, because its absence
+//!    means the same.
+//! 2. The type may know a suspect, and write it under another name or not at all, as with `alias`
+//!    and `skip_serializing_if`. So the suspect's value is replaced by a decoy, and decoded again.
+//!    The field is unknown if that makes no difference.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::ops::Range;
 
-use rmp_serde::decode::Error;
-use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
+use rmp::decode;
 
-/// Returns a name that more fields have in `sent` than in `kept`, both of which are MessagePack. A
-/// field that is `None` does not count, because its absence means the same.
-pub(crate) fn lost_field<'a>(sent: &'a [u8], kept: &'a [u8]) -> Result<Option<&'a str>, Error> {
-    if sent == kept {
-        return Ok(None);
-    }
+use super::packing::next_token;
 
-    let mut counts = BTreeMap::new();
-    for (bytes, step) in [(sent, 1), (kept, -1)] {
-        Counter { counts: &mut counts, step }
-            .deserialize(&mut rmp_serde::Deserializer::from_read_ref(bytes))?;
-    }
-    Ok(counts.into_iter().find(|(_, count)| *count > 0).map(|(name, _)| name))
-}
+/// `[true, {"\0": true}]`. A type that reads a field either refuses this, or gains a path from it.
+const DECOY: &[u8] = b"\x92\xc3\x81\xa1\0\xc3";
 
-/// Adds `step` to the count of each name in a value.
-struct Counter<'c, 'a> {
-    counts: &'c mut BTreeMap<&'a str, i64>,
-    step: i64,
-}
+/// The most decoys for the suspects with one path, and for those within them. Each costs a
+/// decoding, and a sequence can repeat a path very often.
+const DECOYS_MAX: usize = 64;
 
-enum Part<'a> {
-    Nil,
-    Text(&'a str),
-    Other,
-}
+const NIL: u8 = 0xc0;
 
-impl<'a> DeserializeSeed<'a> for &mut Counter<'_, 'a> {
-    type Value = Part<'a>;
+/// Returns the name of a field of `stored` that its type does not know. `rewrite` decodes a value
+/// and encodes it again, and `kept` is its result for `stored`.
+pub(super) fn unknown_field(
+    stored: &[u8],
+    kept: &[u8],
+    rewrite: impl Fn(&[u8]) -> Option<Vec<u8>>,
+) -> Option<String> {
+    let [fields, kept] = [stored, kept].map(fields_of);
+    let [stored_paths, kept_paths] = [&fields, &kept].map(|all| count(all, |one| one.place.path));
+    let [stored_names, kept_names] = [&fields, &kept].map(|all| count(all, |one| one.name));
 
-    fn deserialize<D: Deserializer<'a>>(self, input: D) -> Result<Part<'a>, D::Error> {
-        input.deserialize_any(self)
-    }
-}
-
-macro_rules! other_parts {
-    ($($method:ident($kind:ty)),*) => {$(
-        fn $method<E>(self, _: $kind) -> Result<Part<'a>, E> {
-            Ok(Part::Other)
+    let mut tried = BTreeMap::<u64, BTreeSet<Place>>::new();
+    let mut outer_path = 0;
+    let mut outer_end = 0;
+    for Field { name, place, value } in fields {
+        if stored_paths.get(&place.path) <= kept_paths.get(&place.path) {
+            continue;
         }
-    )*};
+
+        // All paths within a renamed field have changed, so only the names count there.
+        if value.start >= outer_end {
+            outer_path = place.path;
+            outer_end = value.end;
+        } else if stored_names.get(name) <= kept_names.get(name) {
+            continue;
+        }
+
+        let places = tried.entry(outer_path).or_default();
+        if places.len() == DECOYS_MAX || !places.insert(place) {
+            continue;
+        }
+
+        let altered = [&stored[..value.start], DECOY, &stored[value.end..]].concat();
+        let Some(again) = rewrite(&altered) else { continue };
+        if count(&fields_of(&again), |one| one.place.path) == kept_paths {
+            return Some(name.into());
+        }
+    }
+    None
 }
 
-impl<'a> Visitor<'a> for &mut Counter<'_, 'a> {
-    type Value = Part<'a>;
+/// An entry of a map that has a name, and is not `None`.
+struct Field<'a> {
+    name: &'a str,
+    place: Place,
+    value: Range<usize>,
+}
 
-    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("any value")
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    /// A hash of the keys that lead to a part. All elements of a sequence have the same.
+    path: u64,
+    /// A hash of what may tell apart the variants of the enums around a part: the length of each
+    /// map, and its first value if that is a string, as a tag is.
+    variant: u64,
+}
+
+fn count<'a, T: Ord>(fields: &[Field<'a>], by: impl Fn(&Field<'a>) -> T) -> BTreeMap<T, usize> {
+    let mut counts = BTreeMap::new();
+    for field in fields {
+        *counts.entry(by(field)).or_default() += 1;
     }
+    counts
+}
 
-    other_parts!(
-        visit_bool(bool),
-        visit_i64(i64),
-        visit_u64(u64),
-        visit_f64(f64),
-        visit_bytes(&[u8])
-    );
+/// Returns the fields of a value, each before those within it.
+fn fields_of(bytes: &[u8]) -> Vec<Field<'_>> {
+    let mut walk = Walk { bytes, offset: 0, fields: Vec::new() };
+    walk.part(Place::default());
+    walk.fields.sort_unstable_by_key(|field| field.value.start);
+    walk.fields
+}
 
-    fn visit_unit<E>(self) -> Result<Part<'a>, E> {
-        Ok(Part::Nil)
-    }
+/// Collects the fields of a value. That was decoded or encoded before, which limits its depth.
+struct Walk<'a> {
+    bytes: &'a [u8],
+    offset: usize,
+    fields: Vec<Field<'a>>,
+}
 
-    fn visit_borrowed_str<E>(self, text: &'a str) -> Result<Part<'a>, E> {
-        Ok(Part::Text(text))
-    }
+impl<'a> Walk<'a> {
+    /// Passes one part with all that it contains, and returns where it is.
+    fn part(&mut self, place: Place) -> Option<Range<usize>> {
+        let start = self.offset;
+        let input = &self.bytes[start..];
+        self.offset = self.bytes.len() - next_token(input)?.1.len();
 
-    fn visit_newtype_struct<D: Deserializer<'a>>(self, input: D) -> Result<Part<'a>, D::Error> {
-        input.deserialize_any(self)
-    }
-
-    fn visit_seq<A: SeqAccess<'a>>(self, mut elements: A) -> Result<Part<'a>, A::Error> {
-        while elements.next_element_seed(&mut *self)?.is_some() {}
-        Ok(Part::Other)
-    }
-
-    fn visit_map<A: MapAccess<'a>>(self, mut fields: A) -> Result<Part<'a>, A::Error> {
-        while let Some(key) = fields.next_key_seed(&mut *self)? {
-            if let (Part::Text(name), Part::Text(_) | Part::Other) =
-                (key, fields.next_value_seed(&mut *self)?)
-            {
-                *self.counts.entry(name).or_default() += self.step;
+        if let Ok(len) = decode::read_map_len(&mut &*input) {
+            self.entries(len, place)?;
+        } else if let Ok(len) = decode::read_array_len(&mut &*input) {
+            for _ in 0..len {
+                self.part(place)?;
             }
         }
-        Ok(Part::Other)
+        Some(start..self.offset)
     }
+
+    fn entries(&mut self, len: u32, mut map: Place) -> Option<()> {
+        let bytes = self.bytes;
+        for position in 0..len {
+            let key = &bytes[self.part(map)?];
+            if position == 0 {
+                map.variant = hash((map.variant, len, text(&bytes[self.offset..])));
+            }
+
+            let place = Place { path: hash((map.path, key)), ..map };
+            let value = self.part(place)?;
+            if let Some(name) = text(key).filter(|_| bytes[value.start] != NIL) {
+                self.fields.push(Field { name, place, value });
+            }
+        }
+        Some(())
+    }
+}
+
+/// Returns the string with which `input` starts.
+fn text(input: &[u8]) -> Option<&str> {
+    decode::read_str_from_slice(input).ok().map(|(text, _)| text)
+}
+
+fn hash(parts: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(parts)
 }

@@ -1,7 +1,7 @@
 //! Encodes Rust types through `serde`: keys so that they keep their order, and values as
 //! MessagePack.
 
-pub(crate) mod fields;
+mod fields;
 mod key_decoder;
 mod key_encoder;
 mod packing;
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::losses::Loss;
 use super::types::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
 use crate::{Error, Result, Value};
 
@@ -33,6 +34,10 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
 
     fn decode_value(value: Value, keyspace: &str) -> Result<V> {
         value::decode(&value).map_err(|error| wrong_type(keyspace, error))
+    }
+
+    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(V, Option<Loss>)> {
+        value::decode_with_loss(&value).map_err(|error| wrong_type(keyspace, error))
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) fn unpack(value: &[u8]) -> Cow<'_, [u8]> {
 
 /// Skips a scalar, or the header of an array or a map. Returns its bytes if it is a packed sequence,
 /// and the input after it.
-fn next_token(mut input: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+pub(super) fn next_token(mut input: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     use Marker as M;
 
     let mut is_packed = false;

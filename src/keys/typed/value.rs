@@ -22,11 +22,13 @@ use rmp_serde::decode::Error as DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::fields::unknown_field;
 use super::packing::unpack;
 use super::probe::Probe;
 use super::tracer::{Place, Traced, extend};
 use super::unstorable;
 use crate::Result;
+use crate::keys::losses::Loss;
 
 /// The hashes of the paths that this process has read back. A path that is pushed out of its bucket
 /// is read back again.
@@ -142,6 +144,28 @@ fn remember(path: u64) {
 /// Decodes a value, which another version of `V` may have written.
 pub(crate) fn decode<V: DeserializeOwned>(bytes: &[u8]) -> Result<V, DecodeError> {
     probe(bytes, &Findings::default())
+}
+
+/// Like [`decode`], but also finds out whether the value has a field that `V` does not know.
+pub(crate) fn decode_with_loss<V: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<(V, Option<Loss>), DecodeError> {
+    let findings = Findings::default();
+    let value = probe(bytes, &findings)?;
+
+    // The probe sees each part that is ignored, except within an opaque one.
+    let may_have_lost = findings.depends_on_data.get() || findings.is_opaque.get();
+    let loss = if may_have_lost { find_loss(bytes, &value) } else { None };
+    Ok((value, loss))
+}
+
+fn find_loss<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> Option<Loss> {
+    // A value that cannot be encoded cannot be put either.
+    let encode = |value: &V| trace(value, 0, &Findings::default()).ok();
+    let kept = encode(value).filter(|kept| !has_same_bytes(stored, kept))?;
+
+    let field = unknown_field(stored, &kept, |bytes| encode(&decode(bytes).ok()?))?;
+    Some(Loss { field, kept })
 }
 
 fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, DecodeError> {
