@@ -86,6 +86,12 @@ pub struct Statistics {
     pub stalled: Duration,
     /// Whether writers are stopped now, until flushes or compactions catch up.
     pub is_stalled: bool,
+    /// Why a power cut can lose acknowledged writes, if the store is on a mount that is known to
+    /// drop syncs, such as tmpfs or ext4 with `barrier=0`. A remount shows within a second.
+    ///
+    /// The store works there as usual, so check this after opening it. `None` does not prove that
+    /// the disk honours syncs, and is the only answer on systems other than Linux.
+    pub durability_warning: Option<String>,
 }
 
 impl Statistics {
@@ -128,6 +134,7 @@ impl Statistics {
             throttled_by_cause: ThrottleCause::ALL.into_iter().zip(tree.throttle.paused).collect(),
             stalled: tree.throttle.stopped,
             is_stalled: engine.stalled(),
+            durability_warning: engine.durability_warning(),
         }
     }
 }

@@ -21,6 +21,9 @@
 //! After a write or a sync *fails*, the affected range may hold the old bytes, the new bytes or a
 //! mixture. A later successful sync says nothing about that range, so never retry a failed sync.
 //!
+//! All of this assumes that the mount does not drop syncs. [`durability_warning`] recognizes those
+//! that are known to.
+//!
 //! # Durable writes
 //!
 //! [`WriteQueue::submit`] either performs a write in the calling thread ([`Submitted::Done`]) or
@@ -76,7 +79,9 @@ pub use platform::is_portable;
 pub use read::{ReadRequest, read_together, twice};
 pub use real::RealDisk;
 pub use real::immutable::descriptors_max;
-pub use real::probe::{ProbeReport, ProbeResult, SyncMethodReport, probe};
+pub use real::probe::{
+    Mount, ProbeReport, ProbeResult, SyncMethodReport, durability_warning, probe,
+};
 pub use real::sync_method::WriterThreads;
 pub use simulated::SimulatedDisk;
 
@@ -147,6 +152,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
     }
     /// Returns the size of the file system that holds `dir`, or `None` if it is unknown.
     fn volume(&self, _dir: &Path) -> Option<Volume> {
+        None
+    }
+    /// Returns the mount that holds `dir`, which tells whether it drops syncs. It is `None` if that
+    /// is unknown, as on a simulated disk.
+    fn mount_of(&self, _dir: &Path) -> Option<Mount> {
         None
     }
     /// Returns the space that is kept for getting out of a full disk, if this disk keeps any.

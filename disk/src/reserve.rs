@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use super::{Disk, File, IoBudget, Lock, OpenMode, Profile, Volume, WriteQueue};
+use super::{Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Volume, WriteQueue};
 use crate::{Result, canary};
 
 /// The name of the ballast file.
@@ -493,6 +493,10 @@ impl Disk for ReservedDisk {
 
     fn volume(&self, dir: &Path) -> Option<Volume> {
         self.inner.volume(dir)
+    }
+
+    fn mount_of(&self, dir: &Path) -> Option<Mount> {
+        self.inner.mount_of(dir)
     }
 
     fn reserve(&self) -> Option<&Reserve> {

@@ -453,9 +453,10 @@ impl Store {
         self.call(py, move |db| Ok(back_up(db).map(drop)))?.map_err(Failure::from)
     }
 
-    fn statistics(&self, py: Python<'_>) -> Result<BTreeMap<&'static str, u64>> {
+    /// Returns the numbers by name, and the durability warning.
+    fn statistics(&self, py: Python<'_>) -> Result<(BTreeMap<&'static str, u64>, Option<String>)> {
         let all = run(py, || self.db.statistics())?;
-        Ok(BTreeMap::from([
+        let numbers = BTreeMap::from([
             ("table_bytes", all.table_bytes),
             ("wal_bytes", all.wal_bytes),
             ("memtable_bytes", all.memtable_bytes),
@@ -472,7 +473,8 @@ impl Store {
             ("cache_misses", all.cache_misses),
             ("filter_checks", all.filter_checks),
             ("filter_rejections", all.filter_rejections),
-        ]))
+        ]);
+        Ok((numbers, all.durability_warning))
     }
 
     fn leader(&self, py: Python<'_>) -> Result<Option<u64>> {

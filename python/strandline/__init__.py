@@ -478,9 +478,14 @@ class Db(Keyspace):
         """
         self._source.backup(os.fspath(target), key)
 
-    def statistics(self) -> dict[str, int]:
-        """Returns sizes in bytes, and counts of the work done since the store was opened."""
-        return self._source.statistics()
+    def statistics(self) -> dict[str, Any]:
+        """Returns sizes in bytes, and counts of the work done since the store was opened.
+
+        The entry "durability_warning" is None, unless the store is on a mount that is known to drop
+        syncs, such as tmpfs. It then says why a power cut can lose acknowledged writes.
+        """
+        numbers, warning = self._source.statistics()
+        return {**numbers, "durability_warning": warning}
 
     def leader(self) -> int | None:
         """Returns the id of a replicated store's leader, if one is known."""

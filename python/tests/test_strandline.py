@@ -147,6 +147,7 @@ class Store(Case):
         with ThreadPoolExecutor(16) as threads:
             list(threads.map(lambda key: db.__setitem__(b"%d" % key, b""), range(2000)))
         self.assertLess(db.statistics()["syncs"], 2000)
+        self.assertIn("durability_warning", db.statistics())
 
     def test_bad_input_raises(self):
         path = self.directory()

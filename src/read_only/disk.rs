@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::{
-    Completion, Disk, DurableWrite, File, Lock, OpenMode, Profile, Submitted, WriteQueue,
+    Completion, Disk, DurableWrite, File, Lock, Mount, OpenMode, Profile, Submitted, WriteQueue,
     descriptors_max, io_error,
 };
 use strandline_wal::Result as DiskResult;
@@ -161,6 +161,10 @@ impl Disk for CopyOnWrite {
 
     fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
         Ok(Box::new(Immediate))
+    }
+
+    fn mount_of(&self, dir: &Path) -> Option<Mount> {
+        self.real.mount_of(dir)
     }
 
     fn profile(&self) -> Profile {

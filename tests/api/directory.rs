@@ -40,3 +40,24 @@ fn a_store_with_a_relative_path_survives_a_change_of_directory() {
     }
     std::env::set_current_dir(original).unwrap();
 }
+
+#[test]
+fn the_statistics_warn_about_a_store_or_a_wal_in_memory() {
+    let Some(memory) =
+        tempfile::tempdir_in("/dev/shm").ok().filter(|_| !strandline_disk::is_portable())
+    else {
+        return eprintln!("skipped: a store in memory, which needs /dev/shm on Linux");
+    };
+    let warning = |db: &Db| db.statistics().unwrap().durability_warning.unwrap_or_default();
+
+    let db = Db::open(memory.path().join("store")).unwrap();
+    db.put("key", "value").unwrap();
+    assert!(warning(&db).contains("power cut"), "{}", warning(&db));
+
+    let dir = tempfile::tempdir().unwrap();
+    let log = strandline_engine::log_dir(dir.path());
+    std::fs::create_dir_all(log.parent().unwrap()).unwrap();
+    std::fs::create_dir(memory.path().join("log")).unwrap();
+    std::os::unix::fs::symlink(memory.path().join("log"), log).unwrap();
+    assert!(warning(&Db::open(&dir).unwrap()).contains("is in memory"));
+}

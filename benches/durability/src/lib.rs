@@ -17,13 +17,13 @@ mod measure;
 mod recovery;
 mod scaling;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use strandline_disk::SyncMethod;
 use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::simulated::Random;
+use strandline_disk::{SyncMethod, durability_warning};
 use strandline_toolkit::error::{self, Error, Result};
 use strandline_toolkit::output::print_error;
 use strandline_toolkit::{interrupt, out, outln, require_free_space, temp_dir};
@@ -55,7 +55,7 @@ pub struct BenchArgs {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CommonArgs {
     /// Where to create the temporary directory. The default is the system's temporary directory,
-    /// or /var/tmp if that is in memory.
+    /// or /var/tmp if only that is durable.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
@@ -75,7 +75,10 @@ impl CommonArgs {
             let usual = std::env::temp_dir();
             let persistent = PathBuf::from("/var/tmp");
             let is_chosen = std::env::var_os("TMPDIR").is_some();
-            if !is_chosen && is_tmpfs(&usual) && persistent.is_dir() { persistent } else { usual }
+            let is_better = || {
+                durability_warning(&usual).is_some() && durability_warning(&persistent).is_none()
+            };
+            if !is_chosen && persistent.is_dir() && is_better() { persistent } else { usual }
         })
     }
 
@@ -89,9 +92,9 @@ impl CommonArgs {
         Ok(temp)
     }
 
-    fn warn_if_in_memory(&self) {
-        if is_tmpfs(&self.dir()) {
-            print_error(format_args!("warning: {}", in_memory_warning(&self.dir())));
+    fn warn_if_not_durable(&self) {
+        if let Some(warning) = durability_warning(&self.dir()) {
+            print_error(format_args!("warning: {}", explain_warning(&warning)));
         }
     }
 
@@ -145,28 +148,24 @@ pub fn run(args: BenchArgs) -> ExitCode {
 }
 
 fn report_recovery(args: &recovery::RecoveryArgs) -> Result<bool> {
-    let facts = recovery::run(args)?;
+    let mut facts = recovery::run(args)?;
+    let warning = durability_warning(&args.common.dir());
+    facts.pairs.extend(warning.map(|warning| ("durability_warning", warning.into())));
+
     if args.common.json {
         outln!("{}", facts.json())
     } else {
         out!("{}", facts.table())
     }
-
-    args.common.warn_if_in_memory();
     Ok(facts.good)
 }
 
-fn in_memory_warning(dir: &Path) -> String {
+/// Says what a [`durability_warning`] means for the results.
+fn explain_warning(warning: &str) -> String {
     format!(
-        "{} is in memory, so a sync proves nothing and no write survives a power cut. Use --dir to \
-         name a directory on a disk.",
-        dir.display()
+        "These writes are not durable, so their speed proves nothing: {warning}. Use --dir to name \
+         a directory on another mount."
     )
-}
-
-fn is_tmpfs(dir: &Path) -> bool {
-    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
-    rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
 }
 
 #[cfg(test)]

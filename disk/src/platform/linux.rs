@@ -5,17 +5,17 @@ use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use memmap2::{Advice, MmapMut};
 use rustix::event::{EventfdFlags, eventfd};
-use rustix::fs::{AtFlags, FallocateFlags, IFlags, OFlags, StatxFlags};
+use rustix::fs::{AtFlags, FallocateFlags, IFlags, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
 pub(crate) use rustix::fs::{fdatasync, fsync};
 
-use super::DirectAlignment;
+use super::{DirectAlignment, Location};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried or none gains anything.
@@ -106,6 +106,27 @@ pub(crate) fn device_directory(dir: &Path) -> Option<PathBuf> {
     let minor = rustix::fs::minor(number);
     let node = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     if node.join("partition").exists() { Some(node.parent()?.to_path_buf()) } else { Some(node) }
+}
+
+/// Returns where the file or directory at `path` is. It needs no permission to read it.
+pub(crate) fn locate(path: &Path) -> Option<Location> {
+    let file =
+        File::from(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?);
+    let metadata = file.metadata().ok()?;
+    let number =
+        if metadata.file_type().is_block_device() { metadata.rdev() } else { metadata.dev() };
+
+    // `statx` has the id too, but only since Linux 5.8.
+    let details = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()));
+    let details = details.unwrap_or_default();
+    let mount_id =
+        details.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+
+    Some(Location {
+        mount_id,
+        device: (rustix::fs::major(number), rustix::fs::minor(number)),
+        magic: u64::try_from(rustix::fs::fstatfs(&file).ok()?.f_type).ok()?,
+    })
 }
 
 /// Asks for transparent huge pages. If there are none, the memory is only slower.

@@ -55,6 +55,7 @@ forward! {
     fn disable_copy_on_write(file: &File);
     fn file_system_magic(dir: &Path) -> Option<u64>;
     fn device_directory(dir: &Path) -> Option<PathBuf>;
+    fn locate(path: &Path) -> Option<Location>;
     fn advise_huge_pages(memory: &MmapMut);
     fn disable_read_ahead(file: &File);
     fn prefetch(file: &File, offset: u64, len: u64);
@@ -105,6 +106,17 @@ impl AsFd for Notifier {
             Self::Portable(notifier) => notifier.as_fd(),
         }
     }
+}
+
+/// Identifies the mount and the file system that hold a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Location {
+    /// The id in the mount table. It is unknown without `/proc`.
+    pub(crate) mount_id: Option<u64>,
+    /// The major and minor number of the file system. A device node has that of its device.
+    pub(crate) device: (u32, u32),
+    /// The type of the file system in `statfs(2)`.
+    pub(crate) magic: u64,
 }
 
 /// The alignment that a file system requires for direct I/O.

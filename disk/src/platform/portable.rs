@@ -19,7 +19,7 @@ pub(crate) use rustix::fs::fcntl_fullfsync as fsync;
 #[cfg(not(target_vendor = "apple"))]
 pub(crate) use rustix::fs::fsync;
 
-use super::DirectAlignment;
+use super::{DirectAlignment, Location};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried.
@@ -56,6 +56,10 @@ pub(crate) fn file_system_magic(_: &Path) -> Option<u64> {
 }
 
 pub(crate) fn device_directory(_: &Path) -> Option<PathBuf> {
+    None
+}
+
+pub(crate) fn locate(_: &Path) -> Option<Location> {
     None
 }
 

@@ -42,7 +42,8 @@ use self::immutable::ImmutableFile;
 use self::probe::trial::SECTOR;
 use self::root::{Identity, Root};
 use crate::{
-    Disk, File, IoBudget, Lock, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue, io_error,
+    Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue,
+    io_error,
 };
 
 /// The permissions of new files. They hold user data, so other users get no access.
@@ -193,6 +194,10 @@ impl Disk for RealDisk {
 
         // Some network and FUSE file systems report a size of zero.
         (total > 0).then_some(Volume { total, available })
+    }
+
+    fn mount_of(&self, dir: &Path) -> Option<Mount> {
+        Mount::of(&self.root.resolve(dir).ok()?)
     }
 
     fn profile(&self) -> Profile {

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use strandline_disk::SyncMethod;
+use strandline_disk::{Mount, SyncMethod};
 use strandline_wal::{Lsn, Recovery, Wal};
 
 use crate::engine::background::Background;
@@ -160,6 +160,8 @@ pub(crate) struct Inner {
     /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
     claim: space::Claim,
+    /// The mounts of the WAL and of the tables, which need not be the same.
+    mounts: [Option<Mount>; 2],
 }
 
 impl Inner {
@@ -591,6 +593,12 @@ impl Engine {
     pub fn stats(&self) -> (crate::Stats, strandline_wal::Stats) {
         let throttle = self.inner.throttle.stats();
         (crate::Stats { throttle, ..self.inner.tree.stats() }, self.inner.wal.stats())
+    }
+
+    /// Returns a warning if the WAL or the tables are on a mount that is known to drop syncs. See
+    /// [`Mount::durability_warning`].
+    pub fn durability_warning(&self) -> Option<String> {
+        self.inner.mounts.iter().flatten().find_map(Mount::durability_warning)
     }
 
     /// Returns the memory budget that the store was opened with, if any.

@@ -156,6 +156,7 @@ impl Engine {
     ) -> Result<Engine> {
         let state = options.group.state_dir(dir);
         disk.create_dir_all(&state)?;
+        let mounts = [&options.group.log_dir(dir), &state].map(|dir| disk.mount_of(dir));
         space::fit_to_volume(&mut options.engine, &*disk);
         let tree = if options.allow_corrupt_tail {
             Tree::open_allowing_corruption(disk, &state, options.engine, wal.first())
@@ -230,6 +231,7 @@ impl Engine {
             shrink_on_close,
             has_commands,
             claim,
+            mounts,
         };
         Ok(Engine { inner: Arc::new(inner) })
     }

@@ -3,6 +3,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use strandline_node::platform::disk;
+
 use crate::backup::state::Backups;
 use crate::clients::message_feeds::MessageFeeds;
 use crate::clients::overload::Overload;
@@ -59,6 +61,7 @@ impl Server {
             cluster: cluster.clone(),
             backups: backups.clone(),
             overload: overload.clone(),
+            mount: disk::mount_of(&core.config().dir),
             alerts: Default::default(),
             observed: Default::default(),
         });

@@ -162,8 +162,10 @@ async fn watch(monitor: &Arc<Monitor>) {
 
         let snapshot = Snapshot::local(monitor);
         // The alert should name a prefix by the time that it is sent.
-        let is_about_keys =
-            |event: &Event| event.is_advisory() && !matches!(event, Event::ZoneRequired { .. });
+        let is_about_keys = |event: &Event| {
+            event.is_advisory()
+                && !matches!(event, Event::ZoneRequired { .. } | Event::DiskNotDurable { .. })
+        };
         if snapshot.problems.iter().any(|problem| is_about_keys(&problem.event)) {
             status::sample::start(monitor);
         }

@@ -7,6 +7,7 @@ use std::thread::ThreadId;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::Mount;
 use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, Index, NodeId};
 
@@ -31,6 +32,8 @@ pub struct Monitor {
     pub(crate) cluster: Arc<ClusterState>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) overload: Arc<Overload>,
+    /// The mount that holds the node's directory.
+    pub(crate) mount: Option<Mount>,
     /// The counters of the alert channels.
     pub(crate) alerts: AlertCounters,
     pub(crate) observed: Mutex<Observed>,

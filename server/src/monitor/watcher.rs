@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 10] = [
+        let faults: [(Fault, _); 11] = [
             (
                 |own, _| own.backlogs.push(Backlog { is_stalled: true, ..Backlog::default() }),
                 "backlog-stalled backlog-resumed",
@@ -300,6 +300,7 @@ mod tests {
                 "replica-down replica-up",
             ),
             (|own, _| own.disk_bytes = 1 << 30, "disk-low disk-no-longer-low"),
+            (|own, _| own.durability_warning = Some("x".into()), "disk-not-durable disk-durable"),
             (|own, _| own.slow_sync_ms = Some(900), "disk-slow disk-recovered"),
             (|own, _| own.replicas[0].is_disk_full = true, "disk-full disk-space-available"),
             (

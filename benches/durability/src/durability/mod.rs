@@ -76,7 +76,7 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     let busy = busy_warning();
 
     // A tmpfs is often too small as well, and more room would not make its results useful.
-    let mut results = measure(args).inspect_err(|_| args.common.warn_if_in_memory())?;
+    let mut results = measure(args).inspect_err(|_| args.common.warn_if_not_durable())?;
     if let Some(baseline) = &baseline {
         results.compare_with(baseline);
     }
@@ -180,7 +180,7 @@ fn examine(common: &CommonArgs) -> Result<(Machine, u64)> {
         processors: std::thread::available_parallelism().map_or(1, usize::from),
         dir: common.dir().display().to_string(),
         file_system: found.file_system.name,
-        in_memory: found.file_system.in_memory,
+        durability_warning: found.durability_warning,
         device: found.device.map(|device| device.to_string()),
         sync_method: common.sync_method.unwrap_or(found.chosen).name().into(),
     };

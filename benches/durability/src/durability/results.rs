@@ -1,14 +1,12 @@
 //! The results of the benchmark, and the conclusions from them. The field names are those of the
 //! JSON, which a later run reads as its baseline.
 
-use std::path::Path;
-
 use serde::{Deserialize, Serialize};
 use strandline_toolkit::report::{count, duration};
 
 use super::SMALL_VALUE;
 use crate::disk::{DiskLimit, Speed};
-use crate::in_memory_warning;
+use crate::explain_warning;
 use crate::scaling::{Step, Work};
 
 /// No device is known to store a block durably in less time than this, in microseconds.
@@ -39,7 +37,7 @@ pub(super) struct Machine {
     pub processors: usize,
     pub dir: String,
     pub file_system: String,
-    pub in_memory: bool,
+    pub durability_warning: Option<String>,
     pub device: Option<String>,
     pub sync_method: String,
 }
@@ -145,9 +143,8 @@ impl Results {
         let mut warnings = Vec::new();
         let machine = &self.machine;
         let sync_micros = self.disk.serial.p50_us;
-        let is_ram_disk = |name: &String| name.starts_with("ram") || name.starts_with("zram");
-        if machine.in_memory || machine.device.as_ref().is_some_and(is_ram_disk) {
-            warnings.push(in_memory_warning(Path::new(&machine.dir)));
+        if let Some(warning) = &machine.durability_warning {
+            warnings.push(explain_warning(warning));
         } else if sync_micros < SYNC_MICROS_MIN {
             warnings.push(format!(
                 "A sync takes only {} here, which is too fast for a disk. The file system or the \

@@ -50,7 +50,7 @@ pub struct FileSystem {
     pub name: String,
     /// The free space available to an unprivileged process, in bytes.
     pub free_bytes: u64,
-    /// Whether the file system is in memory, so that nothing on it is durable.
+    /// Whether the file system is in memory, where direct I/O gains nothing.
     pub in_memory: bool,
     /// Whether `RWF_DSYNC` is known to make a direct write durable. Some file systems drop the
     /// flag, and only an explicit sync works there.
@@ -101,20 +101,25 @@ pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
 }
 
 fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
-    let name = FILE_SYSTEMS.iter().find(|(number, _)| *number == magic);
+    let is_known = FILE_SYSTEMS.iter().any(|(number, _)| *number == magic);
     FileSystem {
-        name: name.map_or_else(|| format!("unknown ({magic:#x})"), |(_, name)| (*name).into()),
+        name: file_system_name(magic),
         free_bytes,
         in_memory: IN_MEMORY.contains(&magic),
-        honors_dsync: name.is_some() && !IGNORES_DSYNC.contains(&magic),
+        honors_dsync: is_known && !IGNORES_DSYNC.contains(&magic),
         has_orphaned_writes: HAS_ORPHANED_WRITES.contains(&magic),
     }
+}
+
+pub(super) fn file_system_name(magic: u64) -> String {
+    let known = FILE_SYSTEMS.iter().find(|(number, _)| *number == magic);
+    known.map_or_else(|| format!("unknown ({magic:#x})"), |(_, name)| (*name).into())
 }
 
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
-/// File systems that lose everything in a power cut.
+/// File systems whose only storage is the page cache.
 const IN_MEMORY: [u64; 2] = [TMPFS, RAMFS];
 
 const NFS: u64 = 0x6969;

@@ -14,6 +14,7 @@
 //! probed but must still open, so it gets a buffered method, which works everywhere.
 
 pub(crate) mod device;
+mod mounts;
 pub(crate) mod trial;
 
 use std::fmt;
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use self::device::{Device, FileSystem};
+pub use self::mounts::{Mount, durability_warning};
 pub use self::trial::{TOGETHER, Timing};
 
 use self::device::{device_of, file_system_of};
@@ -86,6 +88,8 @@ pub struct ProbeReport {
     pub device: Option<Device>,
     /// The file system.
     pub file_system: FileSystem,
+    /// The result of [`durability_warning`].
+    pub durability_warning: Option<String>,
     /// The sync method that opening the disk would choose.
     pub chosen: SyncMethod,
     /// A human-readable reason for that choice.
@@ -180,7 +184,16 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         io_error("durable write", dir, 0, std::io::Error::other(refusals))
     })?;
 
+    // The usual reasons describe how a write reaches the disk, which would be untrue.
+    let durability_warning = durability_warning(dir);
+    let why = if durability_warning.is_some() && !file_system.in_memory {
+        "it works, but no method can make writes durable here".into()
+    } else {
+        why
+    };
+
     Ok(ProbeReport {
+        durability_warning,
         dir: dir.to_path_buf(),
         sync_methods,
         io_uring_refused,

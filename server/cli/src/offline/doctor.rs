@@ -89,12 +89,11 @@ impl Report {
     fn advice(&self) -> Vec<String> {
         let mut advice = Vec::new();
         let disk = &self.disk;
-        if disk.file_system.in_memory {
-            advice.push(
-                "this file system is in memory: nothing here survives a power cut; choose a \
-                 directory on a disk"
-                    .into(),
-            );
+        if let Some(warning) = &disk.durability_warning {
+            advice.push(format!(
+                "writes are not durable here: {warning}; change the mount's options, or choose a \
+                 directory on another disk"
+            ));
         }
         if disk.file_system.free_bytes < FREE_BYTES_MIN {
             advice.push(
@@ -104,15 +103,16 @@ impl Report {
             );
         }
 
-        match &disk.device {
-            Some(device) if !device.needs_no_flush() && device.volatile_cache == Some(true) => {
-                advice.push(format!(
-                    "{} has a volatile cache and no FUA: every durable write flushes the whole \
-                     cache; a disk with power loss protection is much faster",
-                    device.name
-                ));
-            }
-            _ => {}
+        if let Some(device) = &disk.device
+            && disk.durability_warning.is_none()
+            && device.volatile_cache == Some(true)
+            && !device.needs_no_flush()
+        {
+            advice.push(format!(
+                "{} has a volatile cache and no FUA: every durable write flushes the whole \
+                 cache; a disk with power loss protection is much faster",
+                device.name
+            ));
         }
         if !matches!(disk.chosen, SyncMethod::IoUring | SyncMethod::Pwritev2)
             && !disk.file_system.in_memory
@@ -228,6 +228,7 @@ impl Report {
             })),
             "file_system": disk.file_system.name,
             "in_memory": disk.file_system.in_memory,
+            "durability_warning": disk.durability_warning,
             "free_bytes": disk.file_system.free_bytes,
             "open_files": self.descriptors,
             "open_files_max": self.descriptors_hard,
@@ -256,13 +257,14 @@ mod tests {
         let mut report = report();
         report.descriptors = Some(64);
         report.memory_max = Some(1 << 20);
-        report.disk.file_system.in_memory = true;
+        report.disk.durability_warning = Some("a power cut can lose them".into());
         report.disk.file_system.free_bytes = 0;
         let advice = report.advice().join("\n");
         for word in ["ulimit -n", "power cut", "2 GiB", "512 MiB"] {
             assert!(advice.contains(word), "{word}: {advice}");
         }
-        assert!(report.text().contains("advice: this file system is in memory"));
+        assert!(report.text().contains("advice: writes are not durable here"));
+        assert!(!advice.contains("flushes"), "{advice}");
         let json = report.json();
         assert_eq!(json["sync_method"], report.disk.chosen.name());
         assert_eq!(json["sync_methods"].as_array().map(Vec::len), Some(5));

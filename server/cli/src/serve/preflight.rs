@@ -19,6 +19,11 @@ pub(super) fn run(config: &Config) -> Result<()> {
             "durability is memory: a crash of the process or the machine loses acknowledged writes"
         );
     }
+    // The event that reports this is not logged again by a node that restarts in a cluster.
+    if let Some(warning) = strandline_disk::durability_warning(&config.dir) {
+        tracing::warn!("{} is not durable: {warning}", config.dir.display());
+    }
+
     let budget = config.memory_budget();
     tracing::info!("the memory budget is {} MiB", budget >> 20);
     if strandline_node::memory::total().is_some_and(|total| budget > total) {

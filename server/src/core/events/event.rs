@@ -45,6 +45,10 @@ pub enum Event {
     DiskSlow { node: u64, sync_ms: u64 },
     /// They are fast again.
     DiskRecovered { node: u64 },
+    /// A node's directory is on a mount that is known to drop syncs.
+    DiskNotDurable { node: u64, reason: String },
+    /// That is no longer so.
+    DiskDurable { node: u64 },
     /// A node's disk is so full that the cluster should grow. `step` says how.
     DiskFilling { node: u64, percent: u64, step: String },
     /// That is no longer so.
@@ -187,6 +191,7 @@ impl Event {
             | Event::ZoneRequired { .. }
             | Event::BacklogStalled { .. }
             | Event::DiskSlow { .. }
+            | Event::DiskNotDurable { .. }
             | Event::DiskLow { .. }
             | Event::DiskFilling { .. }
             | Event::ExecutorBusy { .. }
@@ -207,7 +212,11 @@ impl Event {
         use Event::*;
         matches!(
             self,
-            DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. } | ZoneRequired { .. }
+            DiskFilling { .. }
+                | ExecutorBusy { .. }
+                | SpreadStalled { .. }
+                | ZoneRequired { .. }
+                | DiskNotDurable { .. }
         )
     }
 
@@ -236,6 +245,9 @@ impl Event {
                 format!("backlog/group-{group}/node-{node}/{backlog}")
             }
             DiskSlow { node, .. } | DiskRecovered { node } => format!("disk-slow/node-{node}"),
+            DiskNotDurable { node, .. } | DiskDurable { node } => {
+                format!("disk-not-durable/node-{node}")
+            }
             DiskLow { node, .. } | DiskNoLongerLow { node } => format!("disk-low/node-{node}"),
             DiskFilling { node, .. } | DiskNoLongerFilling { node } => {
                 format!("disk-filling/node-{node}")
@@ -288,6 +300,7 @@ impl Event {
             ZoneRequired { zone, .. } => ZoneNoLongerRequired { zone },
             BacklogStalled { group, node, backlog } => BacklogResumed { group, node, backlog },
             DiskSlow { node, .. } => DiskRecovered { node },
+            DiskNotDurable { node, .. } => DiskDurable { node },
             DiskLow { node, .. } => DiskNoLongerLow { node },
             DiskFilling { node, .. } => DiskNoLongerFilling { node },
             ExecutorBusy { group, node, .. } => ExecutorNoLongerBusy { group, node },
@@ -333,6 +346,9 @@ impl Event {
             }
             Event::BacklogStalled { .. } => "Check the node's log and disk, and any slot move.",
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
+            Event::DiskNotDurable { .. } => {
+                "Change the options of the mount, or move the data directory to another disk."
+            }
             Event::DiskLow { .. } => "Enlarge the disk, delete keys or free other space.",
             Event::DiskFilling { .. } => "Moving keys needs some free space, so do not wait.",
             Event::ExecutorBusy { .. } => "A group executes its writes on one core.",
@@ -428,6 +444,12 @@ impl fmt::Display for Event {
                 write!(out, "the disk of {} is slow: a sync takes {sync_ms} ms", name(node))
             }
             DiskRecovered { node } => write!(out, "the disk of {} is no longer slow", name(node)),
+            DiskNotDurable { node, reason } => {
+                write!(out, "the disk of {} is not durable: {reason}", name(node))
+            }
+            DiskDurable { node } => {
+                write!(out, "the disk of {} is no longer reported to drop syncs", name(node))
+            }
             DiskLow { node, free_bytes } => {
                 write!(out, "the disk of {} has only {} MiB left", name(node), free_bytes >> 20)
             }

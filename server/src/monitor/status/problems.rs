@@ -89,6 +89,7 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
     events.extend(open.into_iter().map(|record| record.event).filter(is_backup));
     events.extend(growth::find(snapshot));
     events.extend(required_zones(snapshot));
+    events.extend(disks_without_syncs(snapshot));
 
     events.sort_by_key(|event| (std::cmp::Reverse(event.severity()), event.is_advisory()));
     events.into_iter().map(|event| explain(event, snapshot)).collect()
@@ -98,7 +99,16 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
 pub(super) fn without_key_names(snapshot: &Snapshot) -> Vec<Problem> {
     let events = snapshot.problems.iter().map(|problem| problem.event.clone());
     let events = events.filter(|event| !event.is_advisory()).chain(growth::find(snapshot));
-    events.chain(required_zones(snapshot)).map(|event| explain(event, snapshot)).collect()
+    let events = events.chain(required_zones(snapshot)).chain(disks_without_syncs(snapshot));
+    events.map(|event| explain(event, snapshot)).collect()
+}
+
+/// Finds the nodes whose mounts drop syncs. A proxy has no data to lose.
+fn disks_without_syncs(snapshot: &Snapshot) -> impl Iterator<Item = Event> {
+    snapshot.nodes.iter().filter(|node| !node.is_proxy).filter_map(|node| {
+        let reason = node.report.as_ref()?.durability_warning.clone()?;
+        Some(Event::DiskNotDurable { node: node.id, reason })
+    })
 }
 
 /// Finds the zones without which a group or the acceptors of the map would have no majority.
@@ -402,6 +412,25 @@ mod tests {
 
         let advice = explain(Event::DiskFull { node: 2 }, &snapshot).advice;
         assert!(advice.starts_with("Start the nodes") && !advice.contains("keys"), "{advice}");
+    }
+
+    #[test]
+    fn a_node_whose_disk_drops_syncs_is_named_to_every_user_but_holds_up_nobody() {
+        let durability_warning = Some("it is in memory".into());
+        let report = Some(NodeReport { durability_warning, ..NodeReport::default() });
+        let mut snapshot = Snapshot {
+            node_id: 2,
+            nodes: vec![NodeStatus { id: 2, is_up: true, report, ..NodeStatus::default() }],
+            groups: vec![GroupStatus::default()],
+            ..Snapshot::default()
+        };
+        snapshot.groups[0].leadership.leader_id = Some(2);
+        snapshot.problems = find(&snapshot, Vec::new());
+
+        let expected =
+            "All is well for now, but the disk of node 2 is not durable: it is in memory.";
+        assert_eq!(summary(&snapshot), expected);
+        assert_eq!(snapshot.shown_to(None).summary, expected);
     }
 
     #[test]

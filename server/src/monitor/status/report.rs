@@ -50,6 +50,9 @@ pub struct NodeReport {
     pub disk_bytes: u64,
     /// The part of it that the server can still use.
     pub disk_free_bytes: u64,
+    /// Why a power cut can lose its acknowledged writes, if its mount is known to drop syncs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub durability_warning: Option<String>,
     /// The commands that have exceeded `slowlog-log-slower-than`.
     pub slow_commands: u64,
     /// The activity of the last second.
@@ -244,7 +247,7 @@ pub struct Member {
 }
 
 impl NodeReport {
-    /// Describes this node. It does no I/O other than reading `/proc` and asking for the free space.
+    /// Describes this node. Its only I/O is to read `/proc` and `/sys`, and to ask for free space.
     pub fn of(monitor: &Monitor) -> NodeReport {
         let targets = ports::targets(&monitor.core);
         let observed = monitor.observed();
@@ -291,6 +294,7 @@ impl NodeReport {
             report.disk_bytes = volume.total;
             report.disk_free_bytes = volume.available;
         }
+        report.durability_warning = durability_warning(monitor);
 
         report.cores = *CORES;
         report.room_bytes = monitor.core.room_to_move();
@@ -320,6 +324,13 @@ impl NodeReport {
     pub fn replica(&self, group: u64) -> Option<&ReplicaReport> {
         self.replicas.iter().find(|replica| replica.group == group)
     }
+}
+
+/// Checks the node's directory, and its stores too, whose directories may be links or mount points.
+fn durability_warning(monitor: &Monitor) -> Option<String> {
+    let of_node = monitor.mount.and_then(|mount| mount.durability_warning());
+    let mut stores = monitor.core.stores().into_iter();
+    of_node.or_else(|| stores.find_map(|store| store.engine().durability_warning()))
 }
 
 impl ReplicaReport {

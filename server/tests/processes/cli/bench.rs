@@ -42,7 +42,7 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
     let baseline = json!({
         "machine": {
             "version": "0", "is_debug_build": false, "processors": 1, "dir": "/<script>",
-            "file_system": "xfs", "in_memory": false, "sync_method": "fsync",
+            "file_system": "xfs", "sync_method": "fsync",
         },
         "disk": { "serial": speed, "concurrent": speed, "bytes_per_s": 1 },
         "rows": [{

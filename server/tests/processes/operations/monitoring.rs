@@ -63,6 +63,23 @@ fn a_standalone_server_serves_every_page_despite_idle_connections() {
 }
 
 #[test]
+fn a_server_in_memory_reports_that_it_is_not_durable_and_stays_ready() {
+    let memory = tempfile::tempdir_in("/dev/shm").ok().filter(|_| !strandline_disk::is_portable());
+    let Some(memory) = memory else {
+        return eprintln!("skipped: a server in memory, which needs /dev/shm");
+    };
+    let dir = Directory::new();
+    std::os::unix::fs::symlink(memory.path(), &dir.0).unwrap();
+    let http = own_port();
+    let _server = Node::standalone_in(dir, &format!("--http 127.0.0.1:{http}"), |_| {});
+
+    let summary = "All is well for now, but the disk of this server is not durable: a power cut";
+    await_page(http, "/status.json", summary);
+    await_page(http, "/status.json", "disk-not-durable/node-0");
+    assert_eq!(get(http, "/readyz", "").0, 200);
+}
+
+#[test]
 fn a_public_port_needs_a_user_who_may_run_info() {
     let flags = format!("--http 0.0.0.0:{}", own_port());
     assert_exit(

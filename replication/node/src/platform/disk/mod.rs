@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use reads::spawn_read;
-use strandline_disk::{Disk, OpenMode, RealDisk, Result, SyncMethod, Volume};
+use strandline_disk::{Disk, Mount, OpenMode, RealDisk, Result, SyncMethod, Volume};
 use strandline_engine::Engine;
 use strandline_replication::group::GroupId;
 
@@ -86,6 +86,14 @@ pub fn volume(dir: &Path) -> Option<Volume> {
         total: size.f_blocks.saturating_mul(size.f_frsize),
         available: size.f_bavail.saturating_mul(size.f_frsize),
     })
+}
+
+/// Returns the mount that holds `dir`, if it is known.
+pub fn mount_of(dir: &Path) -> Option<Mount> {
+    match installed() {
+        None => Mount::of(dir),
+        Some(simulation) => simulation.disk().mount_of(dir),
+    }
 }
 
 /// Returns the groups that have a directory in `dir`. A node that has never had one lacks their
