@@ -7,9 +7,9 @@
 
 pub(crate) mod commands;
 mod context;
-pub(crate) mod message_feeds;
 mod next;
 pub mod overload;
+pub(crate) mod pubsub;
 pub mod state;
 pub(crate) mod takeover;
 

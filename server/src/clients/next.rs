@@ -10,7 +10,7 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::resp::Reply;
 
-use crate::clients::message_feeds::Interest;
+use crate::clients::pubsub::feeds::Interest;
 use crate::clients::takeover::Takeover;
 
 /// The result of a handler, or of a part of one.

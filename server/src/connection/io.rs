@@ -13,7 +13,7 @@ use super::commands::messages;
 use super::memory::LOGIN_LEN;
 use super::parts::{Input, READ_LEN};
 use super::{Connection, KEPT_LEN_MAX, OUTPUT_LEN_MAX, PAUSE_SLICE};
-use crate::clients::state::messages::evict_subscriber;
+use crate::clients::pubsub::evict_subscriber;
 use crate::config::OutputLimit;
 use crate::proxy::{farewell, leaving};
 

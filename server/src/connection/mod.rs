@@ -57,9 +57,9 @@ use strandline_redis::state::reader::Lookups;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::time::MissedTickBehavior;
 
-use crate::clients::message_feeds::Pending;
 use crate::clients::overload::{Account, Gate, Verdict};
-use crate::clients::state::pubsub::topic_of;
+use crate::clients::pubsub::feeds::Pending;
+use crate::clients::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
 use crate::clients::{ClientState, Context, Next, ReplyMode};
 use crate::connection::event_loop::{Inbox, Slot};

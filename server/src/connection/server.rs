@@ -6,8 +6,8 @@ use std::sync::Arc;
 use strandline_node::platform::disk;
 
 use crate::backup::state::Backups;
-use crate::clients::message_feeds::MessageFeeds;
 use crate::clients::overload::Overload;
+use crate::clients::pubsub::feeds::MessageFeeds;
 use crate::clients::state::feeds::FeedRegistry;
 use crate::cluster::state::{ClusterState, Forming};
 use crate::config::{self, ConfigError};

@@ -18,7 +18,8 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_replication::cluster::Health;
 use tokio::time::sleep;
 
-use crate::clients::state::{Task, pubsub};
+use crate::clients::pubsub;
+use crate::clients::state::Task;
 use crate::clients::{Context, Result, coded_error};
 use crate::core::Core;
 use crate::peers::{ANSWER_MAX, Answers, Purpose, Service, Stream, while_up};

@@ -13,7 +13,7 @@ pub(crate) enum Service {
     MonitorFeed = 133,
     SubscriptionFeed = 134,
 
-    // clients/message_feeds/ and cluster/relay.rs
+    // clients/pubsub/feeds/ and cluster/relay.rs
     FeedEnd = 144,
     AwaitFollowers = 145,
     Drain = 146,

@@ -1,11 +1,10 @@
-//! The commands that put a connection into a special state: transactions, subscriptions, `MONITOR`
-//! and tracking. The [connection](crate::connection) does the waiting and the delivery.
+//! The special states of a connection: transactions, subscriptions, `MONITOR` and tracking. The
+//! commands of subscriptions and `MONITOR` are in `pubsub`, and the others are here. The
+//! [connection](crate::connection) does the waiting and the delivery.
 
 mod claim;
 pub(crate) mod feeds;
 mod invalidations;
-pub(crate) mod messages;
-pub(crate) mod pubsub;
 pub(crate) mod tracking;
 pub(crate) mod transaction;
 
@@ -17,7 +16,7 @@ use std::sync::atomic::Ordering;
 use strandline_redis::clients::{Subscriber, Topic};
 
 use crate::clients::ClientState;
-use crate::clients::message_feeds::Feeds;
+use crate::clients::pubsub::feeds::Feeds;
 use crate::core::Core;
 use crate::core::client::Client;
 use crate::core::memory::{Account, UNCOUNTED_LEN};

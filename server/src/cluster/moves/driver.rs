@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::pacing::{Pacer, PlannedWrite};
-use crate::clients::message_feeds::wait_until_followed;
+use crate::clients::pubsub::feeds::wait_until_followed;
 use crate::cluster::state::ClusterState;
 use crate::core::Store;
 

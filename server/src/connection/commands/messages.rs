@@ -21,8 +21,8 @@ use tokio::time::timeout;
 
 use super::encode_failure;
 use crate::clients::Context;
-use crate::clients::message_feeds::{FeedEnds, Interest, Pending, Turn, flush_if_drained};
-use crate::clients::state::pubsub::{add_subscriptions, remove_subscriptions};
+use crate::clients::pubsub::feeds::{FeedEnds, Interest, Pending, Turn, flush_if_drained};
+use crate::clients::pubsub::{add_subscriptions, remove_subscriptions};
 use crate::cluster::relay;
 use crate::connection::{Connection, Step};
 use crate::core::CommandId;

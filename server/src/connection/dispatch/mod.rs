@@ -16,7 +16,8 @@ use strandline_redis::commands::table::{self, COMMANDS};
 use strandline_redis::resp::{Args, Reply};
 
 use crate::clients::commands::{acl, client, connection};
-use crate::clients::state::{pubsub, transaction};
+use crate::clients::pubsub;
+use crate::clients::state::transaction;
 use crate::clients::{Context, Next, Result};
 use crate::cluster::{member, roles};
 use crate::connection::Server;

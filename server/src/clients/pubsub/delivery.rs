@@ -10,7 +10,7 @@ use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use crate::clients::ClientState;
-use crate::clients::state::pubsub::topic_of;
+use crate::clients::pubsub::topic_of;
 use crate::core::Core;
 use crate::core::client::Client;
 

@@ -11,8 +11,8 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Budget;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
-use super::Session;
-use crate::clients::message_feeds::Interest;
+use crate::clients::pubsub::feeds::Interest;
+use crate::clients::state::Session;
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::memory::NO_ROOM;
 use crate::core::slow;
