@@ -1,4 +1,4 @@
-//! Fills and empties a small real file system. `server/tests/system/processes/full_disk.py` does so with servers.
+//! Fills and empties a small real file system. `server/tests/system/end_to_end/full_disk.py` does so with servers.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader, Write};

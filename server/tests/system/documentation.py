@@ -20,7 +20,7 @@ import threading
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "server/tests/system/processes"))
+sys.path.insert(0, str(ROOT / "server/tests/system/end_to_end"))
 
 from harness import PATIENT_FLAGS, READY_MAX_S, Server, arguments, main, skip, wait_for  # noqa: E402
 

@@ -1,4 +1,4 @@
-//! Backups and imports through the command line. The scripts in `server/tests/system/processes` go further.
+//! Backups and imports through the command line. The scripts in `server/tests/system/end_to_end` go further.
 
 use crate::common::client::encode;
 use crate::common::directory::Directory;

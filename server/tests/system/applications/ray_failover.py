@@ -19,7 +19,7 @@ import sys
 import tempfile
 
 HERE = os.path.dirname(os.path.abspath(__file__))
-sys.path.insert(0, os.path.join(HERE, "..", "processes"))
+sys.path.insert(0, os.path.join(HERE, "..", "end_to_end"))
 
 import harness
 from harness.nodes import Cluster

@@ -19,7 +19,7 @@ import sys
 import time
 
 HERE = os.path.dirname(os.path.abspath(__file__))
-sys.path.insert(0, os.path.join(HERE, "..", "processes"))
+sys.path.insert(0, os.path.join(HERE, "..", "end_to_end"))
 
 import harness
 from harness import WAIT_MAX_S, wait_for

@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "processes"))
+sys.path.insert(0, str(HERE.parent / "end_to_end"))
 
 import harness
 from harness import wait_for
