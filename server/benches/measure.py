@@ -21,7 +21,7 @@ import tempfile
 import time
 
 HERE = os.path.dirname(os.path.abspath(__file__))
-sys.path.insert(0, os.path.join(HERE, "..", "..", "server", "tests", "system", "end_to_end"))
+sys.path.insert(0, os.path.join(HERE, "..", "tests", "system", "end_to_end"))
 
 import harness
 from backup import Load, Router, Run, address, fill, wait_for
