@@ -1,10 +1,8 @@
 //! The shared parts of Strandline's commands: errors and exit codes, output, signals and reports.
 //!
-//! Without the feature `network` it needs only the library, so that the benchmark and the crash
-//! fuzzer build quickly and without a C compiler.
+//! It needs only the library, so that the benchmark and the crash fuzzer build quickly and without
+//! a C compiler.
 
-#[cfg(feature = "network")]
-pub mod access;
 pub mod error;
 mod exit_codes;
 pub mod interrupt;

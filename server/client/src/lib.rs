@@ -6,12 +6,15 @@
 //! | [`Reply`] | a decoded RESP2 reply |
 //! | [`Failure`] | says whether a command that got an error was executed |
 //! | [`Connection`] | a blocking, pipelined connection, with [`Tls`] and a [`Login`] if needed |
+//! | `access` | the flags with which a subcommand connects, with the feature of that name |
 //!
 //! The first three do no I/O. The proxy uses them on its lanes.
 //!
 //! A server is not trusted. The size and the nesting of its replies, and the time that it takes to
 //! send them, are limited, so connecting to the wrong address gives an error and nothing worse.
 
+#[cfg(feature = "access")]
+pub mod access;
 mod connection;
 mod failure;
 mod reply;

@@ -7,7 +7,7 @@
 pub mod export;
 pub mod import;
 
-use strandline_toolkit::access::{Access, DEFAULT_NODE};
+use strandline_client::access::{Access, DEFAULT_NODE};
 
 /// The flags that select the Strandline side of a copy.
 #[derive(Debug, clap::Args)]

@@ -49,15 +49,11 @@ pub enum Error {
     /// A server refuses its settings or cannot start. Each reason is printed on a line of its own.
     #[error("{}", reasons.join("; "))]
     Server { reasons: Vec<String>, exit_code: u8 },
-    #[cfg(feature = "network")]
-    #[error(transparent)]
-    Backup(#[from] strandline_backup::Error),
-    #[cfg(feature = "network")]
-    #[error(transparent)]
-    Replica(#[from] strandline_replication::Error),
-    #[cfg(feature = "network")]
-    #[error("a value cannot be decoded: {0}")]
-    Value(#[from] strandline_redis::error::CommandError),
+    /// A backup cannot be read or changed. The exit code tells damage from other failures.
+    #[error("{reason}")]
+    Backup { reason: String, exit_code: u8 },
+    #[error("a value cannot be decoded: {reason}")]
+    Value { reason: String },
     #[error(transparent)]
     Log(#[from] strandline_wal::Error),
     #[error(transparent)]
@@ -81,11 +77,7 @@ impl Error {
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Usage { .. } => EXIT_USAGE,
-            Error::Server { exit_code, .. } => *exit_code,
-            #[cfg(feature = "network")]
-            Error::Backup(strandline_backup::Error::InvalidInput(_)) => EXIT_USAGE,
-            #[cfg(feature = "network")]
-            Error::Backup(error) if error.is_damage() => EXIT_BAD,
+            Error::Server { exit_code, .. } | Error::Backup { exit_code, .. } => *exit_code,
             _ => EXIT_CANNOT,
         }
     }
@@ -97,8 +89,6 @@ impl Error {
             Error::Path { path, source, .. } => advice::advice(path, source),
             Error::Log(error) => advice::advice_on(error),
             Error::Store(error) => advice::advice_on(error),
-            #[cfg(feature = "network")]
-            Error::Replica(error) => advice::advice_on(error),
             _ => String::new(),
         };
         vec![format!("{self}{advice}")]

@@ -3,8 +3,8 @@
 use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use strandline_client::Reply;
+use strandline_client::access::Access;
 use strandline_server::backup::state::{JobState, Summary};
-use strandline_toolkit::access::Access;
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::{outln, progress_bar};
 

@@ -8,7 +8,7 @@ use strandline_node::backup::{self, Archive, Backup, Catalog, Layout, Point, Pro
 use strandline_toolkit::error::Result;
 use strandline_toolkit::outln;
 
-use super::{TargetArgs, with_progress};
+use super::{TargetArgs, backup_failed, with_progress};
 
 /// Delete old backups and the objects that only they need.
 #[derive(Debug, Args)]
@@ -129,7 +129,7 @@ fn problems_of_store(results: &[(Archive, Verified)]) -> Result<Vec<String>> {
     let archives: Vec<Archive> = results.iter().map(|(archive, _)| archive.clone()).collect();
     let layout = match Layout::at(&archives, &Point::Latest) {
         Err(error) if error.is_damage() && problems().next().is_some() => None,
-        layout => layout?,
+        layout => layout.map_err(backup_failed)?,
     };
     // An embedded store has no layout, and neither has a store without any backup.
     let Some(layout) = layout else { return Ok(problems().map(ToString::to_string).collect()) };

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use strandline_node::backup::{self, Progress, Target};
-use strandline_toolkit::error::{self, Error, Result};
+use strandline_toolkit::error::{self, EXIT_BAD, EXIT_CANNOT, EXIT_USAGE, Error, Result};
 use strandline_toolkit::{interrupt, progress_bar};
 
 pub(crate) use dump::dump;
@@ -100,5 +100,15 @@ fn with_progress<T: Send>(
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     });
     bar.finish_and_clear();
-    result.map_err(Error::Backup)
+    result.map_err(backup_failed)
+}
+
+/// Chooses the exit code for a failed operation on a backup.
+fn backup_failed(error: backup::Error) -> Error {
+    let exit_code = match &error {
+        backup::Error::InvalidInput(_) => EXIT_USAGE,
+        error if error.is_damage() => EXIT_BAD,
+        _ => EXIT_CANNOT,
+    };
+    Error::Backup { reason: error.to_string(), exit_code }
 }

@@ -18,7 +18,7 @@ mod upgrade;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use strandline_toolkit::access::{Access, DEFAULT_NODE};
+use strandline_client::access::{Access, DEFAULT_NODE};
 use strandline_toolkit::error;
 
 /// The longest timeout: one day.

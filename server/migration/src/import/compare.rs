@@ -9,7 +9,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde::Serialize;
 use strandline_client::Reply;
-use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{Element, Record, Value};
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::temp_dir;
@@ -268,7 +267,7 @@ pub(super) fn find_copies(
         records.iter().map(|record| (record.key.to_vec(), record.len > VALUE_LEN_MAX)).collect();
     let found = match read_copies(&keys, destination) {
         // With `--no-compare`, the user need not be allowed to read.
-        Err(Error::Refused { .. } | Error::Value(_)) => return Ok(vec![None; records.len()]),
+        Err(Error::Refused { .. } | Error::Value { .. }) => return Ok(vec![None; records.len()]),
         found => found?,
     };
 
@@ -399,7 +398,7 @@ fn digest_of_payload(payload: &[u8]) -> Result<Digest> {
 
 fn digest(value: Value<'_>) -> Result<Digest> {
     let mut digest = Digest::default();
-    value.decode(|element| {
+    super::keys::decode(&value, |element| {
         match element {
             Element::String(bytes) if !bytes.is_empty() => {
                 let pieces = bytes.chunks(pieces::PIECE_LEN);
@@ -409,7 +408,7 @@ fn digest(value: Value<'_>) -> Result<Digest> {
             }
             element => digest.add(element),
         }
-        Ok::<(), CommandError>(())
+        Ok(())
     })?;
     Ok(digest)
 }
@@ -421,7 +420,7 @@ mod tests {
 
     use super::*;
     use crate::import::Endpoint;
-    use strandline_toolkit::access::Certificates;
+    use strandline_client::access::Certificates;
 
     #[test]
     fn a_comparison_calls_only_the_keys_equal_that_it_has_read() {

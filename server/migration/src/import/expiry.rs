@@ -23,6 +23,7 @@ use strandline_replication::cluster::SlotSet;
 use strandline_toolkit::error::{Error, Result};
 
 use super::destination::{Command, Destination, SCAN_COUNT, command, quote, scanned, successful};
+use super::keys::undecodable;
 use super::{now_ms, refused};
 
 /// The times of keys are postponed up to this one, which is in the year 5138.
@@ -129,7 +130,8 @@ pub(super) fn postpone_fields(record: &Record<'_>) -> Result<Option<Vec<u8>>> {
             failure.set(Some(error));
             expire_ms
         })
-    })?;
+    });
+    let payload = payload.map_err(undecodable)?;
     failure.take().map_or(Ok(Some(payload)), Err)
 }
 

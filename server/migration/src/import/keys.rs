@@ -10,9 +10,10 @@
 use std::collections::BTreeSet;
 
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
-use strandline_redis::rdb::{Element, Record};
+use strandline_redis::error::CommandError;
+use strandline_redis::rdb::{Element, Record, Value};
 use strandline_redis::types::StreamId;
-use strandline_toolkit::error::Result;
+use strandline_toolkit::error::{Error, Result};
 
 use super::destination::{Command, Destination, command};
 use super::now_ms;
@@ -30,7 +31,7 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
         return Ok(());
     }
     if record.elements <= ELEMENTS_MAX && record.len <= LEN_MAX {
-        let converted = record.value.converted_for(destination.family())?;
+        let converted = record.value.converted_for(destination.family()).map_err(undecodable)?;
         let payload = converted.unwrap_or_else(|| record.value.to_payload());
         let restore = [b"RESTORE", key, expire_ms.as_bytes(), &payload, b"REPLACE", b"ABSTTL"];
         return destination.write(command(&restore), record.len + 64 * record.elements);
@@ -38,7 +39,7 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
     if record.value.is_string() && record.len <= PAYLOAD_LEN_MAX {
         let expiry: &[&[u8]] = &[b"PXAT", expire_ms.as_bytes()];
         let expiry = if record.expire_ms.is_some() { expiry } else { &[] };
-        return record.value.decode(|element| match element {
+        return decode(&record.value, |element| match element {
             Element::String(value) => {
                 destination.write(command(&[&[b"SET", key, value], expiry].concat()), 0)
             }
@@ -64,11 +65,31 @@ pub(super) fn write(record: &Record<'_>, destination: &mut Destination) -> Resul
     destination.write_together(switch)
 }
 
+pub(super) fn undecodable(error: CommandError) -> Error {
+    Error::Value { reason: error.to_string() }
+}
+
+/// Passes the elements of a value to `visit`, until that fails or the value turns out malformed.
+pub(super) fn decode(
+    value: &Value<'_>,
+    mut visit: impl FnMut(Element<'_>) -> Result<()>,
+) -> Result<()> {
+    // `Value::decode` needs this conversion, which only a type of this crate can have.
+    struct Stopped(Error);
+    impl From<CommandError> for Stopped {
+        fn from(error: CommandError) -> Self {
+            Self(undecodable(error))
+        }
+    }
+
+    value.decode(|element| visit(element).map_err(Stopped)).map_err(|Stopped(error)| error)
+}
+
 /// Writes the elements of a large value to `key`.
 fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Result<()> {
     let mut unseen = BTreeSet::new();
     let mut last = StreamId::MAX;
-    record.value.decode(|element| -> Result<()> {
+    decode(&record.value, |element| {
         match element {
             Element::Pending { id, .. } => _ = unseen.insert(id),
             Element::StreamState { last_id, .. } => last = last_id,
@@ -89,7 +110,7 @@ fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Resu
     if has_groups {
         writer.stream.unseen = above;
         writer.add_placeholders(StreamId::MAX)?;
-        record.value.decode(|element| match element {
+        decode(&record.value, |element| match element {
             Element::Pending { id, .. } if id > last => writer.add(element),
             Element::Group { .. } | Element::Consumer { .. } => writer.add(element),
             _ => Ok(()),
@@ -99,7 +120,7 @@ fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Resu
     }
 
     writer.stream = Stream { unseen, has_groups, ..Stream::default() };
-    record.value.decode(|element| match element {
+    decode(&record.value, |element| match element {
         Element::Pending { id, .. } if id > last => Ok(()),
         _ => writer.add(element),
     })?;

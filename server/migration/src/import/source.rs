@@ -16,8 +16,8 @@ use std::{fmt, fs};
 
 use indicatif::ProgressBar;
 use percent_encoding::percent_decode_str;
+use strandline_client::access::{self, Certificates};
 use strandline_client::{Cause, Connection, Failure, Login, Options};
-use strandline_toolkit::access::{self, Certificates};
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::interrupt;
 use strandline_toolkit::output::print_error;

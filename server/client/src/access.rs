@@ -4,10 +4,10 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::Args;
-use strandline_client::{ConnectError, Connection, Login, NameCheck, Options, Tls, TlsFiles};
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::quoted;
 
-use crate::error::{Error, Result};
-use crate::quoted;
+use crate::{ConnectError, Connection, Login, NameCheck, Options, Tls, TlsFiles};
 
 /// The default of `--node`.
 pub const DEFAULT_NODE: &str = "127.0.0.1:6379";
