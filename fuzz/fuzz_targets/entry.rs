@@ -1,4 +1,4 @@
 //! See `fuzz/src/targets/entry.rs`.
 #![cfg_attr(fuzzing, no_main)]
 
-strandline_fuzz::program!("entry");
+strandline_fuzz::program!(strandline_fuzz::SUITE, "entry");

@@ -1,4 +1,4 @@
 //! See `fuzz/src/targets/manifest.rs`.
 #![cfg_attr(fuzzing, no_main)]
 
-strandline_fuzz::program!("manifest");
+strandline_fuzz::program!(strandline_fuzz::SUITE, "manifest");

@@ -1,4 +1,4 @@
 //! See `fuzz/src/targets/segment.rs`.
 #![cfg_attr(fuzzing, no_main)]
 
-strandline_fuzz::program!("segment");
+strandline_fuzz::program!(strandline_fuzz::SUITE, "segment");

@@ -1,15 +1,7 @@
 //! Exhaustive model checks of the distributed protocols, with [stateright](https://docs.rs/stateright).
 //!
-//! Each module checks every reachable state of a small configuration, and then checks that the same
-//! search finds a deliberately seeded bug. Run them with `cargo test -p strandline-models`.
-#![cfg(test)]
-
-mod election;
-mod founding;
-mod in_sync;
-mod paxos;
-mod reconfiguration;
-mod slot_move;
+//! This crate has the checks that the models share. The models are in `tests/protocols/`, except
+//! that of slot moves, which is `server/simulator/tests/slot_move.rs`.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -17,7 +9,7 @@ use std::hash::Hash;
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// Checks that the properties of a model hold in every reachable state.
-fn check<M>(model: M)
+pub fn check<M>(model: M)
 where
     M: Model + Copy + Debug + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
@@ -30,7 +22,7 @@ where
 
 /// Checks that `property` is among the first that a model with a bug violates, and prints the
 /// shortest way to do so. Otherwise the violation could be a mere consequence of another one.
-fn check_violates<M>(model: M, property: &'static str)
+pub fn check_violates<M>(model: M, property: &'static str)
 where
     M: Model + Copy + Debug + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
@@ -40,7 +32,7 @@ where
 }
 
 /// Searches until `until` holds, and checks that `property` has been violated by then.
-fn find_violation<M>(model: M, property: &'static str, until: HasDiscoveries)
+pub fn find_violation<M>(model: M, property: &'static str, until: HasDiscoveries)
 where
     M: Model + Copy + Debug + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,

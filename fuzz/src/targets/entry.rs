@@ -1,4 +1,4 @@
-//! Fuzzes the decoding of log entries: the entry header, write batches and Redis commands.
+//! Fuzzes the decoding of log entries: the entry header and write batches.
 //!
 //! Every accepted input must encode back to the same bytes. A store that finds an arbitrary entry
 //! in its log must apply it or return an error, and must do the same after a restart.
@@ -6,34 +6,24 @@
 use std::sync::{Arc, OnceLock};
 
 use strandline_disk::SimulatedDisk;
-use strandline_engine::{Batch, ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index, Result};
-use strandline_redis::request::{self as command, Envelope};
-use strandline_redis::resp::Args;
-use strandline_redis::state::round;
+use strandline_engine::{Batch, ENTRY_HEADER_LEN, Entry, Index, Result};
 
 use crate::{Choices, store};
 
 /// Runs the `entry` target on one input.
 pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
-    match choices.below(4) {
-        0 => batch(choices.rest()),
-        1 => decode_command(choices.rest()),
-        2 => encode_command(&mut choices),
-        _ => {
-            let payload = choices.rest();
-            if let Ok(entry) = Entry::decode(Index(1), payload) {
-                assert_eq!(
-                    entry.header.encode(),
-                    payload[..ENTRY_HEADER_LEN],
-                    "the header does not round-trip"
-                );
-                batch(entry.command);
-                decode_command(entry.command);
-            }
-            replayed(payload);
-        }
+    if choices.below(2) == 0 {
+        return batch(choices.rest());
     }
+
+    let payload = choices.rest();
+    if let Ok(entry) = Entry::decode(Index(1), payload) {
+        let header = &payload[..ENTRY_HEADER_LEN];
+        assert_eq!(entry.header.encode(), header, "the header does not round-trip");
+        batch(entry.command);
+    }
+    replayed(payload);
 }
 
 fn batch(bytes: &[u8]) {
@@ -54,43 +44,6 @@ fn batch(bytes: &[u8]) {
         "the batch does not round-trip"
     );
     assert!(loaded.ops().eq(ops));
-}
-
-fn decode_command(bytes: &[u8]) {
-    let mut spans = Vec::new();
-    if let Ok((_, changes)) = round::decode(bytes) {
-        for _change in changes {}
-    }
-    let Ok(envelope) = command::decode(bytes, &mut spans) else { return };
-    let args = Args::new(bytes, &spans);
-    let mut again = Vec::new();
-    let header = EntryHeader::of_kind(EntryKind::COMMAND);
-    command::encode(&mut again, &header, envelope, args.from(1));
-    assert_eq!(&again[ENTRY_HEADER_LEN..], bytes, "the command does not round-trip");
-}
-
-fn encode_command(choices: &mut Choices<'_>) {
-    let header = EntryHeader {
-        kind: EntryKind(choices.any()),
-        database: choices.any(),
-        slot: choices.any(),
-        time_ms: choices.any(),
-        seed: choices.any(),
-        term: choices.any(),
-    };
-    let opcode: u16 = choices.any();
-    let mut arguments: Vec<&[u8]> = Vec::new();
-    while !choices.is_empty() {
-        arguments.push(choices.bytes(20));
-    }
-    let mut bytes = Vec::new();
-    command::encode(&mut bytes, &header, Envelope::internal(opcode), arguments.iter().copied());
-    let entry = Entry::decode(Index(1), &bytes).expect("an entry that was just encoded");
-    assert_eq!(entry.header, header);
-    let mut spans = Vec::new();
-    let found = command::decode(entry.command, &mut spans).expect("a command just encoded");
-    assert_eq!(found, Envelope::internal(opcode));
-    assert!(Args::new(entry.command, &spans).from(1).eq(arguments));
 }
 
 /// Puts the payload into a store's log and checks that a restart has the same outcome.

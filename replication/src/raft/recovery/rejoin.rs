@@ -51,7 +51,7 @@
 //! the run's id, and answers for another run are ignored, because they concern another log.
 //!
 //! Under these rules a leader has every committed entry that at least one voter still holds.
-//! `election.rs` and `reconfiguration.rs` in `fuzz/models/src` check that exhaustively for small
+//! `election.rs` and `reconfiguration.rs` in `fuzz/models` check that exhaustively for small
 //! groups. They share the functions in [`election_rules`](crate::raft::election_rules) with this
 //! module.
 

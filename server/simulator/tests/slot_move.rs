@@ -4,14 +4,14 @@
 //! one number, which clients increment. A mover follows the same phases as the real one, and can be
 //! cancelled or replaced at any time. A proposal stays in the network for ever: it can be applied at
 //! any later time and any number of times, and its reply can be lost.
+#![cfg(test)]
 
 use std::collections::BTreeSet;
 
 use stateright::{Model, Property};
+use strandline_models::{check, check_violates};
 use strandline_redis::slots::{Answer, Ledger, PieceId, Step};
 use strandline_replication::cluster::SlotSet;
-
-use crate::{check, check_violates};
 
 const ONE_OWNER: &str = "the slot is open in at most one group";
 const NO_LOSS: &str = "the group that has the slot open has every write";

@@ -8,9 +8,8 @@ use std::fmt;
 
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
+use strandline_fuzz::Choices;
 use strandline_redis::resp::{Limits, Parsed, Parser, ProtocolError};
-
-use crate::Choices;
 
 /// Limits that short inputs can reach.
 const LIMITS_SMALL: Limits =

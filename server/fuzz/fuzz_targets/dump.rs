@@ -1,0 +1,4 @@
+//! See `server/fuzz/src/dump.rs`.
+#![cfg_attr(fuzzing, no_main)]
+
+strandline_fuzz::program!(strandline_server_fuzz::SUITE, "dump");
