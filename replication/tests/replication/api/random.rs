@@ -20,7 +20,7 @@ fn no_acknowledged_entry_is_lost_under_random_faults() {
         let ended = std::panic::catch_unwind(|| run(seed));
         let Ok((more, read)) = ended else {
             panic!(
-                "replay: STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 cargo test -p strandline-replication \
+                "replay: STRANDLINE_SEED={seed} STRANDLINE_SEEDS=1 cargo test \
                  --test replication random"
             )
         };

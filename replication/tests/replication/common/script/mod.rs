@@ -114,7 +114,7 @@ pub fn run_one<S: Subject>(file: &str, title: &str, seed: u64) {
 }
 
 fn read(file: &str) -> String {
-    let path = format!("{}/tests/replication/scenarios/{file}.txt", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/replication/scenarios/{file}.txt", env!("CARGO_MANIFEST_DIR"));
     std::fs::read_to_string(path).unwrap()
 }
 
