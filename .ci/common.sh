@@ -31,12 +31,68 @@ use_new_seed() {
     echo "to repeat the random choices, set STRANDLINE_SEED=$STRANDLINE_TEST_SEED"
 }
 
-# The server, the simulator and the protocol models share one release build. It contains the
-# canaries, which are off unless they are named.
+# Usage: runs HALF
+# Whether this run includes the half `core` or `server`. Every run includes `both`.
+runs() {
+    [ "$1" = both ] || [ "${CI_HALF:-$1}" = "$1" ]
+}
+
+# Usage: check HALF COMMAND...
+# Runs one check of a step, if this run includes that half. The code 77 means that it has skipped
+# itself. After a failure the step goes on, and fails at its end. The arguments of a step, if it has
+# any, select the checks whose commands start with them.
+check() {
+    runs "$1" || return 0
+    shift
+    trap end_checks EXIT
+    [ ${#selected[@]} = 0 ] || [[ " ${selected[*]} " = *" $1 "* ]] || return 0
+    has_checked=1
+
+    local started=$SECONDS output code
+    output=$(mktemp)
+    echo "== $*"
+    # In a condition, `set -e` would have no effect inside the command.
+    set +e
+    (set -e; "$@") 2>&1 | tee "$output"
+    code=${PIPESTATUS[0]}
+    set -e
+    echo "took $((SECONDS - started)) s"
+
+    if [ "$code" != 0 ] && [ "$code" != 77 ]; then
+        failures+=("$(tail -n 12 "$output" | sed 's/^/| /')" "FAILED: $* (status $code)")
+    fi
+    rm "$output"
+}
+selected=("$@") failures=() has_checked=
+
+# Repeats the end of each failed check, because a long log is often read, or kept, only from its end.
+end_checks() {
+    local code=$?
+    [ -n "$has_checked" ] || failures+=("there is no check named ${selected[*]}")
+    [ ${#failures[@]} = 0 ] || { printf '%s\n' "${failures[@]}"; code=1; }
+    exit "$code"
+}
+
+# Prints the arguments of cargo that select every package outside server/.
+core_packages() {
+    echo --workspace
+    git grep -h -m1 '^name = ' -- 'server/*Cargo.toml' | sed -E 's/name = "(.*)"/--exclude \1/'
+}
+
+# The steps share three builds. The first is that of a plain `cargo test`.
+#
+# The second is for the server, and for the tests that need a package or a feature outside the first.
+# server/tests/shared-build/Cargo.toml explains it.
+shared=(-p strandline-shared-build)
+
+# The third is the optimised build of the server, the simulator and the protocol models. It contains
+# the canaries, which are off unless they are named, so it stays out of target/release/.
 release=(
-    --locked --release -p strandline-cli -p strandline-simulator -p strandline-models
-    --features strandline-cli/canary,strandline-simulator/canary
+    --locked --release --target-dir target/ci/canaries -p strandline-cli -p strandline-simulator
+    -p strandline-models --features strandline-cli/canary,strandline-simulator/canary
 )
+binary=${BINARY:-$PWD/target/ci/canaries/release/strandline}
+simulator=target/ci/canaries/release/strandline-simulator
 
 # For short tests that cannot reuse what `cargo test` has built, optimisation costs more than it saves.
 unoptimised=(
@@ -64,18 +120,61 @@ test_simulated_servers() {
 }
 
 test_simulators() {
-    cargo test "${release[@]}" --lib --bin strandline-simulator --test seeds "$@"
+    cargo test "${release[@]}" --lib --bin strandline-simulator --test seeds --test slot_move "$@"
 }
 
-# Naming the default members makes cargo reuse what `cargo test` has built.
-test_corpora() {
-    cargo test --locked -p strandline -p strandline-cli -p strandline-fuzz --test corpora "$@"
+# This builds only the crates that the models need.
+test_protocols() {
+    cargo test "${release[@]}" --test protocols "$@"
 }
 
-# The dependencies of these two packages change the features of basic crates such as libc and serde.
-# They cannot reuse what `cargo test` has built, so they share a second build.
-test_with_other_stores() {
-    cargo test --locked "${unoptimised[@]}" -p strandline-benches -p strandline-openraft "$@" -- --show-output
+test_server() {
+    cargo test-server --locked "${shared[@]}" "$@"
+}
+
+# Usage: test_with_features CARGO_ARGUMENTS...
+# Runs the targets that have tests of zstd, TLS, S3 and encryption, which `cargo test` leaves off.
+test_with_features() {
+    cargo test --locked "${shared[@]}" -p strandline-engine -p strandline-backup -p strandline-node --lib --test backups "$@" &&
+        cargo test --locked "${shared[@]}" -p strandline-node --test integration "$@"
+}
+
+# Usage: end_to_end SCRIPT ARGUMENTS...
+# Runs a script of that folder on the optimised server, for at most $limit seconds.
+end_to_end() {
+    local command=("./$1")
+    [[ $1 != *.py ]] || command=(python3 "$1")
+    (cd server/tests/system/end_to_end && timeout -k 5 "${limit:-240}" "${command[@]}" "${@:2}" --binary "$binary")
+}
+
+fuzz() {
+    timeout -k 5 400 "$binary" fuzz "$@" --seed 1
+}
+
+# Usage: fuzz_with_strace FAULT ARGUMENTS...
+# Injects a fault once, unless strace is missing or may not attach to a process that is not its child.
+fuzz_with_strace() {
+    local report code=0
+    report=$(fuzz cluster --faults "$@" --seconds 1 2>&1) || code=$?
+    if grep -E 'cannot start strace|strace cannot attach.*not permitted' <<<"$report" | sed 's/^/skipped: /'; then
+        return 77
+    fi
+    echo "$report"
+    return "$code"
+}
+
+# Usage: finds ANOMALY ARGUMENTS...
+# Expects an anomaly from a canary. The run stops at its first finding, so it is usually short.
+finds() {
+    local report
+    if [[ $("$binary" fuzz cluster --help) != *--canary* ]]; then
+        skip "$binary was built without the feature canary"
+        return 77
+    fi
+    report=$(fuzz "${@:2}" --seconds 120) || true
+    grep -E "^FAILED: ($1)" <<<"$report" | sed 's/^FAILED/found/' && return
+    printf '%s\nexpected to find: %s\n' "$report" "$1"
+    return 1
 }
 
 # Usage: test_portably CARGO_ARGUMENTS... -- FILTERS...

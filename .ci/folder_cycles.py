@@ -3,10 +3,12 @@
 
 Usage: folder_cycles.py [SOURCE_DIRECTORY...]
 
-Without arguments, it checks every crate in the repository. A top-level module is a folder or a file
-directly in the source directory. A name that the root of the crate re-exports from a folder counts
-as that folder. One that it re-exports from a single file, such as `crate::Error`, may be used
-anywhere. Comments and tests do not count, because a link or a test may refer to a higher layer.
+Without arguments, it checks every crate in the repository, and the folders in `INNER` as if they were
+crates. A top-level module is a folder or a file directly in the source directory.
+
+A name that the root of the crate re-exports from a folder counts as that folder. One that it
+re-exports from a single file, such as `crate::Error`, may be used anywhere. Comments and tests do not
+count, because a link or a test may refer to a higher layer.
 """
 
 import graphlib
@@ -14,6 +16,8 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+
+INNER = [Path("replication/src/raft")]
 
 COMMENT = re.compile(r"//.*")
 TEST_MODULE = re.compile(r"^#\[cfg\((?:all\()?test\b[^\n]*\n(?:pub\S* )?mod \w+ \{.*?^\}", re.M | re.S)
@@ -23,6 +27,12 @@ RE_EXPORT = re.compile(r"^(?:pub\S* )?use (?:crate::|self::)?(\w+)::([^;]*);", r
 
 def is_test(path):
     return any(part.removesuffix(".rs").split("_")[-1] in ("test", "tests") for part in path.parts)
+
+
+def read_code(path, source):
+    """Returns a file without comments. In an inner folder, `crate::` then means that folder."""
+    code = COMMENT.sub("", path.read_text())
+    return re.sub(rf"\b(crate::|use ){source.name}::", r"\1", code) if source in INNER else code
 
 
 def first_names(text):
@@ -37,8 +47,9 @@ def first_names(text):
 
 def re_exports(source):
     """Returns for each name that the root of the crate takes from a folder, that folder."""
-    roots = [path for path in (source / "lib.rs", source / "main.rs") if path.exists()]
-    code = COMMENT.sub("", "".join(path.read_text() for path in roots))
+    crate = source.parent if source in INNER else source
+    roots = [path for path in (crate / "lib.rs", crate / "main.rs") if path.exists()]
+    code = "".join(read_code(path, source) for path in roots)
     return {
         name: folder
         for folder, paths in RE_EXPORT.findall(code)
@@ -50,13 +61,13 @@ def re_exports(source):
 def imports(source):
     """Returns for each module the modules that it uses, each with a file that does so."""
     files = [path.relative_to(source) for path in sorted(source.rglob("*.rs"))]
-    files = [path for path in files if not is_test(path) and str(path) not in ("lib.rs", "main.rs")]
+    files = [path for path in files if not is_test(path) and str(path) not in ("lib.rs", "main.rs", "mod.rs")]
     graph = {path.parts[0].removesuffix(".rs"): {} for path in files}
     folders = re_exports(source)
     for path in files:
         module = path.parts[0].removesuffix(".rs")
         depth = len(path.parts) - (path.name == "mod.rs")
-        code = TEST_MODULE.sub("", COMMENT.sub("", (source / path).read_text()))
+        code = TEST_MODULE.sub("", read_code(source / path, source))
         for start, rest in ROOT_PATH.findall(code):
             if start == "crate::" or start.count("super") == depth:
                 for name in first_names(rest):
@@ -70,7 +81,7 @@ def all_sources():
     """Returns the source directory of every crate."""
     manifests = subprocess.check_output(["git", "ls-files", "*Cargo.toml"], text=True).splitlines()
     sources = [Path(manifest).with_name("src") for manifest in manifests]
-    return [source for source in sources if source.is_dir()]
+    return [source for source in sources if source.is_dir()] + INNER
 
 
 def main():

@@ -86,11 +86,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument('pattern', nargs='?', default='', help='remove only the syncs whose names match')
     parser.add_argument('--unlisted', action='store_true', help='leave out the listed syncs, which take longest')
+    programs = 'target/ci/canaries/release'
     # This is a default run on two slow processors, as a count that is the same on every machine.
-    parser.add_argument('--fuzzer', default='target/release/strandline fuzz --seed 1 --programs 300 --seconds 3600')
-    parser.add_argument('--simulator', default='target/release/strandline-simulator --from 1 --seeds 300 --profile all')
+    parser.add_argument('--fuzzer', default=f'{programs}/strandline fuzz --seed 1 --programs 300 --seconds 3600')
+    parser.add_argument('--simulator', default=f'{programs}/strandline-simulator --from 1 --seeds 300 --profile all')
     # Without a choice of packages, cargo reuses what `cargo test` has built.
     parser.add_argument('--tests', default='cargo test --locked --tests --')
+    parser.add_argument('--server-tests', default='cargo test-server --locked -p strandline-shared-build --tests --')
     arguments = parser.parse_args()
 
     syncs = find_syncs()
@@ -113,7 +115,8 @@ def main():
 
         reaching = [tool for tool in tools if call in tool[2]]
         if name in tests and arguments.tests:
-            reaching = [prepare('tests', f'{arguments.tests} --show-output {tests[name]}')]
+            command = arguments.server_tests if name.startswith('server/') else arguments.tests
+            reaching = [prepare('tests', f'{command} --show-output {tests[name]}')]
 
         # The simulator is slow, so it does not repeat what the fuzzer confirms about a listed sync.
         is_caught, outcome = remove(call, reaching[:1] if kind else reaching)

@@ -60,7 +60,9 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     signals.attach(node.server());
     let _files = RuntimeFiles::create(&config);
     if cfg!(debug_assertions) {
-        tracing::warn!("this build is not optimised: use `cargo build --release` for full speed");
+        tracing::warn!(
+            "this build is not optimised: use `cargo build --release -p strandline-cli`"
+        );
     }
     announce_ready(&config, &node);
 

@@ -1,0 +1,1 @@
+//! This package only selects features. See its `Cargo.toml`.
