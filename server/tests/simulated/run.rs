@@ -60,7 +60,7 @@ impl Run {
             lines.iter().position(|line| line.contains("panicked")).unwrap_or(lines.len());
         let end = lines[failure.saturating_sub(LINES_SHOWN)..].join("\n");
         Err(format!(
-            "{end}\n{VARIABLE}={value} cargo test --test simulated a_replay -- --nocapture"
+            "{end}\n{VARIABLE}={value} cargo test-server --test simulated a_replay -- --nocapture"
         ))
     }
 

@@ -43,7 +43,7 @@ def commands(page, until=None):
         else:
             found = [(text.strip(), "")] if language == "sh" else []
         for command, output in found:
-            command = command.replace("cargo run -- ", "strandline ")
+            command = command.replace("cargo serve", "strandline serve")
             # The first command and the two tools have tests in their own packages.
             if not command.startswith("cargo"):
                 yield command, output
@@ -147,10 +147,11 @@ def work(parsed, directory):
 
     for page, until in (
         ("README.md", None),
+        ("server/README.md", None),
         ("docs/server/getting-started.md", None),
         ("docs/server/cluster.md", "### Use a witness"),
     ):
-        os.mkdir(own := f"{directory}/{Path(page).stem}")
+        os.mkdir(own := f"{directory}/{page.replace('/', '-')}")
         follow(page, own, until)
     run_clients(parsed.binary, directory)
     return {"good": True}

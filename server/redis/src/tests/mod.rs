@@ -19,7 +19,7 @@ mod spreading;
 use strandline_disk::random::Random;
 
 /// Returns a generator with the seed in `STRANDLINE_SEED`, or with a fixed one, so that
-/// `cargo test` is repeatable. It prints the seed.
+/// a test run is repeatable. It prints the seed.
 pub(crate) fn seeded_random() -> Random {
     let seed = std::env::var("STRANDLINE_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");

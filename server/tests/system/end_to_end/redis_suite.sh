@@ -94,7 +94,7 @@ finish() {
 }
 trap finish EXIT
 if [ "$start" = yes ]; then
-    [ -x "$binary" ] || { echo "cannot run: $binary is missing: cargo build --release" >&2; exit 3; }
+    [ -x "$binary" ] || { echo "cannot run: $binary is missing: cargo build --release -p strandline-cli" >&2; exit 3; }
     scratch=$(mktemp -d)
     : >"$scratch/out"
     # The suite's long pipelines can exceed the default write timeout on a busy machine.

@@ -19,7 +19,7 @@ if ! command -v redis-cli >/dev/null; then
     exit 77
 fi
 if [ ! -x "$binary" ]; then
-    echo "cannot run: $binary is missing: cargo build --release" >&2
+    echo "cannot run: $binary is missing: cargo build --release -p strandline-cli" >&2
     exit 3
 fi
 binary=$(realpath "$binary")

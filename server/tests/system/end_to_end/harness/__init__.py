@@ -369,7 +369,7 @@ def main(work, parsed):
     """Runs `work(parsed, directory)`, which returns a summary with `good`, and ends the process."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(CANNOT))
     if not os.access(parsed.binary, os.X_OK):
-        print(f"cannot run: {parsed.binary} is missing: cargo build --release", file=sys.stderr)
+        print(f"cannot run: {parsed.binary} is missing: cargo build --release -p strandline-cli", file=sys.stderr)
         sys.exit(CANNOT)
     print(f"seed {parsed.seed}", file=sys.stderr)
     directory = tempfile.mkdtemp(prefix="strandline-", dir=parsed.dir)
