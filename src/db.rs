@@ -426,6 +426,8 @@ impl Db {
     /// space but does not protect against the loss of that disk. Elsewhere, and from a read-only
     /// store, they are copied. The copy of a replicated store is not replicated.
     ///
+    /// A read-only store copies the state that it shows, so [`catch_up`](Db::catch_up) first.
+    ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// # let db = strandline::Db::open(dir.path().join("store"))?;

@@ -56,15 +56,11 @@ impl CopyOnWrite {
     /// copy has everything that was written before any part of it.
     pub(super) fn freeze(&self, path: &Path) -> DiskResult<()> {
         let file = self.real.open(path, OpenMode::Read)?;
-        let copy = Arc::new(Shadow { original: None, pages: Mutex::default() });
-
-        let mut buffer = vec![0; FREEZE_LEN];
-        for chunk in (0..file.len()?.div_ceil(FREEZE_LEN as u64)).rev() {
-            let offset = chunk * FREEZE_LEN as u64;
-            let len = file.read_at(&mut buffer, offset)?;
-            copy.write_at(&buffer[..len], offset)?;
-        }
-        self.set(path, Some(copy));
+        let copy = match Shadow::copy_of(&*file) {
+            Err(error) if error.is_unreadable() => Shadow::copy_of_readable_pages(file)?,
+            copy => copy?,
+        };
+        self.set(path, Some(Arc::new(copy)));
         Ok(())
     }
 
@@ -197,6 +193,32 @@ struct Pages {
 }
 
 impl Shadow {
+    fn copy_of(file: &dyn File) -> DiskResult<Self> {
+        let copy = Self { original: None, pages: Mutex::default() };
+        let mut buffer = vec![0; FREEZE_LEN];
+        for chunk in (0..file.len()?.div_ceil(FREEZE_LEN as u64)).rev() {
+            let offset = chunk * FREEZE_LEN as u64;
+            let len = file.read_at(&mut buffer, offset)?;
+            copy.write_at(&buffer[..len], offset)?;
+        }
+        Ok(copy)
+    }
+
+    /// Leaves the other pages in the file, so that recovery meets their errors and judges them.
+    fn copy_of_readable_pages(file: Arc<dyn File>) -> DiskResult<Self> {
+        let mut pages = Pages { len: file.len()?, written: BTreeMap::new() };
+        for number in (0..pages.len.div_ceil(PAGE_LEN as u64)).rev() {
+            let offset = number * PAGE_LEN as u64;
+            let mut page = vec![0; PAGE_LEN];
+            match file.read_at(&mut page, offset) {
+                Ok(_) => drop(pages.written.insert(offset, page)),
+                Err(error) if error.is_unreadable() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Self { original: Some(file), pages: Mutex::new(pages) })
+    }
+
     /// Reads the original bytes, which are zero beyond the end of the original.
     fn read_original(&self, into: &mut [u8], offset: u64) -> DiskResult<()> {
         let len = self.original.as_ref().map_or(Ok(0), |file| file.read_at(into, offset))?;

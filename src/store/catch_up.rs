@@ -73,14 +73,13 @@ impl Tail {
 
         // The journal is reused once the WAL has its entries, so it must be read first.
         let last = engine.log().last().0;
-        let mut required = journal.read(disk, dir, &mut |index, entry| {
+        let journaled = journal.read(disk, dir, &mut |index, entry| {
             if index.0 > last {
                 waiting.insert(index, entry.to_vec());
             }
         })?;
         let mut unread = room;
         let log = log.read(disk, |lsn, entry| {
-            required = required.max(Index(lsn.0));
             if lsn.0 > last {
                 unread = unread.checked_sub(entry.len())?;
                 waiting.insert(Index(lsn.0), entry.to_vec());
@@ -93,6 +92,7 @@ impl Tail {
 
         let entries: Vec<_> = (last + 1..).map_while(|at| waiting.remove(&Index(at))).collect();
         let end = Index(last + entries.len() as u64);
+        let required = journaled.max(Index(log.last().0));
         if end < required || !entries.iter().all(|entry| is_self_contained(entry)) {
             return None;
         }

@@ -8,6 +8,7 @@ mod cluster;
 mod cluster_test;
 mod commands;
 mod crash_test;
+mod damage;
 mod directory;
 mod earlier_versions;
 mod follower;
@@ -44,6 +45,12 @@ fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
         assert!(Instant::now() < deadline, "the condition never held");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Only one canary can be on in a process, so the tests that switch one on take turns.
+fn lock_canaries() -> std::sync::MutexGuard<'static, ()> {
+    static SWITCH: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    SWITCH.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 /// Returns every file below `path` with its bytes.

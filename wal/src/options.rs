@@ -1,14 +1,17 @@
 //! The settings of a log.
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use strandline_disk::canary;
 
 use crate::format::frame::BLOCK_LEN;
 use crate::format::parts;
 use crate::format::record::{PAYLOAD_LEN_MAX, RECORD_HEADER_LEN};
 use crate::format::segment::{SEGMENT_LEN_MIN, segment_capacity};
-use crate::{Error, Result};
+use crate::{Error, Lsn, Result};
 
 /// The settings of a log. The defaults suit both a small embedded store and a busy server.
 #[derive(Clone, Debug)]
@@ -47,6 +50,17 @@ pub struct Options {
     /// no valid group follows the corruption. A log that has [lost its
     /// end](crate::Recovery::proven_loss) opens with a suspect tail. The default is `false`.
     pub allow_corrupt_tail: bool,
+    /// The last record that the owner does not need, for example because it is in a snapshot.
+    /// Damage then keeps the log from opening only if it may affect a later record:
+    ///
+    /// - Corrupt groups up to this LSN and corrupt markers are skipped, if a valid group follows.
+    ///   Reading their records fails.
+    /// - If an earlier segment is missing, cut off or without a header, the log is trimmed up to
+    ///   the end of that segment.
+    /// - A preallocated segment with an unreadable header is removed.
+    ///
+    /// The default is `None`, with which all of these fail.
+    pub unneeded: Option<Lsn>,
     /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,
     /// Preallocate segments and mark an idle tail on the [pool](strandline_disk::pool). Without this, the
@@ -73,6 +87,7 @@ impl Default for Options {
             memory_max: None,
             keep_suspect_tail: false,
             allow_corrupt_tail: false,
+            unneeded: None,
             must_exist: false,
             background: true,
             events: false,
@@ -106,6 +121,13 @@ impl Options {
         require(is_valid, "group_size_max", &group, "from 4 KiB to 256 MiB")?;
         let pending = self.pending_size_max;
         require(pending >= group, "pending_size_max", &pending, "at least group_size_max")
+    }
+
+    /// Whether the log may open without the records in `lost`, which is empty for a marker.
+    pub(crate) fn can_do_without(&self, lost: Range<Lsn>) -> bool {
+        self.unneeded.is_some_and(|last| {
+            lost.is_empty() || lost.end.0 - 1 <= last.0 || canary!("wal/needed-records-skipped")
+        })
     }
 
     /// Half of [`memory_max`](Options::memory_max) at this moment.

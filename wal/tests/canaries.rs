@@ -7,7 +7,8 @@
 #[path = "wal/common/mod.rs"]
 mod common;
 use common::model::Family;
-use common::scenarios::{self, misdirected_write};
+use common::scenarios::{self, Mark, misdirected_write};
+use common::small_log::End;
 use common::workload::Workload;
 
 use std::panic::catch_unwind;
@@ -33,9 +34,21 @@ fn flipped_bit(seed: u64, family: Family) {
     scenarios::flipped_bit(seed, None, family);
 }
 
+fn follow_lost_end(_: u64, _: Family) {
+    scenarios::follow_lost_end();
+}
+
+fn follow_lost_header(_: u64, _: Family) {
+    scenarios::follow_lost_header(1100 << 10, 7, Mark::Stale, End::Killed);
+}
+
+fn skip_unneeded(_: u64, _: Family) {
+    scenarios::skip_unneeded(End::Closed);
+}
+
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(&str, u64, Checker, &str); 12] = [
+const CANARIES: [(&str, u64, Checker, &str); 15] = [
     ("wal/no-directory-sync-after-create", 50, simulation, ""),
     ("wal/corruption-taken-for-torn-tail", 200, flipped_bit, "no error was reported"),
     ("wal/sync-error-ignored", 50, simulation, ""),
@@ -48,6 +61,9 @@ const CANARIES: [(&str, u64, Checker, &str); 12] = [
     ("wal/watermark-stands-still", 50, simulation, "hangs"),
     ("disk/late-writes-not-awaited", 200, orphaned_writes, ""),
     ("wal/batch-spans-groups", 200, simulation, "a batch is torn"),
+    ("wal/follower-ignores-watermark", 1, follow_lost_end, "no error was reported"),
+    ("wal/follower-searches-only-nearby", 1, follow_lost_header, "no error was reported"),
+    ("wal/needed-records-skipped", 1, skip_unneeded, "a needed record was skipped"),
 ];
 
 /// Runs a checker on its own thread, so that a hang can be detected.

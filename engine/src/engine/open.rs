@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use strandline_disk::pool::Lane;
-use strandline_disk::{Disk, RealDisk};
-use strandline_wal::{Lsn, Options as WalOptions, Recovery, Wal};
+use strandline_disk::{Disk, RealDisk, canary};
+use strandline_wal::{Error as WalError, Lsn, Options as WalOptions, Recovery, Wal};
 
 use super::{Commit, Engine, EngineOptions, Inner, space};
 use crate::engine::background::Background;
@@ -122,6 +122,8 @@ impl Engine {
     /// [`keep_suspect_tail`](strandline_wal::Options::keep_suspect_tail), the caller can durably
     /// record a suspect tail before anything is appended after it.
     ///
+    /// Damage to entries that are in tables is [skipped](strandline_wal::Options::unneeded).
+    ///
     /// # Errors
     ///
     /// The same as [`Wal::open`].
@@ -139,7 +141,16 @@ impl Engine {
         let mut wal = options.wal.clone();
         wal.memory_max = options.engine.memory_budget.as_ref().map(MemoryBudget::wal_share);
         let wal = WalOptions { background, must_exist, allow_corrupt_tail, ..wal };
-        Ok(Wal::open(disk, &options.group.log_dir(dir), wal)?)
+
+        let log_dir = options.group.log_dir(dir);
+        match Wal::open(Arc::clone(&disk), &log_dir, wal.clone()) {
+            // Only a damaged WAL is worth reading the manifest twice.
+            Err(error) if error.is_unreadable() || matches!(error, WalError::Corruption { .. }) => {
+                let unneeded = Some(last_unneeded(&*disk, dir, options));
+                Ok(Wal::open(disk, &log_dir, WalOptions { unneeded, ..wal })?)
+            }
+            opened => Ok(opened?),
+        }
     }
 
     /// Opens the store on a WAL that [`open_log`](Engine::open_log) opened with the same options.
@@ -235,6 +246,22 @@ impl Engine {
         };
         Ok(Engine { inner: Arc::new(inner) })
     }
+}
+
+/// Returns the last entry without which the store in `dir` can open.
+fn last_unneeded(disk: &dyn Disk, dir: &Path, options: &EngineOptions) -> Lsn {
+    // Without a readable manifest, the WAL may be the only copy.
+    let flushed = crate::manifest::read_flushed(disk, &options.group.state_dir(dir));
+    let flushed = flushed.map_or(0, |index| index.0);
+    Lsn(match options.commit {
+        Commit::WhenDurable => flushed,
+        // The term of the flushed entry tells a replica whether the rest of its log continues the
+        // tables, or was left over when it installed a snapshot.
+        Commit::External if canary!("engine/replica-drops-flushed-entry") => flushed,
+        Commit::External => flushed.saturating_sub(1),
+        // A witness has no tables. Its log is its copy of the data.
+        Commit::WithoutState => 0,
+    })
 }
 
 /// Called by the WAL when more entries are durable. Applies them and starts any flush that is due.

@@ -75,6 +75,11 @@ pub(crate) fn table_of_name(name: &str) -> Option<TableId> {
     (file_name(id) == name).then_some(id)
 }
 
+/// Reads the index up to which the tables in `dir` hold all entries. It changes nothing.
+pub(crate) fn read_flushed(disk: &dyn Disk, dir: &Path) -> Result<crate::Index> {
+    Ok(replay_current(disk, dir)?.0.contents.flushed)
+}
+
 /// Whether the manifest accepts edits.
 #[derive(Debug)]
 enum Health {

@@ -15,7 +15,8 @@
 //!
 //! A power cut can leave any part of the files, but the death of a process leaves all that it has
 //! written. The names of the files therefore identify the page cache that held them. If that is
-//! still the same, and a record proves that a missing entry was written, opening fails.
+//! still the same, and a record proves that a missing entry was written, opening fails. It also
+//! fails if an unreadable page may hold an entry that the WAL lacks.
 
 pub(super) mod tail;
 
@@ -24,7 +25,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use strandline_disk::{Disk, File, OpenMode};
+use strandline_disk::{Disk, File, OpenMode, canary};
 use strandline_engine as engine;
 use strandline_engine::Index;
 
@@ -38,6 +39,9 @@ const VERSION: &str = "v3";
 /// A record starts with the salt (4), its checksum (4), the length of its entry (4) and three indexes
 /// (8 each). The salt keeps a stored value from passing as a record.
 pub(super) const RECORD_HEADER_LEN: usize = 36;
+
+/// The unit in which a file with a bad sector is read.
+const PAGE_LEN: usize = 4096;
 
 /// The number of threads that can write at once. A lane creates its files when it is first used.
 const LANES: usize = 4;
@@ -259,7 +263,7 @@ impl Written {
         }
 
         for path in paths(disk, dir)? {
-            let (cache, salt, bytes) = read_file(disk, &path)?;
+            let Contents { cache, salt, bytes, .. } = Contents::read(disk, &path)?;
             if cache != own {
                 continue;
             }
@@ -320,30 +324,75 @@ pub(crate) fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(names.map(|name| dir.join(name)).collect())
 }
 
-/// Returns the page cache, the salt and the bytes of a file.
-fn read_file(disk: &dyn Disk, path: &Path) -> Result<(PageCache, u32, Vec<u8>)> {
-    let (cache, salt) = parse_name(path).ok_or_else(|| strandline_wal::Error::Foreign {
-        path: path.into(),
-        expected: format!("a journal of version {VERSION}"),
-        found: "another name".into(),
-    })?;
+/// What could be read of a file.
+struct Contents {
+    cache: PageCache,
+    salt: u32,
+    /// Unreadable pages are filled with zeros.
+    bytes: Vec<u8>,
+    /// The offset of the first unreadable page, and the error of the disk.
+    unreadable: Option<(usize, strandline_wal::Error)>,
+}
 
-    let file = disk.open(path, OpenMode::Read)?;
-    let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
-    let len = file.read_at(&mut bytes, 0)?;
-    bytes.truncate(len);
-    Ok((cache, salt, bytes))
+impl Contents {
+    fn read(disk: &dyn Disk, path: &Path) -> Result<Self> {
+        let (cache, salt) = parse_name(path).ok_or_else(|| strandline_wal::Error::Foreign {
+            path: path.into(),
+            expected: format!("a journal of version {VERSION}"),
+            found: "another name".into(),
+        })?;
+
+        let file = disk.open(path, OpenMode::Read)?;
+        let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
+        let mut unreadable = None;
+        match file.read_at(&mut bytes, 0) {
+            Ok(len) => bytes.truncate(len),
+            Err(error) if error.is_unreadable() => {
+                for (page, offset) in bytes.chunks_mut(PAGE_LEN).zip((0..).step_by(PAGE_LEN)) {
+                    if let Err(error) = file.read_at(page, offset as u64) {
+                        page.fill(0);
+                        unreadable.get_or_insert((offset, error));
+                    }
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(Self { cache, salt, bytes, unreadable })
+    }
+
+    /// Returns the error of an unreadable page, unless the file's series of records is seen to end
+    /// before that page, or with an entry up to `last`. A file that `may_be_reused` can also hold
+    /// the ends of earlier series.
+    fn check_unreadable(self, last: Index, may_be_reused: bool) -> Result<()> {
+        let Some((offset, error)) = self.unreadable else { return Ok(()) };
+        let end_in = |bytes| records(self.salt, bytes).find(|record| record.entry.is_empty());
+
+        let first = Record::decode(self.salt, &self.bytes);
+        let is_old = end_in(&self.bytes).is_some_and(|end| {
+            let is_current = first.is_some_and(|first| first.applied < end.applied);
+            (is_current || !may_be_reused) && end.index.max(end.applied) <= last
+        });
+        let is_unneeded = is_old || end_in(&self.bytes[..offset]).is_some();
+        if is_unneeded || canary!("library/unreadable-journal-ignored") {
+            return Ok(());
+        }
+        Err(error.into())
+    }
 }
 
 /// Durably appends the entries in the files at `paths` that continue the WAL.
 fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Engine) -> Result<()> {
     let mut entries = BTreeMap::new();
+    let mut damaged = Vec::new();
     for path in paths {
-        let (_, salt, bytes) = read_file(disk, path)?;
-        for record in records(salt, &bytes) {
+        let file = Contents::read(disk, path)?;
+        for record in records(file.salt, &file.bytes) {
             if !record.entry.is_empty() && record.index > engine.applied() {
                 entries.insert(record.index, record.entry.to_vec());
             }
+        }
+        if file.unreadable.is_some() {
+            damaged.push(file);
         }
     }
 
@@ -352,7 +401,13 @@ fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Engine) -> Result
     while let Some(entry) = entries.remove(&Index(engine.log().last().0 + 1)) {
         engine.log().append(&entry)?;
     }
-    Ok(engine.wait(Index(engine.log().last().0))?)
+    let last = Index(engine.log().last().0);
+    engine.wait(last)?;
+
+    // A lane reuses its first file only after it has created its second, which has an odd number.
+    let is_second = |path: &PathBuf| path.to_string_lossy().ends_with(['1', '3', '5', '7']);
+    let may_be_reused = paths.iter().any(is_second);
+    damaged.into_iter().try_for_each(|file| file.check_unreadable(last, may_be_reused))
 }
 
 /// Returns the page cache and the salt in the name of a file.

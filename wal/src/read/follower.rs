@@ -3,23 +3,34 @@
 //! A follower handles only the ordinary course of a log: groups are added, and segments follow each
 //! other. It does not judge anything else, such as a truncation, a recycled segment or corruption.
 //! It gives up instead, and its owner runs a [recovery](crate::recovery).
+//!
+//! The first invalid group is the end of the log only if nothing proves that it was durable. The
+//! proof can be the watermark, a footer or a later group. A lost header hides the length of its
+//! group, so the later one can be anywhere in the segment, which is too much to read in each call:
+//!
+//! 1. Once per segment, the follower searches all blocks after the end, and keeps their checksums.
+//! 2. Each call searches the nearest [`PROOF_DISTANCE`] bytes.
+//! 3. If those have changed, they may be the body of a large group, and it searches all blocks
+//!    again. So it does if there is no watermark.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use strandline_disk::Disk;
+use strandline_disk::{ALIGNMENT_MAX, Disk, canary};
 
 use crate::Lsn;
-use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN};
+use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::segment::{Segment, SegmentHeader, SegmentId};
+use crate::format::watermark::Watermark;
 use crate::recovery::walk::Walk;
 use crate::recovery::window::{Groups, Window};
 
 /// The size of a read, in bytes.
 const READ_LEN: usize = 64 << 10;
 
-/// How far beyond the last valid group a follower looks for proof that there was another one. This
-/// passes a group of the default size whose header is lost.
+/// How far beyond the last valid group every call looks for proof that there was another one. This
+/// passes a group of the default size that is lost as a whole.
 const PROOF_DISTANCE: u64 = (1 << 20) + 2 * BLOCK_LEN;
 
 /// A position in a log that another process writes.
@@ -31,19 +42,72 @@ pub struct Follower {
     walk: Walk,
     /// The offset of the group before `walk`, if the segment has one.
     previous: Option<u64>,
+    /// The rest of the segment before the writer reached it, once that has been searched.
+    unwritten: Option<Blocks>,
+    /// The files that had no valid header at the start. The owner's recovery has judged them.
+    headerless: Vec<SegmentId>,
+}
+
+/// The checksums of consecutive blocks.
+#[derive(Debug)]
+struct Blocks {
+    /// The offset of the first block, in bytes.
+    start: u64,
+    checksums: Vec<u32>,
+}
+
+impl Blocks {
+    /// Whether these blocks include `part`, with the same contents.
+    fn contains(&self, part: &Blocks) -> bool {
+        let skipped = part.start.checked_sub(self.start).map(|len| len / BLOCK_LEN);
+        let rest = skipped.and_then(|count| self.checksums.get(usize::try_from(count).ok()?..));
+        rest.is_some_and(|rest| rest.starts_with(&part.checksums))
+    }
+}
+
+/// The result of a search beyond the last valid group.
+enum Search {
+    /// This later group proves that the missing one was durable.
+    Proof(GroupHeader),
+    /// None of these blocks does.
+    Nothing(Blocks),
 }
 
 impl Follower {
     /// Starts at the end of the log in `dir`. Returns `None` if that cannot be found.
+    ///
+    /// This skips corruption before the end. Recover the log afterwards to get the records up to
+    /// [`last`](Self::last), or an error.
     pub fn at_end(disk: &dyn Disk, dir: &Path) -> Option<Self> {
-        let (id, header) = headers(disk, dir)?.pop()?;
+        let Headers { mut in_use, headerless } = Headers::read(disk, dir)?;
+        let (id, header) = in_use.pop()?;
         let walk = Walk::new(&header);
-        let mut follower = Self { dir: dir.into(), id, header, walk, previous: None };
+        let dir = dir.into();
+        let mut follower =
+            Self { dir, id, header, walk, previous: None, unwritten: None, headerless };
 
         let segment = follower.open(disk)?;
         let mut window = Window::of_len(READ_LEN);
-        follower.advance(&mut window.groups(&segment, &header), Lsn::MAX, &mut |_, _| Some(()))?;
-        Some(follower)
+        let groups = &mut window.groups(&segment, &header);
+        loop {
+            follower.advance(groups, Lsn::MAX, &mut |_, _| Some(()))?;
+            let rest = follower.rest(groups);
+            match follower.search(groups, rest) {
+                Search::Proof(GroupHeader { offset, first, chain, .. }) => {
+                    follower.walk = Walk { offset, next: first, chain };
+                    follower.previous = None;
+                }
+                Search::Nothing(blocks) => {
+                    follower.note_unwritten(groups, blocks);
+                    return Some(follower);
+                }
+            }
+        }
+    }
+
+    /// The LSN of the last record that the follower has passed.
+    pub fn last(&self) -> Lsn {
+        Lsn(self.walk.next.0.saturating_sub(1))
     }
 
     /// The [id](crate::Wal::id) of the log.
@@ -61,15 +125,23 @@ impl Follower {
         disk: &dyn Disk,
         mut visit: impl FnMut(Lsn, &[u8]) -> Option<()>,
     ) -> Option<Self> {
-        // The headers come first: a segment that has a successor by now is complete.
-        let mut successors = headers(disk, &self.dir)?;
+        // The watermark comes first, so that everything it names is in the files by now.
+        let watermark = Watermark::read(disk, &self.dir).ok()?;
+        let watermark = watermark.filter(|watermark| watermark.log_id == self.header.log_id);
+
+        // The headers come before the groups: a segment that has a successor by now is complete.
+        let Headers { in_use: mut successors, headerless } = Headers::read(disk, &self.dir)?;
+        if headerless.iter().any(|id| !self.headerless.contains(id)) {
+            return None;
+        }
+        self.headerless = headerless;
         successors.retain(|(_, header)| header.sequence > self.header.sequence);
 
         for (id, next) in successors {
             // A segment without records is left out of the log, and its file may be gone.
             let is_empty = next.first == self.header.first;
             if !is_empty {
-                self.read_segment(disk, Some(next.first), &mut visit)?;
+                self.read_segment(disk, Some(next.first), watermark, &mut visit)?;
             }
 
             let previous = if is_empty { self.header.previous } else { self.header.sequence };
@@ -77,9 +149,10 @@ impl Follower {
             if (next.log_id, next.previous, next.first) != continued {
                 return None;
             }
-            self = Self { id, header: next, walk: Walk::new(&next), previous: None, ..self };
+            let walk = Walk::new(&next);
+            self = Self { id, header: next, walk, previous: None, unwritten: None, ..self };
         }
-        self.read_segment(disk, None, &mut visit).map(|()| self)
+        self.read_segment(disk, None, watermark, &mut visit).map(|()| self)
     }
 
     /// Continues in the current segment up to the LSN `end`, or else to the end of the log.
@@ -87,6 +160,7 @@ impl Follower {
         &mut self,
         disk: &dyn Disk,
         end: Option<Lsn>,
+        watermark: Option<Watermark>,
         visit: &mut impl FnMut(Lsn, &[u8]) -> Option<()>,
     ) -> Option<()> {
         let segment = self.open(disk)?;
@@ -102,7 +176,7 @@ impl Follower {
         }
 
         self.advance(groups, end.unwrap_or(Lsn::MAX), visit)?;
-        (end.is_some() || self.has_reached_end(groups)).then_some(())
+        (end.is_some() || self.has_reached_end(groups, watermark)).then_some(())
     }
 
     /// Opens the current segment, unless its file has been removed or reused.
@@ -136,41 +210,113 @@ impl Follower {
 
     /// Returns whether the walk has stopped at a group that was not durable yet, and not at
     /// corruption or at a segment whose successor is missing.
-    fn has_reached_end(&self, groups: &mut Groups<'_>) -> bool {
-        let Walk { offset, next, .. } = self.walk;
-        let footer = groups.segment.read_footer();
-        let footer = footer.filter(|footer| footer.matches_header(&self.header));
-        if footer.is_some_and(|footer| !footer.is_closing || footer.end > next) {
+    fn has_reached_end(&mut self, groups: &mut Groups<'_>, watermark: Option<Watermark>) -> bool {
+        if self.is_before_recorded_end(groups.segment, watermark) {
             return false;
         }
 
-        let start = offset + groups.read_header(offset).map_or(0, |group| group.len_on_disk());
-        let end = groups.segment.groups_end().min(start + PROOF_DISTANCE);
-        let mut later = (start / BLOCK_LEN..end / BLOCK_LEN).map(|block| block * BLOCK_LEN);
-        let is_proven = later.any(|at| groups.read_header(at).is_ok_and(|one| one.durable >= next));
+        let rest = self.rest(groups);
+        let near = self.search(groups, rest.start..rest.end.min(rest.start + PROOF_DISTANCE));
         if groups.window.unreadable > 0 {
             return false;
         }
+        let Search::Nothing(near) = near else { return self.has_grown(groups) };
 
-        // The writer may have added both the group and its proof since the walk stopped.
+        let is_untouched = self.unwritten.as_ref().is_some_and(|blocks| blocks.contains(&near));
+        let is_idle = is_untouched && watermark.is_some();
+        if is_idle || self.has_grown(groups) || canary!("wal/follower-searches-only-nearby") {
+            return true;
+        }
+
+        match self.search(groups, rest) {
+            _ if groups.window.unreadable > 0 => false,
+            Search::Proof(_) => self.has_grown(groups),
+            Search::Nothing(blocks) => {
+                self.note_unwritten(groups, blocks);
+                true
+            }
+        }
+    }
+
+    /// Returns whether the watermark or the footer shows that the log goes on.
+    fn is_before_recorded_end(&self, segment: &Segment, watermark: Option<Watermark>) -> bool {
+        let Self { header, walk, .. } = self;
+        let watermark = watermark.filter(|_| !canary!("wal/follower-ignores-watermark"));
+        let footer = segment.read_footer().filter(|footer| footer.matches_header(header));
+
+        watermark.is_some_and(|watermark| {
+            watermark.proves_lost_segment(header)
+                || watermark.proves_lost_records(header, walk.next)
+        }) || footer.is_some_and(|footer| !footer.is_closing || footer.end > walk.next)
+    }
+
+    /// Returns whether the writer has completed the next group since the walk stopped. Neither that
+    /// group nor a later one was durable before the call then.
+    fn has_grown(&self, groups: &mut Groups<'_>) -> bool {
         groups.window.forget();
         let mut again = self.walk;
-        !is_proven || again.read(groups).is_ok()
+        groups.has_block(again.offset) && again.read(groups).is_ok()
+    }
+
+    /// The offsets at which a later group can be. An intact header excludes its own body.
+    fn rest(&self, groups: &mut Groups<'_>) -> Range<u64> {
+        let offset = self.walk.offset;
+        let start = offset + groups.read_header(offset).map_or(0, |group| group.len_on_disk());
+        let end = groups.segment.groups_end();
+        start.min(end)..end
+    }
+
+    /// Searches `range` for a group that proves the next record durable.
+    fn search(&self, groups: &mut Groups<'_>, range: Range<u64>) -> Search {
+        let mut blocks = Blocks { start: range.start, checksums: Vec::new() };
+        for offset in range.step_by(ALIGNMENT_MAX) {
+            let block = groups.window.bytes(groups.segment, offset, ALIGNMENT_MAX);
+            blocks.checksums.push(crc32fast::hash(block));
+
+            if let Ok(group) = groups.read_header(offset)
+                && group.durable >= self.walk.next
+            {
+                return Search::Proof(group);
+            }
+        }
+        Search::Nothing(blocks)
+    }
+
+    /// Keeps the result of the first complete search, unless the writer began a group during it.
+    /// A later search may have seen the body of a damaged group, which must remain a change.
+    fn note_unwritten(&mut self, groups: &mut Groups<'_>, blocks: Blocks) {
+        groups.window.forget();
+        if self.unwritten.is_none() && self.rest(groups).start == blocks.start {
+            self.unwritten = Some(blocks);
+        }
     }
 }
 
-/// Returns the segments that are in use, oldest first, unless any header is invalid.
-fn headers(disk: &dyn Disk, dir: &Path) -> Option<Vec<(SegmentId, SegmentHeader)>> {
-    let mut headers = Vec::new();
-    for id in disk.list(dir).ok()?.iter().filter_map(|name| SegmentId::from_file_name(name)) {
-        let segment = match Segment::open_for_reading(disk, &dir.join(id.file_name())) {
-            Err(error) if error.is_not_found() => continue,
-            segment => segment.ok()?,
-        };
-        headers.push((id, segment.read_header().ok()??));
-    }
+/// The segment files of a log.
+#[derive(Default)]
+struct Headers {
+    /// The segments that are in use, oldest first.
+    in_use: Vec<(SegmentId, SegmentHeader)>,
+    /// The files whose header is invalid or unreadable.
+    headerless: Vec<SegmentId>,
+}
 
-    headers.retain(|(_, header)| header.in_use);
-    headers.sort_by_key(|(_, header)| header.sequence);
-    Some(headers)
+impl Headers {
+    fn read(disk: &dyn Disk, dir: &Path) -> Option<Self> {
+        let mut headers = Self::default();
+        for id in disk.list(dir).ok()?.iter().filter_map(|name| SegmentId::from_file_name(name)) {
+            let segment = match Segment::open_for_reading(disk, &dir.join(id.file_name())) {
+                Err(error) if error.is_not_found() => continue,
+                segment => segment.ok()?,
+            };
+            match segment.read_header() {
+                Ok(Some(header)) if header.in_use => headers.in_use.push((id, header)),
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => headers.headerless.push(id),
+            }
+        }
+
+        headers.in_use.sort_by_key(|(_, header)| header.sequence);
+        Some(headers)
+    }
 }

@@ -13,7 +13,7 @@ use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group;
 use crate::format::record::{DecodeError, Record};
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
-use crate::read::read_ahead::ReadAhead;
+use crate::read::read_ahead::{LoadedGroup, ReadAhead};
 use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::segments::LiveSegment;
@@ -150,9 +150,8 @@ impl Reader {
             Source::Sealed(in_use) => {
                 self.read_sealed(in_use).map_err(|error| self.closed_or(error))?
             }
-            Source::Active { segment, header, mut offset } => {
-                let group =
-                    ReadAhead::find(&mut self.ahead, &segment, &header, &mut offset, next, durable);
+            Source::Active { segment, header, offset } => {
+                let group = self.read_active(&segment, &header, offset, durable);
                 let group = group.map_err(|error| self.trimmed_or(error))?;
                 Records::new(group.bytes, group.body, &group.header, next)
             }
@@ -196,6 +195,25 @@ impl Reader {
         Ok(Source::Sealed(sealed[at].clone()))
     }
 
+    /// Reads the next group from the active segment, and skips corruption between the index entry
+    /// at `indexed` and that group.
+    fn read_active(
+        &mut self,
+        segment: &Segment,
+        header: &SegmentHeader,
+        indexed: u64,
+        durable: Lsn,
+    ) -> Result<LoadedGroup> {
+        let next = self.next;
+        let mut find = |mut offset| {
+            ReadAhead::find(&mut self.ahead, segment, header, &mut offset, next, durable)
+        };
+        find(indexed).or_else(|error| {
+            let offset = find_after_corruption(segment, header, indexed, next, durable.next());
+            find(offset.ok_or(error)?)
+        })
+    }
+
     /// Reads the next records from a sealed segment, and skips corruption that lies before them.
     fn read_sealed(&mut self, in_use: Arc<LiveSegment>) -> Result<Records> {
         let next = self.next;
@@ -213,7 +231,7 @@ impl Reader {
             |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
         if found.as_ref().map_or_else(is_corruption, |records| records.first > next)
             && !self.shared.scrub_state().is_lost(next)
-            && let Some(offset) = find_after_corruption(&cursor.in_use, next)
+            && let Some(offset) = cursor.find_after_corruption(next)
         {
             cursor.offset = offset;
             return cursor.read(next);
@@ -287,21 +305,33 @@ impl Cursor {
         self.offset = other;
         self.read(next).or_else(|error| if was_entered { found } else { Err(error) })
     }
+
+    /// Applies [`find_after_corruption`] to this segment.
+    fn find_after_corruption(&self, lsn: Lsn) -> Option<u64> {
+        let LiveSegment { segment, header, end, .. } = &*self.in_use;
+        let indexed = self.in_use.offset_of(lsn);
+        find_after_corruption(segment, header, indexed, lsn, end.unwrap_or(Lsn::MAX))
+    }
 }
 
 /// The offset of the valid group that contains `lsn`, if corruption separates it from the nearest
-/// index entry.
-fn find_after_corruption(in_use: &LiveSegment, lsn: Lsn) -> Option<u64> {
+/// index entry, which is at `offset`. The segment's durable records end before the LSN `end`.
+fn find_after_corruption(
+    segment: &Segment,
+    header: &SegmentHeader,
+    offset: u64,
+    lsn: Lsn,
+    end: Lsn,
+) -> Option<u64> {
     let mut window = Window::of_len(RESYNC_READ_LEN);
-    let mut groups = window.groups(&in_use.segment, &in_use.header);
-    let offset = in_use.offset_of(lsn);
+    let mut groups = window.groups(segment, header);
     // A valid group provides its own LSN and chain. Otherwise the walk resumes at the next valid
     // one.
     let mut walk = match groups.read_unchained(offset) {
         Ok(group) => Walk { offset, next: group.first, chain: group.chain },
-        Err(_) => Walk { offset, ..Walk::new(&in_use.header) },
+        Err(_) => Walk { offset, ..Walk::new(header) },
     };
-    let end = in_use.end.unwrap_or(Lsn::MAX);
+
     let mut is_after_gap = false;
     while walk.next <= lsn {
         let offset = walk.offset;

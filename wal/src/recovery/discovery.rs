@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{ALIGNMENT_MAX, Disk, parallel_map};
+use strandline_disk::{ALIGNMENT_MAX, Disk, parallel_map, twice};
 
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{
@@ -25,7 +25,7 @@ use crate::format::segment::{
 };
 use crate::recovery::window::Window;
 use crate::segments::LiveSegment;
-use crate::{Error, Lsn, Result};
+use crate::{Error, Lsn, Options, Result};
 
 /// The bytes read from the start of each file: the header block and the header of the first group.
 const FRONT_LEN: usize = ALIGNMENT_MAX + GROUP_HEADER_LEN;
@@ -43,6 +43,10 @@ pub(crate) struct Discovery {
     pub in_use: Vec<(Segment, SegmentHeader)>,
     /// The remaining segments.
     pub free: Vec<Segment>,
+    /// The files outside the log whose header block cannot be read, so that they cannot be reused.
+    pub unreadable: Vec<Segment>,
+    /// The last [unneeded](Options::unneeded) LSN that was left out because its segment is damaged.
+    pub cut_through: Option<Lsn>,
     /// The bytes read so far.
     pub bytes_read: u64,
     /// Whether the segment before the newest one lacks its final footer. A crash may have prevented
@@ -51,10 +55,11 @@ pub(crate) struct Discovery {
 }
 
 /// Opens every segment file and reads its header.
-pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
+pub(crate) fn discover(disk: &dyn Disk, dir: &Path, options: &Options) -> Result<Discovery> {
     let mut in_use: Vec<(Segment, SegmentHeader)> = Vec::new();
     let mut free = Vec::new();
     let mut corrupt = Vec::new();
+    let mut failed = Vec::new();
     let mut fronts = BTreeMap::new();
     let mut bytes_read = 0;
 
@@ -62,12 +67,19 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
     let ids: Vec<_> = names.iter().filter_map(|name| SegmentId::from_file_name(name)).collect();
     let found = parallel_map(&ids, disk.readers_max(), |id| {
         let segment = Segment::open(disk, dir, *id)?;
-        let front = read_front(&segment)?;
-        Ok((segment, front))
+        let front = read_front(&segment);
+        Ok::<_, Error>((segment, front))
     });
 
     for found in found {
         let (segment, front) = found?;
+        let front = match front {
+            Err(error) if error.is_unreadable() && options.unneeded.is_some() => {
+                failed.push((segment, error));
+                continue;
+            }
+            front => front?,
+        };
         let id = segment.id;
         bytes_read += u64::try_from(front.len()).expect("it is in memory");
         let header = SegmentHeader::decode(&front[..front.len().min(HEADER_LEN)], &segment.path);
@@ -113,7 +125,15 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path) -> Result<Discovery> {
         free.push(segment);
     }
 
-    Ok(Discovery { in_use, free, bytes_read, lacks_footer: false })
+    let mut unreadable = Vec::new();
+    for (segment, error) in failed {
+        // Without any other header, this file may be the whole log.
+        let checked = newest.and_then(|_| check_headerless(&segment, newest).ok());
+        bytes_read += checked.ok_or(error)?;
+        unreadable.push(segment);
+    }
+
+    Ok(Discovery { in_use, free, unreadable, cut_through: None, bytes_read, lacks_footer: false })
 }
 
 /// Reads the start of a file, or as much of it as exists.
@@ -214,6 +234,7 @@ pub(crate) fn arrange(
     disk: &dyn Disk,
     found: &mut Discovery,
     newest: SegmentHeader,
+    options: &Options,
 ) -> Result<(VecDeque<Arc<LiveSegment>>, Vec<Segment>)> {
     // Each segment with its own header and that of its successor, newest first.
     let mut continued = Vec::new();
@@ -222,10 +243,12 @@ pub(crate) fn arrange(
     let (active, _) = found.in_use.last().expect("the newest segment is in use");
     check_len(active, &newest)?;
 
+    let needs_earlier = |next: &SegmentHeader| !options.can_do_without(Lsn(1)..next.first);
     for (segment, header) in found.in_use.iter().rev().skip(1) {
         let is_trimmed = next.first.0 <= newest.trimmed.0 + 1;
         let is_continued = header.sequence == next.previous && header.first < next.first;
-        if is_trimmed || !is_continued {
+        let is_left_out = segment.len != header.len && !needs_earlier(&next);
+        if is_trimmed || !is_continued || is_left_out {
             free.push(segment.clone());
             continue;
         }
@@ -235,7 +258,18 @@ pub(crate) fn arrange(
     }
 
     if next.first.0 > newest.trimmed.0 + 1 {
-        return Err(missing_predecessor(active, &next, newest.trimmed));
+        if needs_earlier(&next) {
+            return Err(missing_predecessor(active, &next, newest.trimmed));
+        }
+        found.cut_through = Some(Lsn(next.first.0 - 1));
+    }
+    if options.unneeded.is_some() {
+        // Recovery must rewrite the whole header block of each free segment that it keeps.
+        let is_unreadable = |segment: &mut Segment| {
+            let read = twice(|| segment.file.read_at(&mut [0; ALIGNMENT_MAX], 0));
+            read.is_err_and(|error| error.is_unreadable())
+        };
+        found.unreadable.extend(free.extract_if(.., is_unreadable));
     }
 
     let footers = parallel_map(&continued, disk.readers_max(), |(segment, header, next)| {

@@ -31,6 +31,11 @@
 //! continues in a new one. The corruption is then like that in any sealed segment, and no durable
 //! LSN is discarded. A newest segment that ends before the watermark has a suspect tail.
 //!
+//! The same applies to corruption among the records that are [`Options::unneeded`]. If the chain of
+//! older segments breaks among those, the log begins after the break, and a new segment records
+//! that as a trim. A log that has lost its end is refused even so, because nothing says how far it
+//! went.
+//!
 //! Data that recovery reads may exist only in the page cache, and a failed write may exist only on
 //! the disk. Recovery therefore [rewrites](tail_rewrite) what it relied on. This needs no free
 //! space.
@@ -78,6 +83,8 @@ pub struct Recovery {
     pub bytes_rewritten: u64,
     /// The LSN of the last record.
     pub last: Lsn,
+    /// Whether the log opened only because the damage in it is [unneeded](Options::unneeded).
+    pub has_skipped_damage: bool,
     /// The LSN in the watermark, if the log ends before it.
     lost_through: Option<Lsn>,
 }
@@ -151,13 +158,14 @@ pub(crate) fn recover(
     // worker does that.
     remove_temporary_files(disk, dir, |name| unfinished(name).is_none())?;
     let watermark = Watermark::read(disk, dir)?;
-    let mut found = discover(disk, dir)?;
+    let mut found = discover(disk, dir, options)?;
     let Some((active, header)) = found.in_use.last().cloned() else {
         return create(disk, queue, dir, options, &found.free);
     };
     let mut window = Window::of_len(SCAN_LEN);
     let (mut scan, is_corrupt) = scan_newest(&mut window.groups(&active, &header), options)?;
-    let (sealed, free) = arrange(disk, &mut found, header)?;
+    let (sealed, free) = arrange(disk, &mut found, header, options)?;
+    let is_cut = found.cut_through.is_some();
 
     let lost_through = check_watermark(watermark, (&active, &header), &scan, options)?;
     scan.has_residue |= lost_through.is_some();
@@ -167,10 +175,16 @@ pub(crate) fn recover(
     } else {
         Tail::Clean
     };
-    // Nothing is appended to a corrupt segment either.
-    scan.has_residue |= is_corrupt;
+    // Nothing is appended to a corrupt segment either, and only a new header can record a trim.
+    scan.has_residue |= is_corrupt || is_cut;
     let is_unreadable = is_suspect && window.unreadable > 0;
     let is_deferred = is_unreadable || (is_suspect && options.keep_suspect_tail);
+
+    // An unreadable header could come back as the newest one, and would then void later appends.
+    // The rewrite syncs the directory.
+    for segment in &found.unreadable {
+        disk.remove(&segment.path)?;
+    }
     let rewrite = if canary!("wal/recovery-trusts-page-cache") {
         TailRewrite::none(&scan)
     } else {
@@ -185,8 +199,12 @@ pub(crate) fn recover(
     for (first, offset) in &scan.offsets {
         active.index_group(*first, *offset);
     }
+    let mut segments = SegmentSet::new(sealed, active, footers);
+    if let Some(last) = found.cut_through {
+        segments.record_lost_start(last);
+    }
     let recovered = Recovered {
-        segments: SegmentSet::new(sealed, active, footers),
+        segments,
         free,
         segment_size,
         next_offset: rewrite.next_offset,
@@ -203,6 +221,9 @@ pub(crate) fn recover(
         bytes_read: found.bytes_read + window.bytes_read + rewrite.bytes_read + watermark_len,
         bytes_rewritten: rewrite.bytes_rewritten,
         last: recovered.last,
+        has_skipped_damage: (is_corrupt && !options.allow_corrupt_tail)
+            || is_cut
+            || !found.unreadable.is_empty(),
         lost_through,
     };
     Ok((recovered, recovery))
@@ -218,9 +239,12 @@ fn scan_newest(groups: &mut Groups<'_>, options: &Options) -> Result<(Scan, bool
     let corruption = corruption.filter(|_| !canary!("wal/corruption-taken-for-torn-tail"));
     let is_corrupt = corruption.is_some();
     if let Some(error) = corruption {
-        let rest = options.allow_corrupt_tail.then_some(scan);
-        let rest = rest.and_then(|scan| scan_over_corruption(scan, groups));
-        scan = supported(rest.ok_or(error)?)?;
+        if !options.allow_corrupt_tail && options.unneeded.is_none() {
+            return Err(error);
+        }
+        let may_skip = |lost| options.allow_corrupt_tail || options.can_do_without(lost);
+        scan = supported(scan_over_corruption(scan, groups, may_skip).ok_or(error)?)?;
+        scan.corruption(active).map_or(Ok(()), Err)?;
     }
     scan.missing_successor(active).map_or(Ok((scan, is_corrupt)), Err)
 }

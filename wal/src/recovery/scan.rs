@@ -1,6 +1,7 @@
 //! Scans a segment up to its last valid group and examines what follows.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::Path;
 
 use strandline_disk::{ALIGNMENT_MAX, Buffer};
@@ -102,13 +103,21 @@ pub(crate) fn scan(groups: &mut Groups<'_>, end: Option<Lsn>) -> Scan {
     scan
 }
 
-/// Continues a scan of the newest segment past every corrupt range. Returns `None` if the valid
-/// groups do not extend to the last durable record.
-pub(crate) fn scan_over_corruption(mut scan: Scan, groups: &mut Groups<'_>) -> Option<Scan> {
+/// Continues a scan of the newest segment past the corrupt ranges. It stops at the first one whose
+/// LSNs `may_skip` refuses, and the result then still has [corruption](Scan::corruption). Returns
+/// `None` if the valid groups do not extend to the last durable record.
+pub(crate) fn scan_over_corruption(
+    mut scan: Scan,
+    groups: &mut Groups<'_>,
+    may_skip: impl Fn(Range<Lsn>) -> bool,
+) -> Option<Scan> {
     while let Some((_, proven)) = scan.evidence {
         let mut walk = scan.end;
         if let Step::Gap(gap) = walk.step(groups, Lsn::MAX)? {
             gap.chain_after?;
+            if !may_skip(gap.first..gap.end) {
+                return Some(scan);
+            }
         }
         let mut rest = Scan::begin(walk);
         rest.offsets = scan.offsets;

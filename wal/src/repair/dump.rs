@@ -10,17 +10,21 @@ use crate::format::frame::{
     BLOCK_LEN, FLAG_CLOSED, GROUP_HEADER_LEN, GroupDecodeError, GroupHeader, u32_at, u64_at,
 };
 use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::format::watermark::{WATERMARK_FILE, Watermark};
+use crate::recovery::discovery::check_len;
 use crate::recovery::scan::scan;
 use crate::recovery::window::Window;
 
 /// Describes the segment file at `path`: its header, each group, and whatever follows the groups.
-/// The file is only read. A corrupt file is described as far as possible.
+/// The file is only read. A corrupt file is described as far as possible. Its end is compared with
+/// the watermark in the same directory, if there is one.
 ///
 /// # Errors
 ///
 /// If the file cannot be opened.
 pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     let segment = Segment::open_for_reading(disk, path)?;
+    let watermark = path.parent().and_then(|dir| Watermark::read(disk, dir).ok()?);
     let mut text = String::new();
     let mut line = |line: String| {
         text.push_str(&line);
@@ -31,7 +35,10 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
     let header = match segment.read_header() {
         Ok(Some(header)) => header,
         Ok(None) => {
-            line("0: zeros instead of a segment header; the file has never been used".into());
+            line("0: zeros instead of a segment header; the file is unused, or has lost it".into());
+            for text in headless_groups(&segment) {
+                line(text);
+            }
             return Ok(text);
         }
         Err(error) => {
@@ -93,6 +100,19 @@ pub fn inspect_segment(disk: &dyn Disk, path: &Path) -> Result<String> {
                 offset += BLOCK_LEN;
             }
         }
+    }
+
+    if let Err(error) = check_len(&segment, &header) {
+        line(format!("{}: CORRUPT: {error}", segment.len));
+    }
+    if let Some(Watermark { durable, .. }) = watermark.filter(|watermark| {
+        found.evidence.is_none() && watermark.proves_lost_records(&header, found.end.next)
+    }) {
+        line(format!(
+            "{}: CORRUPT: expected position {}; {WATERMARK_FILE} proves that all records up to \
+             {durable} were durable",
+            found.end.offset, found.end.next
+        ));
     }
 
     if let Some(footer) = segment.read_footer() {

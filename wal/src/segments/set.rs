@@ -246,6 +246,12 @@ impl SegmentSet {
         }
     }
 
+    /// Treats the records up to `last`, which recovery has left out, as trimmed.
+    pub(crate) fn record_lost_start(&mut self, last: Lsn) {
+        assert_eq!(last.next(), self.first(), "the log begins right after the lost records");
+        self.trimmed = self.trimmed.max(last);
+    }
+
     /// Switches to the file that a repair has written in place of the segment with the same id.
     /// `is_header_durable` says whether the active segment's header describes the log on disk.
     pub(crate) fn replace(&mut self, new: &Segment, index: &[(Lsn, u64)], is_header_durable: bool) {

@@ -54,7 +54,8 @@ impl Wal {
     ///
     /// - [`Error::Locked`] if the log is already open.
     /// - [`Error::Corruption`] if acknowledged records at the end of the log are corrupt or lost.
-    ///   Corruption in older records is reported when they are read.
+    ///   Corruption in older records is reported when they are read. See also
+    ///   [`Options::unneeded`].
     /// - [`Error::FormatVersion`], [`Error::Unknown`] or [`Error::Foreign`] if this program cannot
     ///   read the log.
     /// - [`Error::InvalidOption`] or [`Error::Io`].

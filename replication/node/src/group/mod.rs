@@ -541,6 +541,13 @@ fn watch_progress(shared: &Shared) -> Arc<Notify> {
 
 /// Logs what recovery found. A write torn by a crash is indistinguishable from corruption.
 fn log_recovery(db: &Engine) {
+    if db.recovery().has_skipped_damage {
+        tracing::warn!(
+            "the log is damaged where it holds no entry that the tables lack; no write is lost, \
+             but check or replace the disk"
+        );
+    }
+
     if db.recovery().proven_loss().is_some() {
         tracing::error!(
             last = db.recovery().last.0,

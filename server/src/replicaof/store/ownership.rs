@@ -73,9 +73,14 @@ pub fn is_standalone_with_data(dir: &Path) -> Result<bool> {
         return Ok(false);
     }
 
-    let is_empty =
-        || strandline_wal::verify(&*disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0);
-    Ok(matches!(strandline_replication::identity(&*disk, dir), Ok(None)) && !is_empty())
+    Ok(matches!(strandline_replication::identity(&*disk, dir), Ok(None))
+        && !has_empty_log(&*disk, dir))
+}
+
+/// Returns whether the log is known to be empty. A corrupt one may only look so.
+fn has_empty_log(disk: &dyn Disk, dir: &Path) -> bool {
+    let log = strandline_wal::verify(disk, &log_dir(dir));
+    log.is_ok_and(|log| log.last.0 == 0 && log.corruptions.is_empty())
 }
 
 /// Closes a standalone store, and leaves its directory as a restore would, ready to found a cluster.
@@ -109,7 +114,7 @@ pub fn refuse_standalone_directory(
         return Ok(disk.remove(&path).map_err(Error::from)?);
     }
     // An empty log holds nothing to lose.
-    if strandline_wal::verify(disk, &log_dir(dir)).is_ok_and(|log| log.last.0 == 0) {
+    if has_empty_log(disk, dir) {
         return Ok(());
     }
     let reason =

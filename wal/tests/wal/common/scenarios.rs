@@ -1,6 +1,9 @@
 //! Scenarios that depend on a seed. They run as tests, and also have to detect canaries.
 
+use strandline_wal::{Follower, WATERMARK_FILE};
+
 use super::model::Family;
+use super::small_log::{self, End};
 use super::*;
 
 /// Kills a process with writes in flight, then appends from a new process. The writes of the first
@@ -35,7 +38,7 @@ pub(crate) fn flipped_bit(seed: u64, bit: Option<u64>, family: Family) -> bool {
     // Closing writes a marker, which proves that the last group was durable.
     wal.close().unwrap();
     // The segment alone must reveal the corruption, because the watermark can lag.
-    disk.lose(&Path::new(DIR).join(strandline_wal::WATERMARK_FILE));
+    disk.lose(&Path::new(DIR).join(WATERMARK_FILE));
 
     disk.flip_bit(&segment_path(1), bit.unwrap_or_else(|| random.below(10 * BLOCK * 8)));
     recover(&disk, options).map_or(true, |(wal, _)| reading_fails(&wal, &written))
@@ -58,6 +61,96 @@ pub(crate) fn misdirected_write(seed: u64, family: Family) {
     // report.
     if let Ok((wal, Recovery { tail: Tail::Clean, .. })) = recover(&disk, options) {
         reading_fails(&wal, &written);
+    }
+}
+
+/// The state of the watermark when a follower reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mark {
+    Current,
+    Stale,
+    Missing,
+}
+
+/// Creates a log with a large segment and one record, and a follower at its end.
+pub(crate) fn followed_log() -> (Arc<SimulatedDisk>, Wal, Follower) {
+    let (disk, wal) = create(1, fixed_size(4 << 20));
+    write(&wal, b"first");
+    wal.prepare(true).unwrap();
+    let follower = Follower::at_end(&*disk, Path::new(DIR)).unwrap();
+    (disk, wal, follower)
+}
+
+/// Reads the new records. Returns `None` if the follower gives up.
+pub(crate) fn follow(disk: &SimulatedDisk, follower: Follower) -> Option<Follower> {
+    follower.read(disk, |_, _| Some(()))
+}
+
+/// Zeroes the header of a group of `len` times `byte` that a follower has not read yet.
+pub(crate) fn follow_lost_header(len: usize, byte: u8, mark: Mark, end: End) {
+    let (disk, wal, follower) = followed_log();
+    let watermark = Path::new(DIR).join(WATERMARK_FILE);
+    let stale = disk.visible_content(&watermark).unwrap();
+    let damaged = write(&wal, &vec![byte; len]);
+    write(&wal, b"later");
+    match end {
+        End::Closed => wal.close().unwrap(),
+        End::Idle => wal.prepare(true).unwrap(),
+        End::Killed => {}
+    }
+    match mark {
+        Mark::Current => {}
+        Mark::Stale => disk.corrupt(&watermark, 0, &stale),
+        Mark::Missing => disk.lose(&watermark),
+    }
+
+    let (path, group) = &groups(&disk)[&damaged.0];
+    disk.corrupt(path, group.offset, &[0; 512]);
+    let case = format!("{len} times {byte}, {mark:?}, {end:?}");
+    assert!(follow(&disk, follower).is_none(), "{case}: no error was reported");
+}
+
+/// Erases all groups that a follower has not read yet, so that only the watermark knows of them.
+pub(crate) fn follow_lost_end() {
+    let (disk, wal, follower) = followed_log();
+    let lost = write(&wal, b"lost");
+    wal.prepare(true).unwrap();
+
+    let (path, group) = &groups(&disk)[&lost.0];
+    disk.corrupt(path, group.offset, &[0; 2 * BLOCK_LEN]);
+    assert!(follow(&disk, follower).is_none(), "records are missing, but no error was reported");
+}
+
+/// Damages each group of the newest segment that a later one proves durable. The log must open
+/// exactly if none of the group's records is needed.
+pub(crate) fn skip_unneeded(end: End) {
+    let log = small_log::written(end);
+    let path = newest_segment(&log.disk);
+    let content = log.disk.visible_content(&path).unwrap();
+    let last = *log.records.keys().last().unwrap();
+
+    let with_records = groups_in(&content).filter(|group| group.count > 0);
+    for group in with_records.filter(|group| !log.is_unproven(group.first.0)) {
+        let after = group.first.0 + u64::from(group.count);
+        let unneeded = |lsn| Options { unneeded: Some(Lsn(lsn)), ..small() };
+        for disk in [
+            with_bytes(&log.disk, &path, group.offset, &[0; 512]),
+            with_flipped_bit(&log.disk, &path, 8 * (group.offset + 66)),
+            with_bad_sector(&log.disk, &path, group.offset),
+        ] {
+            let before = segment_files(&disk);
+            assert!(recover(&disk, unneeded(after - 2)).is_err(), "a needed record was skipped");
+            assert!(segment_files(&disk) == before, "a log that is refused is not changed");
+
+            // The first opening starts a new segment, after which the option is not needed.
+            for options in [unneeded(after - 1), small()] {
+                let wal = open(&disk, options);
+                assert_eq!(wal.last(), Lsn(last));
+                assert!(read_one(&wal, group.first.0).is_err());
+                assert!(contents_from(&wal, Lsn(after)).iter().eq(log.records.range(after..)));
+                lose_unsynced(&disk);
+            }
+        }
     }
 }
 
