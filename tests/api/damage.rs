@@ -49,9 +49,10 @@ fn file_with(disk: &SimulatedDisk, part: &str) -> PathBuf {
 }
 
 /// Checks that `holds` is true, but not with a canary. That is switched on for the whole process,
-/// so no other test may reach its code.
+/// so no other test may reach its code or switch on another one meanwhile.
 fn assert_with_canary(name: &str, holds: impl Fn() -> bool) {
-    let _switch = crate::lock_canaries();
+    static SWITCH: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _switch = SWITCH.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     assert!(holds(), "the rule of {name} is broken");
 
     #[cfg(debug_assertions)]

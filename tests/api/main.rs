@@ -47,12 +47,6 @@ fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Only one canary can be on in a process, so the tests that switch one on take turns.
-fn lock_canaries() -> std::sync::MutexGuard<'static, ()> {
-    static SWITCH: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    SWITCH.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
 /// Returns every file below `path` with its bytes.
 fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     match std::fs::read_dir(path) {

@@ -93,7 +93,6 @@ fn a_swap_does_not_erase_a_field() {
 fn the_canary_of_a_lost_field_is_caught() {
     const IS_CHILD: &str = "STRANDLINE_TEST_LOST_FIELD";
     if std::env::var_os(IS_CHILD).is_some() {
-        let _switch = crate::lock_canaries();
         strandline_disk::canary::switch_on("library/lost-field-forgotten");
         assert!(std::panic::catch_unwind(a_swap_does_not_erase_a_field).is_err());
         return;
