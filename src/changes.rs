@@ -1,8 +1,11 @@
 //! The change feed, which decodes commits from the WAL.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, SystemTime};
 
 use strandline_engine as engine;
@@ -13,8 +16,8 @@ use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::Store;
-use crate::store::mutation::is_internal;
 use crate::store::mutation::waiting::block_on;
+use crate::store::mutation::{is_internal, lock};
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
@@ -142,8 +145,13 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     only: Option<KeyspaceId>,
     /// A position at which that keyspace is known to have been dropped.
     end: Option<Position>,
+    /// The read that waits for a leader while this node knows none. It outlasts a call, so that
+    /// short calls add up to the request timeout. The mutex only keeps the feed `Sync`.
+    probe: Mutex<Option<Probe>>,
     types: PhantomData<fn() -> (K, V)>,
 }
+
+type Probe = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
 type ChangeOf<K, V> = Change<<K as KeyType>::Owned, <V as ValueType>::Owned>;
 
@@ -189,6 +197,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             store,
             only,
             end,
+            probe: Mutex::default(),
             types: PhantomData,
         })
     }
@@ -229,7 +238,38 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// [`Error::ChangesTrimmed`], [`Error::Corruption`], [`Error::Closed`], [`Error::Removed`], or
     /// the error that has stopped the store. The feed does not advance after an error. The feed of
     /// one keyspace ends with [`Error::KeyspaceDropped`] once it has passed the drop.
+    ///
+    /// [`Error::Unavailable`] if a replica has been without a leader for its request timeout, so
+    /// that the others may have commits which it lacks. Call again to keep waiting.
     pub fn try_next(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
+        let commit = self.next_on_this_node()?;
+        if commit.is_none()
+            && let Poll::Ready(contact) = self.poll_contact(&mut Context::from_waker(Waker::noop()))
+        {
+            contact?;
+        }
+        Ok(commit)
+    }
+
+    /// Stays pending while this node knows a leader. Otherwise it has the outcome of a read.
+    fn poll_contact(&self, context: &mut Context<'_>) -> Poll<Result<()>> {
+        let mut probe = lock(&self.probe);
+        let writer = self.store.writer()?;
+        if !writer.is_replicated() || writer.leadership()?.leader.is_some() {
+            *probe = None;
+            return Poll::Pending;
+        }
+
+        let store = Arc::clone(&self.store);
+        let read =
+            probe.get_or_insert_with(|| Box::pin(async move { store.catch_up_async().await }));
+        let outcome = ready!(read.as_mut().poll(context));
+        *probe = None;
+        Poll::Ready(outcome)
+    }
+
+    /// Returns the next commit that this node has.
+    fn next_on_this_node(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
         self.store.lifecycle().check()?;
         loop {
             if let Some(keyspace) = self.only
@@ -300,11 +340,18 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let store = Arc::clone(&self.store);
         loop {
             let writer = store.writer()?;
-            let committed = writer.listen();
-            if let Some(commit) = self.try_next()? {
+            let mut committed = writer.listen();
+            let mut role_changed = writer.listen_to_leadership();
+            if let Some(commit) = self.next_on_this_node()? {
                 return Ok(commit);
             }
-            committed.await;
+
+            let woken = poll_fn(|context| {
+                let has_news = committed.as_mut().poll(context).is_ready()
+                    || role_changed.as_mut().poll(context).is_ready();
+                if has_news { Poll::Ready(Ok(())) } else { self.poll_contact(context) }
+            });
+            woken.await?;
         }
     }
 

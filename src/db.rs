@@ -393,7 +393,7 @@ impl Db {
     ///
     /// [`Error::Closed`] or [`Error::Forked`].
     pub fn statistics(&self) -> Result<Statistics> {
-        Ok(Statistics::of(&*self.store().engine()?))
+        Ok(Statistics::of(self.store(), &*self.store().engine()?))
     }
 
     /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`]. It reports

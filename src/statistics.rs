@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use strandline_engine as engine;
+use strandline_wal::Tail;
 
-use crate::ThrottleCause;
+use crate::store::Store;
+use crate::{Position, ThrottleCause};
 
 /// The sizes of a store on this node, and its activity since it was opened. See
 /// [`Db::statistics`](crate::Db::statistics). Sizes are in bytes.
@@ -21,6 +23,17 @@ use crate::ThrottleCause;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Statistics {
+    /// The last position that opening has recovered, if the store had not been closed. Later writes
+    /// at [`Durability::Memory`](crate::Durability::Memory) may be lost. It is `None` for a reader,
+    /// and for a replica, which logs its recovery and gets what it lacks from its peers.
+    pub recovered_position: Option<Position>,
+    /// Whether that recovery has discarded invalid data at the end of the WAL. Usually the crash
+    /// had interrupted a write, but the last acknowledged writes look the same if they are corrupt.
+    pub has_suspect_tail: bool,
+    /// The most by which the clock for expiry has been behind a time that the store had already
+    /// used. Keys that had expired within that span, and were not deleted yet, were visible again.
+    /// In a replicated store, this includes the difference between the clocks of two leaders.
+    pub clock_set_back: Duration,
     /// The size of all tables and value files.
     pub table_bytes: u64,
     /// The number of tables in each level, starting with level 0.
@@ -95,9 +108,14 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    pub(crate) fn of(engine: &engine::Engine) -> Self {
+    pub(crate) fn of(store: &Store, engine: &engine::Engine) -> Self {
         let (tree, wal) = engine.stats();
+        let is_suspect = matches!(engine.recovery().tail, Tail::Suspect { .. });
         Self {
+            recovered_position: store.recovered(),
+            has_suspect_tail: store.recovered().is_some() && is_suspect,
+            clock_set_back: store.clock_set_back(),
+
             table_bytes: tree.stored_bytes(),
             tables_per_level: tree.levels.iter().map(|level| level.tables).collect(),
             bytes_per_level: tree.levels.iter().map(|level| level.bytes).collect(),
@@ -144,4 +162,56 @@ fn sum_of_micros(histogram: &strandline_wal::Histogram) -> Duration {
     // The last bucket has no end.
     let buckets = histogram.buckets().map(|(end, count)| end.min(histogram.max()) * count);
     Duration::from_micros(buckets.sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use strandline_disk::SimulatedDisk;
+
+    use crate::testing::TestDisk;
+
+    /// Regression: the store opened without the write, and nothing said so.
+    #[test]
+    fn a_crash_and_a_corrupt_last_write_are_reported() {
+        const VALUE: &[u8] = b"the last value";
+
+        for is_corrupt in [false, true] {
+            let disk = SimulatedDisk::new(1);
+            let open = || TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();
+            let report = |db: &crate::Db| {
+                let statistics = db.statistics().unwrap();
+                (statistics.recovered_position, statistics.has_suspect_tail)
+            };
+
+            let db = open();
+            assert_eq!(report(&db), (None, false));
+            db.put("first", "").unwrap();
+            let before = db.position();
+            db.put("last", VALUE).unwrap();
+            let last = db.position();
+            disk.power_cut();
+            drop(db);
+
+            // The watermark, or a marker in the next block, would prove that the write was durable.
+            for file in disk.files().iter().filter(|_| is_corrupt) {
+                if file.path.ends_with("WATERMARK") {
+                    disk.lose(&file.path);
+                    continue;
+                }
+
+                let bytes = disk.durable_content(&file.path).unwrap_or_default();
+                if let Some(at) = bytes.windows(VALUE.len()).position(|found| found == VALUE) {
+                    disk.flip_bit(&file.path, 8 * at as u64);
+                    disk.corrupt(&file.path, at.next_multiple_of(4096) as u64, &[0; 4096]);
+                }
+            }
+
+            let db = open();
+            assert_eq!(report(&db), (Some(if is_corrupt { before } else { last }), is_corrupt));
+            drop(db);
+            assert_eq!(report(&open()), (None, false));
+        }
+    }
 }

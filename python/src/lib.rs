@@ -456,7 +456,12 @@ impl Store {
     /// Returns the numbers by name, and the durability warning.
     fn statistics(&self, py: Python<'_>) -> Result<(BTreeMap<&'static str, u64>, Option<String>)> {
         let all = run(py, || self.db.statistics())?;
-        let numbers = BTreeMap::from([
+        let mut numbers = BTreeMap::from([
+            ("has_suspect_tail", u64::from(all.has_suspect_tail)),
+            (
+                "clock_set_back_ms",
+                u64::try_from(all.clock_set_back.as_millis()).unwrap_or(u64::MAX),
+            ),
             ("table_bytes", all.table_bytes),
             ("wal_bytes", all.wal_bytes),
             ("memtable_bytes", all.memtable_bytes),
@@ -474,6 +479,8 @@ impl Store {
             ("filter_checks", all.filter_checks),
             ("filter_rejections", all.filter_rejections),
         ]);
+
+        numbers.extend(all.recovered_position.map(|position| ("recovered_position", position.0)));
         Ok((numbers, all.durability_warning))
     }
 

@@ -483,6 +483,9 @@ class Db(Keyspace):
 
         The entry "durability_warning" is None, unless the store is on a mount that is known to drop
         syncs, such as tmpfs. It then says why a power cut can lose acknowledged writes.
+
+        `recovered_position` is present only if a local store had not been closed. `has_suspect_tail` is then 1 if
+        its log ended with an interrupted or corrupt write. `clock_set_back_ms` is the largest step back of the clock.
         """
         numbers, warning = self._source.statistics()
         return {**numbers, "durability_warning": warning}

@@ -9,10 +9,12 @@
 //! | `replicated_log` | carries the writes of a replicated store through its group |
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`catch_up`] | follows the writer of another process |
+//! | [`clock`] | notices when the clock is set back |
 //! | [`fork`] | keeps a forked child away from the store |
 
 pub(crate) mod catch_up;
 pub(crate) mod cleaning;
+mod clock;
 mod fork;
 pub(crate) mod journal;
 pub(crate) mod mutation;
@@ -25,6 +27,7 @@ use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_disk::pool::Job;
@@ -33,6 +36,7 @@ use strandline_engine::{KeyspaceId, Read, View};
 
 use self::catch_up::{Descriptors, Progress, Tail};
 use self::cleaning::purge;
+use self::clock::ClockWatch;
 use self::fork::NotInherited;
 use self::journal::{Journal, PageCache};
 use self::mutation::{Action, Write, closure, lock, waiting};
@@ -71,6 +75,9 @@ pub(crate) struct Store {
     is_purging: AtomicBool,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
+    clock: ClockWatch,
+    /// The last position that a local store has recovered, if it had not been closed.
+    recovered: Option<Position>,
 }
 
 enum Access {
@@ -97,6 +104,9 @@ impl Store {
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
+        let has_crashed = matches!(log, Log::Local(_)) && !engine.recovery().closed;
+        let recovered = has_crashed.then(|| Position(engine.log().last().0));
+
         let writer = Arc::new(Writer::new(engine, log, &disk, options)?);
         let access = if options.is_read_only {
             let options = Box::new(options.clone());
@@ -122,6 +132,8 @@ impl Store {
             tokens: AtomicU64::new(0),
             is_purging: AtomicBool::new(false),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
+            clock: ClockWatch::default(),
+            recovered,
         })
     }
 
@@ -260,7 +272,15 @@ impl Store {
 
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.writer_unchecked().now_ms()
+        self.clock.observe(|| self.writer_unchecked().now_ms())
+    }
+
+    pub(crate) fn clock_set_back(&self) -> Duration {
+        self.clock.set_back()
+    }
+
+    pub(crate) fn recovered(&self) -> Option<Position> {
+        self.recovered
     }
 
     /// Returns a number that no other call for this store returns, on any node or after a restart.

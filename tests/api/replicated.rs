@@ -232,6 +232,30 @@ fn a_write_outlasts_the_request_timeout_on_a_full_link() {
     nodes[leader(&nodes[0]) as usize - 1].put("large", vec![7; 1_100_000]).unwrap();
 }
 
+/// Regression: the feed looked like that of an idle store.
+#[test]
+#[ignore = "slow"]
+fn a_feed_without_a_leader_says_so_and_then_continues() {
+    let cluster = Cluster::new(2);
+    let options = cluster.options(1).request_timeout(Duration::from_secs(1));
+    let (first, second) = (cluster.open_with(1, options).unwrap(), cluster.open(2));
+    second.put("before", "").unwrap();
+    let mut feed = wait_for(|| first.changes(second.position()).ok());
+    second.close().unwrap();
+
+    let errors = [
+        feed.next_timeout(PATIENCE).unwrap_err(),
+        wait_for(|| feed.next_timeout(Duration::from_millis(1)).err()),
+        wait_for(|| feed.try_next().err()),
+    ];
+    assert!(errors.iter().all(|error| matches!(error, Error::Unavailable(_))), "{errors:?}");
+
+    let second = cluster.open(2);
+    second.put("after", "").unwrap();
+    let commit = wait_for(|| feed.try_next().ok()?);
+    assert!(matches!(&commit.changes[..], [Change::Put { key, .. }] if key == b"after"));
+}
+
 /// Regression: the feed noticed the gap only after the next write.
 #[test]
 #[ignore = "slow"]
