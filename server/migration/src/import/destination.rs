@@ -680,7 +680,8 @@ impl Destination {
         self.marker = Some(Marker { key: key.to_vec(), value, checked: Instant::now() });
 
         // Strandline keeps either all acknowledged writes or, on a new disk, not even the marker.
-        if self.is_strandline() {
+        // At level `memory` it can keep the marker and lose keys that have been compared already.
+        if self.is_strandline() && self.field("durability") != Some("Memory") {
             self.router.allow_restarts();
         }
         Ok(true)

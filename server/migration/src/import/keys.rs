@@ -14,8 +14,9 @@ use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{Element, Record, Value};
 use strandline_redis::types::StreamId;
 use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::output::print_error;
 
-use super::destination::{Command, Destination, command};
+use super::destination::{Command, Destination, command, quote};
 use super::now_ms;
 
 /// The most elements and bytes that one command carries.
@@ -89,14 +90,23 @@ pub(super) fn decode(
 fn build(record: &Record<'_>, key: &[u8], destination: &mut Destination) -> Result<()> {
     let mut unseen = BTreeSet::new();
     let mut last = StreamId::MAX;
+    let mut has_consumers = false;
     decode(&record.value, |element| {
         match element {
             Element::Pending { id, .. } => _ = unseen.insert(id),
             Element::StreamState { last_id, .. } => last = last_id,
+            Element::Consumer { .. } => has_consumers = true,
             _ => {}
         }
         Ok(())
     })?;
+    if has_consumers {
+        print_error(format_args!(
+            "the idle times of the consumers of {} start again, because only RESTORE can set them \
+             and the stream is too large for it",
+            quote(&record.key)
+        ));
+    }
 
     let slice = Vec::new();
     let field_times = Vec::new();

@@ -100,6 +100,37 @@ fn breaking_relay(port: u16, transactions: Arc<AtomicUsize>) -> u16 {
     own_port
 }
 
+/// Regression: the import continued, although the restart can lose keys that it has compared.
+#[test]
+fn an_import_stops_if_a_destination_at_level_memory_restarts() {
+    let (source, mut target) = (Node::standalone(""), Node::standalone("--durability memory"));
+    source.run("set early 1");
+    let import = Import::follow(&source, target.port);
+
+    target.kill();
+    target.restart();
+    source.run("set late 1");
+    let (code, output) = import.switch();
+    assert!(code != 0 && output.contains("has restarted, and may have lost"), "{output}");
+}
+
+#[test]
+fn an_import_names_a_stream_whose_consumers_lose_their_idle_times() {
+    let [source, target] = [""; 2].map(Node::standalone);
+    for (key, count) in [("small", 1), ("large", 1100)] {
+        let mut client = source.client();
+        for _ in 0..count {
+            client.ask(&format!("xadd {key} * f v"));
+        }
+        client.ask(&format!("xgroup create {key} g 0"));
+        client.ask(&format!("xgroup createconsumer {key} g c"));
+    }
+
+    let (code, output) = Import::start(&url(&source), target.port).wait();
+    assert!(code == 0 && output.contains("consumers of 'large' start again"), "{output}");
+    assert!(!output.contains("small"), "{output}");
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_write_with_an_unknown_outcome_takes_effect_once() {

@@ -144,7 +144,7 @@ def scenario(run, redis_port):
     process = run.spawn("import", f"redis://127.0.0.1:{redis_port}", "--node", address(server), "--follow",
                         "--temp-dir", run.directory)
     try:
-        line = process.stderr.readline()
+        line = next((line for line in process.stderr if not line.startswith("the idle times")), "")
         assert line.startswith("following"), line
         copied = time.monotonic()
         load.advance(20)
