@@ -19,7 +19,8 @@ use super::forward::{Cluster, Forwarder, NO_MEMORY};
 use super::merge::{Merger, Shape};
 use super::request::Request;
 use super::resp::{
-    OK, array, bulk, combine_function_replies, encode, encode_error, integer, scan_page, sum,
+    OK, array, bulk, changed_library, combine_function_replies, confirm_libraries, encode,
+    encode_error, integer, scan_page, sum,
 };
 
 /// The number of times that moving slots may force a command to start again.
@@ -78,10 +79,11 @@ impl Gather {
     ) -> Vec<u8> {
         let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
         let countdown = (self == Self::Wait).then(Countdown::start);
-        let mut visitor = Visitor { forwarder, cluster, args, is_read: !is_write, countdown };
+        let mut visitor =
+            Visitor { forwarder, cluster, args, is_read: !is_write, countdown, compared: None };
         let result = match self {
             Self::Scan => visitor.scan().await,
-            Self::Functions if is_write => visitor.visit_all().await.map(combine_function_replies),
+            Self::Functions if is_write => visitor.change_functions().await,
             Self::Functions => visitor.visit(0).await.map(|(reply, _)| reply),
             _ => visitor.visit_all().await.map(|replies| self.combine(&replies)),
         };
@@ -153,6 +155,8 @@ struct Visitor<'a> {
     args: Args<'a>,
     is_read: bool,
     countdown: Option<Countdown>,
+    /// The library whose digest the groups are asked for, instead of executing the command.
+    compared: Option<Vec<u8>>,
 }
 
 impl Visitor<'_> {
@@ -182,7 +186,10 @@ impl Visitor<'_> {
         };
         let number = slot.to_string();
         let wrapper = [b"inslot", number.as_bytes()];
-        let bytes = encode(wrapper.into_iter().chain(words.iter().map(|word| &word[..])));
+        let bytes = match &self.compared {
+            Some(name) => encode([wrapper[0], b"digest", wrapper[1], &words[0], &words[1], name]),
+            None => encode(wrapper.into_iter().chain(words.iter().map(|word| &word[..]))),
+        };
 
         let is_read = self.is_read;
         let is_blocking = self.countdown.is_some();
@@ -284,6 +291,20 @@ impl Visitor<'_> {
                 return Err(encode_error(NO_MEMORY));
             }
         }
+    }
+
+    /// Changes the libraries of every group, and checks that the groups agree afterwards.
+    async fn change_functions(&mut self) -> Result<Vec<u8>> {
+        let replies = self.visit_all().await?;
+        let has_several = replies.len() > 1;
+        let reply = combine_function_replies(replies);
+        let Some(library) = changed_library(self.args, &reply).filter(|_| has_several) else {
+            return Ok(reply);
+        };
+
+        self.compared = Some(library.to_vec());
+        self.is_read = true;
+        Ok(confirm_libraries(reply, self.visit_all().await.ok()))
     }
 
     /// Returns one page of `SCAN`, cut off where the group's range of slots ends.

@@ -46,7 +46,8 @@ pub use merge::ReplyPiece;
 pub use plan::Scope;
 pub use request::Outcome;
 pub(crate) use resp::{
-    OK, combine_function_replies, encode_error, last_entry_id, last_entry_request, scan_page,
+    ALL_LIBRARIES, OK, changed_library, combine_function_replies, confirm_libraries, encode_error,
+    last_entry_id, last_entry_request, scan_page,
 };
 pub use transaction::OwnCommands;
 pub(crate) use tunnel::{Tunnel, Tunnels};

@@ -4,10 +4,21 @@
 //! leads several.
 
 use strandline_client::{split_array, split_replies};
+use strandline_disk::canary;
 use strandline_redis::commands::functions::LIBRARY_NOT_FOUND;
 use strandline_redis::encoding::key::{CURSOR_MAX, cursor_of_slot};
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::resp::{Args, Protocol, Reply, Span, parse_integer, parse_unsigned};
+
+/// The reply to a change of `FUNCTION` that has succeeded in each group, but not with the same
+/// result.
+const LIBRARIES_DIFFER: &str = "UNKNOWN the shards have different libraries, as after two changes \
+                                at once; repeat the change that should prevail";
+const LIBRARIES_UNCHECKED: &str =
+    "UNKNOWN the change was made, but the libraries of the shards could not be compared; repeat it";
+
+/// Stands for all libraries. No library can have this name.
+pub(crate) const ALL_LIBRARIES: &[u8] = b"*";
 
 pub(crate) const OK: &[u8] = b"+OK\r\n";
 
@@ -128,4 +139,32 @@ pub(crate) fn combine_function_replies(replies: Vec<Vec<u8>>) -> Vec<u8> {
         None => 1,
     };
     replies.into_iter().min_by_key(rank).expect("at least one group has answered")
+}
+
+/// Returns the library that a change of `FUNCTION` has affected, unless its `reply` is an error.
+pub(crate) fn changed_library<'a>(args: Args<'a>, reply: &'a [u8]) -> Option<&'a [u8]> {
+    if reply.starts_with(b"-") {
+        None
+    } else if args.is(1, "load") {
+        bulk(reply)
+    } else if args.is(1, "delete") {
+        Some(args.at(2))
+    } else {
+        Some(ALL_LIBRARIES)
+    }
+}
+
+/// Returns `reply` if all groups have the same digest after a change of `FUNCTION`.
+///
+/// Two changes can reach the groups in different orders. Each compares the groups after its last
+/// write, so the one that ends later finds the difference.
+pub(crate) fn confirm_libraries(reply: Vec<u8>, digests: Option<Vec<Vec<u8>>>) -> Vec<u8> {
+    let Some(digests) = digests else { return encode_error(LIBRARIES_UNCHECKED) };
+    let are_equal = digests.iter().all(|digest| *digest == digests[0]);
+    if are_equal || canary!("server/libraries-not-compared") {
+        return reply;
+    }
+
+    tracing::warn!("the shards of a database have different function libraries");
+    encode_error(LIBRARIES_DIFFER)
 }

@@ -325,6 +325,8 @@ impl Attempt<'_> {
         ];
         upstream.ask(&request[..request.len() - usize::from(host.is_empty())])?;
 
+        // Messages that are not logged were not kept for this node while it had no stream.
+        store.end_subscriptions();
         tracing::info!(primary = %assignment.target, %from, "following");
         replication.heard(assignment.epoch, hello.last);
         store.refresh_admission(core);
@@ -334,14 +336,21 @@ impl Attempt<'_> {
         store.group().drive();
         if matches!(ended, Ended::Link(_)) {
             self.check_current()?;
+            store.end_subscriptions();
         }
         Err(ended)
     }
 
     fn take_frames(&self, upstream: &mut Upstream) -> Result<Infallible, Ended> {
         let mut acknowledged = Instant::now();
+        let mut has_path = false;
         loop {
             let (frame, has_more) = upstream.next_frame()?;
+            // Every path after the first says that a node above may have missed messages.
+            if matches!(frame, Frame::Path(_)) && std::mem::replace(&mut has_path, true) {
+                self.store.end_subscriptions();
+            }
+
             let written = match &frame {
                 Frame::Entries { payloads, .. } => payloads.iter().map(|entry| entry.len()).sum(),
                 _ => 0,

@@ -123,6 +123,7 @@ async fn lead(core: &Core, store: &Arc<StandaloneStore>) -> Result<String, Strin
             let last = Index(on.engine().log().last().0);
             on.group().wait_durable(last)?;
             on.redis().drop_waiting_broadcasts();
+            on.end_subscriptions();
             Ok(last)
         })
     });

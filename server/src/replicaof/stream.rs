@@ -207,6 +207,8 @@ async fn send_entries(
     let mut reader = db.log().reader(Lsn(from.0));
     let mut bytes = Vec::new();
     let mut sent_path = String::new();
+    let gaps = || store.replication().message_gaps.load(Ordering::Relaxed);
+    let mut sent_gaps = gaps();
     loop {
         let moved = store.group().progress();
         tokio::pin!(moved);
@@ -232,7 +234,14 @@ async fn send_entries(
         // This has every broadcast that precedes one of the entries. The replica keeps those that
         // follow one until it has installed it.
         let mut broadcasts = Vec::new();
-        for broadcast in feed.take().ok_or("the replica is too slow for the published messages")? {
+        let taken = feed.take().ok_or("the replica is too slow for the published messages")?;
+
+        // The replica has missed what this node has. It must learn that before any later message.
+        let now_gaps = gaps();
+        if std::mem::replace(&mut sent_gaps, now_gaps) != now_gaps {
+            Frame::Path(&sent_path).encode(&mut broadcasts);
+        }
+        for broadcast in taken {
             Frame::Broadcast(&broadcast).encode(&mut broadcasts);
         }
         if !broadcasts.is_empty() {

@@ -26,6 +26,7 @@ use crate::core::stores::Deletion;
 use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::retention::Retention;
 use crate::runtime::caches::{self, CacheWatch};
+use crate::runtime::slot_watch::SlotWatch;
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -120,12 +121,27 @@ fn log_witness_lag(peers: &[PeerStatus], kept_max: u64, has_warned: &mut bool) {
     *has_warned = lagging.is_some();
 }
 
+/// Warns if the clock has gone back since `before_ms`, and returns whether it has.
+fn log_clock_step(now_ms: u64, before_ms: &mut u64) -> bool {
+    let step_ms = std::mem::replace(before_ms, now_ms).saturating_sub(now_ms);
+    if step_ms > 0 {
+        tracing::warn!(
+            step_ms,
+            "the clock was set back: keys expire later, and expired keys that were not deleted yet \
+             are visible again"
+        );
+    }
+    step_ms > 0
+}
+
 /// Runs until shutdown is requested.
 pub fn run(server: &Arc<Server>) {
     let mut all: Vec<Duties> = Vec::new();
     let mut rest = PERIOD;
+    let mut clock_ms = clock::now_ms();
     while !server.shutdown.is_asked() {
         thread::sleep(rest);
+        log_clock_step(clock::now_ms(), &mut clock_ms);
         server.replicaof.refresh_admission(&server.core);
         crate::backup::review(&server.backups);
         caches::limit_tables(server);
@@ -191,6 +207,7 @@ struct Duties {
     /// Whether a node lags by more log than a witness retains.
     is_witness_short: bool,
     caches: CacheWatch,
+    slots: SlotWatch,
     writes: Writes,
     space: Space,
     retention: Retention,
@@ -212,6 +229,7 @@ impl Duties {
             term: 0,
             is_witness_short: false,
             caches: CacheWatch::default(),
+            slots: SlotWatch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
             retention: Retention::default(),
@@ -276,6 +294,7 @@ impl Duties {
         }
         let expires = server.config().active_expire;
         self.caches.check(store, expires);
+        self.slots.check(server, store);
 
         // The replication offset must stand still during `CLIENT PAUSE`.
         if server.is_paused(true) {
@@ -351,6 +370,13 @@ mod tests {
     use strandline_redis::state::budget::SLICE_KEYS_MAX;
 
     use super::*;
+
+    #[test]
+    fn each_step_back_of_the_clock_is_logged_once() {
+        let mut before_ms = 5;
+        let logged = [5, 9, 2, 3].map(|now_ms| log_clock_step(now_ms, &mut before_ms));
+        assert_eq!(logged, [false, false, true, false]);
+    }
 
     /// A long deletion must not starve the thread's other duties.
     #[test]

@@ -5,4 +5,5 @@ mod full_disk;
 pub(crate) mod host;
 pub mod housekeeping;
 pub(crate) mod member;
+mod slot_watch;
 pub mod start;

@@ -11,6 +11,8 @@ const CANARIES: &[(&str, &str, &str, &str)] = &[
     ("server/setslot-trusts-old-map", "moves", "missed a move", "-MOVED"),
     #[cfg(feature = "lua")]
     ("server/slow-work-uses-up-retries", "failover", "behind a large one", "expected 1"),
+    #[cfg(feature = "lua")]
+    ("server/libraries-not-compared", "routing", "shards different", "expected -UNKNOWN"),
     ("server/reader-fails-with-group", "moves", "XREAD", "expected s:"),
     ("server/new-node-trusts-its-users", "access", "empty disk", "dir /data"),
     ("server/users-not-awaited", "access", "revoked user", "dir /data"),

@@ -174,6 +174,9 @@ impl Shared {
         self.broker.send_to_replicas(bytes);
         if !broadcasts.push(bytes) {
             self.end_subscriptions();
+            if !self.is_replicated {
+                self.broker.cut_off();
+            }
         }
 
         let last = broadcasts.delivered;

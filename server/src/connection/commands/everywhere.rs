@@ -11,7 +11,7 @@ use strandline_redis::slots::Ownership;
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
 
-use super::functions::manage_functions;
+use super::functions::{digest_of, manage_functions};
 use super::{copies, encode_failure, lanes, messages};
 use crate::clients::{Context, Next};
 use crate::cluster::roles::parse_wait;
@@ -102,6 +102,7 @@ pub(in crate::connection) async fn execute_everywhere(connection: &mut Connectio
         ("publish", _) => Ok(messages::publish(connection, args).await),
         (_, Handler::Write { .. }) => flush_stores(connection, stores, args).await,
         ("function", _) => Ok(manage_functions(connection, stores, args).await),
+        ("inslot", _) if args.is(1, "digest") => digest_in_slot(connection, args.rest(1)).await,
         ("inslot", _) => {
             connection.state.is_in_slot = true;
             let result = execute_in_slot(connection, args).await;
@@ -198,6 +199,25 @@ async fn write_in_slot(
     let after = store.redis().slots.owned();
     let covered = before.open.complement().union(&after.open.complement()).complement();
     Ok(with_slots(connection, &covered, &reply))
+}
+
+/// `INSLOT DIGEST slot FUNCTION subcommand library`: tells a proxy what the group of `slot` has of
+/// a library. It needs the permission for the change that the proxy has made, and for nothing else.
+async fn digest_in_slot(
+    connection: &mut Connection,
+    args: Args<'_>,
+) -> Result<Vec<u8>, Unfinished> {
+    if !connection.state.is_proxied || args.len() != 5 {
+        return Err(Miss::denied(INSLOT_USAGE).into());
+    }
+    let (command, slot, store) = check_in_slot(connection, args)?;
+    if !command.changes_functions(args.rest(2)) {
+        return Err(Miss::denied(INSLOT_USAGE).into());
+    }
+
+    let digest = digest_of(connection, &store, args.at(4)).await?;
+    let covered = settled_slots(&store, slot).ok_or_else(|| Miss::moving(slot))?;
+    Ok(with_slots(connection, &covered.open, &digest))
 }
 
 /// Counts the copies of all writes that were acknowledged for the slots of one group.

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -93,6 +94,13 @@ impl StandaloneStore {
     /// The `REPLICAOF` replicas of this node.
     pub fn replicas(&self) -> &Replicas {
         &self.state.replicas
+    }
+
+    /// Disconnects the subscribers of this node and of its replicas, because it may have missed
+    /// messages of its primary. They would otherwise not know.
+    pub fn end_subscriptions(&self) {
+        self.replication().message_gaps.fetch_add(1, Ordering::Relaxed);
+        self.redis().broker.cut_off();
     }
 
     /// Recomputes which commands are refused because of the replication state. It is called after

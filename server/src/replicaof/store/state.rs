@@ -8,7 +8,7 @@
 //! follower appends.
 
 use std::net::{Shutdown, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -76,6 +76,8 @@ pub struct ReplicationState {
     /// Whether `FAILOVER` is waiting for a replica. The thread that clears it decides whether the
     /// failover proceeds.
     pub catching_up: AtomicBool,
+    /// How often this node may have missed published messages of its primary.
+    pub message_gaps: AtomicU64,
 }
 
 /// Returns a random, nonzero id for a node or a timeline.
@@ -108,6 +110,7 @@ impl ReplicationState {
             appending: Mutex::default(),
             role_changes: tokio::sync::Mutex::default(),
             catching_up: AtomicBool::new(false),
+            message_gaps: AtomicU64::new(0),
         }
     }
 

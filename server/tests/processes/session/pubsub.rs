@@ -82,8 +82,6 @@ fn messages_need_no_entry_and_keep_their_order() {
 fn messages_do_not_wait_for_the_lost_writes_of_a_failed_primary() {
     for is_promoted in [true, false] {
         let (primary, replica) = primary_and_replica();
-        let mut subscriber = replica.client();
-        subscriber.check(&[("subscribe c", "subscribe c 1")]);
 
         // The frame comes from a server that is further ahead.
         let ahead = Node::standalone("");
@@ -101,8 +99,38 @@ fn messages_do_not_wait_for_the_lost_writes_of_a_failed_primary() {
         if !is_promoted {
             replica.await_link();
         }
+        let mut subscriber = replica.client();
+        subscriber.check(&[("subscribe c", "subscribe c 1")]);
         publisher.ask("publish c new");
         subscriber.receives(&["message c new"]);
+    }
+}
+
+/// Regression: they stayed connected, and never learned of the messages that they had missed.
+#[test]
+fn the_subscribers_of_a_chain_of_replicas_are_disconnected_when_its_link_changes() {
+    let (primary, replica) = primary_and_replica();
+    let last = Node::standalone("");
+    assert_eq!(last.ask(&format!("replicaof {}", replica.address())), "OK");
+    last.await_link();
+
+    let subscribe = |node: &Node| {
+        let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+        stream.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
+        stream.write_all(b"subscribe c\r\n").unwrap();
+        stream.read_exact(&mut [0; b"*3\r\n".len()]).unwrap();
+        stream
+    };
+
+    for (node, command) in [(&primary, "client kill user default"), (&replica, "replicaof no one")]
+    {
+        replica.await_link();
+        let subscribers = [&replica, &last].map(subscribe);
+
+        node.ask(command);
+        for mut subscriber in subscribers {
+            subscriber.read_to_end(&mut Vec::new()).expect("the server closes the connection");
+        }
     }
 }
 
