@@ -9,6 +9,10 @@
 //! - A majority of the acceptors have reported since then that they know of no newer map.
 //! - Or one peer has such a majority, and no newer map. This serves a node with a broken link.
 //!
+//! That time is never before the start of the process. An earlier process of the node may have
+//! applied a newer map, which this one lacks if the directory was emptied or rolled back. A change
+//! is then acknowledged on the word of that process, without a wait for any lease to end.
+//!
 //! Clocks need not agree, but none may run more than 1.5 times as fast as another.
 
 use std::sync::Arc;
@@ -41,6 +45,8 @@ pub(super) struct Lease {
     own: NodeId,
     /// The nonce of this node's heartbeats.
     nonce: u64,
+    /// The time of the first step.
+    started_us: u64,
     now_us: u64,
     /// The node's map, from the first step onwards.
     map: Option<Arc<ClusterMap>>,
@@ -62,6 +68,7 @@ impl Lease {
         Self {
             own,
             nonce,
+            started_us: 0,
             now_us: 0,
             map: None,
             changed_version: 0,
@@ -85,6 +92,9 @@ impl Lease {
         self.now_us = now_us;
         if self.follows(map) {
             return;
+        }
+        if self.map.is_none() {
+            self.started_us = now_us;
         }
 
         // A version that this node has never seen may have had any users.
@@ -180,7 +190,7 @@ impl Lease {
         // Only a majority's confirmation is passed on, so two nodes cannot renew each other.
         let through_peers = detector.peers().filter_map(|id| {
             let heard = detector.latest(id).filter(|heard| heard.map_version <= map.version)?;
-            self.echoed_us(heard)?.checked_sub(heard.lease.age_us?)
+            self.peer_confirmed_us(heard)
         });
         if let Some(start_us) = through_peers.max().max(self.confirmed_us)
             && self.applied_version >= self.changed_version
@@ -188,6 +198,19 @@ impl Lease {
             assert!(start_us <= self.now_us, "a lease starts in the past");
             self.end_us = self.end_us.max(start_us + LEASE_US);
         }
+    }
+
+    /// Returns when a majority confirmed the map of the peer that has sent `heard`, unless that may
+    /// have been before this process started.
+    fn peer_confirmed_us(&self, heard: &Heartbeat) -> Option<u64> {
+        let echoed_us = self.echoed_us(heard)?;
+        let age_us = heard.lease.age_us?;
+
+        // The age is measured on the peer's clock, which may be the slower one.
+        let earliest_us = echoed_us.checked_sub(age_us.saturating_add(age_us.div_ceil(2)))?;
+        let is_since_start =
+            earliest_us >= self.started_us || canary!("cluster/users-lease-from-before-start");
+        is_since_start.then(|| echoed_us - age_us)
     }
 
     /// Returns a time before which the peer cannot have sent `heard`. An echo from an earlier run of

@@ -538,6 +538,51 @@ fn a_change_of_the_users_outlasts_the_lease_of_a_removed_node() {
     assert_eq!(cluster.lease_holders(), [1, 2, 3]);
 }
 
+/// Regression test: the change was acknowledged on the word of the node's earlier process, while the
+/// new one had a lease through a peer that had not heard of the change.
+#[test]
+fn a_node_that_has_forgotten_a_change_of_the_users_gets_no_lease_on_the_old_ones() {
+    // Node 3 is an acceptor with an empty disk. Node 4 is none, and its directory is rolled back.
+    for (node, is_rolled_back) in [(3, false), (4, true)] {
+        let mut cluster = Cluster::founded(3);
+        cluster.add(1, 4).unwrap();
+        cluster.admit(1, 4);
+        cluster.serve(3000);
+        assert_eq!(cluster.acceptors(1), [1, 2, 3]);
+        let old = ClusterMap::clone(&cluster.map(2));
+        let directory = cluster.running[&node].directory();
+
+        // All but node 2 apply the change.
+        cluster.drops = Box::new(|from, to, _| from == 2 || to == 2);
+        cluster.change(1, MapChange::SetUsers { before: Vec::new(), after: vec![1] }).unwrap();
+        cluster.step(1, ControlInput::AwaitUsers { token: 0 });
+        cluster.serve(100);
+
+        // The node returns with the old map, and reaches only node 2.
+        cluster.crash(node);
+        cluster.create(node, if is_rolled_back { directory } else { DirectoryId(9) }, old);
+        let is_apart = move |id| id == 2 || id == node;
+        cluster.drops = Box::new(move |from, to, _| is_apart(from) != is_apart(to));
+        cluster.serve(300);
+
+        cluster.drops = Box::new(move |from, to, _| from == node || to == node);
+        cluster.serve(700);
+        assert!(cluster.results.contains_key(&0), "every node has applied the change");
+        assert!(!cluster.lease_holders().contains(&node), "node {node} has a lease");
+    }
+}
+
+#[test]
+fn a_restarted_node_that_reaches_only_one_other_gets_a_lease() {
+    let mut cluster = Cluster::founded(5);
+    cluster.drops = Box::new(|from, to, _| from.max(to) == 5 && from.min(to) != 1);
+    cluster.serve(500);
+    cluster.crash(5);
+    cluster.start(5);
+    cluster.serve(500);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+}
+
 #[test]
 fn any_damage_to_a_message_is_detected() {
     for bytes in samples() {
