@@ -394,6 +394,7 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("group/refused-forward-executed", 1, |_| member_rules::overtake_a_forward()),
     ("group/admitted-forward-refused", 1, |_| member_rules::query_a_slow_write()),
     ("group/broadcast-gap-ignored", 1, |_| member_rules::lose_broadcasts()),
+    ("group/broadcast-recipient-ignored", 1, |_| member_rules::broadcast_to_a_successor()),
     ("group/closed-with-forwards", 1, |_| member_rules::stop_a_follower()),
     ("group/closed-as-leader", 1, |_| member_rules::stop_a_leader()),
     ("group/leaving-node-forwards", 1, |_| member_rules::write_on_a_leaving_node()),

@@ -1,12 +1,20 @@
 //! Lets a replica notice that it has missed a broadcast.
 //!
-//! Broadcasts are not logged, so nothing repairs the loss of one. The sender numbers them from 1 for
-//! each recipient and term, which reveals a gap. It also repeats the last number regularly, even
-//! when it no longer leads, which reveals the loss of the last ones.
+//! Broadcasts are not logged, so nothing repairs the loss of one. The sender numbers them for each
+//! recipient, which reveals a gap. It also repeats the last number regularly, even when it no longer
+//! leads, which reveals the loss of the last ones.
 //!
-//! The numbers belong to one replica. A later one on the same node has missed none of them, so its
-//! numbers begin a new series. They must not start at 1 again: a node with an empty disk gets
-//! broadcasts before its replica has been replaced, and would drop the lower numbers as late.
+//! The numbers that one process sends to one replica form a *series*, which continues if the sender
+//! leads again. The upper half of a number names its series, with the low bits of two values:
+//!
+//! ```text
+//! | the recipient's generation (16) | the term of the first broadcast (16) | count from 1 (32) |
+//! ```
+//!
+//! - The term tells the processes of a sender apart, because only one of them leads in it.
+//! - The generation tells the replicas on a node apart. A new replica has missed nothing of the
+//!   series for an earlier one, because only a voter has subscribers. A replica that gets the series
+//!   for another one may have been replaced, and nothing was sent to its node in between.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +27,30 @@ use crate::ReplicaId;
 const COUNT_INTERVAL_US: u64 = 200_000;
 
 /// A series of numbers follows a multiple of this.
-const SERIES_LEN: u64 = 1 << 48;
+const SERIES_LEN: u64 = 1 << 32;
 
-/// The term and the number of the last broadcast, for each peer.
-type Counts = BTreeMap<NodeId, (u64, u64)>;
+/// The position of the recipient's generation in a number.
+const GENERATION_SHIFT: u32 = 48;
+
+/// The bits of the term that a number has. Without the highest of the 16, a count that overflows
+/// cannot reach the generation.
+const TERM_MASK: u64 = (1 << 15) - 1;
+
+/// The last broadcast to a node.
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    recipient: ReplicaId,
+    term: u64,
+    number: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
-    sent: Counts,
-    /// The replica that the numbers in `sent` belong to.
-    recipients: BTreeMap<NodeId, ReplicaId>,
-    received: Counts,
+    sent: BTreeMap<NodeId, Sent>,
+    /// The last number from each peer.
+    received: BTreeMap<NodeId, u64>,
+    /// The highest term of any broadcast that was sent or received.
+    newest_term: u64,
     repeated_at_us: Option<u64>,
     /// The term, number and bytes of a broadcast that waits until a loss before it is reported.
     deferred: Option<(u64, u64, Vec<u8>)>,
@@ -40,25 +61,27 @@ impl Broadcasts {
     pub(super) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
             let to = NodeId::hosting(replica);
-            let mut last = count_in(&self.sent, to, *term).unwrap_or(0);
-            if self.recipients.insert(to, replica) != Some(replica) {
-                last = last.next_multiple_of(SERIES_LEN);
-            }
+            let restarts = canary!("group/broadcast-numbers-restart-in-new-term");
+            let continues =
+                |sent: &&Sent| sent.recipient == replica && (sent.term == *term || !restarts);
+            let last = self.sent.get(&to).filter(continues).map(|sent| sent.number);
 
-            *serial = last + 1;
-            self.sent.insert(to, (*term, *serial));
+            *serial = last.unwrap_or_else(|| series(replica, *term)) + 1;
+            self.sent.insert(to, Sent { recipient: replica, term: *term, number: *serial });
+            self.newest_term = self.newest_term.max(*term);
         }
     }
 
-    /// Handles a peer's broadcast or count.
+    /// Handles a peer's broadcast or count on the replica `own`.
     pub(super) fn receive(
         &mut self,
+        own: ReplicaId,
         from: NodeId,
         message: PeerMessage,
         execution: Option<&Execution>,
         effects: &mut Effects,
     ) {
-        effects.has_missed_broadcast |= self.reveals_loss(from, &message);
+        effects.has_missed_broadcast |= self.reveals_loss(own, from, &message);
         if let PeerMessage::Broadcast { term, serial, bytes } = message {
             self.deferred = Some((term, serial, bytes));
             self.deliver(execution, effects);
@@ -77,20 +100,24 @@ impl Broadcasts {
     }
 
     /// Notes a message from a peer, and returns whether it reveals a loss.
-    fn reveals_loss(&mut self, from: NodeId, message: &PeerMessage) -> bool {
-        let (term, count, is_new) = match *message {
+    fn reveals_loss(&mut self, own: ReplicaId, from: NodeId, message: &PeerMessage) -> bool {
+        let (term, number, is_new) = match *message {
             PeerMessage::Broadcast { term, serial, .. } => (term, serial, true),
             PeerMessage::BroadcastCount { term, count } => (term, count, false),
             _ => return false,
         };
-        let last = count_in(&self.received, from, term).unwrap_or(count - count % SERIES_LEN);
-        let expected = last.saturating_add(is_new.into());
-        self.received.insert(from, (term, count));
-        let has_gap = count != expected && !canary!("group/broadcast-gap-ignored");
+
+        let is_for_own = number >> GENERATION_SHIFT == series(own, 0) >> GENERATION_SHIFT
+            || canary!("group/broadcast-recipient-ignored");
+        let start = is_for_own.then_some(number - number % SERIES_LEN);
+        let before = self.received.insert(from, number);
+        let last = before.filter(|last| last / SERIES_LEN == number / SERIES_LEN).or(start);
+        let expected = last.map(|last| last.saturating_add(is_new.into()));
+        let has_gap = expected != Some(number) && !canary!("group/broadcast-gap-ignored");
 
         // The replica drops a broadcast that one of a later leader has overtaken.
-        let mut all = self.received.values().chain(self.sent.values());
-        has_gap || is_new && all.any(|(other, _)| *other > term)
+        self.newest_term = self.newest_term.max(term);
+        has_gap || is_new && term < self.newest_term
     }
 
     /// Repeats the last numbers, if that is due. `term` is this replica's.
@@ -108,33 +135,53 @@ impl Broadcasts {
         self.repeated_at_us = Some(now_us);
 
         // A member can be missing from the list, and its numbers must not start again in a term.
-        self.sent.retain(|node, (sent_in, _)| *sent_in == term || nodes.get(*node).is_some());
-        self.recipients.retain(|node, _| self.sent.contains_key(node));
+        self.sent.retain(|node, sent| {
+            sent.term == term || nodes.get(*node).is_some() || is_member(sent.recipient)
+        });
         self.repeat(is_member, effects);
     }
 
     /// Repeats the last numbers now.
     pub(super) fn repeat(&self, is_member: impl Fn(ReplicaId) -> bool, effects: &mut Effects) {
-        for (&to, &(term, count)) in &self.sent {
-            if is_member(self.recipients[&to]) {
-                effects.messages.push((to, PeerMessage::BroadcastCount { term, count }));
+        for (&to, &Sent { recipient, term, number }) in &self.sent {
+            if is_member(recipient) {
+                effects.messages.push((to, PeerMessage::BroadcastCount { term, count: number }));
             }
         }
     }
 }
 
-fn count_in(counts: &Counts, node: NodeId, term: u64) -> Option<u64> {
-    counts.get(&node).filter(|(known, _)| *known == term).map(|(_, count)| *count)
+/// Returns the number before the first of a series that begins in `term`.
+fn series(recipient: ReplicaId, term: u64) -> u64 {
+    (u64::from(recipient.generation()) << GENERATION_SHIFT) + (term & TERM_MASK) * SERIES_LEN
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const OLD: ReplicaId = ReplicaId(2);
+    const NEW: ReplicaId = ReplicaId((1 << 32) | 2);
+
+    fn send(sender: &mut Broadcasts, to: ReplicaId, term: u64) -> PeerMessage {
+        let mut message = PeerMessage::Broadcast { term, serial: 0, bytes: Vec::new() };
+        sender.number(to, &mut message);
+        message
+    }
+
+    fn is_loss(recipient: &mut Broadcasts, own: ReplicaId, message: &PeerMessage) -> bool {
+        recipient.reveals_loss(own, NodeId(1), message)
+    }
+
     #[test]
     fn a_missing_or_late_broadcast_is_reported_once() {
-        let broadcast = |term, serial| PeerMessage::Broadcast { term, serial, bytes: Vec::new() };
-        let count = |term, count| PeerMessage::BroadcastCount { term, count };
+        let broadcast = |term, count| PeerMessage::Broadcast {
+            term,
+            serial: series(OLD, term) + count,
+            bytes: Vec::new(),
+        };
+        let count =
+            |term, count| PeerMessage::BroadcastCount { term, count: series(OLD, term) + count };
         let mut broadcasts = Broadcasts::default();
 
         for (from, message, is_loss) in [
@@ -149,30 +196,75 @@ mod tests {
             (1, broadcast(3, 1), false),
             (2, broadcast(4, 2), true),
         ] {
-            assert_eq!(broadcasts.reveals_loss(NodeId(from), &message), is_loss, "{message:?}");
+            let is_reported = broadcasts.reveals_loss(OLD, NodeId(from), &message);
+            assert_eq!(is_reported, is_loss, "{message:?}");
         }
+    }
+
+    /// Regression test: the numbers started again in each term, which hid the loss of the last ones.
+    #[test]
+    fn a_leader_that_returns_reveals_a_loss_of_its_earlier_term() {
+        for is_lost in [false, true] {
+            let [mut sender, mut recipient] = [(); 2].map(|()| Broadcasts::default());
+            let earlier = send(&mut sender, OLD, 1);
+            assert!(is_lost || !is_loss(&mut recipient, OLD, &earlier));
+            assert_eq!(is_loss(&mut recipient, OLD, &send(&mut sender, OLD, 3)), is_lost);
+        }
+    }
+
+    #[test]
+    fn the_numbers_of_a_restarted_sender_do_not_pass_for_those_of_its_earlier_process() {
+        for is_lost in [false, true] {
+            let [mut earlier, mut later, mut recipient] = [(); 3].map(|()| Broadcasts::default());
+            assert!(!is_loss(&mut recipient, OLD, &send(&mut earlier, OLD, 1)));
+
+            let first = send(&mut later, OLD, 3);
+            assert!(is_lost || !is_loss(&mut recipient, OLD, &first));
+            assert_eq!(is_loss(&mut recipient, OLD, &send(&mut later, OLD, 3)), is_lost);
+        }
+    }
+
+    /// Regression test: the broadcast was dropped as late without a report.
+    #[test]
+    fn a_broadcast_that_a_later_process_of_its_sender_has_overtaken_is_reported() {
+        let mut recipient = Broadcasts::default();
+        assert!(!is_loss(&mut recipient, OLD, &send(&mut Broadcasts::default(), OLD, 3)));
+        assert!(is_loss(&mut recipient, OLD, &send(&mut Broadcasts::default(), OLD, 1)));
     }
 
     /// Regression test: a node whose replica had left and returned disconnected its subscribers.
     #[test]
     fn a_new_replica_gets_no_numbers_of_an_earlier_one_on_its_node() {
         let nodes = NodeList::parse_peers(1, "1=host:1,2=host:2").unwrap();
-        let [old, new] = [2, (1 << 32) | 2].map(ReplicaId);
-        let mut message = PeerMessage::Broadcast { term: 1, serial: 0, bytes: Vec::new() };
         let mut sender = Broadcasts::default();
-        sender.number(old, &mut message);
+        let earlier = send(&mut sender, OLD, 1);
 
-        for (member, now_us, counts) in [(old, 0, 1), (new, COUNT_INTERVAL_US, 0)] {
+        for (member, now_us, counts) in [(OLD, 0, 1), (NEW, COUNT_INTERVAL_US, 0)] {
             let mut effects = Effects::default();
             sender.tick(1, &nodes, |id| id == member, now_us, &mut effects);
             assert_eq!(effects.messages.len(), counts);
         }
 
-        sender.number(new, &mut message);
-        assert!(!Broadcasts::default().reveals_loss(NodeId(1), &message));
+        let later = send(&mut sender, NEW, 1);
+        assert!(!is_loss(&mut Broadcasts::default(), NEW, &later));
 
         // A node that has got the earlier broadcast must not drop this one as late.
-        assert!(matches!(message, PeerMessage::Broadcast { serial: 2.., .. }));
+        let serial = |message| match message {
+            PeerMessage::Broadcast { serial, .. } => serial,
+            _ => unreachable!("only broadcasts are numbered"),
+        };
+        assert!(serial(earlier) < serial(later));
+    }
+
+    /// Regression test: a voter that had not heard of its replacement took the series of its
+    /// successor for its own, and so delivered a broadcast after a lost one.
+    #[test]
+    fn a_replaced_replica_reports_the_series_of_its_successor_once() {
+        let [mut sender, mut recipient] = [(); 2].map(|()| Broadcasts::default());
+        send(&mut sender, OLD, 1);
+
+        assert!(is_loss(&mut recipient, OLD, &send(&mut sender, NEW, 1)));
+        assert!(!is_loss(&mut recipient, OLD, &send(&mut sender, NEW, 1)));
     }
 
     #[test]
@@ -180,7 +272,7 @@ mod tests {
         let mut broadcasts = Broadcasts::default();
         let mut effects = Effects::default();
         let second = PeerMessage::Broadcast { term: 1, serial: 2, bytes: Vec::new() };
-        broadcasts.receive(NodeId(1), second, None, &mut effects);
+        broadcasts.receive(OLD, NodeId(1), second, None, &mut effects);
         assert!(effects.has_missed_broadcast && broadcasts.deferred.is_some());
 
         broadcasts.deliver(None, &Effects::default());

@@ -1096,7 +1096,7 @@ impl GroupMember {
             PeerMessage::Congested => {}
             PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {
                 let execution = self.shared.execution().map(Arc::as_ref);
-                self.broadcasts.receive(from, message, execution, effects);
+                self.broadcasts.receive(self.replica.id(), from, message, execution, effects);
             }
             PeerMessage::WaitRequest { id, entry } => {
                 let copies = Copies::count(&self.replica.status(), entry);

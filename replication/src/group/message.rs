@@ -95,7 +95,7 @@ pub enum PeerMessage {
     Broadcast {
         /// The term of the leader.
         term: u64,
-        /// Counts the broadcasts of that term to the recipient, from 1.
+        /// One more than that of the last broadcast from this process to the same replica.
         serial: u64,
         /// The effects.
         bytes: Vec<u8>,
@@ -105,7 +105,7 @@ pub enum PeerMessage {
     BroadcastCount {
         /// The term of the sender's last broadcast to the recipient.
         term: u64,
-        /// The number of such broadcasts in that term.
+        /// The `serial` of that broadcast.
         count: u64,
     },
     /// Asks the leader which nodes have an entry on disk.

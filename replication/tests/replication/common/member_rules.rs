@@ -59,6 +59,17 @@ pub fn lose_broadcasts() {
     }
 }
 
+/// Checks that a voter reports a loss if the leader has started to number the broadcasts for a later
+/// replica on its node.
+pub fn broadcast_to_a_successor() {
+    let mut groups = start();
+    let term = groups.status(1).term.0;
+    let first = PeerMessage::Broadcast { term, serial: (1 << 48) + 1, bytes: Vec::new() };
+
+    groups.step(2, Input::Received(NodeId(1), first));
+    assert!(groups.missed_broadcasts.contains(&2));
+}
+
 /// Checks that frequent commits reach a follower late, unless it has clients.
 pub fn hold_notices() {
     let mut groups = start();

@@ -8,6 +8,11 @@ fn a_missed_broadcast_is_reported() {
 }
 
 #[test]
+fn a_broadcast_for_a_later_replica_is_reported_as_a_loss() {
+    member_rules::broadcast_to_a_successor();
+}
+
+#[test]
 fn frequent_notices_of_commits_wait_briefly_unless_the_follower_has_clients() {
     member_rules::hold_notices();
 }
