@@ -1,31 +1,53 @@
-//! Checks that a replica reports every broadcast that it has missed.
+//! Checks that a replica reports every broadcast that its subscribers have missed.
 //!
-//! The report is due as soon as the replica gets a later broadcast of the same leader and term, or a
-//! count that includes the missing one.
+//! The report is due as soon as the replica gets a later broadcast from the same process, in any term,
+//! or a count that includes the missing one.
+//!
+//! The report exists to disconnect subscribers. The server gives them only to a replica that is a
+//! voter, and they end with its process. So a broadcast is owed only to the process that was running
+//! such a replica when it was sent, and not to one that starts or votes later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use strandline_replication::ReplicaId;
-use strandline_replication::group::PeerMessage;
+use strandline_replication::group::{NodeId, PeerMessage};
+use strandline_replication::{MemberRole, ReplicaId, Status};
 
 use crate::world::violation::{CheckResult, Checker, Violation};
 
-/// A sender, a term, and the number of a broadcast in that term.
-pub(super) type Position = (ReplicaId, u64, u64);
+/// A sender, the lifetime of its process, a term, and the number of a broadcast.
+pub(super) type Position = (ReplicaId, u64, u64, u64);
 
-/// For each recipient, the broadcasts that were sent after its last report and have not arrived.
 #[derive(Debug)]
-pub(super) struct Outstanding<A>(BTreeMap<A, BTreeSet<Position>>);
+pub(super) struct Outstanding<A> {
+    /// For each recipient, the broadcasts that were sent after its last report and have not arrived.
+    missing: BTreeMap<A, BTreeSet<Position>>,
+    /// The lifetime of the process that has broadcast, by sender, recipient and term.
+    lifetimes: BTreeMap<(ReplicaId, A, u64), u64>,
+}
+
+/// Whether `recipient` may have subscribers that are older than a broadcast of `sender`.
+pub(super) fn is_owed(sender: &Status, recipient: &Status) -> bool {
+    let own = recipient.membership.get(recipient.id);
+    let is_voter = own.is_some_and(|own| own.role == MemberRole::Voter);
+
+    // A replica that a deposed leader has never heard of was added after its last broadcast.
+    let node = NodeId::hosting(recipient.id);
+    let mut known = sender.membership.members.iter().map(|member| member.id);
+    is_voter && known.any(|id| NodeId::hosting(id) == node && id >= recipient.id)
+}
 
 impl<A: Copy + Ord + Display> Outstanding<A> {
     pub(super) fn new() -> Self {
-        Self(BTreeMap::new())
+        Self { missing: BTreeMap::new(), lifetimes: BTreeMap::new() }
     }
 
-    pub(super) fn on_send(&mut self, from: ReplicaId, to: A, message: &PeerMessage) {
-        if let PeerMessage::Broadcast { term, serial, .. } = *message {
-            self.0.entry(to).or_default().insert((from, term, serial));
+    /// Notes that a broadcast is sent, and whether it is [owed](is_owed) to its recipient.
+    pub(super) fn on_send(&mut self, to: A, position: Position, is_owed: bool) {
+        let (from, lifetime, term, _) = position;
+        self.lifetimes.insert((from, to, term), lifetime);
+        if is_owed {
+            self.missing.entry(to).or_default().insert(position);
         }
     }
 
@@ -36,28 +58,57 @@ impl<A: Copy + Ord + Display> Outstanding<A> {
         to: A,
         message: &PeerMessage,
     ) -> Option<Position> {
+        let position =
+            |term, number| Some((from, *self.lifetimes.get(&(from, to, term))?, term, number));
         match *message {
             PeerMessage::Broadcast { term, serial, .. } => {
-                self.0.entry(to).or_default().remove(&(from, term, serial));
-                Some((from, term, serial))
+                let position = position(term, serial)?;
+                self.missing.entry(to).or_default().remove(&position);
+                Some(position)
             }
-            PeerMessage::BroadcastCount { term, count } => Some((from, term, count)),
+            PeerMessage::BroadcastCount { term, count } => position(term, count),
             _ => None,
         }
     }
 
-    /// Notes that a replica has reported a loss, which ends all its subscriptions.
-    pub(super) fn on_report(&mut self, replica: A) {
-        self.0.remove(&replica);
+    /// Notes that a replica has no subscribers, because it has reported a loss or has just started.
+    pub(super) fn on_subscriptions_end(&mut self, replica: A) {
+        self.missing.remove(&replica);
     }
 
     /// Checks a replica that has handled a message which tells it of the broadcast at `last`.
     pub(super) fn check(&self, replica: A, last: Position) -> CheckResult {
-        let (from, term, _) = last;
-        let missed = self.0.get(&replica).and_then(|all| all.range((from, term, 0)..=last).next());
-        let Some((_, _, serial)) = missed else { return Ok(()) };
+        let (from, lifetime, ..) = last;
+        let due = (from, lifetime, 0, 0)..=last;
+        let missed = self.missing.get(&replica).and_then(|all| all.range(due).next());
+        let Some((.., term, serial)) = missed else { return Ok(()) };
 
-        let reason = format!("{replica} misses broadcast {serial} of term {term} without noticing");
+        let reason =
+            format!("{replica} misses broadcast {serial:#x} of term {term} without noticing");
         Err(Violation::new(Checker::Messages, reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_is_due_from_the_same_process_in_any_term_unless_the_recipient_has_restarted() {
+        let leader = ReplicaId(1);
+        for (lifetime, has_restarted, is_due) in
+            [(1, false, true), (2, false, false), (1, true, false)]
+        {
+            let mut outstanding = Outstanding::new();
+            outstanding.on_send(2, (leader, 1, 1, 1), true);
+            if has_restarted {
+                outstanding.on_subscriptions_end(2);
+            }
+
+            outstanding.on_send(2, (leader, lifetime, 3, 2), true);
+            let later = PeerMessage::Broadcast { term: 3, serial: 2, bytes: Vec::new() };
+            let last = outstanding.on_receive(leader, 2, &later).unwrap();
+            assert_eq!(outstanding.check(2, last).is_err(), is_due);
+        }
     }
 }

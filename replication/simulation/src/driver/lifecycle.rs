@@ -53,6 +53,7 @@ impl<S: Scenario> World<S> {
             Err(error) => return self.refused_to_open(id, &error),
         };
         self.trace(|| format!("{id} starts"));
+        self.broadcasts.on_subscriptions_end(id);
 
         if let Some(loss) = process.engine().recovery().proven_loss() {
             let is_excused = self.nodes[&id].health.is_corrupt || self.nodes[&id].faults() >= READS;

@@ -4,6 +4,7 @@ use strandline_disk::sync::lock;
 use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposal, Tag, Waiter};
 use strandline_replication::{Error, Outcome, RaftReplica, ReplicaId, Role};
 
+use super::broadcasts::is_owed;
 use super::node::host;
 use super::promises::Promise;
 use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
@@ -144,7 +145,7 @@ impl<S: Scenario> World<S> {
 
         if effects.has_missed_broadcast {
             self.trace(|| format!("{id} has missed a broadcast"));
-            self.broadcasts.on_report(id);
+            self.broadcasts.on_subscriptions_end(id);
         }
 
         S::applied(self, id)?;
@@ -170,7 +171,9 @@ impl<S: Scenario> World<S> {
         let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };
         for (to, message) in effects.messages.drain(..) {
             let to = ReplicaId::new(to, 0);
-            self.broadcasts.on_send(id.host(), S::Address::new(id.group(), to), &message);
+            if let PeerMessage::Broadcast { term, serial, .. } = message {
+                self.note_broadcast(id, S::Address::new(id.group(), to), term, serial);
+            }
             if blocked > 0 {
                 self.schedule_in(id, blocked, ProcessEvent::MessageDeparts(to, Box::new(message)));
             } else {
@@ -185,6 +188,14 @@ impl<S: Scenario> World<S> {
         self.schedule_writes(id);
         S::sent(self, id, effects)?;
         self.run_executor(id)
+    }
+
+    fn note_broadcast(&mut self, from: S::Address, to: S::Address, term: u64, serial: u64) {
+        let status = |id| self.nodes.get(&id)?.status();
+        let both = status(from).zip(status(to));
+        let is_owed = both.is_some_and(|(sender, recipient)| is_owed(&sender, &recipient));
+        let position = (from.host(), self.nodes[&from].lifetime, term, serial);
+        self.broadcasts.on_send(to, position, is_owed);
     }
 
     /// Passes the completed proposals of a running replica to the scenario.
