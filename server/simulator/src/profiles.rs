@@ -41,6 +41,9 @@ pub const FORMING: &str = "forming";
 /// The name of the profile that simulates a follower whose log is full.
 pub const FULL_LOG: &str = "full-log";
 
+/// The name of the profile in which a node forgets the changes of the users.
+pub const USERS: &str = "users";
+
 /// The optional faults of the profiles `sharded`, `spread` and `library`.
 const SHORT_RUN_FAULTS: &[FaultClass] =
     &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs];
@@ -161,6 +164,17 @@ pub const ALL: &[Profile] = &[
         },
     },
     Profile {
+        name: USERS,
+        about: "a node loses its disk after a change of the users, and gets an older map",
+        others: Off,
+        biases: &[(Strong, &[MapChanges]), (Free, &[Delay, Reordering, Kills, Pauses, ClockRates])],
+        shape: |shape| {
+            shape.replicas = shape.replicas.max(3);
+            shape.clients = 2;
+            shape.think = 300_000;
+        },
+    },
+    Profile {
         name: "in-sync",
         about: "members leave and rejoin the in-sync set while leaders change",
         others: Off,
@@ -252,6 +266,20 @@ pub const ALL: &[Profile] = &[
         others: Off,
         biases: &[(Strong, &[Transactions, Delay, Reordering]), (Free, &[Transfers, Partitions])],
         shape: many_writes,
+    },
+    Profile {
+        name: "subscribers",
+        about: "nodes miss published messages while leaders return and replicas are replaced",
+        others: Off,
+        biases: &[
+            (Strong, &[Transactions, Transfers, Partitions]),
+            (Free, &[Wipes, Membership, Loss, Kills]),
+        ],
+        shape: |shape| {
+            shape.replicas = 3;
+            shape.clients = 2;
+            shape.think = 100_000;
+        },
     },
     Profile {
         name: "planned",

@@ -169,6 +169,7 @@ pub const CANARIES: &[Canary] = &[
     canary("redis/flushed-head-moved").within(50, "sharded").by(&[Durability]),
     canary("cluster/users-acknowledged-early").within(200, "paxos").by(&[Map]),
     canary("cluster/users-lease-without-majority").within(200, "paxos").by(&[Map]),
+    canary("cluster/users-lease-from-before-start").within(50, "users").by(&[Map]),
     canary("group/round-overtakes-fragments").within(50, "default").by(&[
         Opening,
         Agreement,
@@ -179,6 +180,9 @@ pub const CANARIES: &[Canary] = &[
     canary("group/refused-forward-executed").within(100, "messages").by(&[ExactlyOnce, Rejection]),
     canary("group/admitted-forward-refused").within(100, "messages").by(&[ExactlyOnce, Rejection]),
     canary("group/broadcast-gap-ignored").within(50, "messages").by(&[Messages]),
+    canary("group/broadcast-numbers-restart-in-new-term")
+        .within(200, "subscribers")
+        .by(&[Messages]),
     canary("group/closed-with-forwards").within(100, "planned").by(&[Handover]),
     canary("group/closed-as-leader").within(50, "planned").by(&[Handover]),
     canary("library/unfollowed-request-not-awaited").within(200, "library").by(&[Transactions]),

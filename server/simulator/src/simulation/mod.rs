@@ -43,6 +43,7 @@ use self::control::Controllers;
 use self::faults::figure8::{Figure8, Figure8Script};
 use self::faults::joint_partition::JointPartition;
 use self::faults::nemesis::Nemesis;
+use self::faults::stale_admission::{StaleAdmission, StaleAdmissionScript};
 use self::faults::stale_leader::{StaleLeader, StaleLeaderScript};
 use self::replicas::{Local, ReplicaChecks};
 use self::settling::Settling;
@@ -75,6 +76,8 @@ pub(crate) enum Event {
     Figure8TimesOut(Figure8),
     /// The figure 8 scenario advances.
     Figure8Advances,
+    /// The stale admission scenario enters this stage.
+    StaleAdmissionAdvances(StaleAdmission),
     /// The stale leader scenario advances if it is still in this stage.
     StaleLeaderAdvances(StaleLeader),
     /// The periodic check of the run's progress.
@@ -160,6 +163,7 @@ impl Scenario for OneGroup {
             Event::FaultPhaseEnds => world.end_fault_phase(),
             Event::Figure8TimesOut(figure8) => world.on_figure8_timeout(figure8),
             Event::Figure8Advances => world.advance_figure8()?,
+            Event::StaleAdmissionAdvances(stage) => world.advance_stale_admission(stage),
             Event::StaleLeaderAdvances(stage) => world.advance_stale_leader(stage),
             Event::CheckProgress => world.check_progress()?,
         }

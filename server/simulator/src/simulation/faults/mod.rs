@@ -7,4 +7,5 @@ pub(super) mod membership;
 pub(super) mod modes;
 pub(super) mod nemesis;
 pub(super) mod node_loss;
+pub(crate) mod stale_admission;
 pub(crate) mod stale_leader;

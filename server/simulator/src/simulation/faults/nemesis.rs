@@ -18,12 +18,14 @@ use strandline_simulation::world::swarm::FaultClass;
 use strandline_simulation::world::time::{MILLISECOND, SECOND};
 use strandline_simulation::world::violation::CheckResult;
 
+use crate::profiles;
 use crate::simulation::control::Controllers;
 use crate::simulation::faults::figure8::{Figure8, Figure8Script};
 use crate::simulation::faults::lost_writes::LostWriteFaults;
 use crate::simulation::faults::membership::MembershipFaults;
 use crate::simulation::faults::modes::ModeFaults;
 use crate::simulation::faults::node_loss::NodeLoss;
+use crate::simulation::faults::stale_admission::StaleAdmissionScript;
 use crate::simulation::faults::stale_leader::{StaleLeader, StaleLeaderScript};
 use crate::simulation::replicas::NodeController;
 use crate::simulation::{Event, Simulation};
@@ -157,6 +159,9 @@ pub(crate) impl Simulation {
             FaultClass::StaleLeader => self.start_stale_leader(),
             FaultClass::Departures => self.lose_machine(id),
             FaultClass::Membership => self.change_members(),
+            FaultClass::MapChanges if self.swarm.profile == profiles::USERS => {
+                return self.start_stale_admission(id);
+            }
             FaultClass::MapChanges => return self.propose_competing_changes(),
             FaultClass::ModeChanges => return self.change_mode(),
             FaultClass::Transfers => return self.transfer(),
