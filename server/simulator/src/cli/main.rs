@@ -12,6 +12,10 @@ use strandline_simulation::world::swarm::FaultClass;
 use strandline_simulator::profiles;
 use strandline_simulator::runner;
 
+/// With the system's allocator, a run spends a fifth of its time on allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Runs a Strandline cluster on simulated disks, network and time, injects faults, and checks that
 /// it stays correct.
 #[derive(Debug, Parser)]

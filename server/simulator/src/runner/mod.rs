@@ -133,12 +133,6 @@ fn processor_time() -> Option<Duration> {
     Some(Duration::from_millis(10 * (user + system)))
 }
 
-/// Stops glibc from returning memory to the kernel after each run, only to fault it in again for
-/// the next. glibc raises its trim threshold to twice the size of the largest block freed.
-fn keep_memory() {
-    drop(std::hint::black_box(vec![1_u8; 16 << 20]));
-}
-
 /// Runs many seeds, cycling through `profiles`. Calls `on_failure` as each failure is found.
 ///
 /// # Panics
@@ -149,7 +143,6 @@ pub fn run_many(
     profiles: &'static [Profile],
     on_failure: &(dyn Fn(&Failure) + Sync),
 ) -> Report {
-    keep_memory();
     let (began, processors_began) = (Instant::now(), processor_time());
     let next = AtomicU64::new(0);
     let is_over = AtomicBool::new(false);
