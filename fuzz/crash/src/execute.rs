@@ -875,7 +875,10 @@ impl Runner<'_> {
         let reservation = self.model.current().reservation;
         versions.retain(|later| Some(later.position) != reservation);
         let mut feed = match db.changes(Position(version.position)) {
-            Err(Error::ChangesTrimmed { .. }) if count > self.setup.retained_commits => {
+            // Recovery drops the older segments if one that only the feed needs is damaged.
+            Err(Error::ChangesTrimmed { .. })
+                if count > self.setup.retained_commits || self.machine.is_corrupt() =>
+            {
                 return Ok(());
             }
             feed => feed?,

@@ -205,9 +205,12 @@ impl Journal {
         };
 
         // An empty record follows, and the next write replaces it. Without it, corruption of the
-        // last entry would look like a write that the process did not finish.
+        // last entry would look like a write that the process did not finish. Its index bounds those
+        // of the whole file, so that recovery can judge a page that it cannot read.
+        part.highest = part.highest.max(record.index);
+        let end = Record { index: part.highest, previous: record.index, entry: &[], ..record };
         record.encode(self.salt, &mut lane.record);
-        Record { previous: record.index, entry: &[], ..record }.encode(self.salt, &mut lane.record);
+        end.encode(self.salt, &mut lane.record);
 
         let written = file.write_at(&lane.record, part.len);
         lane.record.clear();
@@ -216,7 +219,6 @@ impl Journal {
         // A failed write may have arrived. If the next one replaced only its entry, the empty record
         // would prove an entry that is missing.
         part.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
-        part.highest = part.highest.max(record.index);
         part.has_failed = written.is_err();
         written?;
         lane.previous = record.index;
@@ -361,7 +363,7 @@ impl Contents {
     }
 
     /// Returns the error of an unreadable page, unless the file's series of records is seen to end
-    /// before that page, or with an entry up to `last`. A file that `may_be_reused` can also hold
+    /// before that page, or to hold no entry after `last`. A file that `may_be_reused` can also hold
     /// the ends of earlier series.
     fn check_unreadable(self, last: Index, may_be_reused: bool) -> Result<()> {
         let Some((offset, error)) = self.unreadable else { return Ok(()) };
@@ -530,6 +532,28 @@ mod tests {
         assert_eq!(records(7, &file).collect::<Vec<_>>(), [record]);
         assert!((0..file.len()).all(|len| records(7, &file[..len]).next().is_none()));
         assert!(records(8, &file).next().is_none());
+    }
+
+    #[test]
+    fn a_bad_sector_may_hide_an_entry_that_has_overtaken_the_last_one() {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk);
+        let lanes = Default::default();
+        let journal =
+            Journal { disk: disk.mount(), dir: "/db".into(), cache: CACHE, salt: 7, lanes };
+        for index in [12, 10, 11] {
+            assert!(journal.record(&db.store().engine().unwrap(), Index(index), &[1; PAGE_LEN]));
+        }
+
+        let path = journal.path(0, 0);
+        disk.open(&path, OpenMode::Write).unwrap().sync().unwrap();
+        disk.sync_dir("/db".as_ref()).unwrap();
+        disk.power_cut();
+        disk.make_unreadable(&path, 0);
+
+        let check = |last| Contents::read(&*disk, &path)?.check_unreadable(Index(last), false);
+        assert!(check(11).is_err());
+        assert!(check(12).is_ok());
     }
 
     #[test]

@@ -181,9 +181,11 @@ pub(crate) fn recover(
     let is_deferred = is_unreadable || (is_suspect && options.keep_suspect_tail);
 
     // An unreadable header could come back as the newest one, and would then void later appends.
-    // The rewrite syncs the directory.
+    // The file is kept under another name, because nobody has seen what its bad sectors hold. The
+    // rewrite syncs the directory.
     for segment in &found.unreadable {
-        disk.remove(&segment.path)?;
+        let kept = dir.join(format!("{}.unreadable", segment.id.file_name()));
+        disk.rename(&segment.path, &kept)?;
     }
     let rewrite = if canary!("wal/recovery-trusts-page-cache") {
         TailRewrite::none(&scan)

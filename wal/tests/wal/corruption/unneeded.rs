@@ -84,6 +84,9 @@ fn an_unreadable_header_is_tolerated_only_in_a_free_segment() {
         assert_eq!(read_one(&open(&disk, all.clone()), 1).unwrap(), b"record");
         lose_unsynced(&disk);
         open(&disk, small());
+
+        let names = disk.list(segment_path(2).parent().unwrap()).unwrap();
+        assert!(names.iter().any(|name| name.ends_with(".unreadable")), "{names:?}");
     }
 }
 
