@@ -109,6 +109,11 @@ pub enum Error {
         /// The directory of this node's obsolete replica.
         dir: PathBuf,
     },
+    /// This node has committed writes that the other nodes of its replicated store lack, because one
+    /// of them was rolled back. It keeps its copy and serves nothing, also after it is opened again,
+    /// until an operator has chosen one of the two histories. The message says where they part.
+    #[error(transparent)]
+    Diverged(StorageError),
     /// The directory is open for writing in another process, or elsewhere in this one.
     #[error(transparent)]
     Locked(StorageError),

@@ -74,7 +74,7 @@ impl From<Failure> for PyErr {
             Error::Locked(_) => "LockedError",
             Error::DiskFull(_) => "DiskFullError",
             Error::Corruption(_) => "CorruptionError",
-            Error::Incompatible(_) => "IncompatibleError",
+            Error::Incompatible(_) | Error::Diverged(_) => "IncompatibleError",
             Error::Unavailable(_) => "UnavailableError",
             Error::Unknown => "UnknownOutcomeError",
             _ => "StorageError",

@@ -44,6 +44,9 @@ pub enum Error {
         /// The expected identity and what was found instead.
         reason: String,
     },
+    /// A peer has another history than this replica, which has stopped and has changed nothing.
+    #[error("{0}")]
+    Diverged(crate::Conflict),
     /// The cluster has been upgraded beyond this program.
     #[error(transparent)]
     Version(#[from] crate::cluster::UnsupportedVersion),

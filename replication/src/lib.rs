@@ -67,8 +67,13 @@ pub use raft::driver_interface::status::{
 };
 pub use raft::membership::{Member, MemberRole, Membership, MembershipChange};
 pub use raft::message::codec::{decode, decode_shared, encode};
-pub use raft::message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
+pub use raft::message::{
+    Body, Envelope, FileOffer, History, Message, SnapshotBody, TermStart, VoteKind,
+};
 pub use raft::options::{LeaseOptions, Options};
+pub use raft::recovery::history::{
+    CommitPoint, Comparison, Conflict, stored_commit_point, sync_commit_point,
+};
 pub use raft::replica::RaftReplica;
 pub use raft::replica::found::{found_group, replication_state_len, restored_directory};
 pub use raft::replica::open::{SetAside, identity, set_aside};

@@ -42,6 +42,9 @@ pub struct Status {
     pub cluster_version: Option<u32>,
     /// The error that has stopped this replica, if any. Reopen the store once its cause is fixed.
     pub failure: Option<String>,
+    /// The nodes that have stopped with [`Error::Diverged`](crate::Error::Diverged), in any store of
+    /// the cluster, and the description of each conflict.
+    pub diverged: Vec<(u64, String)>,
 }
 
 impl std::fmt::Debug for Group {
@@ -90,6 +93,7 @@ impl Group {
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
             cluster_version: host.node().map().map(|map| map.formats.active.0),
             failure: host.failure().map(|error| error.to_string()),
+            diverged: host.node().diverged().into_iter().map(|(id, text)| (id.0, text)).collect(),
         })
     }
 

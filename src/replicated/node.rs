@@ -96,7 +96,8 @@ impl Node {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] for invalid options, [`Error::Incompatible`] if the directory
-    /// belongs to another program or is fenced, or [`Error::Storage`] if the port is in use.
+    /// belongs to another program or is fenced, [`Error::Diverged`] if it holds another history than
+    /// its cluster, or [`Error::Storage`] if the port is in use.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
         if crate::testing::is_running() {
             return Err(crate::testing::replication_refused());

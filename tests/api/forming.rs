@@ -146,6 +146,64 @@ fn a_directory_that_was_rolled_back_is_fenced() {
     assert_eq!(keys(second.iter()), "early late unharmed");
 }
 
+/// Regression: the intact node erased its committed writes to follow the new leader.
+#[test]
+#[ignore = "slow"]
+fn a_node_keeps_the_writes_that_a_rolled_back_majority_has_lost() {
+    let cluster = Cluster::new(3);
+    let open = |id| cluster.open_with(id, cluster.options(id));
+    let all = [1, 2, 3].map(|id| open(id).unwrap());
+    all[0].put("common", "").unwrap();
+    for db in &all {
+        assert_eq!(keys(db.iter()), "common");
+    }
+    for db in all {
+        db.close().unwrap();
+    }
+    copy_dir(&cluster.dir(2), &cluster.dir(0));
+
+    let write = |ids: [u64; 2], key: &str| {
+        let pair = ids.map(|id| open(id).unwrap());
+        pair[0].put(key, "").unwrap();
+        pair
+    };
+    for db in write([1, 2], "old") {
+        db.close().unwrap();
+    }
+    std::fs::remove_dir_all(cluster.dir(2)).unwrap();
+    std::fs::rename(cluster.dir(0), cluster.dir(2)).unwrap();
+
+    // The other history must get the later term, so that its leader prevails.
+    for _ in 0..3 {
+        for db in write([3, 2], "other") {
+            db.close().unwrap();
+        }
+    }
+    let [third, second] = write([3, 2], "other");
+
+    let first = open(1).unwrap();
+    let error = first.get("old").unwrap_err();
+    assert!(matches!(error, Error::Diverged(_)), "{error:?}");
+    let report = wait_for(|| third.group().unwrap().status().unwrap().diverged.pop());
+    assert!(report.0 == 1 && report.1.contains("differ from entry"), "{report:?}");
+    wait_for(|| cluster.dir(1).join("FENCED").exists().then_some(()));
+    for db in [first, second, third] {
+        let _ = db.close();
+    }
+    assert!(matches!(open(1), Err(Error::Diverged(_))));
+
+    // The steps of the guide keep the history of the first node.
+    for id in [2, 3] {
+        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
+    }
+    std::fs::remove_file(cluster.dir(1).join("FENCED")).unwrap();
+    let node = cluster.node(1);
+    let db = store(&node, "default");
+    node.recover(&[2, 3]).unwrap();
+    db.put("new", "").unwrap();
+    assert_eq!(keys(db.iter()), "common new old");
+}
+
 /// Regression: the library had no way to recover, so the survivor's data could not be read.
 #[test]
 #[ignore = "slow"]

@@ -1,6 +1,7 @@
 //! [`Node`]: one process's membership in a cluster.
 
 mod departure;
+mod histories;
 mod host;
 pub(crate) mod layout;
 mod leaders;
@@ -131,6 +132,8 @@ impl Node {
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
+        let weak = node.downgrade();
+        node.serve(service::HISTORY, move |_, request| histories::serve(weak.clone(), request));
 
         let calls = node.inner.network.calls.clone();
         let _ = thread::block_on(node.run(async move { calls.fence_if_cloned().await }));
@@ -162,6 +165,12 @@ impl Node {
     /// its program is too old.
     pub fn fenced(&self) -> Option<&str> {
         self.inner.network.control.fenced()
+    }
+
+    /// The nodes that have stopped because they hold another history of a group, each with the
+    /// description of its [`Conflict`](strandline_replication::Conflict). This node may be one.
+    pub fn diverged(&self) -> BTreeMap<NodeId, String> {
+        self.inner.network.calls.diverged()
     }
 
     /// The newest cluster map that this node knows, or `None` if the node is [fenced](Self::fenced).
@@ -687,7 +696,7 @@ impl Node {
     }
 
     fn current_map(&self) -> Result<Arc<ClusterMap>> {
-        self.map().ok_or_else(|| Error::Fenced(self.fenced().unwrap_or_default().to_owned()))
+        self.map().ok_or_else(|| Error::of_fence(self.fenced().unwrap_or_default().to_owned()))
     }
 }
 

@@ -116,7 +116,13 @@ mod tests {
             entries: vec![Default::default(); entry_count],
         };
         let message = Message { term: Term(1), body };
-        PeerMessage::Raft(Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message })
+        PeerMessage::Raft(Envelope {
+            from: ReplicaId(1),
+            to: ReplicaId(2),
+            cluster: 1,
+            message,
+            history: Default::default(),
+        })
     }
 
     /// Returns the messages that are sent when the member wants to send this one.

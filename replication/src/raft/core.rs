@@ -9,6 +9,7 @@ use strandline_engine::Engine;
 use crate::raft::consensus::{Consensus, Pipeline};
 use crate::raft::driver_interface::applier::Applier;
 use crate::raft::message::{Body, Message};
+use crate::raft::recovery::history;
 use crate::raft::storage::hard_state::HardStateFile;
 use crate::raft::storage::log::Log;
 use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, election_rules};
@@ -143,6 +144,7 @@ impl Core {
 
     pub(crate) fn send_message(&self, to: ReplicaId, message: Message, output: &mut Output) {
         let cluster = self.options.cluster;
-        output.messages.push(Envelope { from: self.id(), to, cluster, message });
+        let history = history::for_message(self, to, &message);
+        output.messages.push(Envelope { from: self.id(), to, cluster, message, history });
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct FullLog {
 }
 
 /// The writes are batches, which the engine executes itself.
-struct NoCommands;
+pub(crate) struct NoCommands;
 
 impl Application for NoCommands {
     fn apply(

@@ -17,6 +17,7 @@
 //! | [`library`] | commands and transactions in the library's replicated store |
 //! | [`forming`] | founding and joining a cluster |
 //! | [`full_log`] | a follower whose log is full |
+//! | [`rollback`] | a disk that is rolled back, so that two histories arise |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
 //! ```text
@@ -33,6 +34,7 @@ pub mod full_log;
 pub mod library;
 pub mod profiles;
 mod redis;
+pub mod rollback;
 pub mod runner;
 pub mod sharded;
 pub mod simulation;

@@ -44,6 +44,9 @@ pub const FULL_LOG: &str = "full-log";
 /// The name of the profile in which a node forgets the changes of the users.
 pub const USERS: &str = "users";
 
+/// The name of the profile that simulates a disk that is rolled back.
+pub const ROLLBACK: &str = "rollback";
+
 /// The optional faults of the profiles `sharded`, `spread` and `library`.
 const SHORT_RUN_FAULTS: &[FaultClass] =
     &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs];
@@ -461,6 +464,13 @@ pub const ALL: &[Profile] = &[
             shape.replicas = shape.replicas.clamp(2, 3);
             shape.think = 100_000;
         },
+    },
+    Profile {
+        name: ROLLBACK,
+        about: "a disk is rolled back, and helps to elect a leader that lacks committed entries",
+        others: Off,
+        biases: &[(Free, SHORT_RUN_FAULTS), (Free, &[Kills, Campaigns, SlowApply, Witnesses])],
+        shape: |shape| short_run(shape, if shape.replicas < 5 { 3 } else { 5 }),
     },
 ];
 

@@ -84,6 +84,12 @@ fn a_follower_with_a_full_log_does_its_part_and_catches_up() {
 }
 
 #[test]
+fn a_rollback_is_reported_or_does_no_harm() {
+    let stats = run("rollback", 1..13);
+    assert!(stats.rollbacks > 0 && stats.fenced > 0 && stats.reads > 0, "{stats:?}");
+}
+
+#[test]
 fn a_run_is_determined_by_its_seed() {
     let hash = |seed| {
         let swarm = Swarm::generate(seed, profiles::named("votes").unwrap());

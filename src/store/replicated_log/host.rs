@@ -156,7 +156,7 @@ impl Host for RealHost {
 
     fn failure(&self) -> Option<Error> {
         if let Some(cause) = self.group.fenced() {
-            return Some(node::Error::Fenced(cause.to_owned()).into());
+            return Some(node::Error::of_fence(cause.to_owned()).into());
         }
         if self.group.is_closed() {
             return Some(Error::Closed);

@@ -205,6 +205,7 @@ impl From<node::Error> for Error {
             Node::Refused(refusal) => return Error::Unavailable(refusal.to_string()),
             Node::Map(error) => return Error::Unavailable(error.to_string()),
             Node::Waiting(_) => return Error::Unavailable(error.to_string()),
+            Node::Diverged(_) => Error::Diverged,
             Node::WrongSecret { .. }
             | Node::WrongPeer { .. }
             | Node::WrongDirectory { .. }

@@ -113,7 +113,7 @@ impl GroupHandle {
     /// Replaces the lack of a leader with its cause, if that is a fence or a misconfigured peer.
     pub fn explain(&self, refusal: Refusal) -> Error {
         if let Some(cause) = self.fenced() {
-            return Error::Fenced(cause.to_owned());
+            return Error::of_fence(cause.to_owned());
         }
 
         let lacks_leader = matches!(

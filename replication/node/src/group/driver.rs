@@ -471,6 +471,9 @@ impl Driver {
                 let token = self.register(vec![responder]);
                 self.step(Input::Admin { token, command });
             }
+            Query::Compare(point, responder) => {
+                let _ = responder.send(self.member.replica().compare(point));
+            }
         }
     }
 
@@ -483,12 +486,18 @@ impl Driver {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
+                // The node is fenced before the replica counts as stopped, so nothing reopens it.
+                if let Error::Diverged(conflict) = error {
+                    self.network.control.fence_diverged(conflict);
+                }
                 if !self.mailbox.has_stopped.load(Ordering::Acquire) {
                     let cause = self.member.replica().engine().check_running();
                     let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
                     self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
                     self.mailbox.has_stopped.store(true, Ordering::Release);
-                    tracing::error!(%error, group = self.group.0, "the replica has stopped and must be reopened");
+                    if !matches!(error, Error::Diverged(_)) {
+                        tracing::error!(%error, group = self.group.0, "the replica has stopped and must be reopened");
+                    }
                     stopped_by = Some(error);
                 }
             }

@@ -31,10 +31,11 @@ use strandline_replication::group::{
     AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, NodeId,
     NodeList, Refusal, Shared, Waiter,
 };
-use strandline_replication::{Participation, Status};
+use strandline_replication::{CommitPoint, Comparison, Participation, Status};
 use strandline_wal::Tail;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::sync::oneshot;
 
 use crate::platform::clock;
 use crate::sync::lock;
@@ -488,6 +489,11 @@ impl GroupHandle {
             Kind::Local(local) => Some(&**local),
             Kind::Replicated(_) => None,
         }
+    }
+
+    /// Starts a [comparison](strandline_replication::RaftReplica::compare) on the replica's thread.
+    pub(crate) fn compare(&self, point: CommitPoint) -> Option<oneshot::Receiver<Comparison>> {
+        self.replicated()?.compare(point)
     }
 
     fn replicated(&self) -> Option<&Replicated> {

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 use strandline_engine::Engine;
-use strandline_replication::ApplyTask;
 use strandline_replication::group::{
     AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, Proposal, Refusal, Round,
     Waiter,
 };
+use strandline_replication::{ApplyTask, CommitPoint, Comparison};
 use thread_local::ThreadLocal;
 use tokio::sync::{Notify, oneshot};
 
@@ -216,6 +216,11 @@ impl Replicated {
         // A partitioned leader never answers. The caller asks again and reaches its successor.
         let mut deadline = Delay::new(COPIES_TIMEOUT_MIN.max(self.election_timeout));
         until(&mut deadline, answer).await?.ok()?
+    }
+
+    pub(super) fn compare(&self, point: CommitPoint) -> Option<oneshot::Receiver<Comparison>> {
+        let (responder, answer) = oneshot::channel();
+        self.mailbox.query(Query::Compare(point, responder)).ok().map(|()| answer)
     }
 
     pub(super) async fn admin(&self, command: AdminCommand) -> std::result::Result<(), Refusal> {

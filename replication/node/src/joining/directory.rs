@@ -67,7 +67,7 @@ impl Directory {
         let marker = path.join(FENCED_FILE);
         if disk.exists(&marker).map_err(storage)? {
             let reason = disk::read_to_string(&marker).unwrap_or_default();
-            return Err(Error::Fenced(format!("{} (see {})", reason.trim(), marker.display())));
+            return Err(Error::of_fence(format!("{} (see {})", reason.trim(), marker.display())));
         }
         Ok(Directory { path, disk })
     }

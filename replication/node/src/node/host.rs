@@ -7,7 +7,7 @@
 //! | places the group here | has stopped after a panic | none; it would panic again |
 //! | places the group here | is fenced | set its directory aside, and create a new one |
 //! | is older than the replica | any | none |
-//! | no longer lists the replica | any | close it and delete its directory |
+//! | no longer lists the replica | any | close it, and delete its directory if the group has its entries |
 //!
 //! The map lists a removed replica until the group's leader has confirmed that it is out of Raft's
 //! membership, so no quorum can still count on a directory that is deleted. A node that is leaving
@@ -23,8 +23,11 @@ use strandline_disk::{Disk, rename_durably};
 use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{Application, GroupId};
-use strandline_replication::{Participation, ReplicaId, set_aside, stored_replica};
+use strandline_replication::{
+    Participation, ReplicaId, set_aside, stored_commit_point, stored_replica,
+};
 
+use super::histories::Comparisons;
 use super::{Inner, Node};
 use crate::platform::channel::{self, RecvTimeoutError};
 use crate::platform::clock::Instant;
@@ -69,7 +72,13 @@ impl HostThread {
         let budget = &mut options.db.engine.memory_budget;
         budget.get_or_insert_with(|| MemoryBudget::new(MEMORY_BUDGET_DEFAULT));
         lock(&node.inner.storage).disk(node.dir(), &options)?;
-        let mut host = Host { options, factory, replicas: BTreeMap::new(), swept_version: None };
+        let mut host = Host {
+            options,
+            factory,
+            replicas: BTreeMap::new(),
+            swept_version: None,
+            comparisons: Comparisons::default(),
+        };
         let mut errors = host.review(node);
         // One damaged group must not keep the others down. If all fail, the cause is common to them.
         if node.groups().is_empty() && !errors.is_empty() {
@@ -96,6 +105,7 @@ struct Host {
     replicas: BTreeMap<GroupId, HostedReplica>,
     /// The version of the map for which unneeded directories were last deleted.
     swept_version: Option<u64>,
+    comparisons: Comparisons,
 }
 
 #[derive(Default)]
@@ -145,8 +155,9 @@ impl Host {
 
     /// Brings the replicas in line with the map. Returns the errors of those that did not open.
     fn review(&mut self, node: &Node) -> Vec<(GroupId, Error)> {
+        let has_answers = self.comparisons.poll(node);
         let Some(map) = node.map() else { return Vec::new() };
-        if self.swept_version.replace(map.version) != Some(map.version) {
+        if self.swept_version.replace(map.version) != Some(map.version) || has_answers {
             self.sweep(node, &map);
         }
         let hosted = map.groups.keys().filter(|id| map.hosts(**id, node.id()));
@@ -217,13 +228,22 @@ impl Host {
             if let Some(mut replica) = self.replicas.remove(&id) {
                 replica.close(node, id);
             }
-            if is_staying && node.hosted(id).is_none() {
+            if is_staying && node.hosted(id).is_none() && self.is_redundant(node, map, id) {
                 delete(node.dir(), id);
             }
         }
         if let Err(error) = finish_deletions(node.dir()) {
             tracing::warn!(%error, "cannot delete the files of a removed replica");
         }
+    }
+
+    /// Whether the group has all that its closed replica here knew to be committed, or was dropped.
+    fn is_redundant(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> bool {
+        let point = disk(node).ok().and_then(|disk| stored_commit_point(&*disk, node.dir(), id));
+        let is_covered = |(plan, point)| self.comparisons.is_covered(node, id, plan, point);
+
+        // The replica may have found a conflict itself while it was being closed.
+        map.groups.get(&id).zip(point).is_none_or(is_covered) && node.fenced().is_none()
     }
 }
 

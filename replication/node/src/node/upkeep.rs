@@ -1,29 +1,37 @@
 //! The periodic work that keeps a node's identity true.
 //!
 //! The node records its addresses in the map, tells its peers how far its directory has come, and
-//! calls the listed nodes that are not its peers. Once it is fenced, it closes its groups.
+//! calls the listed nodes that are not its peers. It also syncs the files in which its replicas
+//! record what is committed. Once it is fenced, it closes its groups.
 
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Position, Purpose};
 use strandline_replication::cluster::{ClusterMap, ControlInput, MapChange};
+use strandline_replication::sync_commit_point;
 use tokio::time::{sleep, timeout};
 
 use super::{Inner, Node};
-use crate::NodeId;
 use crate::group::network::positions;
 use crate::group::network::services::service;
 use crate::introduction::LOOK_TIMEOUT;
 use crate::platform::task::{self, JoinSet};
-use crate::platform::thread;
+use crate::platform::{disk, thread};
 use crate::sync::lock;
+use crate::{GroupId, NodeId};
 
 /// The interval at which positions are reported. A rollback over less time can go unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Unchanged positions are repeated after this many intervals, because a report can be lost.
 const REPEAT_INTERVALS: u32 = 10;
+
+/// The pause between syncs of the replicas' commit points. A power failure can make a replica forget
+/// that the entries of this last period were committed.
+const COMMIT_POINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause between calls to the listed nodes that are not in the map.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,6 +68,7 @@ pub(super) fn start(node: &Node) -> Upkeep {
 
     node.spawn(report(access.clone()));
     node.spawn(save_positions(access.clone()));
+    node.spawn(sync_commit_points(access.clone()));
     node.spawn(call_listed_nodes(access.clone()));
     Upkeep(access)
 }
@@ -144,6 +153,38 @@ async fn save_positions(access: Access) {
             let _ = task::spawn_blocking(move || calls.positions.save()).await;
         }
         sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Syncs the commit point of each replica that has applied entries since its last sync.
+async fn sync_commit_points(access: Access) {
+    let applied = |node: &Node| {
+        let groups = node.groups();
+        let all = groups.iter().map(|(id, group)| (*id, group.status().applied));
+        Some((node.dir().to_owned(), all.collect::<BTreeMap<_, _>>()))
+    };
+
+    let mut synced = BTreeMap::new();
+    while let Some((dir, current)) = access.with(applied) {
+        // A replica records its commit point only with its next tick.
+        sleep(REPORT_INTERVAL).await;
+        let changed = current.iter().filter(|(id, index)| synced.get(*id) != Some(*index));
+        let due: Vec<_> = changed.map(|(id, _)| *id).collect();
+        synced = current;
+
+        if !due.is_empty() {
+            let _ = task::spawn_blocking(move || sync_groups(&dir, &due)).await;
+        }
+        sleep(COMMIT_POINT_INTERVAL - REPORT_INTERVAL).await;
+    }
+}
+
+fn sync_groups(dir: &Path, groups: &[GroupId]) {
+    let Ok(disk) = disk::open_plain(dir) else { return };
+    for group in groups {
+        if let Err(error) = sync_commit_point(&*disk, dir, *group) {
+            tracing::debug!(group = group.0, %error, "cannot sync the commit point");
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::Disk;
-use strandline_disk::simulated::Fault;
+use strandline_disk::simulated::{Fault, SimulatedDisk};
 use strandline_replication::group::{GroupMember, Input, NodeId};
 use strandline_replication::{Error, ReplicaId, Result};
 
@@ -131,6 +131,10 @@ impl<S: Scenario> World<S> {
             return self.dies(id, "while it stopped");
         }
 
+        if let Error::Diverged(conflict) = error {
+            return S::diverged(self, id, *conflict);
+        }
+
         let is_panic =
             matches!(error, Error::Engine(strandline_engine::Error::ApplyPanicked { .. }));
         ensure!(!is_panic, Panic, "on replica {id}: {error}");
@@ -169,6 +173,18 @@ impl<S: Scenario> World<S> {
         node.is_lost = false;
         node.is_gone = false;
         self.start_after(id, MILLISECOND);
+    }
+
+    /// Restarts a replica on an earlier copy of its disk. It is released from its earlier promises,
+    /// and from now on a term may have two leaders.
+    pub fn roll_back(&mut self, id: S::Address, copy: &SimulatedDisk) {
+        self.trace(|| format!("{id} is rolled back"));
+        self.stats.rollbacks += 1;
+        self.crash(id.host(), Fault::PowerCut);
+
+        let node = self.node(id);
+        node.disk = copy.fork(node.random.next_u64());
+        self.promises.entry(id.group()).or_default().forget(id.host());
     }
 
     /// Handles an injected crash that fired in the middle of a disk operation.

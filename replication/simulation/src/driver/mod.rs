@@ -34,7 +34,7 @@ use strandline_disk::simulated::Random;
 use strandline_replication::group::{
     Application, Completion, Effects, GroupId, Input, NodeId, PeerMessage,
 };
-use strandline_replication::{Options, ReplicaId};
+use strandline_replication::{Conflict, Options, ReplicaId};
 
 use self::broadcasts::Outstanding;
 use self::election::Leaders;
@@ -146,6 +146,11 @@ pub trait Scenario: Sized {
     /// The messages of that step have been sent.
     fn sent(_: &mut World<Self>, _: Self::Address, _: Effects) -> CheckResult {
         Ok(())
+    }
+
+    /// The replica has stopped because it has met another history, which only a rollback excuses.
+    fn diverged(_: &mut World<Self>, _: Self::Address, conflict: Conflict) -> CheckResult {
+        Err(Violation::new(Checker::Agreement, conflict.to_string()))
     }
 }
 

@@ -106,6 +106,11 @@ impl Promises {
         Err(Violation::new(Checker::Identity, reason))
     }
 
+    /// Releases a replica from its promises, because its disk was rolled back.
+    pub(super) fn forget(&mut self, id: ReplicaId) {
+        self.promised.remove(&id);
+    }
+
     /// Records a message that a replica receives.
     pub(super) fn on_receive(&mut self, envelope: &Envelope, lifetime: u64) {
         if let (Body::ReadRequest { .. }, Some(Promise::RequestsRead(read_id))) =

@@ -280,7 +280,7 @@ impl<S: Scenario> World<S> {
         process.leader = leader.map(host);
         let state = process.group.replica().hard_state();
         self.promises.entry(id.group()).or_default().check_identity(&state)?;
-        if *role == Role::Leader {
+        if *role == Role::Leader && self.stats.rollbacks == 0 {
             let leaders = self.leaders.entry(id.group()).or_default();
             leaders.elected(*term, id.host(), self.nodes[&id].lifetime)?;
             self.stats.elections = self.leaders.values().map(|group| group.count() as u64).sum();

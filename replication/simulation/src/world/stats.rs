@@ -63,6 +63,8 @@ stats! {
     recoveries,
     /// Disks replaced by empty ones.
     wipes,
+    /// Disks replaced by an earlier copy of themselves.
+    rollbacks,
     /// Machines permanently lost.
     departures,
     /// Membership changes requested.

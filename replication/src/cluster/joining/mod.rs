@@ -231,6 +231,8 @@ pub enum Verdict {
     /// The caller belongs to a second cluster that [must yield](must_yield), and the node that was
     /// called has reached it at its own address.
     Outranked,
+    /// The node that was called has stopped, because it has found this [`Conflict`](crate::Conflict).
+    Diverged(String),
 }
 
 impl Introduction {

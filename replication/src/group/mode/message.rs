@@ -165,7 +165,13 @@ mod tests {
 
     fn envelope(body: Body) -> Envelope {
         let message = Message { term: Term(3), body };
-        Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message }
+        Envelope {
+            from: ReplicaId(1),
+            to: ReplicaId(2),
+            cluster: 1,
+            message,
+            history: Default::default(),
+        }
     }
 
     #[test]

@@ -6,7 +6,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_engine::{Changes, Entry, EntryKind, Error, Index, Result, StateMachine};
+use strandline_engine::{
+    Changes, Entry, EntryHeader, EntryKind, Error, Index, Result, StateMachine,
+};
 
 use crate::raft::applied_state::terms::Terms;
 use crate::raft::membership::{MembershipEntry, decode_entry};
@@ -55,7 +57,9 @@ impl SnapshotMeta {
     }
 }
 
-const STATE_VERSION: u8 = 2;
+const STATE_VERSION: u8 = 3;
+/// The previous version, whose terms have no marks.
+const UNMARKED_VERSION: u8 = 2;
 /// Flags in the second byte of the encoded state.
 const HAS_INITIAL_MEMBERS: u8 = 1;
 const HAS_FORMER: u8 = 2;
@@ -87,10 +91,10 @@ impl Replicated {
         let Some(([version, flags], rest)) = state.split_first_chunk::<2>() else {
             return Err(crate::Error::invalid_message("replicated state is truncated"));
         };
-        if *version != STATE_VERSION {
+        if ![STATE_VERSION, UNMARKED_VERSION].contains(version) {
             return Err(crate::Error::invalid_message("replicated state has an unknown version"));
         }
-        let (terms, rest) = Terms::decode(rest)?;
+        let (terms, rest) = Terms::decode(rest, *version != UNMARKED_VERSION)?;
         let (membership, rest) = Membership::decode(rest)?;
         let (former, rest) = match flags & HAS_FORMER {
             0 => (Membership::default(), rest),
@@ -127,12 +131,12 @@ impl Replicated {
     ///
     /// The only entry that a leader proposes after an unapplied change is the first of its term. An
     /// entry with the same term as its predecessor was therefore committed by the new membership.
-    fn observe(&mut self, index: Index, term: u64) {
-        if self.terms.get(index.0 - 1) == Some(term) && !self.former.members.is_empty() {
+    fn observe(&mut self, index: Index, header: &EntryHeader) {
+        if self.terms.get(index.0 - 1) == Some(header.term) && !self.former.members.is_empty() {
             self.former = Membership::default();
             self.has_retired_former = true;
         }
-        self.terms.push(index.0, term);
+        self.terms.push_entry(index.0, header);
     }
 }
 
@@ -160,7 +164,7 @@ impl StateMachine for ReplicatedMachine {
     }
 
     fn observe(&mut self, entry: &Entry<'_>) {
-        self.shared.lock().observe(entry.index, entry.header.term);
+        self.shared.lock().observe(entry.index, &entry.header);
         self.inner.observe(entry);
     }
 
@@ -216,12 +220,13 @@ mod tests {
     fn the_saved_state_matches_the_golden_file() {
         let member = |id, role| Member { id: ReplicaId(id), role };
         let members = [member(1, MemberRole::Voter), member(2, MemberRole::Voter)];
+        let noop = |term, seed| EntryHeader { term, seed, ..EntryHeader::of_kind(EntryKind::NOOP) };
         let mut state = Replicated::default();
-        state.observe(Index(1), 1);
+        state.observe(Index(1), &noop(1, 0));
         state.change_membership(MembershipEntry::Initial(members.to_vec()));
         let initial = state.encode();
 
-        state.observe(Index(2), 3);
+        state.observe(Index(2), &noop(3, 0x1122_3344));
         state.change_membership(MembershipEntry::Change(vec![
             MembershipChange::Remove(ReplicaId(2)),
             MembershipChange::Set(member(3, MemberRole::Witness)),
@@ -235,5 +240,17 @@ mod tests {
         for bytes in samples {
             assert_eq!(Replicated::decode(&bytes).unwrap().0.encode(), bytes);
         }
+    }
+
+    #[test]
+    fn a_state_without_marks_is_still_read() {
+        let line = include_str!("../../../testdata/format/v2/replica-state.txt").lines().last();
+        let line = line.unwrap();
+        let byte = |at: usize| u8::from_str_radix(&line[at..at + 2], 16).unwrap();
+        let bytes: Vec<u8> = (0..line.len()).step_by(2).map(byte).collect();
+
+        let (state, rest) = Replicated::decode(&bytes).unwrap();
+        assert_eq!((state.terms.get(1), state.terms.get(2)), (Some(1), Some(3)));
+        assert!(rest.is_empty() && state.membership.contains(ReplicaId(4)));
     }
 }

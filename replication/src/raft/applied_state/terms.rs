@@ -1,79 +1,104 @@
 //! A run-length encoding of the terms of log entries.
 
-use crate::{Error, Result};
+use strandline_engine::{EntryHeader, EntryKind, Index};
+
+use crate::raft::message::TermStart;
+use crate::raft::message::fields::{Field, Reader, put_len};
+use crate::{Result, Term};
 
 /// The number of newest runs that are saved with the state. After a restart, the log is treated as
 /// starting within these runs. In memory all runs are kept, because every unflushed entry needs a
 /// term.
-const RUNS_MAX: usize = 1024;
+pub(crate) const RUNS_MAX: usize = 1024;
 
 /// The terms of consecutive entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Terms {
-    /// The first index and the term of each run. Both increase.
-    runs: Vec<(u64, u64)>,
+    /// The start of each run. The indexes and the terms increase.
+    runs: Vec<TermStart>,
 }
 
 impl Terms {
-    /// Records the term of the next entry.
+    /// Records the term of the next entry, whose header is unknown.
     pub(crate) fn push(&mut self, index: u64, term: u64) {
-        match self.runs.last() {
-            Some((_, last)) if *last == term => {}
-            _ => self.runs.push((index, term)),
+        self.push_marked(index, term, 0);
+    }
+
+    /// Records the next entry. The empty entry that starts a term has the mark of that term.
+    pub(crate) fn push_entry(&mut self, index: u64, header: &EntryHeader) {
+        let mark = if header.kind == EntryKind::NOOP { header.seed } else { 0 };
+        self.push_marked(index, header.term, mark);
+    }
+
+    fn push_marked(&mut self, index: u64, term: u64, mark: u64) {
+        if self.last() != Some(term) {
+            self.runs.push(TermStart { first: Index(index), term: Term(term), mark });
         }
     }
 
     /// The term of an entry that is in the log, or `None` if it precedes the known runs.
     pub(crate) fn get(&self, index: u64) -> Option<u64> {
-        let after = self.runs.partition_point(|(first, _)| *first <= index);
-        after.checked_sub(1).map(|at| self.runs[at].1)
+        self.at(Index(index)).map(|start| start.term.0)
+    }
+
+    /// Like [`get`](Self::get), but returns the start of that term.
+    pub(crate) fn at(&self, index: Index) -> Option<TermStart> {
+        TermStart::find(&self.runs, index)
+    }
+
+    /// The start of a term, if it has entries here.
+    pub(crate) fn start_of(&self, term: Term) -> Option<TermStart> {
+        let at = self.runs.binary_search_by_key(&term, |start| start.term).ok()?;
+        Some(self.runs[at])
+    }
+
+    /// The start of each known term, oldest first.
+    pub(crate) fn starts(&self) -> &[TermStart] {
+        &self.runs
     }
 
     /// The oldest index whose term is known.
     pub(crate) fn first(&self) -> Option<u64> {
-        self.runs.first().map(|(first, _)| *first)
+        self.runs.first().map(|start| start.first.0)
     }
 
     /// The latest term.
     pub(crate) fn last(&self) -> Option<u64> {
-        self.runs.last().map(|(_, term)| *term)
+        self.runs.last().map(|start| start.term.0)
     }
 
     /// Whether any two adjacent entries in `first..=last` have the same term. `last` must be the
     /// last entry of the log.
     pub(crate) fn has_pair_from(&self, first: u64, last: u64) -> bool {
-        let begun = self.runs.iter().rev().take_while(|(begin, _)| *begin > first).count();
+        let begun = self.runs.iter().rev().take_while(|start| start.first.0 > first).count();
         last - first > u64::try_from(begun).expect("a length fits 64 bits")
     }
 
     /// Forgets the entries after `last`.
     pub(crate) fn truncate(&mut self, last: u64) {
-        self.runs.retain(|(first, _)| *first <= last);
+        self.runs.retain(|start| start.first.0 <= last);
     }
 
     /// Encodes the newest runs. The result is identical on all replicas at the same index.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let newest = &self.runs[self.runs.len().saturating_sub(RUNS_MAX)..];
-        let count = u32::try_from(newest.len()).expect("runs are bounded");
-        out.extend_from_slice(&count.to_le_bytes());
-        for (first, term) in newest {
-            out.extend_from_slice(&first.to_le_bytes());
-            out.extend_from_slice(&term.to_le_bytes());
+        put_len(out, newest.len());
+        for start in newest {
+            start.put(out);
         }
     }
 
     /// Decodes the runs at the start of `bytes`. Returns them and the remaining bytes.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<(Self, &[u8])> {
-        let short = || Error::Message { offset: 0, reason: "list of terms is truncated".into() };
-        let (count, mut rest) = bytes.split_first_chunk::<4>().ok_or_else(short)?;
-        let mut terms = Terms::default();
-        for _ in 0..u32::from_le_bytes(*count) {
-            let (first, after) = rest.split_first_chunk::<8>().ok_or_else(short)?;
-            let (term, after) = after.split_first_chunk::<8>().ok_or_else(short)?;
-            terms.runs.push((u64::from_le_bytes(*first), u64::from_le_bytes(*term)));
-            rest = after;
+    pub(crate) fn decode(bytes: &[u8], has_marks: bool) -> Result<(Self, &[u8])> {
+        let mut input = Reader::new(bytes);
+        let mut runs = Vec::new();
+        for _ in 0..input.take::<u32>()? {
+            let first = input.take()?;
+            let term = input.take()?;
+            let mark = if has_marks { input.take()? } else { 0 };
+            runs.push(TermStart { first, term, mark });
         }
-        Ok((terms, rest))
+        Ok((Terms { runs }, input.rest()))
     }
 }
 
@@ -94,8 +119,8 @@ mod tests {
         assert_eq!((terms.get(4), terms.first()), (None, Some(5)));
         let mut bytes = Vec::new();
         terms.encode(&mut bytes);
-        assert_eq!(Terms::decode(&bytes).unwrap(), (terms.clone(), &[][..]));
-        assert!(Terms::decode(&bytes[..bytes.len() - 1]).is_err());
+        assert_eq!(Terms::decode(&bytes, true).unwrap(), (terms.clone(), &[][..]));
+        assert!(Terms::decode(&bytes[..bytes.len() - 1], true).is_err());
         terms.truncate(8);
         terms.push(9, 4);
         assert_eq!((terms.get(8), terms.get(9)), (Some(3), Some(4)));
@@ -111,7 +136,7 @@ mod tests {
         assert_eq!(terms.first(), Some(1));
         let mut bytes = Vec::new();
         terms.encode(&mut bytes);
-        let (mut opened, _) = Terms::decode(&bytes).unwrap();
+        let (mut opened, _) = Terms::decode(&bytes, true).unwrap();
         assert_eq!(opened.first(), Some(count - 1023));
         // A restarted replica must encode the same state as one that kept running.
         for terms in [&mut terms, &mut opened] {

@@ -50,9 +50,8 @@ use self::members::{conf_change, conf_state};
 pub(crate) use self::peers::Progress;
 pub(crate) use self::pipeline::Pipeline;
 use self::store::{Store, snapshot};
-use self::wire::generated_entry;
 use crate::raft::applied_state::machine::SnapshotMeta;
-use crate::raft::message::Message;
+use crate::raft::message::{Message, TermStart};
 use crate::raft::storage::log::Log;
 use crate::{Error, Membership, MembershipChange, Options, ReplicaId, Result, Role, Term};
 
@@ -317,6 +316,23 @@ impl Consensus {
         Index(self.node.raft.raft_log.committed)
     }
 
+    /// The [mark](TermStart::mark) with which this process starts `term` if it is elected.
+    fn mark(&self, term: u64) -> u64 {
+        mix(mix(self.seed ^ mix(self.id)) ^ term).max(1)
+    }
+
+    /// The start of the current term, if this process was elected in it. It may have stepped down.
+    pub(crate) fn start_as_leader(&self) -> Option<TermStart> {
+        let term = self.term();
+        let mark = self.mark(term.0);
+        let next = TermStart { first: Index(self.log().last() + 1), term, mark };
+
+        match self.log().terms().start_of(term) {
+            Some(start) => (self.is_leader() || start.mark == mark).then_some(start),
+            None => self.is_leader().then_some(next),
+        }
+    }
+
     /// Whether an entry of the current term is committed. Only then does a leader know the commit
     /// index.
     pub(crate) fn has_committed_in_term(&self) -> bool {
@@ -440,7 +456,17 @@ impl Consensus {
         {
             raw.log_term = self.log().term(raw.index).unwrap_or(raw.log_term);
         }
+
+        // A pre-vote raises no term, but can bring a commit index from the candidate's term. The
+        // comparison of histories relies on that term being at most this replica's.
+        let is_pre_vote = raw.get_msg_type() == MessageType::MsgRequestPreVote;
+        let candidate_term = is_pre_vote.then(|| Term(raw.term.saturating_sub(1)));
+        let committed = self.committed();
         let result = self.node.step(raw);
+        if let Some(term) = candidate_term.filter(|_| self.committed() > committed) {
+            self.raise_term(term);
+        }
+
         self.reset_election_timeout();
         match result {
             // Messages from removed members and late messages are harmless.
@@ -491,7 +517,7 @@ impl Consensus {
         let fresh = known.map_or(&[][..], |at| &inner.entries()[at..]);
         let first = fresh.first().map_or(0, |entry| entry.index);
         let payload = |entry: &Entry| {
-            if entry.data.is_empty() { generated_entry(entry) } else { entry.data.clone() }
+            if entry.data.is_empty() { self.generated_entry(entry) } else { entry.data.clone() }
         };
         let entries = fresh.iter().map(payload).collect();
 

@@ -4,7 +4,7 @@ use raft_rs::{ProgressState, StateRole};
 
 use super::Consensus;
 use crate::raft::message::Message;
-use crate::{Options, PeerState, ReplicaId, Result};
+use crate::{Index, Options, PeerState, ReplicaId, Result};
 
 /// The limits on unacknowledged appends to a peer whose entries must be read from disk. These
 /// appends have the maximum size. Reading a full window of them in one step would delay heartbeats.
@@ -49,6 +49,11 @@ impl Consensus {
             .collect();
         all.sort_by_key(|progress| progress.id);
         all
+    }
+
+    /// The last entry that a peer has acknowledged to this leader.
+    pub(crate) fn matched(&self, id: ReplicaId) -> Index {
+        Index(self.node.raft.prs().get(id.0).map_or(0, |progress| progress.matched))
     }
 
     /// Whether every entry that this replica may send next is in memory. `sender` is a peer whose

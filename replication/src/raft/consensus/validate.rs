@@ -26,7 +26,7 @@ fn invalid<T>(reason: String) -> Result<T> {
 ///
 /// Returns [`Error::Message`] with the reason if the message is invalid.
 pub(crate) fn validate(envelope: &Envelope, recipient: &Consensus, own_cluster: u64) -> Result<()> {
-    let Envelope { from, to, cluster, message } = envelope;
+    let Envelope { from, to, cluster, message, .. } = envelope;
     let own = recipient.id;
     if *cluster != own_cluster || to.0 != own {
         return invalid(format!(

@@ -9,17 +9,17 @@ use super::Consensus;
 use crate::raft::message::{Body, Message, SnapshotBody, VoteKind};
 use crate::{Membership, ReplicaId, Term};
 
-/// The log payload for an entry that raft-rs generated: a header with an empty command.
-pub(super) fn generated_entry(entry: &Entry) -> Bytes {
-    let kind = match entry.get_entry_type() {
-        EntryType::EntryNormal => EntryKind::NOOP,
-        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::MEMBERSHIP,
-    };
-    let header = EntryHeader { term: entry.term, ..EntryHeader::of_kind(kind) };
-    Bytes::copy_from_slice(&header.encode())
-}
-
 impl Consensus {
+    /// The log payload for an entry that raft-rs generated: a header with an empty command.
+    pub(super) fn generated_entry(&self, entry: &Entry) -> Bytes {
+        let (kind, seed) = match entry.get_entry_type() {
+            EntryType::EntryNormal => (EntryKind::NOOP, self.mark(entry.term)),
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => (EntryKind::MEMBERSHIP, 0),
+        };
+        let header = EntryHeader { term: entry.term, seed, ..EntryHeader::of_kind(kind) };
+        Bytes::copy_from_slice(&header.encode())
+    }
+
     /// Converts an outgoing message. Returns `None` if it is not to be sent.
     pub(super) fn encode(&self, mut raw: Raw) -> Option<(ReplicaId, Message)> {
         let committed = Index(raw.commit);
@@ -103,7 +103,7 @@ impl Consensus {
     /// The payload of an entry, as it is stored in the log.
     fn payload(&self, entry: Entry) -> Option<Bytes> {
         match (entry.get_entry_type(), entry.data.is_empty()) {
-            (_, true) => Some(generated_entry(&entry)),
+            (_, true) => Some(self.generated_entry(&entry)),
             (EntryType::EntryNormal, false) => Some(entry.data),
             _ => self.log().entries(entry.index, entry.index + 1, 0).ok()?.into_iter().next(),
         }

@@ -150,6 +150,11 @@ impl Applier {
         self.applied
     }
 
+    /// The last entry that is applied, or that may be.
+    pub(crate) fn committed(&self) -> Index {
+        self.limit.max(self.applied)
+    }
+
     /// The index up to which the log may be trimmed: flushed to tables, and reported as applied.
     pub(crate) fn flushed(&self) -> Index {
         self.db.flushed().min(self.applied)

@@ -3,7 +3,7 @@
 //! ```text
 //! 0       4         6      7          8          12         16     24   32      40     48
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
-//! | magic | version | kind | reserved | body len | checksum | from | to | group | term | body |
+//! | magic | version | kind | history  | body len | checksum | from | to | group | term | body |
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
 //! ```
 //!
@@ -13,15 +13,22 @@
 use bytes::Bytes;
 
 use super::fields::{Field, Reader, put_len, put_slice};
-use crate::raft::message::{Body, Envelope, FileOffer, Message, SnapshotBody, VoteKind};
+use crate::raft::message::{
+    Body, Envelope, FileOffer, History, Message, SnapshotBody, TermStart, VoteKind,
+};
 use crate::{Error, Membership, ReplicaId, Result};
 
 /// The length of a message's header.
 const ENVELOPE_HEADER_LEN: usize = 48;
 
 const MAGIC: [u8; 4] = *b"SLMG";
-const VERSION: u16 = 3;
+const VERSION: u16 = 4;
 const CHECKSUM: std::ops::Range<usize> = 12..16;
+
+/// The values of byte 7, which says whether terms follow the fields of the body.
+const NO_HISTORY: u8 = 0;
+const HISTORY: u8 = 1;
+const LEADERS_HISTORY: u8 = 2;
 
 /// The limit on a body. It fits the largest log record and its surrounding fields.
 const BODY_LEN_MAX: usize = 160 << 20;
@@ -96,12 +103,14 @@ pub fn encode(envelope: &Envelope, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; ENVELOPE_HEADER_LEN]);
     let kind = encode_body(&envelope.message.body, out);
+    let history = encode_history(&envelope.history, out);
     let body_len = out.len() - start - ENVELOPE_HEADER_LEN;
     assert!(body_len <= BODY_LEN_MAX, "a replica limits the size of its messages");
     let frame = &mut out[start..];
     frame[0..4].copy_from_slice(&MAGIC);
     frame[4..6].copy_from_slice(&VERSION.to_le_bytes());
     frame[6] = kind;
+    frame[7] = history;
     let body_len = u32::try_from(body_len).expect("it is bounded");
     frame[8..12].copy_from_slice(&body_len.to_le_bytes());
     frame[16..24].copy_from_slice(&envelope.from.0.to_le_bytes());
@@ -140,9 +149,7 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
         return Err(invalid(4, format!("unsupported version {version}, expected {VERSION}")));
     }
     let kind = input.take()?;
-    if input.take::<u8>()? != 0 {
-        return Err(invalid(7, "a reserved byte is not zero".into()));
-    }
+    let history_kind = input.take()?;
 
     let body_len = usize::try_from(input.take::<u32>()?).unwrap_or(usize::MAX);
     let found_len = bytes.len() - ENVELOPE_HEADER_LEN;
@@ -169,8 +176,36 @@ pub fn decode_shared(bytes: &Bytes) -> Result<Envelope> {
     }
 
     let body = decode_body(kind, &mut input)?;
+    let history = decode_history(history_kind, &mut input)?;
     input.finish()?;
-    Ok(Envelope { from, to, cluster, message: Message { term, body } })
+    Ok(Envelope { from, to, cluster, message: Message { term, body }, history })
+}
+
+/// Appends the terms of a history, if it has any, and returns its kind.
+fn encode_history(history: &History, out: &mut Vec<u8>) -> u8 {
+    if history.terms.is_empty() {
+        return NO_HISTORY;
+    }
+
+    put_len(out, history.terms.len());
+    for start in &history.terms {
+        start.put(out);
+    }
+    if history.is_leader { LEADERS_HISTORY } else { HISTORY }
+}
+
+fn decode_history(kind: u8, input: &mut Reader<'_>) -> Result<History> {
+    match kind {
+        NO_HISTORY => return Ok(History::default()),
+        HISTORY | LEADERS_HISTORY => {}
+        _ => return Err(invalid(7, format!("unknown kind of history {kind}"))),
+    }
+
+    let count: u32 = input.take()?;
+    if count == 0 {
+        return Err(input.invalid("a history has no terms"));
+    }
+    Ok(History { is_leader: kind == LEADERS_HISTORY, terms: input.take_many(count.into())? })
 }
 
 fn invalid(offset: usize, reason: String) -> Error {
@@ -182,6 +217,18 @@ fn checksum(frame: &[u8]) -> u32 {
     hasher.update(&frame[..CHECKSUM.start]);
     hasher.update(&frame[CHECKSUM.end..]);
     hasher.finalize()
+}
+
+impl Field for TermStart {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.first.put(out);
+        self.term.put(out);
+        self.mark.put(out);
+    }
+
+    fn take(input: &mut Reader<'_>) -> Result<Self> {
+        Ok(TermStart { first: input.take()?, term: input.take()?, mark: input.take()? })
+    }
 }
 
 impl Field for VoteKind {

@@ -22,6 +22,44 @@ pub struct Envelope {
     pub cluster: u64,
     /// The message.
     pub message: Message,
+    /// The terms of the sender's log, if the message can change the recipient's log or answers its
+    /// read. Otherwise it is empty.
+    pub history: History,
+}
+
+/// The newest terms of a log, by which another replica recognizes a [conflict](crate::Conflict).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// Whether the sender was elected in the last of these terms.
+    pub is_leader: bool,
+    /// The start of each term, oldest first.
+    pub terms: Vec<TermStart>,
+}
+
+impl History {
+    /// The start of the term that the log has at `index`, or will have when its leader gets there.
+    pub(crate) fn at(&self, index: Index) -> Option<TermStart> {
+        TermStart::find(&self.terms, index)
+    }
+}
+
+/// The first entry of a term in a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TermStart {
+    /// Its index.
+    pub first: Index,
+    /// The term.
+    pub term: Term,
+    /// A random number that the leader of the term has drawn, or 0 if it is unknown.
+    pub mark: u64,
+}
+
+impl TermStart {
+    /// Returns the last of the ordered `starts` that is at or before `index`.
+    pub(crate) fn find(starts: &[TermStart], index: Index) -> Option<TermStart> {
+        let after = starts.partition_point(|start| start.first <= index);
+        after.checked_sub(1).map(|at| starts[at])
+    }
 }
 
 /// A message body and the sender's term.

@@ -10,7 +10,9 @@
 //! | only a replica that cannot lead has the log tail | [`tail`] | fetch the tail without a leader |
 //! | corrupt entries inside the log | [`log`] | fetch the same entries from any peer |
 //! | corrupt tables or manifest | [`state`] | install a snapshot from the leader |
+//! | a rolled-back peer has helped to elect a leader | [`history`] | keep this copy, and stop |
 
+pub(crate) mod history;
 pub(crate) mod log;
 pub(crate) mod rejoin;
 pub(crate) mod state;

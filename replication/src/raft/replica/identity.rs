@@ -31,12 +31,9 @@ use super::reconfigure::reset_members;
 use crate::raft::core::Core;
 use crate::raft::membership::MembershipEntry;
 use crate::raft::recovery::Next;
+use crate::raft::recovery::history::SEED_TERM_GAP;
 use crate::raft::storage::log::Appended;
 use crate::{HardState, Member, MemberRole, Participation, ReplicaId, Result, Term};
-
-/// A seed skips this many terms. Clients and other nodes prefer the leader with the highest term,
-/// and the lost members may have held elections that the seed never heard of.
-const SEED_TERM_GAP: u64 = 1_000_000;
 
 /// The id that a replica is to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

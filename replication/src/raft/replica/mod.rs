@@ -36,6 +36,7 @@ use crate::raft::consensus::{Progress, Ready};
 use crate::raft::core::Core;
 use crate::raft::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::raft::read::Reads;
+use crate::raft::recovery::history::{self, CommitPoint, Comparison, HistoryGuard};
 use crate::raft::recovery::log::LogRepair;
 use crate::raft::recovery::rejoin::Rejoin;
 use crate::raft::recovery::state::{Resign, StateRepair};
@@ -63,6 +64,7 @@ pub struct RaftReplica {
     retention: Retention,
     receiver: Receiver,
     rejoin: Rejoin,
+    history: HistoryGuard,
     tail_repair: TailRepair,
     log_repair: LogRepair,
     state_repair: StateRepair,
@@ -90,7 +92,7 @@ impl RaftReplica {
         options: Options,
         machine: Box<dyn StateMachine>,
     ) -> Result<RaftReplica> {
-        let (core, set_aside) = open::open_core(&disk, dir, options, machine)?;
+        let (core, history, set_aside) = open::open_core(&disk, dir, options, machine)?;
         let state = core.hard_state.get();
         let run_id = open::run_id(core.options.seed, state.open_count);
         let mut log_repair = LogRepair::default();
@@ -108,6 +110,7 @@ impl RaftReplica {
             retention: Retention::default(),
             receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
             rejoin: Rejoin::new(run_id),
+            history,
             tail_repair: TailRepair::default(),
             log_repair,
             state_repair: StateRepair::default(),
@@ -263,6 +266,11 @@ impl RaftReplica {
     /// [`Event::KeepFresh`] has completed.
     pub fn fresh_us(&self) -> Option<u64> {
         self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt() && self.is_active())
+    }
+
+    /// Tells whether this replica has the last entry that another one knew to be committed.
+    pub fn compare(&self, other: CommitPoint) -> Comparison {
+        if self.is_active() { history::compare(&self.core, other) } else { Comparison::Unknown }
     }
 
     /// The unusable directory that was replaced when the replica was opened, if any.
@@ -454,7 +462,10 @@ impl RaftReplica {
     /// # Errors
     ///
     /// Fails if the log could not be synced.
-    pub fn close(self) -> Result<()> {
+    pub fn close(mut self) -> Result<()> {
+        if self.failure.is_none() {
+            self.history.record(&self.core, &*self.disk);
+        }
         Ok(self.engine().close()?)
     }
 
@@ -511,6 +522,8 @@ impl RaftReplica {
     }
 
     fn tick(&mut self, output: &mut Output) -> Result<()> {
+        self.history.record(&self.core, &*self.disk);
+
         // A log-corrupt replica does nothing except repair its log.
         if !self.log_repair.is_log_corrupt() {
             self.tick_raft();
@@ -684,7 +697,7 @@ impl RaftReplica {
     }
 
     /// Validates a message, and handles it if it concerns log repair.
-    fn receive(&mut self, envelope: Envelope, output: &mut Output) -> Result<()> {
+    fn receive(&mut self, mut envelope: Envelope, output: &mut Output) -> Result<()> {
         let core = &mut self.core;
         // A recovering replica may have been chosen as the successor before it lost its log.
         let can_lead = !core.lacks_state() && core.recovery_status() == RecoveryStatus::Normal;
@@ -692,13 +705,25 @@ impl RaftReplica {
             return Ok(());
         }
 
+        // This comes first, because a message from another history may also look invalid.
+        let is_own = (envelope.cluster, envelope.to) == (core.options.cluster, core.id());
+        if is_own && let Some(conflict) = self.history.find_conflict(core, &envelope) {
+            return Err(Error::Diverged(conflict));
+        }
+
         if let Err(error) = validate(&envelope, &core.consensus, core.options.cluster) {
-            let is_own = (envelope.cluster, envelope.to) == (core.options.cluster, core.id());
             if is_own && matches!(envelope.message.body, Body::Heartbeat { .. }) {
                 // The leader overestimates this log. A probe tells it where the log ends.
                 self.rejoin.probe(core, envelope.from, output);
             }
             return Err(error);
+        }
+
+        if history::commits_other_entry(core, &envelope)
+            && let Body::Heartbeat { committed, .. } = &mut envelope.message.body
+        {
+            *committed = Index(0);
+            self.rejoin.probe(core, envelope.from, output);
         }
 
         let Envelope { from, message, .. } = envelope;

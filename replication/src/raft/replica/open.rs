@@ -11,6 +11,7 @@ use crate::ids::{DirectoryId, NodeId};
 use crate::raft::applied_state::machine::{ReplicatedMachine, Shared};
 use crate::raft::core::Core;
 use crate::raft::driver_interface::applier::Applier;
+use crate::raft::recovery::history::HistoryGuard;
 use crate::raft::recovery::state::check_opened;
 use crate::raft::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::raft::storage::log::Log;
@@ -36,7 +37,7 @@ pub(super) fn open_core(
     dir: &Path,
     mut options: Options,
     machine: Box<dyn StateMachine>,
-) -> Result<(Core, Option<SetAside>)> {
+) -> Result<(Core, HistoryGuard, Option<SetAside>)> {
     options.validate()?;
     options.db.commit = if options.is_witness { Commit::WithoutState } else { Commit::External };
     let group_dir = options.db.group.dir(dir);
@@ -52,11 +53,13 @@ pub(super) fn open_core(
     let open_files = || -> Result<_> {
         disk.create_dir_all(&group_dir)?;
         let log = Engine::open_log(disk.clone(), dir, &options.db)?;
+        // Opening or creating the hard state syncs the directory, and so the name of this file.
+        let history = HistoryGuard::open(&**disk, &group_dir);
         let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
-        Ok((log, hard))
+        Ok((log, history, hard))
     };
     let mut replaced = None;
-    let (log, hard) = match open_files() {
+    let (log, history, hard) = match open_files() {
         Err(error) if options.replaces_unusable && is_unusable(&error) => {
             let path = set_aside(&**disk, dir, options.db.group)?;
             replaced = Some(SetAside { path, reason: error.to_string() });
@@ -83,7 +86,7 @@ pub(super) fn open_core(
     if let Some((description, lacks_membership)) = corruption {
         applier.mark_corrupt(description, lacks_membership);
     }
-    Ok((Core::open(options, hard, applier, log)?, replaced))
+    Ok((Core::open(options, hard, applier, log)?, history, replaced))
 }
 
 /// Whether opening failed because of corruption, which another attempt would find too.

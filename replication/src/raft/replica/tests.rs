@@ -50,7 +50,13 @@ fn append(from: u64, term: u64, count: usize) -> Event {
     let body =
         Body::Append { previous: Index(0), previous_term: Term(0), committed: Index(0), entries };
     let message = Message { term: Term(term), body };
-    Event::Received(Envelope { from: ReplicaId(from), to: ReplicaId(1), cluster: 1, message })
+    Event::Received(Envelope {
+        from: ReplicaId(from),
+        to: ReplicaId(1),
+        cluster: 1,
+        message,
+        history: Default::default(),
+    })
 }
 
 /// Entries become durable just as a new leader overwrites them. Their `Ready` must be reported

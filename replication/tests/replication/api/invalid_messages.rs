@@ -162,7 +162,13 @@ fn no_message_stops_a_replica() {
             let message = Message { term, body: body(&mut random, status.last.0, status.term.0) };
             let context = format!("seed {seed}, step {step}: {message:?}");
             let to = ReplicaId(if random.chance(20) { 9 } else { victim });
-            let envelope = Envelope { from: ReplicaId(from), to, cluster: 1, message };
+            let envelope = Envelope {
+                from: ReplicaId(from),
+                to,
+                cluster: 1,
+                message,
+                history: Default::default(),
+            };
             let event = if random.chance(200) { Event::Tick } else { Event::Received(envelope) };
             match replica.step_and_apply(event, &mut Output::default()) {
                 Ok(()) => {}

@@ -45,7 +45,13 @@ impl Cluster {
     /// Hands a replica a message that no peer has produced.
     pub fn forge(&mut self, from: u64, to: u64, term: Term, body: Body) {
         let message = Message { term, body };
-        let envelope = Envelope { from: ReplicaId(from), to: ReplicaId(to), cluster: 1, message };
+        let envelope = Envelope {
+            from: ReplicaId(from),
+            to: ReplicaId(to),
+            cluster: 1,
+            message,
+            history: Default::default(),
+        };
         self.step(to, Event::Received(envelope));
     }
 

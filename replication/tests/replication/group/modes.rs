@@ -65,7 +65,9 @@ fn the_leader_of_a_chain_sends_each_entry_once_even_if_the_members_windows_diffe
         groups.rounds(2);
         let completions = groups.completions.lock().unwrap();
         assert_eq!(completions.iter().filter(|done| done.failure.is_none()).count(), 200);
-        assert!(groups.sent[&1] < 200 * VALUE.len() * 11 / 10, "{}", groups.sent[&1]);
+        // Each of the up to four messages for a write also has 28 bytes for the leader's term.
+        let len_max = VALUE.len() * 11 / 10 + 4 * 28;
+        assert!(groups.sent[&1] < 200 * len_max, "{}", groups.sent[&1]);
         assert_eq!(groups.status(5).durable, groups.status(1).last);
     }
 }
@@ -201,7 +203,13 @@ fn a_preferred_leader_does_not_lead_while_its_disk_is_full() {
     let message =
         Message { term: groups.status(1).term, body: Body::DiskFull { room: 0, spare: 0 } };
     let cluster = groups.map.cluster.0;
-    let report = Envelope { from: ReplicaId(2), to: ReplicaId(1), cluster, message };
+    let report = Envelope {
+        from: ReplicaId(2),
+        to: ReplicaId(1),
+        cluster,
+        message,
+        history: Default::default(),
+    };
 
     groups.change(&MapChange::PreferLeader { group: GROUP, node, instead_of: None });
     for _ in 0..30 * ELECTION_TICKS {

@@ -208,6 +208,11 @@ pub const CANARIES: &[Canary] = &[
         Linearizability,
     ]),
     canary("group/executor-triggered-early").within(200, "library").by(&[Transactions]),
+    canary("raft/other-history-followed").within(100, "rollback").by(&[Linearizability]),
+    canary("raft/second-leader-unnoticed")
+        .within(200, "rollback")
+        .by(&[Linearizability, Durability]),
+    canary("raft/commit-point-not-recorded").within(200, "rollback").by(&[Durability]),
 ];
 
 /// The result of searching for one canary.

@@ -21,6 +21,7 @@ use crate::forming::Forming;
 use crate::full_log::FullLog;
 use crate::library::Library;
 use crate::profiles;
+use crate::rollback::Rollback;
 use crate::sharded::Sharded;
 use crate::simulation::OneGroup;
 
@@ -65,6 +66,7 @@ pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
         profiles::LIBRARY => strandline::testing::simulate(Library.into(), swarm, is_traced).0,
         profiles::FORMING => driver::run(Forming::default(), swarm, is_traced),
         profiles::FULL_LOG => driver::run(FullLog::default(), swarm, is_traced),
+        profiles::ROLLBACK => driver::run(Rollback::default(), swarm, is_traced),
         _ => driver::run(OneGroup::default(), swarm, is_traced),
     }));
     ended.unwrap_or_else(|panic| {

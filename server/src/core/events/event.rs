@@ -15,6 +15,10 @@ pub enum Event {
     NodeUp { node: u64, address: String },
     /// A node has found that its directory must not be used, and has stopped serving.
     NodeFenced { node: u64, cause: String },
+    /// A node has committed entries that its group lacks, and has stopped in order to keep them.
+    HistoriesDiverged { node: u64, cause: String },
+    /// An operator has chosen one of the histories.
+    HistoryChosen { node: u64 },
     /// `node` gives its clients an address at which it does not reach a node that is up.
     PortUnreachable { node: u64, address: String, reason: String },
     /// That is no longer so.
@@ -179,6 +183,7 @@ impl Event {
         match self {
             Event::QuorumLost { .. }
             | Event::NodeFenced { .. }
+            | Event::HistoriesDiverged { .. }
             | Event::PortUnreachable { .. }
             | Event::DiskFull { .. }
             | Event::StorageFailed { .. }
@@ -229,6 +234,9 @@ impl Event {
             }
             NodeDown { node, .. } | NodeUp { node, .. } => format!("down/node-{node}"),
             NodeFenced { node, .. } => format!("fenced/node-{node}"),
+            HistoriesDiverged { node, .. } | HistoryChosen { node } => {
+                format!("history/node-{node}")
+            }
             PortUnreachable { node, address, .. } | PortReachable { node, address } => {
                 format!("port/node-{node}/{address}")
             }
@@ -292,6 +300,7 @@ impl Event {
         use Event::*;
         Some(match self.clone() {
             NodeDown { node, address } => NodeUp { node, address },
+            HistoriesDiverged { node, .. } => HistoryChosen { node },
             PortUnreachable { node, address, .. } => PortReachable { node, address },
             ReplicaDown { address } => ReplicaUp { address },
             QuorumLost { group } => QuorumRestored { group },
@@ -327,6 +336,10 @@ impl Event {
             Event::NodeFenced { .. } => {
                 "Stop it, move its directory away and start it again, unless it only needs a newer \
                  release. Keep that directory, which may have writes that the cluster lacks."
+            }
+            Event::HistoriesDiverged { .. } => {
+                "Stop the clients and choose one history. Move away the directories of the nodes with \
+                 the other one, delete `FENCED` on the rest, and run `strandline cluster recover`."
             }
             Event::PortUnreachable { .. } => {
                 "Check the firewall, and that node's `bind`, announced address and certificate. If \
@@ -404,6 +417,8 @@ impl fmt::Display for Event {
             NodeDown { node, address } => write!(out, "node {node} at {address} is down"),
             NodeUp { node, address } => write!(out, "node {node} at {address} is no longer down"),
             NodeFenced { cause, .. } => write!(out, "this node is fenced: {cause}"),
+            HistoriesDiverged { node, cause } => write!(out, "node {node} is fenced: {cause}"),
+            HistoryChosen { node } => write!(out, "node {node} no longer holds another history"),
             PortUnreachable { node, address, reason } => {
                 write!(out, "clients are sent to {address}, but node {node} fails there: {reason}")
             }

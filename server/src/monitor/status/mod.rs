@@ -336,10 +336,7 @@ impl Snapshot {
         snapshot.largest_prefixes = PrefixUsage::all_of(&snapshot);
 
         snapshot.problems = problems::find(&snapshot, monitor.core.events.open());
-        if let Some(cause) = monitor.core.node().and_then(|node| node.fenced()) {
-            let event = Event::NodeFenced { node: node_id, cause: cause.to_owned() };
-            snapshot.problems.insert(0, event.into());
-        }
+        snapshot.problems.splice(0..0, fences(monitor).into_iter().map(Into::into));
         snapshot.summary = problems::summary(&snapshot);
         snapshot
     }
@@ -539,6 +536,18 @@ fn may_list_keys(user: &User) -> bool {
 
 fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {
     slots.ranges().map(|range| [*range.start(), *range.end()]).collect()
+}
+
+/// Returns the fence of this node, and those of all nodes that hold another history.
+fn fences(monitor: &Monitor) -> Vec<Event> {
+    let Some(node) = monitor.core.node() else { return Vec::new() };
+    let diverged = node.diverged();
+
+    let own = node.fenced().filter(|_| !diverged.contains_key(&node.id()));
+    let own = own.map(|cause| Event::NodeFenced { node: node.id().0, cause: cause.to_owned() });
+    let others =
+        diverged.into_iter().map(|(id, cause)| Event::HistoriesDiverged { node: id.0, cause });
+    own.into_iter().chain(others).collect()
 }
 
 #[cfg(test)]

@@ -33,6 +33,12 @@ fn lost_disks_are_recovered() {
 
 #[test]
 #[ignore = "slow"]
+fn either_of_two_histories_can_be_kept() {
+    transcript::run("cluster", "histories");
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_leader_is_changed() {
     transcript::run("cluster", "leadership");
 }

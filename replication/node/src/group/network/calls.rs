@@ -4,6 +4,7 @@
 //! can bring the evidence on which it fences itself. The rules are in
 //! [`joining`](strandline_replication::cluster::joining).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(crate) struct Calls {
     pub(crate) positions: Positions,
     processes: Mutex<Processes>,
     duplicates: Mutex<Duplicates>,
+    /// The conflict that each peer has reported in its last answer. It outlasts the peer's process.
+    diverged: Mutex<BTreeMap<NodeId, String>>,
     /// The peer address that the map had for this node at its start, if it has another now.
     former_address: Option<String>,
     has_called_former_address: OnceCell<()>,
@@ -60,6 +63,7 @@ impl Calls {
             positions,
             processes: Mutex::default(),
             duplicates: Mutex::default(),
+            diverged: Mutex::default(),
         }
     }
 
@@ -70,6 +74,29 @@ impl Calls {
 
     pub(super) fn disconnect(&self, peer: NodeId) {
         lock(&self.processes).disconnect(peer);
+    }
+
+    /// See [`Node::diverged`](crate::Node::diverged).
+    pub(crate) fn diverged(&self) -> BTreeMap<NodeId, String> {
+        let map = self.control.map();
+        let mut diverged = lock(&self.diverged);
+        diverged.retain(|peer, _| map.as_ref().is_some_and(|map| map.nodes.contains_key(peer)));
+
+        let own = self.control.conflict().map(|conflict| (self.own, conflict.to_owned()));
+        diverged.clone().into_iter().chain(own).collect()
+    }
+
+    /// Remembers whether `peer` has stopped because of a conflict.
+    fn note_conflict(&self, peer: NodeId, verdict: &Verdict) {
+        let mut diverged = lock(&self.diverged);
+        let Verdict::Diverged(conflict) = verdict else {
+            diverged.remove(&peer);
+            return;
+        };
+
+        if diverged.insert(peer, conflict.clone()).is_none() {
+            tracing::error!("node {peer} is fenced: {conflict}");
+        }
     }
 
     /// Fences the node if its directory is behind what a peer has seen. Returns whether it is.
@@ -198,6 +225,12 @@ impl Calls {
         }
         if let Some(refusal) = joining::check_destination(&own, call) {
             return refusal;
+        }
+        // A fenced node has no links, so its peers can learn the cause only here.
+        if let Some(conflict) = self.control.conflict()
+            && *purpose == Purpose::Link(self.own)
+        {
+            return Verdict::Diverged(conflict.to_owned());
         }
         let Some(map) = self.control.map() else { return Verdict::Noted };
 
@@ -373,6 +406,8 @@ impl Greeter for Calls {
             let answer = self.call(&peer.peer_address, Purpose::Link(peer.id), LOOK_TIMEOUT).await;
             let Answer { from, verdict } =
                 answer.inspect_err(|_| lock(&self.duplicates).forget(peer.id))?;
+
+            self.note_conflict(peer.id, &verdict);
 
             let identity = from.affiliation().map(|other| (other.cluster, other.node));
             if identity != Some((own.cluster, peer.id)) {

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use strandline_disk::replace_file;
+use strandline_replication::Conflict;
 use strandline_replication::cluster::joining::{Locations, Sighting};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
@@ -178,6 +179,17 @@ impl Control {
             self.map.send_replace(None);
             let _ = self.send(Request::Fence { is_permanent });
         }
+    }
+
+    /// Fences a node that holds another history of a group. It then neither replaces nor deletes
+    /// any replica.
+    pub(crate) fn fence_diverged(&self, conflict: Conflict) {
+        self.fence(conflict.to_string());
+    }
+
+    /// The description of that conflict, if it is the cause for which the node is fenced.
+    pub(super) fn conflict(&self) -> Option<&str> {
+        self.fenced().filter(|cause| cause.starts_with(Conflict::PREFIX))
     }
 
     /// Fences a node that comes from one of two separate recoveries.

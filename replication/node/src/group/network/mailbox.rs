@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use strandline_replication::Status;
 use strandline_replication::group::{
     AdminCommand, Copies, Input, LogId, ModeStatus, NodeId, NodeList, PeerMessage, Refusal,
 };
+use strandline_replication::{CommitPoint, Comparison, Status};
 use tokio::sync::{Notify, oneshot};
 
 use crate::group::driver::BRIEF_LEN_MAX;
@@ -43,6 +43,7 @@ pub(crate) enum Query {
     Read(Responder),
     Copies(LogId, oneshot::Sender<Option<Copies>>),
     Admin(AdminCommand, Responder),
+    Compare(CommitPoint, oneshot::Sender<Comparison>),
 }
 
 /// The state shared between the replica's thread and all others.

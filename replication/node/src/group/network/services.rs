@@ -42,6 +42,8 @@ pub mod service {
     pub const LINKS: u8 = 18;
     /// Has a replica of an embedded store write the tables of an ingestion ahead of its commit.
     pub const PREPARATION: u8 = 19;
+    /// Tells whether the receiving node's replica of a group has a certain committed entry.
+    pub const HISTORY: u8 = 21;
 }
 
 /// The size limit of a request, notification or response in bytes.
@@ -305,17 +307,25 @@ impl Services {
         self.runtime.spawn(task);
     }
 
-    pub(crate) async fn request(&self, peer: NodeId, service: u8, body: Vec<u8>) -> Response {
-        if body.len() > REQUEST_LEN_MAX {
-            return Err(RequestError::TooLarge(body.len()));
+    pub(crate) fn request(
+        &self,
+        peer: NodeId,
+        service: u8,
+        body: Vec<u8>,
+    ) -> impl Future<Output = Response> + Send + use<> {
+        let endpoint = self.endpoint.clone();
+        async move {
+            if body.len() > REQUEST_LEN_MAX {
+                return Err(RequestError::TooLarge(body.len()));
+            }
+            let (caller, response) = oneshot::channel();
+            let call = endpoint.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
+            if !endpoint.send(peer, FrameKind::Request, body, call.number, service) {
+                return Err(RequestError::Unreachable(peer));
+            }
+            let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
+            response.and_then(Result::ok).unwrap_or(Err(RequestError::Unknown(peer)))
         }
-        let (caller, response) = oneshot::channel();
-        let call = self.endpoint.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
-        if !self.endpoint.send(peer, FrameKind::Request, body, call.number, service) {
-            return Err(RequestError::Unreachable(peer));
-        }
-        let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
-        response.and_then(Result::ok).unwrap_or(Err(RequestError::Unknown(peer)))
     }
 
     /// Like [`request`](Self::request), on the stripe of `group`.

@@ -80,8 +80,14 @@ fn bodies() -> Vec<Body> {
 }
 
 fn envelope(body: Body) -> Envelope {
+    let start = |first, term| TermStart { first: Index(first), term: Term(term), mark: 70 + term };
+    let history = match body {
+        Body::Append { .. } => History { is_leader: true, terms: vec![start(1, 3), start(8, 6)] },
+        Body::Repair { .. } => History { is_leader: false, terms: vec![start(1, 2)] },
+        _ => History::default(),
+    };
     let message = Message { term: Term(6), body };
-    Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message }
+    Envelope { from: ReplicaId(1), to: ReplicaId(2), cluster: 1, message, history }
 }
 
 fn encoded(envelope: &Envelope) -> Vec<u8> {

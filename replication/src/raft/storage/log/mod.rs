@@ -192,6 +192,11 @@ impl Log {
         if index > self.last() { None } else { self.terms.get(index) }
     }
 
+    /// The terms of all entries. Those of unreadable entries are guesses.
+    pub(crate) fn terms(&self) -> &Terms {
+        &self.terms
+    }
+
     /// Appends all of the entries or none.
     pub(crate) fn append(&mut self, payloads: &[Bytes]) -> Result<Appended> {
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
@@ -260,7 +265,7 @@ impl Log {
             _ => {}
         }
 
-        self.terms.push(index, header.term);
+        self.terms.push_entry(index, &header);
         self.last = index;
         self.bytes += u64::try_from(payload.len()).expect("a length fits 64 bits");
         self.cache.push_back(Cached { payload, end: self.bytes });

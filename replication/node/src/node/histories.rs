@@ -1,0 +1,117 @@
+//! Compares a replica that has left its group with that group, before its directory is deleted.
+//!
+//! A group that has continued from another history also replaces the replicas that it does not
+//! reach. No leader ever speaks to such a replica, so it cannot find the [`Conflict`] itself, and
+//! it may hold the only copy of acknowledged writes. Its node therefore asks the group's members
+//! whether they have the last entry that the replica knew to be committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
+use std::time::Duration;
+
+use strandline_replication::cluster::GroupPlan;
+use strandline_replication::group::{GroupId, NodeId};
+use strandline_replication::{CommitPoint, Comparison, Conflict, Index};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use super::{Inner, Node};
+use crate::group::network::services::service;
+
+/// The pause after no member could answer.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The first member that could tell, and its answer.
+type Answer = Option<(NodeId, Comparison)>;
+
+/// Answers a request to [`service::HISTORY`].
+pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>, String> {
+    let (group, point): (u64, CommitPoint) =
+        postcard::from_bytes(&request).map_err(|error| error.to_string())?;
+    let replica = Node::upgrade(&node).and_then(|node| node.hosted(GroupId(group)));
+
+    let comparison = match replica.and_then(|replica| replica.compare(point)) {
+        Some(answer) => answer.await.unwrap_or(Comparison::Unknown),
+        None => Comparison::Unknown,
+    };
+    postcard::to_stdvec(&comparison).map_err(|error| error.to_string())
+}
+
+/// The comparisons of this node's departed replicas.
+#[derive(Default)]
+pub(super) struct Comparisons {
+    pending: BTreeMap<GroupId, (CommitPoint, oneshot::Receiver<Answer>)>,
+    /// The entries that their groups have confirmed.
+    covered: BTreeSet<(GroupId, u64, u64)>,
+}
+
+impl Comparisons {
+    /// Returns whether the group has confirmed `point`, and otherwise starts to ask it.
+    pub(super) fn is_covered(
+        &mut self,
+        node: &Node,
+        group: GroupId,
+        plan: &GroupPlan,
+        point: CommitPoint,
+    ) -> bool {
+        if self.covered.remove(&(group, point.index, point.mark)) {
+            return true;
+        }
+        self.pending.entry(group).or_insert_with(|| (point, ask(node, group, plan, point)));
+        false
+    }
+
+    /// Takes the answers that have arrived, and fences the node if one shows a conflict. Returns
+    /// whether the departed replicas should be reviewed again.
+    pub(super) fn poll(&mut self, node: &Node) -> bool {
+        let count = self.pending.len();
+        self.pending.retain(|group, (point, answer)| {
+            match answer.try_recv() {
+                Err(TryRecvError::Empty) => return true,
+                Ok(Some((_, Comparison::Covered))) => {
+                    self.covered.insert((*group, point.index, point.mark));
+                }
+                Ok(Some((peer, Comparison::Differs(term)))) => {
+                    node.inner.network.control.fence_diverged(Conflict {
+                        group: *group,
+                        index: Index(point.index),
+                        own: (node.id(), point.term),
+                        other: (peer, term),
+                        committed: Index(point.index),
+                    });
+                }
+                Ok(_) | Err(TryRecvError::Closed) => {}
+            }
+            false
+        });
+        self.pending.len() < count && node.fenced().is_none()
+    }
+}
+
+/// Asks one member after another. The task does not hold the node, which may close meanwhile.
+fn ask(
+    node: &Node,
+    group: GroupId,
+    plan: &GroupPlan,
+    point: CommitPoint,
+) -> oneshot::Receiver<Answer> {
+    let network = &node.inner.network;
+    let liveness = network.control.liveness();
+    let body = postcard::to_stdvec(&(group.0, point)).expect("a vector can grow");
+
+    let members = plan.replicas.iter().map(|placement| placement.node());
+    let requests: Vec<_> = members
+        .filter(|peer| !liveness.suspected.contains(peer))
+        .map(|peer| (peer, network.services.request(peer, service::HISTORY, body.clone())))
+        .collect();
+
+    node.run(async move {
+        for (peer, request) in requests {
+            let answer = request.await.ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
+            if let Some(answer @ (Comparison::Covered | Comparison::Differs(_))) = answer {
+                return Some((peer, answer));
+            }
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        None
+    })
+}

@@ -1,0 +1,409 @@
+//! Finds out that a group has two histories, before a replica gives up or serves the wrong one.
+//!
+//! A directory that is rolled back forgets its votes and its entries, and does not know that. With
+//! replicas that lag, it can elect a leader that lacks committed entries. Raft cannot survive that,
+//! and does not notice it either: a follower acknowledges any append below its commit index, and
+//! after a restart it truncates entries that it had applied.
+//!
+//! Every message by which a leader can change a follower's log or answer its read therefore
+//! carries a [`History`]: the newest terms of the leader's log. The follower compares it with its
+//! own log before Raft sees the message, and stops with a [`Conflict`] in two cases:
+//!
+//! 1. **The leader lacks a committed entry.** A leader has every entry that was committed in its
+//!    term or earlier (Raft paper, section 5.4). Whatever a replica knows to be committed was
+//!    committed in its current term or earlier. The rule thus holds for any leader whose term is
+//!    not below the replica's. Raft deposes any other.
+//! 2. **A term has had two leaders.** A voter that has forgotten its vote can make that happen.
+//!    Different entries then have the same index and term, so Raft would take the logs for equal.
+//!    Each leader puts a random *mark* into the first entry of its term, which tells them apart.
+//!
+//! # What a replica knows after a restart
+//!
+//! Raft does not save its commit index. The replica therefore writes its newest committed entry to
+//! the file `commit-point` on every tick, without a sync. [`sync_commit_point`] makes it durable
+//! from another thread. The file is only evidence: it never makes the replica apply an entry, and
+//! a missing, old or damaged one cannot report a conflict that does not exist.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use strandline_disk::{Disk, File, OpenMode, canary};
+use strandline_engine::{GroupId, Index};
+
+use crate::ids::NodeId;
+use crate::raft::applied_state::terms::{RUNS_MAX, Terms};
+use crate::raft::core::Core;
+use crate::raft::message::{Body, Envelope, History, Message, SnapshotBody, TermStart};
+use crate::{ReplicaId, Result, Term};
+
+/// A seed skips this many terms. Clients and other nodes prefer the leader with the highest term,
+/// and the lost members may have held elections that the seed never heard of.
+pub(crate) const SEED_TERM_GAP: u64 = 1_000_000;
+
+/// The most terms in a heartbeat, which a peer that is down is sent again and again. A replica that
+/// lags further makes its comparison with the append that follows its answer.
+const HEARTBEAT_TERMS_MAX: usize = 16;
+
+/// The name of the file in the group's directory. `docs/format/hard-state.md` has its format.
+const COMMIT_POINT_FILE: &str = "commit-point";
+const MAGIC: [u8; 4] = *b"SLCP";
+const VERSION: u32 = 1;
+const LEN: usize = 36;
+const CHECKSUM_AT: usize = LEN - 4;
+
+/// The evidence that a group has two histories.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Conflict {
+    /// The group.
+    pub group: GroupId,
+    /// The first entry that is known to differ.
+    pub index: Index,
+    /// The node that has found the conflict, and the term of that entry there.
+    pub own: (NodeId, Term),
+    /// A node with the other history, and the term of that entry there.
+    pub other: (NodeId, Term),
+    /// The last entry that the first node knows to be committed.
+    pub committed: Index,
+}
+
+impl Conflict {
+    /// The words with which the description of every conflict starts.
+    pub const PREFIX: &str = "two histories";
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Conflict { group, index, own: (own, own_term), other: (other, other_term), committed } =
+            *self;
+
+        write!(out, "{} of group {group} exist, and differ from entry {index} on: ", Self::PREFIX)?;
+        if own_term == other_term {
+            write!(out, "nodes {own} and {other} have it from two elections of term {own_term}")?;
+        } else {
+            write!(
+                out,
+                "it has term {own_term} on node {own} and term {other_term} on node {other}"
+            )?;
+        }
+        write!(
+            out,
+            "; node {own} keeps its copy, which is committed up to entry {committed}; a node was \
+             probably rolled back, and each history can have acknowledged writes that the other \
+             lacks; delete no directory, and follow \"Two histories exist\" in the recovery guide"
+        )
+    }
+}
+
+/// An entry that is known to be committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitPoint {
+    /// Its index.
+    pub index: u64,
+    /// Its term.
+    pub term: Term,
+    /// The [mark](TermStart::mark) of that term.
+    pub mark: u64,
+}
+
+/// How the committed entries of a replica relate to the [`CommitPoint`] of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Comparison {
+    /// The replica has that entry, or an operator has given it up in a recovery of the group.
+    Covered,
+    /// The replica cannot tell yet.
+    Unknown,
+    /// The replica belongs to another history, in which the entry has at least this term.
+    Differs(Term),
+}
+
+impl CommitPoint {
+    fn encode(self) -> [u8; LEN] {
+        let mut bytes = [0; LEN];
+        bytes[0..4].copy_from_slice(&MAGIC);
+        bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
+        bytes[8..16].copy_from_slice(&self.index.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.term.0.to_le_bytes());
+        bytes[24..32].copy_from_slice(&self.mark.to_le_bytes());
+
+        let checksum = crc32fast::hash(&bytes[..CHECKSUM_AT]);
+        bytes[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
+        bytes
+    }
+
+    fn read(file: &dyn File) -> Option<Self> {
+        let mut bytes = [0; LEN];
+        file.read_at(&mut bytes, 0).ok()?;
+
+        let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
+        let point = Self { index: word(8), term: Term(word(16)), mark: word(24) };
+        (point.encode() == bytes).then_some(point)
+    }
+}
+
+fn open_stored(
+    disk: &dyn Disk,
+    dir: &Path,
+    group: GroupId,
+    mode: OpenMode,
+) -> Result<Arc<dyn File>> {
+    Ok(disk.open(&group.dir(dir).join(COMMIT_POINT_FILE), mode)?)
+}
+
+/// Returns the commit point that the replica of `group` in `dir` has recorded, if it can be read.
+pub fn stored_commit_point(disk: &dyn Disk, dir: &Path, group: GroupId) -> Option<CommitPoint> {
+    CommitPoint::read(&*open_stored(disk, dir, group, OpenMode::Read).ok()?)
+}
+
+/// Lets that commit point survive a power failure. A driver calls this at intervals, on a thread
+/// for which no write waits.
+///
+/// # Errors
+///
+/// Fails if the disk fails. The replica can continue.
+pub fn sync_commit_point(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<()> {
+    Ok(open_stored(disk, dir, group, OpenMode::Write)?.sync()?)
+}
+
+/// Remembers the newest committed entry, and compares the histories of peers with it.
+pub(crate) struct HistoryGuard {
+    path: PathBuf,
+    /// `None` while the file cannot be created, for example on a full disk.
+    file: Option<Arc<dyn File>>,
+    /// The content of the file. It can be ahead of Raft after a restart.
+    recorded: Option<CommitPoint>,
+}
+
+impl HistoryGuard {
+    /// Opens or creates the file. The caller must sync `group_dir` afterwards.
+    pub(crate) fn open(disk: &dyn Disk, group_dir: &Path) -> Self {
+        let path = group_dir.join(COMMIT_POINT_FILE);
+        let file = open_or_create(disk, &path);
+        let recorded = file.as_deref().and_then(CommitPoint::read);
+        Self { path, file, recorded }
+    }
+
+    /// Writes the newest committed entry to the file, if it has changed.
+    pub(crate) fn record(&mut self, core: &Core, disk: &dyn Disk) {
+        // An entry that is not durable may be missing after a crash, and would then prove nothing.
+        let Some(point) = committed_up_to(core, Index(core.log().durable())) else { return };
+        let is_known = self.held(core).is_some_and(|held| held.index >= point.index);
+        if is_known || canary!("raft/commit-point-not-recorded") {
+            return;
+        }
+
+        if self.file.is_none() {
+            self.file = open_or_create(disk, &self.path);
+        }
+        // A disk that really fails also fails the log, which stops the replica.
+        if self.file.as_ref().is_some_and(|file| file.write_at(&point.encode(), 0).is_ok()) {
+            self.recorded = Some(point);
+        }
+    }
+
+    /// The recorded entry, unless the log has lost it.
+    fn held(&self, core: &Core) -> Option<CommitPoint> {
+        self.recorded.filter(|point| core.log().term(point.index) == Some(point.term.0))
+    }
+
+    /// Compares the history in a message with this replica's own.
+    pub(crate) fn find_conflict(&self, core: &Core, envelope: &Envelope) -> Option<Conflict> {
+        let Envelope { from, history, message, .. } = envelope;
+        if history.terms.is_empty() {
+            return None;
+        }
+
+        let own = core.log().terms();
+        let points = [committed_up_to(core, Index(u64::MAX)), self.held(core)];
+        let committed = points.into_iter().flatten().max_by_key(|point| point.index);
+        let is_missing = |point: CommitPoint| {
+            history.at(Index(point.index)).is_some_and(|start| start.term != point.term)
+        };
+
+        let lacks_committed = history.is_leader
+            && message.term >= core.consensus.term()
+            && committed.is_some_and(is_missing)
+            && !canary!("raft/other-history-followed");
+        let has_two_leaders = history.terms.iter().any(|start| has_other_mark(own, *start));
+        if !lacks_committed && !has_two_leaders {
+            return None;
+        }
+
+        let (index, own_term, other_term) = first_difference(own, history)?;
+        Some(Conflict {
+            group: core.options.db.group,
+            index,
+            own: (NodeId::hosting(core.id()), own_term),
+            other: (NodeId::hosting(*from), other_term),
+            committed: Index(committed.map_or(0, |point| point.index)),
+        })
+    }
+}
+
+fn open_or_create(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
+    match disk.open(path, OpenMode::Write) {
+        Err(error) if error.is_not_found() => disk.open(path, OpenMode::Create).ok(),
+        opened => opened.ok(),
+    }
+}
+
+/// The last entry up to `limit` that Raft knows to be committed, if its term is certain.
+fn committed_up_to(core: &Core, limit: Index) -> Option<CommitPoint> {
+    let committed = if core.log().has_holes() {
+        // The terms of unreadable entries are guesses.
+        core.applier.flushed()
+    } else if core.pipeline.is_stalled() {
+        // Raft counts entries that have not yet replaced those in the log.
+        core.applier.committed()
+    } else {
+        core.consensus.committed()
+    };
+
+    // So is the term of the flushed entry, if the manifest is lost.
+    let index = committed.min(limit);
+    let is_guess = core.applier.lacks_membership() && index <= core.engine().flushed();
+    if is_guess || index.0 > core.log().last() {
+        return None;
+    }
+
+    let TermStart { term, mark, .. } = core.log().terms().at(index)?;
+    Some(CommitPoint { index: index.0, term, mark })
+}
+
+/// Whether two starts have the same term, and belong to different elections.
+fn is_other_election(one: TermStart, other: TermStart) -> bool {
+    let are_marked = one.mark != 0 && other.mark != 0 && !canary!("raft/second-leader-unnoticed");
+    one.term == other.term && are_marked && one.mark != other.mark
+}
+
+fn has_other_mark(own: &Terms, other: TermStart) -> bool {
+    own.start_of(other.term).is_some_and(|start| is_other_election(start, other))
+}
+
+/// The first index at which two logs are known to differ, and its term in each of them.
+fn first_difference(own: &Terms, other: &History) -> Option<(Index, Term, Term)> {
+    let difference = |start: &TermStart| {
+        let (ours, theirs) = own.at(start.first).zip(other.at(start.first))?;
+        let differs = ours.term != theirs.term || is_other_election(ours, theirs);
+        differs.then_some((start.first, ours.term, theirs.term))
+    };
+    own.starts().iter().chain(&other.terms).filter_map(difference).min()
+}
+
+/// Whether a heartbeat declares an entry committed that this log has with another term. The leader
+/// then relies on an acknowledgement that the replica has forgotten.
+pub(crate) fn commits_other_entry(core: &Core, envelope: &Envelope) -> bool {
+    let Body::Heartbeat { committed, .. } = envelope.message.body else { return false };
+    let is_other = |start: TermStart| core.log().term(committed.0) != Some(start.term.0);
+
+    envelope.message.term >= core.consensus.term()
+        && committed > core.consensus.committed()
+        && !core.log().has_holes()
+        && envelope.history.at(committed).is_some_and(is_other)
+}
+
+/// Returns the part of this replica's history that must accompany a message to `to`.
+pub(crate) fn for_message(core: &Core, to: ReplicaId, message: &Message) -> History {
+    let (count_max, committed) = match message.body {
+        Body::Heartbeat { committed, .. } => (HEARTBEAT_TERMS_MAX, Some(committed)),
+        Body::Append { .. }
+        | Body::ReadAnswer { .. }
+        | Body::Repair { .. }
+        | Body::Snapshot(SnapshotBody::Offer { .. }) => (RUNS_MAX, None),
+        _ => return History::default(),
+    };
+
+    let own_start = core.consensus.start_as_leader().filter(|start| start.term == message.term);
+    let is_repair = matches!(message.body, Body::Repair { .. });
+    if own_start.is_none() && !is_repair {
+        return History::default();
+    }
+
+    // A peer that has acknowledged an entry of this term has already compared the earlier terms.
+    let all = core.log().terms().starts();
+    let needed_from = own_start
+        .filter(|start| !is_repair && core.consensus.matched(to) >= start.first)
+        .map_or(Index(0), |start| committed.unwrap_or(start.first));
+    let first = all.partition_point(|start| start.first <= needed_from).saturating_sub(1);
+
+    let mut terms = all[first.max(all.len().saturating_sub(count_max))..].to_vec();
+    // The log of a new leader may not have taken its first entry yet.
+    terms.extend(own_start.filter(|start| all.last() != Some(start)));
+    History { is_leader: own_start.is_some(), terms }
+}
+
+/// Compares this replica's committed entries with the commit point of a replica that has left.
+pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
+    // A recovery of the group shows as a gap in the terms. It loses entries on purpose.
+    let term = core.consensus.term();
+    if term.0.abs_diff(other.term.0) > SEED_TERM_GAP / 2 {
+        return if term > other.term { Comparison::Covered } else { Comparison::Unknown };
+    }
+
+    let start = TermStart { first: Index(other.index), term: other.term, mark: other.mark };
+    if has_other_mark(core.log().terms(), start) {
+        return Comparison::Differs(other.term);
+    }
+
+    // Only so many terms are kept, and nothing will ever be known about an older entry.
+    let is_forgotten = core.log().terms().first().is_some_and(|first| first > other.index);
+    match committed_up_to(core, start.first) {
+        Some(own) if own.term > other.term => Comparison::Differs(own.term),
+        Some(own) if own.index < other.index => Comparison::Unknown,
+        Some(own) if own.term < other.term => Comparison::Differs(own.term),
+        Some(_) => Comparison::Covered,
+        None if is_forgotten && !core.applier.lacks_membership() => Comparison::Covered,
+        None => Comparison::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+    use crate::raft::replica::tests::{parts, sole_leader};
+
+    #[test]
+    fn a_synced_commit_point_survives_a_power_cut_and_a_damaged_one_is_ignored() {
+        let point = CommitPoint { index: 300, term: Term(4), mark: 0x0123_4567_89ab_cdef };
+        crate::golden::assert_matches(VERSION, "commit-point.txt", &[point.encode().to_vec()]);
+
+        let disk = SimulatedDisk::new(1);
+        disk.set_survival(strandline_disk::simulated::Survival::NOTHING);
+        let dir = Path::new("/node");
+        let group_dir = GroupId::FIRST.dir(dir);
+        disk.create_dir_all(&group_dir).unwrap();
+        let guard = HistoryGuard::open(&*disk, &group_dir);
+        disk.sync_dir(&group_dir).unwrap();
+        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST), None);
+
+        guard.file.unwrap().write_at(&point.encode(), 0).unwrap();
+        sync_commit_point(&*disk, dir, GroupId::FIRST).unwrap();
+        disk.power_cut();
+        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST), Some(point));
+
+        disk.flip_bit(&guard.path, 70);
+        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST), None);
+    }
+
+    #[test]
+    fn the_commit_point_of_a_departed_replica_is_compared_with_committed_entries() {
+        let mut replica = sole_leader();
+        let (core, ..) = parts(&mut replica);
+        let own = committed_up_to(core, Index(u64::MAX)).unwrap();
+        let later = Term(own.term.0 + 1);
+
+        for (other, expected) in [
+            (own, Comparison::Covered),
+            (CommitPoint { index: own.index + 1, ..own }, Comparison::Unknown),
+            (CommitPoint { mark: own.mark + 1, ..own }, Comparison::Differs(own.term)),
+            (CommitPoint { term: later, ..own }, Comparison::Differs(own.term)),
+            (CommitPoint { term: Term(0), index: 99, mark: 0 }, Comparison::Differs(own.term)),
+            (CommitPoint { term: Term(SEED_TERM_GAP), ..own }, Comparison::Unknown),
+        ] {
+            assert_eq!(compare(core, other), expected, "{other:?}");
+        }
+    }
+}
