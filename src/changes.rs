@@ -313,6 +313,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 self.end = Some(self.position);
             }
             if !changes.is_empty() {
+                // The deadline of an earlier probe must not end a later wait for a leader.
+                *lock(&self.probe) = None;
                 return Ok(Some(Commit { position: self.position, changes }));
             }
         }

@@ -254,7 +254,10 @@ class Commit(NamedTuple):
 
 
 class Feed(Iterator[Commit]):
-    """The durable commits of a store, in order. Iterating waits for new ones for ever."""
+    """The durable commits of a store, in order. Iterating waits for new ones.
+
+    It raises `UnavailableError` if a replica has had no leader for its request timeout. Iterate again to keep waiting.
+    """
 
     def __init__(self, feed: _native.Feed) -> None:
         self._feed = feed

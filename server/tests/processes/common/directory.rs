@@ -9,7 +9,11 @@ pub(crate) struct Directory(pub(crate) PathBuf, TempDir);
 
 impl Directory {
     pub(crate) fn new() -> Self {
-        let parent = tempfile::tempdir().unwrap();
+        // On tmpfs, the status of a server would warn that it is not durable.
+        let parent = match strandline_disk::durability_warning(&std::env::temp_dir()) {
+            None => tempfile::tempdir().unwrap(),
+            Some(_) => tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(),
+        };
         Self(parent.path().join("data"), parent)
     }
 
