@@ -20,6 +20,9 @@ use crate::group::network::services::service;
 /// The pause after no member could answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// The number of attempts after which a comparison without a result is reported: at least 30 s.
+const ATTEMPTS_BEFORE_WARNING: u32 = 150;
+
 /// The first member that could tell, and its answer.
 type Answer = Option<(NodeId, Comparison)>;
 
@@ -42,6 +45,8 @@ pub(super) struct Comparisons {
     pending: BTreeMap<GroupId, (CommitPoint, oneshot::Receiver<Answer>)>,
     /// The entries that their groups have confirmed.
     covered: BTreeSet<(GroupId, u64, u64)>,
+    /// For each group, the number of attempts that have had no result.
+    attempts: BTreeMap<GroupId, u32>,
 }
 
 impl Comparisons {
@@ -69,6 +74,7 @@ impl Comparisons {
                 Err(TryRecvError::Empty) => return true,
                 Ok(Some((_, Comparison::Covered))) => {
                     self.covered.insert((*group, point.index, point.mark));
+                    self.attempts.remove(group);
                 }
                 Ok(Some((peer, Comparison::Differs(term)))) => {
                     node.inner.network.control.fence_diverged(Conflict {
@@ -79,7 +85,19 @@ impl Comparisons {
                         committed: Index(point.index),
                     });
                 }
-                Ok(_) | Err(TryRecvError::Closed) => {}
+                // The group may be down, or belong to another history that is still shorter.
+                Ok(_) | Err(TryRecvError::Closed) => {
+                    let attempts = self.attempts.entry(*group).or_default();
+                    *attempts = attempts.saturating_add(1);
+                    if *attempts == ATTEMPTS_BEFORE_WARNING {
+                        tracing::warn!(
+                            group = group.0,
+                            entry = point.index,
+                            "a removed replica is kept until its group confirms this committed \
+                             entry; if the group is up, a node may have been rolled back"
+                        );
+                    }
+                }
             }
             false
         });

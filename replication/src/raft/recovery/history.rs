@@ -314,7 +314,10 @@ pub(crate) fn for_message(core: &Core, to: ReplicaId, message: &Message) -> Hist
         _ => return History::default(),
     };
 
-    let own_start = core.consensus.start_as_leader().filter(|start| start.term == message.term);
+    // A former leader that repairs its log only guesses the terms of the unreadable entries, so it
+    // must not present them as a leader's.
+    let is_certain = |start: &TermStart| start.term == message.term && !core.log().has_holes();
+    let own_start = core.consensus.start_as_leader().filter(is_certain);
     let is_repair = matches!(message.body, Body::Repair { .. });
     if own_start.is_none() && !is_repair {
         return History::default();
