@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use strandline_replication::group::NodeId;
-use strandline_replication::{Index, Role, Status, Term};
+use strandline_replication::{Index, PeerState, PeerStatus, Role, Status, Term};
 
 use crate::platform::clock::Instant;
 use crate::transport::Peers;
@@ -25,6 +25,8 @@ struct Marks {
     term: Term,
     committed: Index,
     last: Index,
+    /// See [`lag_behind_commit`].
+    lag: u64,
     ends: Vec<(NodeId, usize)>,
 }
 
@@ -52,8 +54,13 @@ impl Congestion {
                 return marks.ends.iter().map(|(node, _)| *node).collect();
             }
 
-            let has_progressed =
-                status.committed > marks.committed || !is_leader && status.last > marks.last;
+            // A new leader commits nothing until its quorum has caught up. It sets its first marks
+            // before it knows what a peer lacks, and thus before it has queued those entries.
+            let is_probed = |peer: &PeerStatus| peer.is_active && peer.state == PeerState::Probing;
+            let is_catching_up =
+                status.peers.iter().any(is_probed) || lag_behind_commit(status) < marks.lag;
+            let has_progressed = status.committed > marks.committed
+                || if is_leader { is_catching_up } else { status.last > marks.last };
             if is_waiting || !has_progressed {
                 return Vec::new();
             }
@@ -62,7 +69,13 @@ impl Congestion {
         let others = status.peers.iter().map(|peer| peer.id).chain((!is_leader).then_some(leader));
         let ends = others.map(NodeId::hosting).map(|node| (node, peers.queue_end(node))).collect();
         let Status { term, committed, last, .. } = *status;
-        self.0 = Some(Marks { set_at: Instant::now(), term, committed, last, ends });
+        let lag = lag_behind_commit(status);
+        self.0 = Some(Marks { set_at: Instant::now(), term, committed, last, lag, ends });
         Vec::new()
     }
+}
+
+/// The number of committed entries that the peers lack, added up.
+fn lag_behind_commit(status: &Status) -> u64 {
+    status.peers.iter().map(|peer| status.committed.0.saturating_sub(peer.matched.0)).sum()
 }
