@@ -26,6 +26,13 @@ fn many_writes(shape: &mut Shape) {
     shape.think = shape.think.clamp(10_000, 30_000);
 }
 
+/// Members return soon, and a write is likely while the map decides on their addition.
+fn short_outages(shape: &mut Shape) {
+    many_writes(shape);
+    shape.think = 10_000;
+    shape.outage = 1_000_000;
+}
+
 /// The name of the profile that simulates a sharded database.
 pub const SHARDED: &str = "sharded";
 
@@ -186,6 +193,13 @@ pub const ALL: &[Profile] = &[
             (Free, &[Chain, Partitions, Delay, Kills, Pauses, Loss, SmallMessages, Witnesses]),
         ],
         shape: many_writes,
+    },
+    Profile {
+        name: "rejoining",
+        about: "members often rejoin the in-sync set, and the map is slow to record that",
+        others: Off,
+        biases: &[(On, &[CommitAll, Loss]), (Strong, &[Kills, Pauses, SlowDisks])],
+        shape: short_outages,
     },
     Profile {
         name: "modes",

@@ -102,7 +102,7 @@ pub const CANARIES: &[Canary] = &[
     canary("group/commit-before-term-recorded").within(200, "in-sync").by(&[InSync]),
     canary("group/removed-before-decision").within(200, "in-sync").by(&[InSync]),
     canary("group/added-before-synced").within(500, "in-sync").by(&[InSync]),
-    canary("group/undecided-member-not-awaited").within(200, "in-sync").by(&[InSync]),
+    canary("group/undecided-member-not-awaited").within(200, "rejoining").by(&[InSync]),
     canary("cluster/late-in-sync-change-applied").within(500, "in-sync").by(&[InSync]),
     canary("group/commit-rule-not-confirmed").within(500, "modes").by(&[InSync]),
     canary("group/relay-acknowledges-for-downstream").within(200, "in-sync").by(&[InSync]),
