@@ -1,14 +1,21 @@
 //! Turns the backlog of background work into a limit on the rate of writes.
 //!
-//! A store that lets writers run freely up to a limit and then stops them has latency spikes. Here
-//! the *pressure* rises linearly from the point where work starts to pile up, and the allowed rate
-//! falls exponentially with it:
+//! If writers ran freely up to a limit and then stopped, they would see latency spikes. Instead,
+//! each kind of backlog is mapped to a *pressure* from 0 to 1,000, which rises linearly between two
+//! thresholds. The highest pressure counts, and the allowed rate falls exponentially with it:
+//!
+//! ```text
+//! allowed rate = capacity / 2^(1 + pressure / 100)
+//! ```
+//!
+//! The *capacity* is the measured number of bytes per second that the background threads can flush
+//! or merge.
 //!
 //! | pressure | allowed rate |
 //! |--:|---|
 //! | 0 | unlimited |
-//! | 1 | half of what the background threads can process |
-//! | 100 | a quarter, which is about what they sustain under load |
+//! | 1 | half of the capacity |
+//! | 100 | a quarter, which is about the write rate that the threads sustain under load |
 //! | 500 | a sixty-fourth |
 //! | 1,000 | writers stop |
 //!
@@ -29,36 +36,51 @@ pub(crate) const PRESSURE_MAX: u32 = 1000;
 /// The allowed rate is halved for each step of this size.
 const PRESSURE_PER_HALVING: u32 = 100;
 
-/// The bytes that flushes and compactions may process for each byte of the WAL, however busy that
-/// is. This exceeds the usual write amplification, so the backlog still shrinks.
+/// Background work pauses so that WAL syncs find the disk idle. These pauses are short enough that
+/// flushes and compactions can process this many bytes for each byte written to the WAL. That
+/// exceeds the usual write amplification, so the backlog still shrinks.
 pub(crate) const WRITE_AMPLIFICATION: usize = 16;
 
-/// Up to this pressure, writers that use the allowed rate earn the background work all the bytes
-/// that it can process. Its pauses therefore occur only while writers have rate to spare.
+/// Above this pressure, which is 300, background work no longer pauses for the WAL.
+///
+/// The pauses limit background work to `16 * write rate`. At pressure 300, writers may write
+/// `capacity / 16`, so that limit equals the capacity. At a higher pressure the pauses would slow
+/// the work down just when writers are waiting for it.
 const PAUSING_PRESSURE_MAX: u32 = (WRITE_AMPLIFICATION.ilog2() - 1) * PRESSURE_PER_HALVING;
 
 /// The lowest allowed rate, in bytes per second.
 const RATE_MIN: u64 = 4 << 10;
 
-/// A backlog that costs only space or read time slows writers down, but never stops them.
+/// The highest pressure that range tombstones cause. They cost only memory and read time, so they
+/// slow writers down but never stop them.
 const SOFT_PRESSURE_MAX: u32 = 900;
 
-/// One large deletion can make most of a store garbage. At this pressure writers get less than one
-/// percent of the capacity, so slowing them further would not collect it any sooner.
+/// The highest pressure that obsolete cells, the number of levels or garbage in value files cause.
+/// One large deletion can make most of a store garbage. At this pressure writers get 1/128 of the
+/// capacity, so slowing them further would not collect the garbage any sooner.
 const GARBAGE_PRESSURE_MAX: u32 = 600;
 
-/// The range tombstones at which pressure starts to rise and at which it peaks, in percent of the
-/// memory from which compaction purges them.
+/// The memory of range tombstones at which pressure starts to rise, and at which it would reach
+/// 1,000. The unit is percent of their memory limit. Compaction starts to purge them at 100.
 const TOMBSTONES_FROM: u64 = 200;
 const TOMBSTONES_TO: u64 = 400;
 
-/// The same for obsolete cells, in percent of the live ones. They are merged away from half.
+/// The thresholds for obsolete cells, in percent of the live bytes. The picker starts to merge them
+/// away at 50 % or earlier. Pressure rises from `start` to `2 * start`, where:
+///
+/// ```text
+/// start = 60 % of the live bytes + max(4 * memtable size, 1 MiB)
+/// ```
+///
+/// For example, with 1,000 MiB of live data and memtables of 64 MiB, it starts at 856 MiB.
 const OBSOLETE_FROM: u64 = 60;
 const OBSOLETE_TO: u64 = 120;
 /// The obsolete cells of this many memtables are tolerated in a store of any size.
 const OBSOLETE_MEMTABLES: u64 = 4;
 
-/// The same for the number of levels in use. Level 0 needs a free one to go to.
+/// The thresholds for the number of levels in use, not counting level 0. Each merge of level 0
+/// needs an empty level for its output. Pressure starts when 9 of the 11 levels are in use, and is
+/// 250 when all are.
 const LEVELS_FROM: u64 = LEVELS as u64 - 4;
 const LEVELS_TO: u64 = LEVELS as u64 + 8;
 
@@ -89,6 +111,7 @@ pub(crate) fn pressure(
 ) -> (u32, ThrottleCause) {
     let memtable_size = memtable_size as u64;
     let sealed_max = options.sealed_max as u64;
+    // With the default `sealed_max` of 4, this rises from 2 full memtables to 5.
     let mut of_memtables = ramp(
         backlog.memtable_bytes,
         memtable_size.saturating_mul(2).min(memtable_size.saturating_mul(sealed_max + 1) * 3 / 4),
@@ -99,6 +122,8 @@ pub(crate) fn pressure(
         of_memtables = PRESSURE_MAX;
     }
 
+    // The unit is a thousandth of a run. This rises from `1.5 * level_0_trigger` runs to
+    // `level_0_max`, which by default is from 6 to 24.
     let of_level_0 = ramp(
         backlog.level_0,
         1500 * options.level_0_trigger as u64,
@@ -126,8 +151,16 @@ pub(crate) fn pressure(
     causes.into_iter().max_by_key(|(pressure, _)| *pressure).expect("there are causes")
 }
 
-/// Returns the pressure from garbage in `values`. It starts where rewrites are due, and peaks at
-/// half as much again. Each flush may add a memtable's worth at once, which is tolerated.
+/// Returns the pressure from garbage in value files. It starts at the amount from which they are
+/// rewritten:
+///
+/// ```text
+/// start = live bytes * garbage_percent_max / (100 - garbage_percent_max)
+/// end   = 1.5 * start + memtable_size
+/// ```
+///
+/// For example, with the default of 40 % and 600 MiB of live values, it starts at 400 MiB of
+/// garbage. The last term allows for one flush, which may add a memtable's worth at once.
 fn of_garbage(values: Usage, memtable_size: u64, options: &Options) -> u32 {
     let percent = u64::from(options.garbage_percent_max);
     let allowed = values.live().saturating_mul(percent) / (100 - percent);
@@ -136,6 +169,9 @@ fn of_garbage(values: Usage, memtable_size: u64, options: &Options) -> u32 {
 
 /// Returns the bytes per second that may be written at a pressure above 0, if the background
 /// threads can process `capacity` bytes per second.
+///
+/// The rate is `capacity / 2^(1 + pressure / 100)` at multiples of 100, and linear between them.
+/// For example, a capacity of 800 MiB/s allows 200 MiB/s at pressure 100, and 150 MiB/s at 150.
 pub(crate) fn rate(pressure: u32, capacity: u64) -> u64 {
     let halved = capacity >> (1 + pressure / PRESSURE_PER_HALVING);
     let rest = u64::from(pressure % PRESSURE_PER_HALVING);
@@ -144,12 +180,13 @@ pub(crate) fn rate(pressure: u32, capacity: u64) -> u64 {
 
 /// Returns whether background work must stop pausing for the syncs of the WAL.
 ///
-/// A bulk load ends with some pressure, and the small synced writes that follow it should not have
-/// to queue behind its flushes and merges.
+/// A low pressure from memtables or level 0 is not urgent. A bulk load ends with such a pressure,
+/// and the small synced writes that follow should not queue behind its flushes and merges.
 pub(crate) fn is_urgent(pressure: u32, cause: ThrottleCause) -> bool {
     match cause {
         ThrottleCause::Memtables | ThrottleCause::Level0 => pressure > PAUSING_PRESSURE_MAX,
-        // Deletions cause these backlogs with very few bytes in the WAL.
+        // The pauses allow work in proportion to the bytes written to the WAL. Deletions cause
+        // these backlogs with very few such bytes, so the work would not keep up.
         _ => pressure > 0,
     }
 }

@@ -1,12 +1,13 @@
 //! Keeps concurrent compactions apart.
 //!
-//! A compaction claims the key range of its inputs, in every level from its first input to its
-//! output. Two compactions may run together only if their claims do not overlap. Then they share no
-//! input, their outputs do not overlap, and neither moves older versions below the other's
-//! tombstones.
+//! A compaction *claims* the key range of its inputs, in every level from its first input to its
+//! output. A claim works like a range lock: two compactions may run together only if their claims
+//! do not overlap. Then they share no input, their outputs do not overlap, and neither moves older
+//! versions below the other's tombstones (invariant E10a).
 //!
-//! Level 0 and the value files are ordered by index instead of by key, so each of them is claimed
-//! as a whole. Removing tables that hold nothing visible changes no order, and claims only them.
+//! Level 0 and the value files are ordered by log index instead of by key, so each of them is
+//! claimed as a whole. A task that only removes tables without visible data changes no order, so it
+//! claims just those tables, and no key range.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -83,8 +84,8 @@ impl Claim {
 #[derive(Default)]
 pub(crate) struct Claims {
     running: Vec<Arc<Claim>>,
-    /// The claims of more urgent tasks that have to wait. If other tasks could start there, the
-    /// urgent ones might never find their part of the tree free.
+    /// The claims of more urgent tasks that overlap a running one and so have to wait. Less urgent
+    /// tasks must not overlap these either, or they could starve the urgent ones.
     waiting: Vec<Claim>,
     /// The tables that no merge may read, because they are corrupt.
     corrupt: Vec<TableId>,
@@ -115,8 +116,8 @@ impl Claims {
         self.corrupt.contains(&table)
     }
 
-    /// Returns the first of the `alternatives` that may start now. If none may, later tasks must
-    /// stay clear of the first.
+    /// Returns the first of the `alternatives` that may start now. If none may, the claim of the
+    /// first is recorded as waiting, and later calls admit no task that overlaps it.
     pub(crate) fn admit(
         &mut self,
         shape: &Shape<'_>,
@@ -140,7 +141,7 @@ impl Claims {
         None
     }
 
-    /// Like [`admit`](Claims::admit), but overtakes the tasks that are waiting. Those may wait for a
+    /// Like [`admit`](Claims::admit), but ignores the waiting tasks. Those may be waiting for a
     /// merge of the whole store, and writers would be stopped long before that ends.
     pub(crate) fn admit_urgent(&self, shape: &Shape<'_>, task: Task) -> Option<Task> {
         let claim = Claim::of(&task, shape);

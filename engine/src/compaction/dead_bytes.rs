@@ -1,4 +1,5 @@
-//! Estimates how many bytes of large values each table has made obsolete.
+//! Estimates the *dead bytes* of each table: the bytes of large values in older tables that its
+//! cells overwrite or delete. Compacting the table downward would free them.
 //!
 //! Tombstone counts miss the case in which a few deletions or overwrites free most of the space,
 //! because the values that they replace are large. The manifest cannot know what a cell replaces,
@@ -66,6 +67,9 @@ impl DeadBytes {
 }
 
 /// Estimates the bytes of large values in older tables that the cells of `table` replace.
+///
+/// It reads up to 64 evenly spaced blocks. In each it looks up the older versions of up to 4
+/// tombstones and 4 other cells. The results are scaled up to the block, and then to the table.
 fn estimate(version: &Version, level: usize, table: &Arc<Table>) -> Result<u64> {
     let blocks = table.block_count();
     let stride = blocks.div_ceil(BLOCKS_MAX);

@@ -1,10 +1,14 @@
 //! Flushes: writing a sealed memtable to level 0, and its large values to value files.
 //!
-//! A flush has [parts](super::parts) that run on several threads. The first ones each write a key
-//! range to one table, with pointers in place of large values. If they meet any, further parts each
-//! write the large values of an index range to one value file. All parts drop the same obsolete
-//! cells as a compaction. One manifest edit installs them together, and the memtable stays readable
-//! until then.
+//! A flush has [parts](super::parts) that run on several threads, in two phases:
+//!
+//! 1. Each part writes one key range to one table, with pointers in place of large values.
+//! 2. If there were any large values, further parts each write those of one range of log indexes to
+//!    one value file.
+//!
+//! All parts drop the same obsolete cells as a compaction. One manifest edit then installs all
+//! files together, and the memtable stays readable until then. The caller must ensure that all
+//! entries of the memtable are durable in the WAL (invariant E4).
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -26,8 +30,8 @@ use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Index, Options, Result};
 
-/// One key is looked up in the filters of older tables for this many bytes, to estimate how many
-/// cells the flush makes obsolete.
+/// To estimate how many older cells a flush makes obsolete, it looks up one key in the Bloom
+/// filters of older tables for every this many bytes that it keeps.
 const SAMPLE_LEN: usize = 64 << 10;
 
 /// A memtable that no longer receives writes.
@@ -38,12 +42,12 @@ pub(crate) struct Sealed {
     pub range_tombstones: RangeTombstones,
     /// The index of the last entry applied before it was sealed.
     pub last: Index,
-    /// The catalogue as of that entry.
+    /// The catalogue of keyspaces as of that entry.
     pub keyspaces: Arc<Keyspaces>,
     /// The state machine's state as of that entry.
     pub machine_state: Vec<u8>,
-    /// The ingestion of the next entry, which takes effect with the flush. The catalogue and the
-    /// state machine's state are then as of that entry.
+    /// Set if the entry after `last` is an ingestion, which takes effect with this flush.
+    /// `keyspaces` and `machine_state` are then as of that later entry.
     pub ingested: Option<Ingested>,
 }
 
@@ -76,7 +80,7 @@ pub(crate) struct Totals {
 
 /// A running flush.
 pub(crate) struct Flush {
-    /// Tells this flush from an earlier attempt at the same memtable.
+    /// Distinguishes this flush from an earlier, failed attempt to flush the same memtable.
     id: u64,
     /// The memtable being flushed.
     pub sealed: Arc<Sealed>,
@@ -84,7 +88,7 @@ pub(crate) struct Flush {
     version: Arc<Version>,
     storage: Storage,
     large_value_len_min: usize,
-    /// The least number of bytes that is worth a part, and the most parts of each kind.
+    /// The smallest size of a part, in bytes, and the largest number of parts in each phase.
     part_len_min: u64,
     parts_max: u64,
     /// The parts that have not been started.
@@ -137,8 +141,8 @@ impl Flush {
         self.id
     }
 
-    /// Takes a part for one slice, and returns it with its number. A slot continues its own part,
-    /// or starts the next one, or else continues that of another slot.
+    /// Takes a part for one slice, and returns it with its number. It prefers a part that `slot`
+    /// has paused, then a new part, and then a part that another slot has paused.
     pub(crate) fn take(&mut self, slot: usize) -> Option<(usize, FlushPart)> {
         if let Some(own) = self.parts.resume(Some(slot)) {
             return Some(own);
@@ -185,6 +189,8 @@ impl Flush {
             self.totals.obsolete_cells += part.totals.obsolete_cells;
         }
 
+        // The second phase is planned when the first has ended, because only then is the size of
+        // the large values known.
         if self.has_planned_values || !self.waiting.is_empty() || !self.parts.is_empty() {
             return false;
         }
@@ -199,7 +205,8 @@ impl Flush {
             return;
         }
 
-        // Files below twice the size of a part would soon be combined by a rewrite.
+        // Each file gets the same number of entries, and on average at least `2 * part_len_min`
+        // bytes. A rewrite would soon combine smaller files.
         let first = self.version.flushed.0 + 1;
         let entries = self.sealed.last.0 + 1 - first;
         let count = (self.totals.large_bytes / (2 * self.part_len_min)).clamp(1, self.parts_max);
@@ -217,7 +224,8 @@ impl Flush {
         is_done.then(|| std::mem::take(&mut self.edit))
     }
 
-    /// Removes the output, except that of the parts that are running.
+    /// Removes the output of all parts that are not running. The thread that runs a part removes
+    /// that part's output itself.
     pub(crate) fn abandon(mut self) {
         for part in self.parts.abandon() {
             part.abandon();
@@ -239,7 +247,7 @@ pub(crate) struct FlushPart {
     /// The index of the memtable's last entry.
     last: Index,
     sink: OutputWriter,
-    /// Whether the key of the last sample may be in an older table, and the bytes until the next.
+    /// Whether the last sampled key may be in an older table, and the bytes until the next sample.
     is_replacing: bool,
     sample_left: usize,
     edit: Edit,
@@ -277,6 +285,8 @@ impl FlushPart {
                 cell.kind == CellKind::Put && cell.value.len() >= self.large_value_len_min;
             progress.bytes += CELL_COST;
 
+            // A part of the second phase scans the whole memtable for the large values of its
+            // entries.
             if let Some(indexes) = indexes {
                 if is_kept && is_large && indexes.contains(&cell.index) {
                     self.sink.add(cell)?;

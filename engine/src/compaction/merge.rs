@@ -1,9 +1,13 @@
 //! One part of a compaction: it merges a key range of the inputs, and describes the manifest edit
 //! that puts the result in their place.
 //!
-//! That edit is one *step* of the compaction. It adds the output, removes the inputs that end within
-//! the range, and trims those that continue beyond it. Every cell is thus in exactly one table before
-//! and after each step, and a compaction that stops between two steps leaves a valid tree.
+//! That edit is one *step* of the compaction. It adds the output, and removes the inputs that end
+//! within the key range. An input that continues beyond the range is *trimmed*: the manifest raises
+//! its smallest key to the end of the range, and its file stays unchanged.
+//!
+//! Every cell is thus in exactly one table before and after each step, and a compaction that stops
+//! between two steps leaves a valid tree (invariant E10b). This assumes that the steps are
+//! installed in key order, because only the start of a table can be trimmed.
 
 use std::sync::Arc;
 
@@ -29,12 +33,15 @@ use crate::{Index, Result};
 pub(crate) struct Merge {
     /// The output level.
     to: u8,
+    /// The first key of the part, and the key before which it ends. The last part has no end.
     start: Vec<u8>,
     end: Option<Vec<u8>>,
+    /// The tables that move to the output level without being read, with their present levels.
     moved: Vec<(u8, TableId)>,
     /// For each child of the cursor, its last table if that continues beyond `end`.
     continuing: Vec<Option<Continuing>>,
-    /// The index up to which the part knows all range deletions.
+    /// The flushed index when the part began. Its output has no cell that a range tombstone up to
+    /// this index hides.
     purged: Index,
     cursor: MergeCursor,
     /// Whether the cursor has been positioned.
@@ -53,7 +60,8 @@ pub(crate) struct Merge {
 struct Continuing {
     level: u8,
     table: Arc<Table>,
-    /// The bytes that its pointers within the part refer to.
+    /// The bytes of the large values that its pointers within the part refer to. Trimming subtracts
+    /// them from the table's total.
     pointed: u64,
     /// The bytes of its file before the end of the part.
     trimmed: u64,
@@ -115,7 +123,8 @@ impl Merge {
             let level = run.level;
             continuing.push(last.map(|table| Continuing { level, table, pointed: 0, trimmed: 0 }));
 
-            // Nothing but a missing pointer makes a value garbage.
+            // Range tombstones do not apply to value files. A value must stay for as long as a
+            // table points to it, even if that pointer is hidden (invariant E14).
             let purged = if level == VALUES { Default::default() } else { tombstones.clone() };
             cursors.push(Box::new(LevelCursor::purging(run.tables.into(), purged)) as _);
         }
@@ -191,8 +200,12 @@ impl Merge {
     }
 
     fn finish(&mut self) -> Result<()> {
+        // This syncs the new tables and their directory. The manifest must not name a file that a
+        // power cut could still lose (invariant E7).
         let written = self.sink.finish()?;
         self.edit.add(self.to, written, self.purged);
+        // The inputs of a rewrite hold the only copy of their values. Before they are given up, the
+        // bytes that were kept must match the live bytes in the manifest (invariant E15).
         if let Keep::PointedAt(version) = &self.keep
             && !canary!("engine/rewrite-drops-live-value")
         {
@@ -201,13 +214,16 @@ impl Merge {
 
         for input in self.continuing.iter_mut().flatten() {
             let end = self.end.as_ref().expect("nothing continues after the last part");
+            // A value of 0 would mean that the table is not trimmed.
             input.trimmed = input.table.len_before(end)?.max(1);
         }
         Ok(())
     }
 
-    /// Returns the edit of a part that is done, and the new files in it. All earlier parts must be
-    /// in `contents`. `values` are its value files, which other compactions may have changed.
+    /// Returns the manifest edit of a finished part, and the new files that the edit adds.
+    ///
+    /// `contents` must include the edits of all earlier parts. `values` must be the current value
+    /// files, because other compactions may have changed them since this part began.
     pub(crate) fn into_edit(
         mut self,
         contents: &Contents,
@@ -217,6 +233,8 @@ impl Merge {
         let written = edit.tables();
         self.record_garbage(&mut edit, values);
 
+        // The metadata comes from the manifest, because an earlier step may have trimmed the same
+        // table since this part was planned.
         let current = |level: u8, id: TableId| contents.levels[usize::from(level)][&id].clone();
         for (level, id) in self.moved {
             edit.removed.push((level, id));
@@ -247,7 +265,8 @@ impl Merge {
     fn record_garbage(&self, edit: &mut Edit, current: &ValueFiles) {
         match &self.keep {
             Keep::Visible(_, meter) => edit.usage.extend(meter.totals(current)),
-            // The output also holds the values whose pointers were dropped during the rewrite.
+            // Other compactions may have dropped pointers to the inputs during the rewrite. The
+            // rewrite has copied those values anyway, so its output starts with that much garbage.
             Keep::PointedAt(version) => {
                 let garbage = |files: &ValueFiles| files.usage_of(&edit.removed).garbage;
                 let added = garbage(current) - garbage(&version.values);

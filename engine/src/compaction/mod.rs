@@ -1,18 +1,35 @@
-//! Compaction: merging tables to keep lookups cheap and to reclaim space.
+//! Flushes and compactions: writing memtables to tables, and merging tables to keep lookups cheap
+//! and to reclaim space.
 //!
-//! The [`scheduler`] alternates between tables, chosen by the [`picker`] or by [`purge`], and value
-//! files. A compaction is [planned](plan) as a series of [`parts`] by key range, which run on
-//! several threads. Each part [merges](merge) its range of the inputs, drops the cells that no
-//! reader can see ([`output`]), and is installed by a manifest edit of its own. A compaction of any
-//! size therefore needs only the space of a few tables, and may fail or crash at any point.
-//! [`backpressure`] slows writers down to the [`speed`] of this work.
+//! This folder has the logic and starts no threads. `tree/work/` runs it. A compaction goes through
+//! these stages:
 //!
-//! A [`rewrite`] of value files also runs as a compaction. It keeps the values that tables point
-//! to.
+//! 1. The [`scheduler`] chooses a task. It takes turns between tables, which the [`picker`] or
+//!    [`purge`] selects, and value files, which [`rewrite`] selects.
+//! 2. The task [claims its levels](claims) and its key range, so that several compactions can run
+//!    at once without interfering.
+//! 3. The [planner](plan) divides the task by key range into [`parts`], which run on several
+//!    threads.
+//! 4. Each part [merges](merge) its range of the inputs, and drops the cells that no reader can see
+//!    ([`output`]).
+//! 5. Each finished part is *installed*: a manifest edit of its own replaces its inputs with its
+//!    output. A compaction of any size therefore needs only the space of a few tables, and may fail
+//!    or crash at any point.
 //!
-//! Several compactions can run at once, in the parts of the tree that they have [claimed](claims).
 //! A [`flush`] claims nothing. It adds newer tables to level 0 that point to no existing value
-//! file, so it does not affect a running compaction.
+//! file, so it does not affect a running compaction. [`backpressure`] slows writers down to the
+//! [`speed`] of all this work.
+//!
+//! The folder uses these terms:
+//!
+//! - A *cell* is one version of one key: a value, a tombstone or a pointer into a value file.
+//! - A *run* is a sorted run: a sequence of tables whose key ranges do not overlap.
+//! - A *part* is the share of a flush or compaction that one thread works on at a time, like a
+//!   subcompaction in RocksDB.
+//! - A *slice* is a few milliseconds of work on one part. Afterwards the part is paused, and the
+//!   thread is free for other work.
+//! - A *slot* is the number of a background worker. A paused part prefers the slot that ran it
+//!   last.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,12 +62,17 @@ use parts::Parts;
 use picker::{Inputs, Method};
 use plan::{Plan, Run, Share, Sizes};
 
-/// The bytes charged to a slice for each cell besides its key and value. This keeps slices short
-/// when cells are tiny.
+/// A slice ends when it has processed a budget of bytes. Each cell counts as this many bytes in
+/// addition to its key and value, which keeps slices short when cells are tiny.
 pub(crate) const CELL_COST: usize = 32;
 
-/// A compaction has this many parts for each slot, so that few threads are idle at its end. A part
-/// still has between a quarter of a table and a whole one.
+/// A compaction aims at this many parts for each slot, so that few threads are idle at its end:
+///
+/// ```text
+/// part size = input bytes / (4 * slots), limited to table_size / 4 ..= table_size
+/// ```
+///
+/// For example, 256 MiB of inputs on 4 slots are divided into parts of 16 MiB.
 const PARTS_PER_SLOT: u64 = 4;
 
 /// The work that one slice of a part has done.
@@ -68,7 +90,7 @@ pub(crate) struct Compaction {
     pub claim: Arc<Claim>,
     /// The output level.
     pub to: u8,
-    /// The index up to which the compaction knew the range deletions when it began.
+    /// The flushed index when the compaction began. It knows all range tombstones up to that index.
     pub purged: Index,
     /// The size of the inputs, in bytes, in cells and in runs of level 0.
     input_bytes: u64,
@@ -87,7 +109,9 @@ struct Queue {
 
 /// A part that a thread has taken, with its number.
 pub(crate) enum Taken {
+    /// A part that has already run for at least one slice.
     Paused(usize, Box<Merge>),
+    /// The inputs of a part that has yet to be created.
     New(usize, Share),
 }
 
@@ -136,8 +160,13 @@ impl Compaction {
         self.queue.lock().expect("no earlier compaction panicked")
     }
 
-    /// Takes a part for one slice. A slot continues its own part, or starts the next one unless
-    /// `open_max` are not installed yet, or else continues that of another slot.
+    /// Takes a part for one slice, or returns `None` if no part is available. In order of
+    /// preference, that is:
+    ///
+    /// 1. A part that this `slot` has paused.
+    /// 2. A new part, if fewer than `open_max` parts are started but not installed. This limit
+    ///    bounds the disk space that the output of those parts takes.
+    /// 3. A part that another slot has paused.
     ///
     /// # Errors
     ///
@@ -171,7 +200,7 @@ impl Compaction {
         false
     }
 
-    /// Removes the next part that can be installed.
+    /// Removes and returns the first part in key order, if it is done and so can be installed.
     pub(crate) fn pop_done(&self) -> Option<Merge> {
         self.queue().parts.pop_done()
     }
@@ -182,7 +211,8 @@ impl Compaction {
         queue.plan.is_empty() && queue.parts.is_empty() && !queue.parts.is_abandoned()
     }
 
-    /// Removes the output that is not installed. A running part follows when it is put back.
+    /// Ends the compaction, and removes the output that is not installed. A part that another
+    /// thread is running removes its output when it is put back.
     pub(crate) fn abandon(&self) {
         // The output of a compaction that panicked is removed at the next opening.
         let Ok(mut queue) = self.queue.lock() else { return };
@@ -192,7 +222,8 @@ impl Compaction {
         }
     }
 
-    /// Returns the share of `amount` that corresponds to the cells that have been read.
+    /// Returns `amount * cells read / cells in all inputs`, which is `amount` scaled by the
+    /// progress.
     fn done_share(&self, amount: u64) -> u64 {
         let read = self.read_cells.load(Ordering::Relaxed).min(self.input_cells);
         (u128::from(amount) * u128::from(read) / u128::from(self.input_cells.max(1))) as u64

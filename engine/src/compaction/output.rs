@@ -1,9 +1,13 @@
 //! The output side of flushes and compactions: which cells are kept, and which tables they go to.
 //!
-//! Only the newest version of each key is kept. An open view reads the memtables and tables that it
-//! was created with, so everyone who reads the output has an index above all its cells. The newest
-//! version is dropped too if a range tombstone hides it, or if it is a tombstone and no table
-//! outside the merge may hold an older version of its key.
+//! Only the newest version of each key is kept. Unlike in RocksDB, no older version has to be kept
+//! for snapshots. An open view keeps reading the memtables and tables that it was created with, so
+//! only views that are newer than all cells of the output ever read it.
+//!
+//! The newest version is dropped too in two cases (invariant E10):
+//!
+//! - A range tombstone hides it.
+//! - It is a tombstone, and no table outside the merge may hold an older version of its key.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +40,8 @@ impl Retention {
         inputs: &[(u8, TableId)],
         to: u8,
     ) -> Self {
-        // These may include newer tables, which at worst keeps a tombstone longer.
+        // Output in level 0 can also have older versions in the other tables of level 0. Newer
+        // tables are not filtered out, because at worst they keep a tombstone longer.
         let is_beside = |table: &&Arc<Table>| !inputs.contains(&(0, table.meta().id));
         let beside = if to == 0 { version.level_0_runs() } else { &[] };
         let beside = beside.iter().map(|run| run.iter().filter(is_beside).cloned().collect());
@@ -46,7 +51,7 @@ impl Retention {
         Self { range_tombstones, older: beside.chain(below).collect(), key: Vec::new() }
     }
 
-    /// Returns whether the filters of the tables outside the merge admit `key`.
+    /// Returns whether a table outside the merge may hold `key`, going by its Bloom filter.
     pub(crate) fn may_have_older_version(&self, key: &[u8]) -> bool {
         let hash = table::hash(key);
         let mut tables = self.older.iter().filter_map(|run| table_for(run, key));
@@ -55,6 +60,7 @@ impl Retention {
 
     /// Returns whether to keep the next cell.
     pub(crate) fn keeps(&mut self, cell: &Cell<'_>) -> bool {
+        // The versions of a key arrive newest first, so this one is obsolete.
         if self.key == cell.key {
             return false;
         }
@@ -73,19 +79,19 @@ impl Retention {
     }
 }
 
-/// The directory of an engine, and what is needed to create tables in it.
+/// The directory of a tree, and the settings and counter for creating tables in it.
 #[derive(Clone)]
 pub(crate) struct Storage {
     /// The disk.
     pub disk: Arc<dyn Disk>,
-    /// The engine's directory.
+    /// The directory with the tables and the manifest.
     pub dir: PathBuf,
     /// The settings for new tables.
     pub options: TableOptions,
     /// The number of the next table.
     pub next_table: Arc<AtomicU64>,
-    /// Whether the engine is closed. Another engine may then own the directory and use the same
-    /// numbers.
+    /// Whether the tree is closed. Another tree may then own the directory and use the same table
+    /// numbers, so this one must no longer create or remove files (invariant E7a).
     pub is_closed: Arc<RwLock<bool>>,
 }
 
@@ -95,7 +101,7 @@ impl Storage {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] if the engine is closed.
+    /// [`Error::Closed`] if the tree is closed.
     pub(crate) fn lock_for_changes(&self) -> Result<RwLockReadGuard<'_, bool>> {
         // A panic cannot leave a flag half written.
         let is_closed = self.is_closed.read().unwrap_or_else(PoisonError::into_inner);
@@ -188,6 +194,8 @@ impl OutputWriter {
     /// If the disk fails. The output must then be abandoned.
     pub(crate) fn finish(&mut self) -> Result<Written<'_>> {
         self.finish_table()?;
+        // Without this sync, a power cut could lose the directory entry of a table that the
+        // manifest names.
         if !self.finished.is_empty() && !canary!("wal/no-directory-sync-after-create") {
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }

@@ -13,14 +13,15 @@ use std::collections::VecDeque;
 use strandline_disk::canary;
 
 enum State<P> {
-    /// The part waits for the slot that ran its last slice.
+    /// The part waits for its next slice. `slot` ran the last one, and is preferred.
     Paused {
         part: P,
         slot: usize,
     },
     Running,
     Done(P),
-    /// Only a canary takes a part out of the middle of the queue.
+    /// The part has been taken out. This state lasts only under a canary (an injected bug) that
+    /// takes a part from the middle of the queue.
     Gone,
 }
 

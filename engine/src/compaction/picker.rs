@@ -1,24 +1,28 @@
-//! Chooses the next tables to compact, as a pure function of the shape of a version.
+//! Chooses the next tables to compact. This is a pure function of the table metadata of each level
+//! (the *shape*), the load and the claims of running compactions.
 //!
-//! Levels have no fixed sizes. They are filled from the bottom up, and each is a sorted run that is
-//! newer than those below it:
+//! Levels have no fixed sizes. They are filled from the bottom (level 11) up, and each is a sorted
+//! run that is newer than those below it. The rules are:
 //!
-//! 1. When level 0 has enough runs, they are merged into a new level above all others.
-//! 2. When the levels above a level together reach its size divided by the *size ratio*, they are
-//!    all merged into it. The ratio is 10 in a store that has time, and falls to about a half
-//!    [under load](super::speed). The first is leveled compaction with dynamic level sizes, and the
-//!    second is tiered compaction, which writes each byte about a third as often.
-//! 3. When too many cells are obsolete, all levels are merged into the last. Too many is a sixteenth
-//!    of the live cells in a store that has time, and half of them under load. A store that is
-//!    [mostly read](super::speed::ReadSurplus) merges them in any case.
-//! 4. Tables that delete much of the data below them are merged with it. Tombstones are small, so
-//!    size alone would never trigger that.
+//! 1. When level 0 has `level_0_trigger` runs, they are merged into the empty level just above all
+//!    levels that are in use.
+//! 2. All levels above a level are merged into it when `their total size >= its size / size ratio`.
+//!    The *size ratio* [follows the load](super::speed). It is 10 in an idle store, so a level of
+//!    100 MiB is merged with 10 MiB above it. That is leveled compaction with dynamic level sizes.
+//!    Under heavy load it falls to 0.55, so the same level waits for 182 MiB. That is tiered
+//!    compaction, which writes each byte about a third as often.
+//! 3. When too many cells are obsolete (overwritten or deleted), all levels are merged into the
+//!    last. The limit is about 6 % of the live data in an idle store, and 50 % under heavy load. A
+//!    store that is [mostly read](super::speed::ReadSurplus) merges all levels in any case.
+//! 4. A table whose tombstones delete much of the data below it is merged downward. Tombstones are
+//!    small, so rule 2 alone would never do that.
 //!
 //! This resembles RocksDB's universal compaction. A merge of whole levels does not need their space
 //! a second time, because it [frees its inputs in steps](super::merge), as ScyllaDB's incremental
 //! compaction does. It also [skips](super::plan) the tables that overlap nothing.
 //!
-//! Sizes include the values that tables point to ([`TableMeta::weight`]).
+//! Sizes in these rules are *weights*: the bytes of a table plus those of the large values that it
+//! points to ([`TableMeta::weight`]).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -32,28 +36,43 @@ use crate::{Index, Options};
 
 const LAST: usize = LEVELS - 1;
 
-/// More adjacent levels than this are merged whatever their sizes, because each one slows reads.
+/// If more adjacent levels than this are in use, some are merged even if rule 2 does not demand it,
+/// because each level slows reads.
 const RUNS_MAX: usize = 6;
 
-/// Level 0 goes straight into a merge of further levels if that is at most this many times as
-/// large as level 0, or as a table. A longer merge would keep later flushes in level 0.
+/// Level 0 takes part in a merge of further levels only if that merge is *short*:
+///
+/// ```text
+/// bytes of all inputs <= 4 * max(bytes of level 0, table_size)
+/// ```
+///
+/// For example, 100 MiB in level 0 may be merged with up to 300 MiB below it. Level 0 is claimed
+/// until the merge ends, so later flushes would pile up behind a longer one.
 const LEVEL_0_MERGE_FACTOR: u64 = 4;
 
-/// The obsolete bytes that are tolerated, in percent of the live ones, are this divided by the size
-/// ratio in percent, but at most the second figure.
+/// With `OBSOLETE_PERCENT_MAX`, this sets the obsolete bytes that rule 3 tolerates:
+///
+/// ```text
+/// tolerated, in percent of the live bytes = min(60 / size ratio, 50)
+/// ```
+///
+/// That is 6 % at ratio 10, and 50 % from ratio 1.2 down. The constant is 6,000 because the code
+/// keeps the ratio in percent.
 const OBSOLETE_DIVIDEND: u64 = 6000;
 const OBSOLETE_PERCENT_MAX: u64 = 50;
-/// Fewer obsolete bytes than this, or than one part in so many of the live ones, cause no merge.
+/// Whatever the size ratio, rule 3 tolerates `max(1 MiB, live bytes / 16)` of obsolete bytes.
 pub(crate) const OBSOLETE_BYTES_MIN: u64 = 1 << 20;
 const OBSOLETE_DIVISOR: u64 = 16;
 
-/// Large values are worth freeing from one byte for this many that must be read.
+/// A table is compacted to free the large values that it overwrites or deletes only if
+/// `bytes freed > bytes read / 4`. For example, reading 100 MiB must free more than 25 MiB.
 const DEAD_BYTES_DIVISOR: u64 = 4;
 
 /// The most runs of level 0 in one merge, which bounds its buffers and the work for each cell.
 const LEVEL_0_RUNS_MAX: usize = 32;
 
-/// The number of tables of a level that are tried while a corrupt table is in the way.
+/// If a corrupt table keeps a level from being merged as a whole, up to this many of the level's
+/// tables are considered for being merged downward one by one.
 const ALTERNATIVES_MAX: usize = 16;
 
 /// A unit of compaction work.
@@ -103,8 +122,7 @@ pub(crate) enum Method {
 /// The state of the store that the picker needs besides the shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Load {
-    /// The ratio of the size of a level to that of all above it at which they are merged, in
-    /// percent.
+    /// The size ratio of rule 2, in percent: from 55 under heavy load to 1,000 in an idle store.
     pub size_ratio: u64,
     /// The estimated number of cells that newer ones have replaced or deleted.
     pub obsolete_cells: u64,
@@ -131,8 +149,9 @@ pub(crate) fn pick(
         claims.admit_urgent(shape, merge_within_space(shape, first..last + 1, load))
     };
 
-    // Closing a gap reads nothing, and must come first. Under load level 0 is always due, so it would
-    // otherwise keep level 1 claimed, and be merged with that ever growing level again and again.
+    // Closing a gap (moving a level down into empty ones) reads nothing, and must come first. Under
+    // load, level 0 is always due. If it came first, its merges would keep level 1 claimed, so
+    // level 1 could never move down, and each merge would rewrite that ever growing level.
     let urgent = close_gap(shape, claims)
         .and_then(|task| claims.admit_urgent(shape, task))
         .or_else(|| is_level_0_due(&shape[0], options).then(level_0).flatten())
@@ -146,12 +165,14 @@ pub(crate) fn pick(
 
 /// Returns whether level 0 has enough runs, or the tables of enough flushes, to be merged.
 fn is_level_0_due(level_0: &[&TableMeta], options: &Options) -> bool {
-    // Flushes of ascending keys form a single run. The tables of one flush share this index.
+    // Flushes of ascending keys do not overlap and so form a single run. They are counted by
+    // `purged`, which is the same for all tables of one flush.
     let flushes: BTreeSet<Index> = level_0.iter().map(|table| table.purged).collect();
     flushes.len().max(split_into_runs(level_0).len()) >= options.level_0_trigger
 }
 
-/// Returns the task that merges level 0, together with further levels if that is due and short.
+/// Returns the task that merges level 0. It includes further levels if they are due to be merged
+/// and the merge is short (see `LEVEL_0_MERGE_FACTOR`).
 fn pick_level_0(shape: &Shape<'_>, load: Load, options: &Options, claims: &Claims) -> Task {
     let spans = free_spans(shape, claims);
     let adjacent = spans.first().filter(|levels| levels.start == 0 && !load.is_short_of_space);
@@ -173,13 +194,15 @@ fn push_level_0(shape: &Shape<'_>, claims: &Claims) -> Task {
     merge_levels(shape, 0..free_level(shape, claims).unwrap_or(1) + 1)
 }
 
-/// Returns the level just above all that are in use, apart from level 0, if there is one.
+/// Returns the deepest level that is empty and unclaimed, like all levels between level 0 and it.
+/// Returns `None` if level 1 is in use.
 fn free_level(shape: &Shape<'_>, claims: &Claims) -> Option<usize> {
     let is_free = |level: &usize| shape[*level].is_empty() && !claims.is_claimed(number(*level));
     (1..LEVELS).take_while(is_free).last()
 }
 
-/// Moves the oldest run out of level 0 unread, if a corrupt table keeps that from being merged.
+/// If a corrupt table keeps level 0 from being merged, returns a task that moves the oldest run of
+/// level 0 to an empty level without reading it.
 fn bypass_corrupt_level_0(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
     if !shape[0].iter().any(|table| claims.is_corrupt(table.id)) {
         return None;
@@ -190,7 +213,8 @@ fn bypass_corrupt_level_0(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
     claims.admit_urgent(shape, Task::Move { tables, to: number(free_level(shape, claims)?) })
 }
 
-/// Returns the ranges of adjacent levels that can be merged now, from the top.
+/// Returns the ranges of adjacent levels that are unclaimed and have no corrupt table, from the
+/// top.
 fn free_spans(shape: &Shape<'_>, claims: &Claims) -> Vec<Range<usize>> {
     let mut spans: Vec<Range<usize>> = Vec::new();
     for (level, tables) in shape.iter().enumerate() {
@@ -206,9 +230,13 @@ fn free_spans(shape: &Shape<'_>, claims: &Claims) -> Vec<Range<usize>> {
     spans
 }
 
-/// Returns the lowest of `levels` into which those above it should be merged.
+/// Returns the deepest of `levels` into which those above it should be merged, by rule 2.
+///
+/// If that rule selects none but there are too many levels, it returns the level that is closest to
+/// being due.
 fn due_level(shape: &Shape<'_>, levels: Range<usize>, size_ratio: u64) -> Option<usize> {
-    // For each level in use but the first, the size of those above it in percent of its own.
+    // The *fill* of a level is `100 * weight of the levels above it / its own weight`. The first
+    // level in use has none.
     let mut above = 0_u128;
     let mut fills = Vec::new();
     for level in levels.filter(|level| !shape[*level].is_empty()) {
@@ -219,14 +247,17 @@ fn due_level(shape: &Shape<'_>, levels: Range<usize>, size_ratio: u64) -> Option
         above += own;
     }
 
+    // Both factors are in percent, so this means `above / own * size ratio >= 1`.
     let due = fills.iter().rfind(|(_, fill)| fill * u128::from(size_ratio) >= 100 * 100);
+    // If level 1 is in use, no empty level is left for the next merge of level 0.
     let is_crowded = fills.len() >= RUNS_MAX || !shape[1].is_empty();
     let fullest = || fills.iter().max_by_key(|(_, fill)| *fill).filter(|_| is_crowded);
     due.or_else(fullest).map(|(level, _)| *level)
 }
 
-/// Like [`merge_levels`], but takes only the first two levels while disk space is scarce. Each
-/// level of a merge can hold on to a trimmed table, and the reserve has room for two.
+/// Like [`merge_levels`], but takes only the first two levels in use while disk space is scarce. In
+/// each input level, one trimmed table can keep the space of cells that are already merged. The
+/// disk reserve has room for only two such tables.
 fn merge_within_space(shape: &Shape<'_>, levels: Range<usize>, load: Load) -> Task {
     let second = levels.clone().filter(|level| !shape[*level].is_empty()).nth(1);
     match second {
@@ -238,7 +269,8 @@ fn merge_within_space(shape: &Shape<'_>, levels: Range<usize>, load: Load) -> Ta
 /// Returns the task that merges these levels into the last of them.
 fn merge_levels(shape: &Shape<'_>, levels: Range<usize>) -> Task {
     let to = number(levels.end - 1);
-    // Level 0 is ordered newest first, and its oldest runs must leave it first.
+    // Level 0 is ordered newest first. If it has too many runs for one merge, the oldest must go,
+    // because no level may hold newer data than the levels above it.
     let runs = split_into_runs(&shape[0]);
     let oldest = runs.get(runs.len().saturating_sub(LEVEL_0_RUNS_MAX)).map_or(0, |run| run.start);
     let inputs = |level: usize| ids(level, &shape[level][if level == 0 { oldest } else { 0 }..]);
@@ -246,7 +278,8 @@ fn merge_levels(shape: &Shape<'_>, levels: Range<usize>) -> Task {
     Task::Merge(Inputs { tables, to, method: Method::Overlapping })
 }
 
-/// Moves the lowest level that has empty ones below it, so that new levels find room at the top.
+/// Finds the deepest level that has empty levels directly below it, and moves its tables down into
+/// the last of those. This frees levels at the top for the merges of level 0.
 fn close_gap(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
     let is_claimed = |level: usize| claims.is_claimed(number(level));
     let is_free = |level: &usize| shape[*level].is_empty() && !is_claimed(*level);
@@ -272,7 +305,8 @@ fn pick_full_merge(
         (u128::from(bytes) * obsolete / u128::from(cells.max(1))) as u64
     };
 
-    // The merge frees the values behind pointers too, but it rewrites only the tables.
+    // `total` includes the large values behind pointers, because the merge frees those too. `files`
+    // does not, because the merge rewrites only the tables, and they are its cost.
     let total: u64 = tables().map(|table| table.weight()).sum();
     let files: u64 = tables().map(|table| table.live_size()).sum();
     let freed = share(total);
@@ -290,7 +324,8 @@ fn pick_full_merge(
         return Some(merge_levels(shape, levels));
     }
 
-    // Most of the newer cells must take part, or the merge would soon have to be repeated.
+    // The merge must include at least 3/4 of the data above the last level. Otherwise many obsolete
+    // cells would remain, and it would soon have to be repeated.
     let sorted = levels.start.max(1)..LEVELS;
     let newer = |levels: Range<usize>| levels.map(|level| weight(&shape[level])).sum::<u64>();
     let included = newer(sorted.start..LAST);
@@ -329,7 +364,7 @@ pub(crate) struct ManualCompaction {
     pub flushed: Index,
     /// Tables from this number on were written after that moment.
     pub first_new_table: TableId,
-    /// The share of garbage that may stay in value files.
+    /// The percentage of garbage that may stay in value files.
     pub garbage_percent_max: u32,
     /// The value files to rewrite even if they have no garbage.
     pub value_files: BTreeSet<TableId>,
@@ -352,7 +387,9 @@ pub(crate) fn pick_manual(
         return Some(push_level_0(shape, claims));
     }
 
-    // A table that goes down takes along all that it overlaps on its way, and so do those.
+    // A table that moves down must be merged with all tables that it overlaps on its way, or it
+    // would end up below older versions of its keys. The same holds for those tables, so the key
+    // range widens from level to level.
     let mut keys: Option<(&[u8], &[u8])> = None;
     let mut tables = Vec::new();
     for (level, all) in shape.iter().enumerate().skip(first) {
@@ -381,8 +418,8 @@ pub(super) fn rewrite(level: u8, table: &TableMeta) -> Task {
     Task::Merge(Inputs { tables: vec![(level, table.id)], to: level, method: Method::All })
 }
 
-/// Returns the task that moves or merges a table into the next level. A table cannot leave level 0
-/// before the older ones, so the task for that level as a whole is returned.
+/// Returns the task that moves or merges a table into the next level. For a table in level 0, the
+/// task merges that level as a whole, because a table must not leave it before the older ones.
 fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, claims: &Claims) -> Task {
     if level == 0 {
         return push_level_0(shape, claims);
@@ -397,7 +434,8 @@ fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, claims: &Claims
     Task::Merge(Inputs { tables, to, method: Method::Overlapping })
 }
 
-/// Picks the uppermost table that deletes at least one in `divisor` of the cells below it.
+/// Applies rule 4. It picks the uppermost table for which `its tombstones >= live cells in the
+/// overlapping tables below / divisor`. Level 0 counts as one table.
 pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, claims: &Claims) -> Option<Task> {
     let live = |table: &&TableMeta| table.cells.saturating_sub(table.tombstones);
     let below = |level: usize, smallest: &[u8], largest: &[u8]| -> u64 {
@@ -423,8 +461,9 @@ pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, claims: &Claims) -
     })
 }
 
-/// Picks the uppermost table whose compaction would free enough bytes of large values for what it
-/// reads on its way down. `dead_bytes` estimates the former for a table in a level.
+/// Picks the uppermost table whose compaction would free enough bytes of large values to justify
+/// its reads (see `DEAD_BYTES_DIVISOR`). `dead_bytes` estimates those bytes, given a table's level
+/// and number.
 pub(crate) fn pick_dead_bytes(
     shape: &Shape<'_>,
     dead_bytes: impl Fn(usize, TableId) -> u64,
@@ -445,8 +484,9 @@ pub(crate) fn pick_dead_bytes(
     .map(|(level, table)| push_down(shape, level, table, claims))
 }
 
-/// Picks a table with many tombstones and nothing below it, as is left when the data that they
-/// deleted is removed in another way. No regular compaction may ever reach such a table.
+/// Picks a table that is at least a quarter tombstones and overlaps no older table, so that its
+/// tombstones delete nothing. Such a table remains when the deleted data is removed in another way.
+/// No other rule might ever compact it.
 pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
     find_table(shape, LEVELS, |level, table| {
         let overlaps = |other: &&TableMeta| {

@@ -6,11 +6,12 @@
 //!               |part1|    part2    | part3 |   part4: e moves down, g stays
 //! ```
 //!
-//! A part ends where a table of the output level starts, if one does near its target size. Other
-//! inputs may continue beyond the end, like `a` and `b` above. They are
-//! [trimmed](crate::table::TableMeta::trimmed) when the part is installed.
+//! Where possible, a part ends at the start of a table of the output level, so that this level's
+//! inputs are replaced whole. Other inputs may continue beyond the end, like `a` and `b` above.
+//! They are [trimmed](crate::table::TableMeta::trimmed) when the part is installed.
 //!
-//! A table is not read at all if no other input has a cell in its key range. Keys that are written
+//! A table is *isolated* if no other input has a cell in its key range, like `e` and `g`. It is
+//! moved or left in place without being read, as in RocksDB's trivial move. Keys that are written
 //! in order are therefore never rewritten, and neither are ranges that receive no writes.
 //!
 //! Parts are planned one at a time, because a merge may have tens of thousands of inputs.
@@ -25,8 +26,9 @@ use crate::{Index, Result};
 /// The most tables that one part moves or leaves in place. It bounds the reads for planning.
 const UNREAD_TABLES_MAX: usize = 64;
 
-/// The size of each run is sampled this many times for each part, times the number of runs. A part
-/// then exceeds its target size by at most a quarter.
+/// In each run, a possible end of a part is considered every `part size / (4 * number of runs)`
+/// bytes. Each run can exceed the target by one such interval, so a part exceeds it by at most a
+/// quarter. For example, a part of 32 MiB over 4 runs has a possible end every 2 MiB in each run.
 const SAMPLES_PER_RUN: u64 = 4;
 
 /// The inputs of a merge in one level, or in one run of level 0. They ascend by key.
@@ -52,9 +54,10 @@ pub(crate) struct Sizes {
     /// The target size of the inputs of a part, in bytes of their files. With `None`, the merge has
     /// a single part.
     pub part_len: Option<u64>,
-    /// The weight from which a table may stay as it is. Smaller ones are combined.
+    /// An isolated table is left unread from this weight on. Lighter ones are merged with their
+    /// neighbours, so that small tables do not accumulate.
     pub unread_weight_min: u64,
-    /// The number of cells from which it may stay whatever its weight.
+    /// An isolated table with this many cells is left unread whatever its weight.
     pub unread_cells_min: u64,
 }
 
@@ -112,7 +115,8 @@ impl Plan {
 
         let end = match self.sizes.part_len {
             _ if self.is_empty() => None,
-            // The next table may be isolated too, so this part merges nothing.
+            // The limit of unread tables is reached, and the next table may be isolated too. This
+            // part gets an empty key range, so that the next part can leave that table unread.
             _ if unread == UNREAD_TABLES_MAX => Some(self.start.clone()),
             Some(part_len) => self.find_end(part_len)?,
             None => None,
@@ -129,8 +133,9 @@ impl Plan {
         let whole = fronts().filter(|(_, table)| table.meta().smallest >= self.start);
         let (position, table) = whole.min_by_key(|(_, table)| &table.meta().smallest)?;
 
-        // A trimmed table is rewritten, which frees the start of its file. A small one that has
-        // many keys is not, because a memory budget may divide the result in the same way again.
+        // A trimmed table is rewritten, because that frees the unused start of its file. A small
+        // table is rewritten to combine it with others, unless it has many keys. A memory budget
+        // limits the keys per table, so the output could be just as small again.
         let meta = table.meta();
         let is_small = meta.weight() < self.sizes.unread_weight_min;
         let is_full = meta.cells >= self.sizes.unread_cells_min;
@@ -143,6 +148,7 @@ impl Plan {
         }
 
         let taken = (self.runs[position].level, meta.id);
+        // Appending a zero byte gives the smallest key after the table's largest.
         self.start = [&meta.largest[..], &[0]].concat();
         self.runs[position].tables.pop_front();
         self.runs.retain(|run| !run.tables.is_empty());
@@ -174,7 +180,9 @@ impl Plan {
         for boundary in boundaries {
             len += boundary.len;
 
-            // At these keys, either the output level or all inputs are free at once.
+            // Two kinds of key are accepted from half the target size on: the start of a table in
+            // the output level, which trims no input of that level, and the start of a table after
+            // the end of all earlier ones, which trims no input at all.
             let is_preferred = |(is_output, _): &(bool, _)| *is_output || largest < boundary.key;
             let is_preferred = boundary.table.as_ref().is_some_and(is_preferred);
             let len_min = if is_preferred { part_len / 2 } else { part_len };
@@ -193,7 +201,8 @@ impl Plan {
     fn add_boundaries(&self, run: &Run, part_len: u64, into: &mut Vec<Boundary>) -> Result<()> {
         let step = part_len / (SAMPLES_PER_RUN * self.runs.len() as u64);
         let mut left = part_len;
-        // The end of a table counts at the start of the next, so that no part ends just before it.
+        // The bytes after a table's last boundary are counted at the start of the next table. A
+        // part then ends between the two tables, and not just before the end of the first.
         let mut carried = 0;
 
         for table in &run.tables {

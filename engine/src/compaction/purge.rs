@@ -1,12 +1,14 @@
-//! Chooses the tables from which to purge the cells that range tombstones hide.
+//! Chooses tables to *purge*: to remove or rewrite, in order to drop the cells that range
+//! tombstones hide.
 //!
 //! Every compaction purges its inputs, so under load most range tombstones cost no extra work. The
 //! rules here cover the rest:
 //!
 //! 1. A table that is hidden completely is removed, which writes no table.
-//! 2. A table of which a large part is hidden is rewritten in place.
+//! 2. A table of which more than a quarter is hidden is rewritten in its own level.
 //! 3. While the tombstones take too much memory, the table with the most of them for its size is
-//!    rewritten in place. A tombstone is forgotten when its last table has been purged.
+//!    rewritten in its own level. A tombstone is forgotten when all tables that it overlaps have
+//!    been purged.
 
 use std::sync::Arc;
 
@@ -19,19 +21,22 @@ use crate::table::{Table, TableMeta};
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::value::garbage::Usage;
 
-/// The maximum number of hidden tables that one compaction reads, and their size in full tables.
+/// One compaction reads at most 256 hidden tables, and about `25 * table_size` bytes of them.
 const HIDDEN_INPUTS_MAX: usize = 256;
 const HIDDEN_FULL_TABLES_MAX: u64 = 25;
 
-/// A table is rewritten when one part in this many is hidden.
+/// Rule 2 rewrites a table if `hidden bytes > weight / 4`.
 const HIDDEN_PART: u64 = 4;
 
-/// The tombstones may take one byte of memory for this many bytes of tables. Rule 3 then rewrites
-/// about 32 KiB for each tombstone that it frees.
+/// The memory limit of range tombstones is `bytes of all tables / 256`, for example 16 MiB for
+/// 4 GiB. A tombstone takes about 130 bytes, so rule 3 rewrites about 32 KiB for each one that it
+/// frees.
 const TABLE_BYTES_PER_BYTE: u64 = 256;
 
-/// Removes hidden tables without reading them. Those with pointers qualify only if whole value
-/// files go with them, because otherwise their pointers must be counted as garbage.
+/// Returns a task that removes completely hidden tables without reading them.
+///
+/// A table with pointers must normally be read, to count the values that they point to as garbage.
+/// It is removed unread only together with the value files that hold all those values.
 pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> {
     let (pointing, plain): (Vec<_>, Vec<_>) =
         hidden_tables(version, claims).partition(|(_, table)| table.pointed > 0);
@@ -45,7 +50,8 @@ pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> 
         return None;
     }
 
-    // No other table can point to a value file outside the indexes that those tables span.
+    // A pointer has the same log index as its value. The tables that stay can therefore not point
+    // to a value file outside the range of indexes that they span.
     let others = tables(version).map(|(_, table)| table.meta());
     let stays = |table: &TableMeta| {
         claims.is_input(table.id) || !is_hidden(&version.range_tombstones, table)
@@ -58,7 +64,8 @@ pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> 
         spanned.is_none_or(|(first, last)| meta.index_max < first || last < meta.index_min)
     });
 
-    // If those files hold all that the hidden tables point to, no other file's usage changes.
+    // The live bytes of those files must be exactly what the hidden tables point to. Otherwise the
+    // tables also point into a file that stays, and must be read to update its garbage total.
     let pointed: u64 = pointing.iter().map(|(_, table)| table.pointed).sum();
     if pointed != Usage::sum(files.clone().map(|file| file.usage)).live() {
         return None;
@@ -88,7 +95,7 @@ pub(crate) fn rewrite_partly_hidden(version: &Version, options: &Options) -> Opt
     rewrite_if_hidden(version, HIDDEN_PART, options)
 }
 
-/// Rewrites a table of which more than one part in `divisor` is hidden.
+/// Rewrites a table for which `hidden bytes > weight / divisor`.
 pub(crate) fn rewrite_if_hidden(
     version: &Version,
     divisor: u64,
@@ -101,7 +108,8 @@ pub(crate) fn rewrite_if_hidden(
     Some(rewrite(level, table.meta()))
 }
 
-/// Rewrites the table that frees the most tombstones per byte, if they are over their limit.
+/// While the tombstones are over their memory limit, rewrites the table with the highest ratio of
+/// overlapping tombstone bytes to file size.
 pub(crate) fn rewrite_for_memory(version: &Version, options: &Options) -> Option<Task> {
     if memory_percent(version, options) <= 100 {
         return None;
@@ -117,8 +125,13 @@ pub(crate) fn rewrite_for_memory(version: &Version, options: &Options) -> Option
     (density > 0).then(|| rewrite(level, table.meta()))
 }
 
-/// Returns the memory of the version's tombstones, as a percentage of their limit. The limit grows
-/// with the store, from a sixteenth of a memtable to a whole one.
+/// Returns the memory of the version's range tombstones, as a percentage of their limit:
+///
+/// ```text
+/// limit = bytes of all tables / 256, limited to memtable_size / 16 ..= memtable_size
+/// ```
+///
+/// By default, that is between 4 and 64 MiB.
 pub(crate) fn memory_percent(version: &Version, options: &Options) -> u64 {
     let memtable_size = options.memtable_size as u64;
     let limit = version.bytes.iter().sum::<u64>() / TABLE_BYTES_PER_BYTE;
@@ -133,8 +146,8 @@ pub(crate) fn hidden_bytes(tombstones: &RangeTombstones, table: &Table, options:
         return meta.weight();
     }
 
-    // An estimate counts whole blocks, so on average it is one block too high. The values behind
-    // that block's pointers stay in it, because a single one of them can be huge.
+    // An estimate counts whole blocks, so on average it is one block too high. That block is
+    // subtracted, but not the values behind its pointers, because a single one can be huge.
     let excess = (meta.size / table.block_count().max(1) as u64).min(options.block_size as u64);
     // A failed read is recorded as corruption where that applies.
     let estimate = |tombstone: &RangeTombstone| table.estimate_size(&tombstone.range).unwrap_or(0);

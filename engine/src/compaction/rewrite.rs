@@ -58,8 +58,8 @@ fn per_million(usage: &Usage) -> u32 {
     u32::try_from(share).unwrap_or(u32::MAX)
 }
 
-/// Returns whether no file holds more than half of the run. Each rewrite then at least doubles the
-/// size of the file that a value is in, which bounds write amplification.
+/// Returns whether no file holds more than half of the live bytes of `run`. Each rewrite then at
+/// least doubles the size of the file that a value is in, which bounds write amplification.
 fn is_even(run: &[Usage]) -> bool {
     let live = Usage::sum(run.iter().copied()).live();
     run.iter().all(|file| file.live() <= live / 2)

@@ -12,7 +12,7 @@ use crate::compaction::{purge, rewrite};
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
 
-/// The share of garbage, in percent, from which it is reclaimed while disk space is scarce.
+/// While disk space is scarce, garbage is reclaimed as soon as it exceeds this percentage.
 const SCARCE_GARBAGE_PERCENT: u32 = 5;
 
 /// A rewrite of several value files keeps at most this many bytes. Its inputs take space until it
@@ -46,8 +46,9 @@ impl Scheduler {
             return Some(removal);
         }
 
-        // There may be thousands of tables to purge, so level 0, which can stall writers, goes
-        // first. On a full disk its merge would fail until purging has made room.
+        // Purging normally comes first, but there may be thousands of tables to purge. If level 0
+        // is due, it therefore goes first, because it can stall writers. A full disk is the
+        // exception: the merge of level 0 would fail until purging has made room.
         let is_disk_full = self.is_disk_full;
         let purges_first = is_disk_full || version.level_0_runs().len() < options.level_0_trigger;
         let early_purge = |claims: &Claims| {
@@ -88,7 +89,8 @@ impl Scheduler {
     }
 }
 
-/// Returns a task that frees too little to be worth its writes, unless disk space is scarce.
+/// Returns a task that frees only a little space for the bytes that it writes. Such tasks run only
+/// while disk space is scarce.
 fn pick_for_space(version: &Version, options: &Options, claims: &Claims) -> Option<Task> {
     let eager = Options { garbage_percent_max: SCARCE_GARBAGE_PERCENT, ..options.clone() };
     let divisor = u64::from(100 / SCARCE_GARBAGE_PERCENT);
@@ -115,8 +117,10 @@ pub(crate) fn pick_manual(
         })
 }
 
-/// Removes value files that hold only garbage without reading them, which works on a full disk. As
-/// a safeguard, the tables' own pointer totals must match the live bytes of the remaining files.
+/// Removes value files that hold only garbage without reading them, which works on a full disk.
+///
+/// A wrong garbage total would lose data, so a second source must agree (invariant E15): the bytes
+/// that all tables point to must equal the live bytes of all value files.
 fn dead_values(version: &Version) -> Option<Task> {
     let dead = version.values.all().iter().filter(|file| file.usage.live() == 0);
     let dead: Vec<_> = dead.map(|file| (VALUES, file.table.meta().id)).collect();
@@ -130,6 +134,7 @@ fn rewrite_values(version: &Version, options: &Options, is_disk_full: bool) -> O
     let usage: Vec<_> = files.iter().map(|file| file.usage).collect();
     // Keep the output no larger than that of a flush.
     let len_max = options.memtable_size.min(REWRITE_LEN_MAX);
+    // With a limit of 0, a rewrite adds no neighbouring file that has live values.
     let live_max = if is_disk_full { 0 } else { u64::try_from(len_max).ok()? };
     let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();

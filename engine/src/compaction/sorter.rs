@@ -1,11 +1,16 @@
-//! Turns the operations of an ingestion into tables that do not overlap, in bounded memory.
+//! An external merge sort, which turns the operations of an ingestion (a bulk load) into tables
+//! that do not overlap, in bounded memory.
 //!
-//! The operations are collected, sorted and written in *runs*. If each keyspace gets its keys in
-//! order, no two tables overlap, and each byte is written once. Tables that do overlap are merged
-//! at the end, where the last operation on a key wins.
+//! 1. Operations are collected in a buffer. Each full buffer is sorted and written as one *run* of
+//!    tables.
+//! 2. At the end, tables of different runs that overlap are merged. The last operation on a key
+//!    wins.
 //!
-//! The cells store the index [`INGESTED`]. No manifest names the tables yet, so a crash leaves only
-//! orphans.
+//! If each keyspace gets its keys in order, no two tables overlap, and each byte is written once.
+//!
+//! The log index of the ingestion is not known yet, so the cells store the placeholder
+//! [`INGESTED`]. No manifest names the tables yet, so the next opening removes any that a crash
+//! leaves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +28,12 @@ use crate::{Batch, Index, KeyspaceId, Op, OpKind, Result};
 /// The most runs in one merge, which bounds its buffers.
 const MERGED_RUNS_MAX: usize = 32;
 
-/// If a run has more sorted streams than this, only the large ones get tables of their own.
+/// A *stream* is a range of keys of one keyspace that arrived in ascending order. If a run has more
+/// streams than this, only the large ones get tables of their own.
 const STREAMS_MAX: usize = 64;
 
-/// Shorter streams than this, in cells and in bytes, also occur by chance in unsorted data.
+/// A stream counts as large only from this many cells or bytes. Shorter ones also occur by chance
+/// in unsorted data.
 const STREAM_CELLS_MIN: usize = 16;
 const STREAM_LEN_MIN: usize = 64 << 10;
 
@@ -94,7 +101,8 @@ pub(crate) struct Sorter {
     items: Vec<Item>,
     /// The buffer for a full key.
     key: Vec<u8>,
-    /// The tables. The number of its run stands in for the index of each.
+    /// The tables so far. Until the end, each has the number of its run in place of a log index, so
+    /// that a merge treats the cells of later runs as newer.
     tables: BTreeMap<TableId, TableMeta>,
     runs: u64,
     deleted: Vec<FullRange>,
@@ -209,7 +217,8 @@ impl Sorter {
         })
     }
 
-    /// Replaces adjacent runs, oldest first, by one with the number of the last.
+    /// Merges adjacent `runs`, which are given oldest first. The output takes the number of the
+    /// newest.
     fn merge(&mut self, runs: &[&[TableMeta]]) -> Result<()> {
         let Storage { disk, dir, .. } = &self.storage;
         let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&self.cache));

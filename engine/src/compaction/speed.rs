@@ -1,8 +1,15 @@
-//! Measures how fast background work runs, and how fast writes arrive.
+//! Measures the speed of background work (the *capacity*) and the rate of writes.
 //!
-//! The first sets the scale of [backpressure](super::backpressure). Their ratio decides how eagerly
-//! levels are [merged](super::picker): a store that has time keeps nearly all its data in one level,
-//! and a busy one merges less, so that it can take more writes.
+//! The capacity sets the scale of [backpressure](super::backpressure). Both together give the *size
+//! ratio*, which decides how eagerly levels are [merged](super::picker):
+//!
+//! ```text
+//! size ratio = capacity / (10 * write rate), limited to 0.55 ..= 10
+//! ```
+//!
+//! For example, a capacity of 500 MiB/s and writes of 10 MiB/s give a ratio of 5. An idle store
+//! thus keeps nearly all its data in one level. A busy one merges less, so that it can take more
+//! writes. The caller supplies all times, so this module reads no clock.
 
 use std::time::Duration;
 
@@ -11,19 +18,20 @@ use std::time::Duration;
 pub(crate) const SIZE_RATIO_MIN: u64 = 55;
 pub(crate) const SIZE_RATIO_MAX: u64 = 1000;
 
-/// The size ratio is the capacity divided by this many times the write rate. Each written byte
-/// causes about two or three times the ratio in work, so merging eagerly takes at most a third of
-/// the capacity.
+/// The 10 in the formula of the size ratio. Merging processes about `3 * size ratio` bytes or fewer
+/// for each written byte, so with this divisor it takes at most a third of the capacity.
 const CAPACITY_DIVISOR: u64 = 10;
 
 /// The write rate is measured over at least this time.
 pub(crate) const WINDOW: Duration = Duration::from_secs(1);
 
-/// The weight of past slices is halved whenever they add up to this time.
+/// The capacity is a moving average, `bytes / time` over past slices. Both sums are halved whenever
+/// the time reaches this value, so that recent slices count most.
 const WORK_HALF_LIFE: Duration = Duration::from_secs(4);
 
-/// A longer slice has only the weight of this time. One that spans a hang of the disk or of the
-/// process would otherwise displace all others, and slow writers down after the hang has ended.
+/// A slice that takes longer is counted as if it had run at the same speed for only this time.
+/// Otherwise one that spans a hang of the disk or of the process would dominate the average, and
+/// slow writers down after the hang has ended.
 const SLICE_WEIGHT_MAX: Duration = Duration::from_secs(1);
 
 /// The recent speed of one store.
@@ -38,7 +46,8 @@ pub(crate) struct Speed {
 
 impl Speed {
     pub(crate) fn new(now: Duration) -> Speed {
-        // This guess of 100 MiB/s has the weight of a few slices.
+        // The initial guess is 100 MiB/s. It counts as only 10 ms of work, so a few slices correct
+        // it.
         let work = (1 << 20, Duration::from_millis(10));
         Speed { work, window: (now, 0), write_rate: None }
     }
@@ -56,18 +65,19 @@ impl Speed {
         *time += took.min(SLICE_WEIGHT_MAX);
     }
 
-    /// Returns the bytes that so many `threads` can flush or merge per second.
+    /// Returns the bytes per second that `threads` threads together can flush or merge.
     pub(crate) fn capacity(&self, threads: usize) -> u64 {
         per_second(self.work.0, self.work.1).saturating_mul(threads as u64)
     }
 
-    /// Returns the ratio of the size of a level to that of all above it, in percent, at which they
-    /// are merged. `written` counts all bytes that were ever written to memtables.
+    /// Returns the size ratio, in percent. `written` is the running total of the bytes written to
+    /// memtables.
     pub(crate) fn size_ratio(&mut self, now: Duration, written: u64, threads: usize) -> u64 {
         let (start, written_before) = self.window;
         let elapsed = now.saturating_sub(start);
         if elapsed >= WINDOW {
-            // A short pause in a load must not start a merge of the whole store.
+            // The rate rises at once, but falls at most to a quarter with each window. Otherwise a
+            // short pause in the writes would start a merge of the whole store.
             let decay = 2 * (elapsed.as_secs() / WINDOW.as_secs()).min(31);
             let earlier = self.write_rate.unwrap_or(0) >> decay;
             let rate = per_second(written.saturating_sub(written_before), elapsed);
@@ -75,22 +85,28 @@ impl Speed {
             self.window = (now, written);
         }
 
-        // Nor must a program that opens the store only for a moment.
+        // During the first window the store counts as busy, so that a program that opens it only
+        // for a moment does not start such a merge either.
         let Some(rate) = self.write_rate else { return SIZE_RATIO_MIN };
         let ratio = self.capacity(threads).saturating_mul(100 / CAPACITY_DIVISOR) / rate.max(1);
         ratio.clamp(SIZE_RATIO_MIN, SIZE_RATIO_MAX)
     }
 }
 
-/// Measures by how much reads have outweighed writes since the last flush.
+/// Decides whether a store is *mostly read*, so that merging all its runs into one pays off.
 ///
-/// A *visit* is a reader's look at a filter or a block, and costs about as much as merging a cell.
-/// Once there have been as many as the store has cells, merging all runs is worth its cost, unless
-/// writers would soon add new ones.
+/// A *visit* is a reader's use of a Bloom filter or a block, and costs about as much as merging one
+/// cell. Writes count against the merge, because they will add new runs:
+///
+/// ```text
+/// surplus = visits - 32 * bytes written, since the last flush, and never below 0
+/// ```
+///
+/// The store is mostly read once `surplus >= max(cells in all tables, 100,000)`.
 #[derive(Default)]
 pub(crate) struct ReadSurplus {
     surplus: u64,
-    /// The totals at the last look.
+    /// The running totals at the last call of `pays_for`.
     visits: u64,
     written: u64,
 }
@@ -101,8 +117,8 @@ impl ReadSurplus {
     /// Fewer visits do not pay for the syncs of a merge.
     const SURPLUS_MIN: u64 = 100_000;
 
-    /// Takes the totals of visits and of bytes written to memtables. Returns whether readers have
-    /// paid for a merge of so many `cells`.
+    /// Updates the surplus from the running totals of visits and of bytes written to memtables.
+    /// Returns whether it justifies a merge of `cells` cells.
     pub(crate) fn pays_for(&mut self, cells: u64, visits: u64, written: u64) -> bool {
         let gained = visits.saturating_sub(self.visits);
         let lost = written.saturating_sub(self.written).saturating_mul(Self::VISITS_PER_BYTE);
