@@ -1,13 +1,19 @@
 //! Runs the flushes and compactions of a store as jobs on the [pool](strandline_disk::pool).
 //!
-//! Each slot of the engine has one job for flushes and one for compactions, and there is one for the
-//! [scrub](super::scrub). The first two kinds sleep until a memtable is sealed and then work in
-//! bounded slices. Writers do none of this work. They are [throttled](super::throttle) instead.
+//! A *job* is a function that the pool calls repeatedly. Each call is a *turn*, which does one
+//! bounded *slice* of work and says when to run again. The tree has one *slot* for each thread that
+//! may work on it, and each slot has one job for flushes and one for compactions. One more job runs
+//! the [scrub](super::scrub).
 //!
-//! Table writes and WAL syncs share the disk, so the jobs pause as the disk's
-//! [I/O budget](strandline_disk::IoBudget) requires. They stop pausing once the backlog is
-//! [urgent](backpressure::is_urgent), long before writers would have to stop. Callers that run
-//! slices never pause.
+//! The jobs for flushes and compactions sleep until they are woken, mostly because a memtable has
+//! been sealed. Writers do not normally do this work. They are [throttled](super::throttle)
+//! instead. A store that is opened without background work has no jobs, and its owner runs the
+//! slices.
+//!
+//! Table writes and WAL syncs share the disk, so the jobs pause as the disk's [I/O
+//! budget](strandline_disk::IoBudget) requires. They stop pausing once the backlog is
+//! [urgent](backpressure::is_urgent), long before writers would have to stop. A thread that runs a
+//! slice outside a job never pauses.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -28,7 +34,7 @@ use crate::tree::lsm::Tree;
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
-/// The pressure from which writers work on the backlog of a store that has no jobs.
+/// In a store without jobs, each writer runs one slice of background work from this pressure on.
 const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the last reader of an obsolete table goes away.
@@ -37,7 +43,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a stopped writer waits for a slice to end before it looks at the backlog anyway.
 const STOP_RECHECK: Duration = Duration::from_millis(50);
-/// How long a job rests after a failure. Every refused write wakes it.
+/// How long a job waits after a failure. Every refused write wakes it, so it would otherwise retry
+/// without a break.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Schedules flushes and compactions for one store.
@@ -45,16 +52,18 @@ pub(crate) struct Background {
     tree: Arc<Tree>,
     committer: Arc<Committer>,
     wal: Wal,
-    /// Whether the WAL is trimmed after each flush.
+    /// Whether the WAL is trimmed after each flush. It is false in a replica, where Raft decides
+    /// that.
     trims: bool,
-    /// The WAL is retained from this index on.
+    /// The WAL is retained from this index on. `u64::MAX` means that nothing is retained this way.
     kept: AtomicU64,
     pub(crate) holds: LogHolds,
     /// The number of most recent durable entries that are retained as well.
     retained_entries: u64,
     /// Set when the store starts to close.
     is_closing: AtomicBool,
-    /// Whether entries wait for a sync of the WAL that no writer may ever ask for.
+    /// Whether the first flush job should sync the WAL. Entries at level `Memory` that are held
+    /// back until they are durable need this, because their writers never sync.
     is_sync_due: AtomicBool,
     state: Mutex<BackgroundState>,
     /// Notified when a slice has ended or failed.
@@ -65,9 +74,9 @@ pub(crate) struct Background {
 }
 
 struct Jobs {
-    /// One job for each slot of the engine. The first also does the periodic work.
+    /// One job for each slot of the tree. The first also does the periodic work.
     flushes: Vec<Job>,
-    /// One job for each slot of the engine.
+    /// One job for each slot of the tree.
     compactions: Vec<Job>,
     scrub: Option<Job>,
 }
@@ -87,7 +96,10 @@ impl Pace {
 /// The state of the periodic check for space that can be reclaimed.
 struct Poll {
     due: Instant,
+    /// The last sealed index at the previous check. If it is unchanged, the active memtable is at
+    /// least one interval old.
     sealed_at_last_poll: Option<Index>,
+    /// The applied index when a flush was last found not to be worthwhile.
     applied_at_last_estimate: Index,
 }
 
@@ -146,7 +158,8 @@ impl Background {
         }
     }
 
-    /// Returns the last entry that the WAL need not keep. For a replica there is none.
+    /// Returns the index up to which the WAL may be trimmed. It is 0 in a replica, which trims its
+    /// WAL itself.
     pub(crate) fn unneeded(&self) -> Lsn {
         if !self.trims {
             return Lsn(0);
@@ -154,7 +167,8 @@ impl Background {
         self.unneeded_through(Lsn(self.wal.durable().0.saturating_sub(self.retained_entries)))
     }
 
-    /// Lowers `last` so that the entries stay that are not flushed or that a reader holds.
+    /// Lowers `last`, the last entry to be trimmed, so that the WAL keeps the entries that are not
+    /// durably flushed (invariant E5) and those that a reader holds.
     fn unneeded_through(&self, last: Lsn) -> Lsn {
         let kept = self.kept.load(Ordering::Acquire);
         let last = Index(self.tree.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
@@ -162,13 +176,14 @@ impl Background {
         Lsn(if self.is_closing() { self.holds.limit_at_close(last) } else { last }.0)
     }
 
-    /// Records that the store is closing. Returns false if that was known.
+    /// Records that the store is closing. Returns false if it was closing already.
     pub(crate) fn begin_close(&self) -> bool {
         !self.is_closing.swap(true, Ordering::AcqRel)
     }
 
-    /// Gets rid of the WAL segments that scrubbing has found corrupt. The memtables hold the only
-    /// good copy of their entries, which a restart would lose.
+    /// Removes the WAL segments that scrubbing has found corrupt. The memtables hold the only good
+    /// copy of their unflushed entries, which a restart would lose. Those entries are therefore
+    /// flushed first, and the segments are then trimmed.
     fn replace_corrupt_segments(&self) -> Result<()> {
         // A replica fetches the entries from a peer instead.
         if !self.trims {
@@ -182,6 +197,7 @@ impl Background {
             self.wal.sync()?;
         }
         while self.tree.flushed().0 < last.0 && self.flush()? == Worked::Done {}
+        // The flushed index must be durable in the manifest before the WAL gives up those entries.
         self.tree.confirm()?;
 
         self.wal.trim(self.unneeded_through(last));
@@ -288,7 +304,8 @@ impl Background {
             self.wake_compactions();
         }
 
-        // More merges become due as the load ends, which nothing signals.
+        // The size ratio rises as writes slow down, which makes more merges due. No event signals
+        // that, so the first slot checks again after each window until the ratio is at its maximum.
         let may_calm_down = || {
             self.tree.state().version.cells != [0; LEVELS]
                 && self.tree.load().size_ratio < SIZE_RATIO_MAX
@@ -300,8 +317,8 @@ impl Background {
         next
     }
 
-    /// After a failure, only the first slot tries again. Otherwise the slots would keep waking each
-    /// other for work that fails.
+    /// Returns whether `slot` must stay idle. After a failure, only the first slot tries again.
+    /// Otherwise the slots would keep waking each other for work that fails.
     fn leaves_retry_to_first(&self, slot: usize) -> bool {
         slot > 0 && self.lock().error.is_some()
     }
@@ -318,6 +335,8 @@ impl Background {
             || self.tree.is_disk_full()
             || self.lock().error.as_ref().is_some_and(Error::is_full);
 
+        // The pacer lets the WAL write as many bytes as a slice is charged before the next slice
+        // runs. Charging 1/16 of the slice thus allows 16 bytes of background work per byte of WAL.
         let worked = if is_urgent {
             slice()
         } else if let Some(pause) = pace.pacer.pause() {
@@ -341,7 +360,8 @@ impl Background {
         }
     }
 
-    /// Looks for work that nothing signals.
+    /// Does the periodic work that no event triggers: trimming the WAL, flushing a memtable that
+    /// deletes much data, and retrying compactions.
     fn poll(&self, poll: &mut Poll) {
         poll.due = Instant::now() + POLL_INTERVAL;
         // An idle WAL seals its large active segment, which only a later trim removes.
@@ -351,8 +371,9 @@ impl Background {
         let sealed = Some(self.tree.state().last_sealed());
         let is_old = std::mem::replace(&mut poll.sealed_at_last_poll, sealed) == sealed;
         let applied = self.tree.applied();
-        // A memtable can also outgrow its share without a write, when other stores are opened.
-        // Asking whether the disk is full also lets an idle store regain its reserve.
+        // A memtable can also become too large without a write, because its share of the memory
+        // budget shrinks when other stores are opened. `is_disk_full` measures the disk, which also
+        // lets an idle store grow its reserve file back.
         let has_changed = self.tree.is_disk_full()
             || applied != poll.applied_at_last_estimate
             || self.tree.wants_seal();
@@ -372,7 +393,8 @@ impl Background {
     /// pending.
     pub(crate) fn reclaim_space(&self) -> Result<bool> {
         let tree = &self.tree;
-        // An earlier memtable goes first, so that a failing disk does not pile up small ones.
+        // No memtable is sealed while an earlier one waits for its flush. Otherwise small memtables
+        // would pile up while the disk is failing.
         if tree.state().sealed.is_empty() {
             if !tree.wants_seal() && !tree.is_flush_worthwhile() {
                 return Ok(false);
@@ -496,8 +518,8 @@ impl Background {
         self.hand_back(self.flush_slice(self.tree.next_slot()))
     }
 
-    /// Wakes the jobs after a caller has run a slice. They may have found the work taken and gone
-    /// to sleep, and the caller may not finish it.
+    /// Wakes the jobs after a thread other than theirs has run a slice. They may have gone to sleep
+    /// because that thread had the only part, and it may never come back to finish the part.
     fn hand_back(&self, worked: Result<Worked>) -> Result<Worked> {
         if matches!(worked, Ok(Worked::Done)) {
             self.wake();
@@ -528,7 +550,8 @@ impl Background {
         self.hand_back(self.tree.compact_work())
     }
 
-    /// Flushes until the memtables are within their limit. Gives up if the disk fails.
+    /// Flushes on the calling thread while the sealed memtables are far over their limit (see
+    /// `Tree::is_overrun`). Gives up if the disk fails or no memtable can be flushed yet.
     pub(crate) fn relieve(&self) {
         while self.tree.is_overrun() {
             match self.flush() {
@@ -547,7 +570,8 @@ impl Background {
         }
     }
 
-    /// Blocks while the engine is stalled, which happens only to writers that outrun the throttle.
+    /// Applies backpressure before a write is appended. It blocks while the tree is stalled, which
+    /// happens only if writers outrun the throttle.
     pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
         let (pressure, _) = self.tree.pressure();
         // Without jobs, a pause would not shrink the backlog, so the writer runs a slice instead.
@@ -573,7 +597,8 @@ impl Background {
                 self.wal.sync()?;
             }
 
-            // The error may be stale. The next write finds out whether the cause has gone.
+            // The error may be out of date. The jobs are woken first, so that they retry and a
+            // later write succeeds if the cause has gone.
             self.wake();
             if let Some(error) = &self.lock().error {
                 return Err(Error::Stalled { reason: error.to_string() });

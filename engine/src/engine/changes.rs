@@ -1,4 +1,8 @@
-//! The writes of the entry that is being applied, layered over the state before it.
+//! `Changes`: the writes of the entry that a state machine is applying.
+//!
+//! Writes are only appended to a batch, so the tree is unchanged if the entry fails. Reads must see
+//! those writes, as with RocksDB's `WriteBatchWithIndex`. The first read after a write therefore
+//! adds it to a sorted *overlay*, which is merged with the state before the entry.
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
@@ -119,8 +123,9 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
-    /// Like [`put_batch`](Changes::put_batch) for the last bytes of the entry's command, but does
-    /// not copy a large batch. This is only for [`StateMachine::apply`](crate::StateMachine::apply).
+    /// Like [`put_batch`](Changes::put_batch), where `encoded` must be the last bytes of the
+    /// entry's command. A large batch is then not copied, but taken from the command afterwards.
+    /// This is only for [`StateMachine::apply`](crate::StateMachine::apply).
     ///
     /// The entry must not otherwise write the keys of that batch, read them afterwards, delete a
     /// range or change keyspaces.

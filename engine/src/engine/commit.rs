@@ -1,22 +1,29 @@
 //! Applies committed entries exactly once, in log order.
 //!
-//! In a standalone store an entry is committed when it is durable. The thread that completes a WAL
-//! write calls [`Committer::apply_durable`] through the WAL's hook. It reads the new entries from
-//! the WAL's buffers and applies them before the waiting writers are woken. The same code replays
-//! the WAL when the store is opened.
+//! The *applier* is whichever thread holds the lock of this module's state. It decodes each entry,
+//! lets the state machine execute it if it is a command, and passes the writes to the tree. An
+//! entry is committed in one of three ways:
 //!
-//! In a replica ([`Commit::External`](crate::Commit)) an entry is committed when a quorum has it.
-//! Entries are then applied only up to a limit that the replica raises.
+//! - In a standalone store, an entry is committed when it is durable. The thread that completes a
+//!   WAL write calls [`Committer::apply_durable`] through the WAL's durability hook. It reads the
+//!   new entries from the WAL's buffers and applies them before the waiting writers are woken. The
+//!   same code replays the WAL when the store is opened.
+//! - In a replica ([`Commit::External`](crate::Commit)), an entry is committed when a quorum has
+//!   it. The replica reports its commit index, which is the *limit* up to which entries are
+//!   applied.
+//! - An entry written at [`Durability::Memory`](crate::Durability) is committed as soon as all
+//!   earlier entries are. It is called *early*, because it is applied before it is durable. A copy
+//!   waits in the [pipeline](super::pipeline), and is applied by its writer or by the thread that
+//!   applies the entry before it.
 //!
-//! An entry written at [`Durability::Memory`](crate::Durability) is committed as soon as all
-//! earlier entries are. Such an *early* entry waits in the [pipeline](super::pipeline), and is
-//! applied by its writer or by whichever thread applies the entry before it.
+//! The writer of a batch has usually inserted its rows into a memtable already, so applying the
+//! batch only makes them visible. If that memtable has been sealed in the meantime, the applier
+//! inserts them again.
 //!
-//! The writer of a batch has usually inserted its rows already, so applying it only makes them
-//! visible. If their memtable has been sealed in the meantime, they are inserted again.
-//!
-//! The hook cannot sync the WAL, so it cannot flush early entries. While the memtables are far over
-//! their limit, it therefore holds them back until they are durable.
+//! When the sealed memtables are far over their limit (an *overrun*), the applier flushes before it
+//! continues. Early entries cannot be flushed until the WAL is synced, and the hook cannot sync the
+//! WAL that it is called from. During an overrun, the hook therefore holds early entries back and
+//! asks a background job for the sync.
 
 use std::cell::OnceCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -55,8 +62,9 @@ const GROUP_OVERHEAD: usize = 4 << 10;
 /// The buffer of a larger batch is freed, because no memory budget covers it.
 const REUSED_BATCH_LEN_MAX: usize = 64 << 10;
 
-/// An ingestion that has found the disk full pauses for this time, plus a multiple of the time that
-/// its attempt took. Each attempt may fill the disk for the other stores too.
+/// After an ingestion has found the disk full, the next attempt waits for
+/// `1 s + 4 * duration of the failed attempt`. Each attempt may fill the disk for the other stores
+/// too, so attempts must take only a small share of the time.
 const INGESTION_PAUSE: Duration = Duration::from_secs(1);
 const INGESTION_PAUSE_FACTOR: u32 = 4;
 
@@ -73,7 +81,7 @@ struct Postponed {
 /// A `JOIN` entry, and the command that its fragments make up.
 type Joined = (Join, Vec<u8>);
 
-/// Applies committed entries to the engine and owns the state machine.
+/// Applies committed entries to the tree, and owns the state machine.
 pub(crate) struct Committer {
     tree: Arc<Tree>,
     applier: Mutex<Applier>,
@@ -91,9 +99,10 @@ pub(super) struct Applier {
     reader: Option<Reader>,
     /// Records that were read from the WAL but not all applied.
     unfinished: Option<Records>,
-    /// Entries after this index are not applied, even if they are durable.
+    /// Entries after this index are not applied, even if they are durable. In a replica it is the
+    /// commit index. In a standalone store it is `u64::MAX`, which means no limit.
     limit: Index,
-    /// False if the writes of entries are discarded.
+    /// False in a witness, which discards the writes of entries.
     keeps_state: bool,
     /// The buffer for the writes of the current entry.
     batch: Batch,
@@ -121,7 +130,8 @@ impl Committer {
         limit: Index,
         keeps_state: bool,
     ) -> Result<Self> {
-        // An engine that was opened without tables may have lost the state machine's state.
+        // A tree that was opened without tables, because it is corrupt, may also have lost the
+        // state machine's saved state. There is nothing to restore then.
         if tree.flushed() > Index(0)
             && !(tree.is_without_tables() && tree.machine_state().is_empty())
         {
@@ -169,6 +179,8 @@ impl Committer {
         let flushed = self.tree.flushed();
         let first = wal.first();
         let last = wal.durable();
+        // The WAL must continue where the tables end (invariant E6). With a gap, replay would
+        // silently lose acknowledged writes. With a shorter WAL, new entries would reuse indexes.
         if last.0 < flushed.0 || first.0 > flushed.0 + 1 {
             let reason = format!(
                 "the log holds entries {first} to {last}, but the tables end at {flushed}; log \
@@ -182,8 +194,8 @@ impl Committer {
             let mut applier = self.lock();
             let is_done = match applier.apply_some(&self.tree) {
                 Ok(has_applied) => !has_applied,
-                // Failing to open would make the earlier state unreachable, and invite a restart
-                // loop.
+                // The store opens in a stopped state. If opening failed, the data before this entry
+                // could not be read, and the program would probably restart and panic in a loop.
                 Err(error @ Error::ApplyPanicked { .. }) => {
                     self.fail(&mut applier, error);
                     true
@@ -201,13 +213,14 @@ impl Committer {
         }
     }
 
-    /// Lowers the limit to the applied index.
+    /// Lowers the limit to the applied index, so that no entry is applied until it is raised again.
     pub(crate) fn forget_limit(&self) {
         self.lock().limit = self.tree.applied();
     }
 
-    /// Applies durable entries up to `index`, stopping early if the engine stalls. Returns whether
-    /// a memtable was sealed.
+    /// Raises the limit of a replica to `index`, and applies the durable entries up to it. Stops
+    /// early if the tree stalls or an ingestion lacks disk space. Returns whether a memtable was
+    /// sealed.
     pub(crate) fn apply_until(&self, index: Index) -> Result<bool> {
         let mut applier = self.lock();
         applier.check()?;
@@ -246,16 +259,18 @@ impl Committer {
         notify_failure(&mut *applier.machine, error);
     }
 
-    /// Replaces the engine's state and the state machine's state with a checkpoint.
+    /// Replaces the tree's state and the state machine's state with a checkpoint.
     pub(crate) fn install(&self, install: &CheckpointInstall) -> Result<()> {
         let mut applier = self.lock();
-        // A checkpoint from a replica that did apply the entry recovers from a panic.
+        // A stopped store stays stopped, with one exception. If the state machine has panicked on
+        // an entry that the checkpoint includes, that entry need not be applied here any more.
         if !matches!(applier.failed, Some(Error::ApplyPanicked { index, .. }) if index <= install.index())
         {
             applier.check()?;
         }
         // If this fails, the old state remains in use.
         self.tree.finish_install(install)?;
+        // The records that were read ahead belong to the old state. The caller restarts the reader.
         applier.unfinished = None;
         applier.reader = None;
         applier.postponed = None;
@@ -264,6 +279,8 @@ impl Committer {
             applier.limit = install.index();
         }
         let restored = applier.machine.restore(install.machine_state());
+        // Readers have seen the new rows since `finish_install`. Only now does the state machine
+        // match them.
         self.tree.is_restoring.store(false, Ordering::Release);
         self.tree.discard_preparations();
         restored?;
@@ -282,7 +299,8 @@ impl Committer {
         applier.reader = Some(wal.reader(Lsn(self.tree.applied().0 + 1)));
     }
 
-    /// Applies every durable entry. Returns whether a memtable was sealed.
+    /// Applies every durable entry, for the WAL's durability hook. Returns whether a memtable was
+    /// sealed.
     ///
     /// A short entry can write a lot of data, so `relieve` is called whenever the memtables are far
     /// over their limit. `request_sync` is called if early entries have been held back.
@@ -357,7 +375,8 @@ impl Committer {
         notify_failure(&mut *self.lock().machine, error);
     }
 
-    /// Returns whether the oldest sealed memtable can be flushed once `durable` is durable.
+    /// Returns whether the oldest sealed memtable can be flushed, given that the WAL is durable up
+    /// to `durable`.
     pub(crate) fn awaits_flush(&self, durable: Index) -> bool {
         self.tree.state().sealed.last().is_some_and(|sealed| sealed.last <= durable)
     }
@@ -365,6 +384,9 @@ impl Committer {
     /// Seals the active memtable regardless of its size.
     pub(crate) fn seal(&self) -> Result<()> {
         let mut applier = self.lock();
+        // Sealing saves the state machine's state with the applied index. That state already has
+        // effects of the unfinished entry, so a restart would execute the entry a second time on
+        // top of them.
         if applier.is_mid_entry {
             applier.check()?;
             if applier.postponed.is_some() {
@@ -391,13 +413,15 @@ impl Applier {
     /// Whether a replica may apply its next entry now.
     fn may_continue(&self, tree: &Tree) -> bool {
         match &self.postponed {
-            // A stall may be due to the memtable that only the next attempt flushes.
+            // A stall must not prevent the next attempt. It may be caused by the memtable that was
+            // sealed for the ingestion, which only that attempt flushes.
             Some(postponed) => tree.storage.disk.now() >= postponed.due,
             None => !tree.stalled(),
         }
     }
 
-    /// Applies the next run of records from the WAL. Returns false if there were none.
+    /// Applies the next run of records from the WAL, and the early entries that follow them.
+    /// Returns whether the caller should call again, because more may be ready.
     fn apply_some(&mut self, tree: &Tree) -> Result<bool> {
         if self.limit <= tree.applied() {
             return Ok(false);
@@ -430,8 +454,11 @@ impl Applier {
                 break;
             }
 
+            // This waits for a writer that is still inserting the entry's rows. Otherwise readers
+            // could see half of its batch (invariant E2a).
             let slot = self.pipeline.take_durable(Index(lsn.0));
             let applied = self.apply(tree, Index(lsn.0), record.payload, slot.as_ref());
+            // The reader has moved past these records, and the next attempt needs them again.
             if applied.is_err() && self.postponed.is_some() {
                 self.unfinished = Some(records.clone());
             }
@@ -446,10 +473,13 @@ impl Applier {
             }
         }
 
+        // Keep the records if the loop has stopped before their end. The next call skips those that
+        // are applied.
         if is_overrun || records.end().0 > self.limit.0.saturating_add(1) {
             self.unfinished = Some(records);
         }
-        // If these must wait for room, the next call finds that out.
+        // During an overrun, early entries are left alone. The next call records that they are held
+        // back.
         if !self.awaits_room(tree) {
             self.apply_early(tree)?;
         }
@@ -489,9 +519,12 @@ impl Applier {
         payload: &[u8],
         slot: Option<&Slot<Arc<Memtable>>>,
     ) -> Result<bool> {
+        // An early entry arrives a second time from the WAL, once it is durable.
         if index <= tree.applied() {
             return Ok(false);
         }
+        // The state machine has executed a postponed entry already, so only its ingestion is
+        // repeated.
         if let Some(postponed) = self.postponed.take() {
             assert_eq!(postponed.index, index, "no entry passes a postponed one");
             self.batch = postponed.writes;
@@ -501,8 +534,10 @@ impl Applier {
         }
         let entry = Entry::decode(index, payload)?;
 
-        // If the next memtable had rows of an entry that was applied to this one, they would hide
-        // the later writes in this one.
+        // If the writer has put its rows into the next memtable, the active one must be sealed
+        // first, so that the entry is applied to the memtable that has its rows. Otherwise later
+        // writes could go to the older memtable, and these rows would hide them, because a lookup
+        // stops at the newest memtable that has the key (invariant E2b).
         let memtable = slot.and_then(|slot| slot.memtable.as_ref());
         let mut is_active = memtable.is_some_and(|memtable| tree.is_active(memtable));
         let starts_next = !is_active
@@ -513,6 +548,8 @@ impl Applier {
             is_active = true;
         }
 
+        // Any error from here on leaves the flag set, which keeps the state machine's state from
+        // being saved.
         self.is_mid_entry = true;
         let (joined, deletions) = self.join_fragments(tree, &entry)?.unzip();
         let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
@@ -523,7 +560,8 @@ impl Applier {
         } else {
             let end_len = self.execute(tree, &entry, deletions)?;
 
-            // A joined command becomes the batch, or else is freed before the memtable grows.
+            // If the command ends with a large batch, its buffer becomes that batch, to avoid a
+            // copy. Otherwise a joined command is freed now, before the memtable grows.
             if let Some(len) = end_len {
                 tree.stage(index, &self.batch);
                 let bytes = joined.map_or_else(|| payload.to_vec(), |(_, command)| command);
@@ -543,7 +581,8 @@ impl Applier {
         Ok(starts_next || seals)
     }
 
-    /// Returns the whole command if `entry` is a `JOIN`, and the deletions of its fragments.
+    /// If `entry` is a `JOIN`, reassembles the large command from the fragments that earlier
+    /// entries have stored. Also returns the deletions that remove those fragments.
     fn join_fragments(&self, tree: &Tree, entry: &Entry<'_>) -> Result<Option<(Joined, Batch)>> {
         if entry.header.kind != EntryKind::JOIN || !self.keeps_state {
             return Ok(None);
@@ -560,8 +599,11 @@ impl Applier {
         Ok(Some(((join, command), deletions)))
     }
 
-    /// Collects the writes of an entry in `batch`, and stages the `deletions` of its fragments. If
-    /// the end of its command has further writes, returns their length.
+    /// Executes an entry, and collects its writes in `self.batch`. The `deletions` of its fragments
+    /// are inserted into the memtable, where they stay invisible until the entry is applied.
+    ///
+    /// Returns a length if the last bytes of the command are a further batch of writes (see
+    /// `Changes::put_command_end`).
     fn execute(
         &mut self,
         tree: &Tree,
@@ -572,7 +614,8 @@ impl Applier {
         let mut end_len = None;
         self.batch.clear();
         match entry.header.kind {
-            // Without a term, it is not the first entry of a leader.
+            // A `NOOP` with a term is the first entry of a new leader. Fragments of earlier terms
+            // can then never be joined, so they are deleted. Term 0 marks any other `NOOP`.
             EntryKind::NOOP if entry.header.term == 0 || !self.keeps_state => {}
             EntryKind::NOOP => {
                 let state = AtApplied::new(tree);
@@ -633,7 +676,8 @@ impl Applier {
 
         let decoded = keyspace_entry::decode(command)?;
         if !matches!(decoded, Decoded::Ingest(_)) {
-            // The change of the catalogue makes the index visible, so the writes go first.
+            // Changing the catalogue of keyspaces makes this index visible to readers. The writes
+            // must be in the memtable by then, or a reader could see half of the entry.
             tree.stage(index, &writes);
         }
 
@@ -679,13 +723,16 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns whether the full memtable stays active for the rows of entries after `applied`. They
-    /// count towards its size, and would have to be inserted again.
+    /// Returns whether a full memtable should stay active, because writers have already inserted
+    /// the rows of entries after `applied` into it. Sealing it now would waste the memory of those
+    /// rows, and the applier would have to insert them again.
     fn defers_seal(&self, tree: &Tree, applied: Index) -> bool {
         let state = tree.state();
         let first = self.pipeline.first_with_rows(|memtable| Arc::ptr_eq(memtable, &state.active));
 
-        // Writers stop choosing a full memtable, but the entries between theirs still add to it.
+        // The delay is bounded. Writers no longer choose a full memtable, but the applier adds the
+        // other entries between theirs to it. Once it is overdue, it waits only for the very next
+        // entry.
         first.is_some_and(|first| first.0 == applied.0 + 1 || !tree.is_seal_overdue())
     }
 
@@ -715,7 +762,7 @@ impl Applier {
 
 /// Runs a call into the state machine for the entry at `index`, and turns a panic into an error.
 ///
-/// The entry's writes are still only in the applier's batch, so the engine is unchanged. The state
+/// The entry's writes are still only in the applier's batch, so the tree is unchanged. The state
 /// machine may be inconsistent, but `is_mid_entry` keeps its state from being saved.
 fn catch_panic<T>(index: Index, call: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(call)).map_err(|payload| {
@@ -737,7 +784,7 @@ pub(crate) fn panicked() -> Error {
     Error::Stopped { reason: reason.into() }
 }
 
-/// Reads the engine's state as of the last applied entry.
+/// Reads the tree as of the last applied entry.
 struct AtApplied<'a> {
     tree: &'a Tree,
     /// Created by the first range read.

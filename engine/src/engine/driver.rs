@@ -6,8 +6,8 @@ impl Engine {
     /// Processes completed WAL writes and applies their entries, without blocking.
     ///
     /// An event loop calls this when [`completion_fd`](strandline_wal::Wal::completion_fd) is
-    /// readable, and then calls [`submit_due`](Engine::submit_due). The WAL must have been opened with
-    /// [`events`](strandline_wal::Options::events).
+    /// readable, and then calls [`submit_due`](Engine::submit_due). The WAL must have been opened
+    /// with [`events`](strandline_wal::Options::events).
     pub fn poll_completions(&self) {
         self.inner.wal.poll_completions();
     }
@@ -31,8 +31,9 @@ impl Engine {
         })
     }
 
-    /// Runs group commits for other threads until the store is closed, or until the WAL dismisses
-    /// its leaders.
+    /// Acts as a leader of the WAL's group commit, which is unrelated to a Raft leader: it writes
+    /// and syncs the entries of other threads. Returns when the store is closed, or when the WAL
+    /// dismisses its leaders.
     ///
     /// # Errors
     ///

@@ -1,7 +1,14 @@
-//! Writes the tables of an ingestion before its entry, so that the data is written only once.
+//! Ingestion: loading data in bulk by writing it directly to tables, like RocksDB's
+//! `IngestExternalFile`. In a standalone store the data is written only once:
 //!
-//! The tables are durable before the entry is appended, and the entry commits them. Until a
-//! manifest names them, only the WAL tells them from the orphans that opening removes.
+//! 1. `TableIngestion` sorts the data into tables, and syncs them.
+//! 2. The caller appends an entry that names those tables. The ingestion is committed when that
+//!    entry is durable.
+//! 3. Applying the entry adds the tables to the manifest (see `tree/ingest.rs`).
+//!
+//! After a crash between steps 2 and 3, no manifest names the tables, so they look like the
+//! leftovers (*orphans*) that opening removes. Opening therefore first searches the WAL for such
+//! entries, with `needed_tables`.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -16,7 +23,8 @@ use crate::{
     Batch, ENTRY_HEADER_LEN, Engine, Entry, Error, Index, Ingest, IngestSource, KeyspaceId, Result,
 };
 
-/// Later writes wait while the entry flushes the memtable. A larger one is flushed beforehand.
+/// Applying an ingestion flushes the memtable, and later writes wait for that. A memtable of this
+/// size or more is therefore flushed before the entry is appended.
 const FLUSHED_EARLY_FROM: usize = 1 << 20;
 
 /// The bytes of a WAL file that are searched at a time.
@@ -101,15 +109,16 @@ impl Engine {
 
     /// Checks that there is disk space for `len` bytes of tables.
     fn check_room_for_tables(&self, len: u64) -> Result<()> {
-        // The reserve counts each byte twice, for the WAL and for a table.
+        // `admit` doubles its argument, because a normal write goes to the WAL and to a table.
+        // These bytes are written only once.
         match self.reserve().filter(|reserve| !reserve.admit(len / 2)) {
             Some(reserve) => Err(Error::DiskFull { dir: reserve.dir().to_path_buf() }),
             None => Ok(()),
         }
     }
 
-    /// While the entry of an ingestion is being applied, returns a number that rises with each table
-    /// that the store writes.
+    /// While the entry of an ingestion is being applied, returns a number that rises with each
+    /// table that the store writes.
     pub fn ingestion_progress(&self) -> Option<u64> {
         self.inner.tree.ingestion_progress()
     }
@@ -126,8 +135,12 @@ impl Engine {
     }
 }
 
-/// Returns the tables that the entries after `flushed` may need, of those in `dir` that are
-/// `unnamed` by the manifest. A reader removes no real file, so later openings do not concern it.
+/// Returns the tables that opening must keep although the manifest does not name them, because an
+/// entry after `flushed` may ingest them. `unnamed` lists all tables in `dir` that the manifest
+/// does not name.
+///
+/// `is_reader` is true for a read-only opening. That removes no real file, so it need not keep any
+/// for the sake of a later opening.
 pub(super) fn needed_tables(
     wal: &Wal,
     disk: &dyn Disk,
@@ -141,7 +154,8 @@ pub(super) fn needed_tables(
         return Ok(needed);
     }
 
-    // An entry that is missing now may be back at the next opening.
+    // The WAL has a suspect tail that is not voided yet. An entry in it is unreadable now but may
+    // be readable at the next opening, so every table that looks ingested is kept.
     if wal.needs_fence() && !is_reader {
         needed
             .extend(unnamed.iter().filter(|id| may_be_ingested(disk, &dir.join(file_name(**id)))));

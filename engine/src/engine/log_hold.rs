@@ -1,4 +1,8 @@
 //! Lets a slow reader of the WAL, such as a log archive, delay its trimming.
+//!
+//! A *hold* is the first index that a reader still needs, like a replication slot in PostgreSQL.
+//! The WAL is trimmed only before the oldest hold. Writes take priority, so holds are ignored while
+//! the disk is full, and the oldest is released when the WAL grows too large.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,8 +50,8 @@ impl LogHolds {
         holds
     }
 
-    /// Lowers `last` for a store that is closing. Its readers have just been stopped, and will
-    /// continue after the next opening.
+    /// Lowers `last`, the last entry to be trimmed, for a store that is closing. Its readers have
+    /// just dropped their holds, but will need the same entries after the next opening.
     pub(crate) fn limit_at_close(&self, last: Index) -> Index {
         self.lock().dropped.map_or(last, |first| last.min(Index(first.saturating_sub(1))))
     }
@@ -64,7 +68,8 @@ impl LogHolds {
             return last;
         }
         if log.live_bytes > HELD_BYTES_MAX.min(reader_share(tree)) {
-            // Only the slowest reader loses its entries. Later ones are of no use to it.
+            // Only the oldest hold is released. It is released completely, because its reader has
+            // no use for later entries after a gap.
             for hold in &self.lock().all {
                 let _ = hold.compare_exchange(first, RELEASED, Ordering::AcqRel, Ordering::Acquire);
             }

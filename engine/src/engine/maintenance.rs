@@ -34,6 +34,8 @@ impl Engine {
             let reason = format!("the checkpoint directory {} is not empty", dir.display());
             return Err(Error::InvalidOption { reason });
         }
+        // The mark is durable before anything is copied, and is removed last. A crash therefore
+        // never leaves a partial copy that can be taken for a complete store.
         let mark = dir.join(RESTORING_FILE);
         disk.create_dir_all(dir)?;
         disk.open(&mark, OpenMode::Create)?;
@@ -44,6 +46,7 @@ impl Engine {
         checkpoint.write_state(&*disk, &state_dir(dir), may_link)?;
         let wal_options = strandline_wal::Options { background: false, ..wal_options };
         let (wal, _) = Wal::open(Arc::clone(&disk), &log_dir(dir), wal_options)?;
+        // A store opens only if its WAL continues where its tables end (invariant E6).
         wal.reset(Lsn(checkpoint.index().0 + 1))?;
         wal.close()?;
 
@@ -61,7 +64,8 @@ impl Engine {
     ///
     /// If the disk is full or fails, or if a table is corrupt.
     pub fn compact_range(&self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
-        // This comes first, so that value files which only hold garbage are not read.
+        // The tables come first. Their compaction removes the value files that hold only garbage,
+        // which then need not be read.
         let mut manual = self.compact_tables(keyspace, range)?;
 
         let tree = &self.inner.tree;
@@ -92,9 +96,9 @@ impl Engine {
         Ok(manual)
     }
 
-    /// Flushes the store, and frees some of the garbage that compaction tolerates even on a full
-    /// disk. Repeated calls leave about one percent in value files and in the tables of `keyspaces`.
-    /// Returns whether the store has become smaller.
+    /// Flushes the store, and frees some of the garbage that compaction would leave even on a full
+    /// disk. Repeated calls leave about 1 % of garbage in value files and in the tables of
+    /// `keyspaces`. Returns whether the store has become smaller.
     ///
     /// # Errors
     ///
@@ -109,11 +113,12 @@ impl Engine {
             }
         }
 
-        // Each further percent costs more writes than the last, so the caller gets one at a time.
+        // Each further percent of garbage costs more writes to free than the one before. One call
+        // therefore frees only about one percent, and the caller decides whether to go on.
         let values = self.inner.tree.state().version.values.usage();
         let percent = u32::try_from(values.garbage * 100 / values.bytes.max(1)).unwrap_or(100);
         if percent > 0 {
-            // No table is as old as this, so only value files are rewritten.
+            // No table has entries up to index 0, so this request selects only value files.
             self.compact_manually(&ManualCompaction {
                 range: FullRange::new(KeyspaceId(0), &Range::all()),
                 flushed: Index(0),

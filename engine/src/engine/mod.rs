@@ -1,9 +1,18 @@
-//! The store: a WAL and an LSM tree in one directory.
+//! `Engine`: one store, which consists of a WAL and an LSM tree in one directory.
 //!
-//! A write is appended to the WAL. Once it is committed, [`commit`] applies it to the tree, and
-//! [`background`] later flushes it to a table and trims the WAL. [`open`] replays the entries that
-//! were not flushed. [`scrub`] verifies the files of the open store. [`replicated`] has the
-//! additional methods that a replica needs.
+//! A write goes through these steps:
+//!
+//! 1. It is checked against the free disk space (`space`) and the backlog of background work
+//!    (`throttle`).
+//! 2. It is appended to the WAL as an *entry*, and gets the next log index.
+//! 3. Once the entry is committed, [`commit`] applies it to the tree, which makes it visible.
+//! 4. [`background`] later flushes it to a table, and trims the WAL.
+//!
+//! [`open`] replays the entries that were not flushed, and [`scrub`] verifies the files of the open
+//! store.
+//!
+//! In a *standalone* store, the engine appends entries and decides when they are committed. In a
+//! *replica*, Raft does both, through the methods in [`replicated`].
 
 use std::sync::Arc;
 
@@ -40,8 +49,9 @@ pub(crate) mod throttle;
 pub use self::open::{RESTORING_FILE, group_dir, log_dir, state_dir};
 pub use self::pending_batch::PendingBatch;
 
-/// A closing store with no more log than this is not flushed. Replaying it takes less time than the
-/// syncs of a flush, and a program that opens a store for one write leaves no tiny table each time.
+/// With `shrink_on_close`, closing skips the flush if the WAL holds no more than this many bytes.
+/// Replaying them takes less time than the syncs of a flush. A program that opens a store for a
+/// single write also does not leave a tiny table each time.
 const REPLAYED_LOG_LEN_MAX: u64 = 1 << 20;
 
 /// The point at which a write is acknowledged.
@@ -63,9 +73,9 @@ pub enum Commit {
     /// An entry is committed when it is durable in the local WAL.
     #[default]
     WhenDurable,
-    /// An entry is committed when it is durable and [`Engine::commit`] has been called with its index.
-    /// Replicas use this to wait for a quorum. The replica appends to the WAL through [`Engine::log`]
-    /// and trims it itself.
+    /// An entry is committed when it is durable and [`Engine::commit`] has been called with its
+    /// index. Replicas use this to wait for a quorum. The replica appends to the WAL through
+    /// [`Engine::log`] and trims it itself.
     External,
     /// Like [`External`](Commit::External), but the writes of each entry are discarded. A witness
     /// uses this to keep a log and no data. The state machine still sees every entry, and its own
@@ -88,15 +98,16 @@ pub struct EngineOptions {
     /// When entries are committed.
     pub commit: Commit,
     /// Whether to open a corrupt store instead of failing, for a replica that can be repaired from
-    /// its peers. Reads of a corrupt state fail until a checkpoint replaces it, and a corrupt WAL
-    /// waits to be [repaired](strandline_wal::Wal::repair). The default is false.
+    /// its peers. This covers the tables and the manifest as well as the WAL. Reads of a corrupt
+    /// state fail until a checkpoint replaces it, and a corrupt WAL waits to be
+    /// [repaired](strandline_wal::Wal::repair). The default is false.
     pub allow_corrupt_tail: bool,
     /// Whether background work runs on the [pool](strandline_disk::pool) of the process. Otherwise
     /// the caller must call [`Engine::work`] and [`Engine::scrub`] regularly. The default is true.
     pub background: bool,
-    /// The rate at which the store's files are [scrubbed](Engine::scrub) in the background. The stores
-    /// of a process take turns, so this is also their combined rate. The default is 1 MiB/s, and 0
-    /// turns scrubbing off.
+    /// The rate at which the store's files are [scrubbed](Engine::scrub) in the background. The
+    /// stores of a process take turns, so this is also their combined rate. The default is 1 MiB/s,
+    /// and 0 turns scrubbing off.
     pub scrub_bytes_per_second: u64,
     /// The number of most recent entries that the WAL keeps even after they are flushed. A replica
     /// keeps them only within its own limit on the log's size. The default is 0.
@@ -125,8 +136,8 @@ impl Default for EngineOptions {
 
 /// An ordered map from keys to values, stored in one directory.
 ///
-/// `Engine` is a handle that is cheap to clone and can be shared between threads. The store closes when
-/// the last handle is dropped.
+/// `Engine` is a handle that is cheap to clone and can be shared between threads. The store closes
+/// when the last handle is dropped.
 ///
 /// ```
 /// use strandline_engine::{Engine, EngineOptions, Durability, KeyspaceId, Batch};
@@ -167,8 +178,8 @@ pub(crate) struct Inner {
 impl Inner {
     /// Implements [`Engine::close`].
     fn close(&self) -> Result<()> {
-        // Sync before waiting for the jobs, which may be stuck on a hanging disk. If the sync fails,
-        // closing the WAL reports the error.
+        // Sync before waiting for the jobs, which may be stuck on a hanging disk. If the sync
+        // fails, closing the WAL reports the error.
         let is_synced = self.wal.sync().is_ok();
         let is_first = self.background.begin_close();
         let shrinks = self.shrink_on_close && is_first && is_synced && self.may_shrink();
@@ -178,6 +189,8 @@ impl Inner {
             // After a failure the entries stay in the WAL.
             let _ = self.flush_applied();
         }
+        // All changes to files must end before the WAL releases the directory lock. After that,
+        // another process may open the store and reuse the table numbers (invariant E7a).
         self.background.stop();
         self.tree.close();
 
@@ -199,7 +212,8 @@ impl Inner {
         }
     }
 
-    /// Whether the store is healthy, and could get back the space that it gives up.
+    /// Whether closing may give preallocated space back. The store must be healthy, and the disk
+    /// must have enough room that the next opening can allocate that space again.
     fn may_shrink(&self) -> bool {
         !std::thread::panicking()
             && !self.tree.has_work_panicked()
@@ -208,6 +222,7 @@ impl Inner {
             && !self.tree.is_short_of_space()
     }
 
+    /// Flushes all entries that are applied now. The calling thread takes part in the work.
     fn flush_applied(&self) -> Result<()> {
         let applied = self.tree.applied();
         self.committer.seal()?;
@@ -283,9 +298,12 @@ impl Engine {
         Ok(index)
     }
 
-    /// Gives a batch its index, and calls `then` as [`append_then`](Engine::append_then) does. The
-    /// caller must [finish](PendingBatch::finish) the batch, which any number of threads can do at
-    /// once. Writes to a keyspace that does not exist are ignored.
+    /// Appends a batch to the WAL, which gives it its index, and calls `then` as
+    /// [`append_then`](Engine::append_then) does.
+    ///
+    /// The caller must then [finish](PendingBatch::finish) the batch, which inserts its rows. Any
+    /// number of threads can finish their batches at once. Writes to a keyspace that does not exist
+    /// are ignored.
     ///
     /// # Errors
     ///
@@ -323,13 +341,13 @@ impl Engine {
         self.append_then(payloads, durability, |_| ())
     }
 
-    /// Like [`append`](Engine::append), but calls `then` with the last index before any of the entries
-    /// can be applied. `then` runs under the WAL's lock, so it must not call the store.
+    /// Like [`append`](Engine::append), but calls `then` with the last index before any of the
+    /// entries can be applied. `then` runs under the WAL's lock, so it must not call the store.
     ///
     /// # Errors
     ///
-    /// The same as [`append`](Engine::append). At level `Memory` an error can also follow the call of
-    /// `then`: the entries are then in the WAL but could not be applied.
+    /// The same as [`append`](Engine::append). At level `Memory` an error can also follow the call
+    /// of `then`: the entries are then in the WAL but could not be applied.
     ///
     /// # Panics
     ///
@@ -345,8 +363,9 @@ impl Engine {
         self.append_unchecked(payloads, durability, then)
     }
 
-    /// Like [`append`](Engine::append), for entries that another store has accepted. They may use the
-    /// [reserve](Engine::reserve), because the deletions that free space come after them in the log.
+    /// Like [`append`](Engine::append), for entries that another store has accepted. They may use
+    /// the [reserve](Engine::reserve), because the deletions that free space come after them in the
+    /// log.
     ///
     /// # Errors
     ///
@@ -364,6 +383,9 @@ impl Engine {
         then: impl FnOnce(Index),
     ) -> Result<Index> {
         self.admit()?;
+        // The applier can read only durable entries from the WAL, so it needs a copy of those that
+        // it applies earlier. The copies are queued under the WAL's lock, to keep them in log
+        // order.
         let is_early = durability == Durability::Memory;
         let early = is_early.then(|| payloads.iter().map(|payload| payload.to_vec()).collect());
 
@@ -392,20 +414,24 @@ impl Engine {
         inner.committer.check()
     }
 
-    /// Applies the entries up to `index`, unless one of them has to wait for the disk.
+    /// Applies the entries up to `index` without waiting for them to be durable. It stops at the
+    /// first entry that is at level `Disk` and not durable yet.
     fn apply_early(&self, index: Index) -> Result<()> {
         let Inner { committer, background, .. } = &*self.inner;
         committer.pipeline().wait_until_prepared(index);
 
-        // One of the threads that were waiting applies the entries of all.
+        // The first thread to get here applies all entries that are ready, so the others often find
+        // theirs applied.
         if self.applied() < index && committer.apply_early(&mut || background.relieve_early())? {
             background.wake();
         }
         Ok(())
     }
 
-    /// Returns the last index, and whether the WAL was full at first. The caller must then [make
-    /// room](Engine::make_room_in_wal), as soon as it may wait for the WAL.
+    /// Appends entries to the WAL. Returns the last index, and whether the first attempt found the
+    /// disk full. In that case the caller must [make room](Engine::make_room_in_wal). This function
+    /// cannot do so after a successful append, because the caller must first finish a pending
+    /// batch.
     fn append_to_wal(&self, payloads: &[&[u8]], then: impl FnOnce(Index)) -> Result<(Index, bool)> {
         let Inner { wal, tree, .. } = &*self.inner;
         let mut then = Some(then);
@@ -415,8 +441,9 @@ impl Engine {
 
         let mut appended = append();
         let was_full = appended.as_ref().is_err_and(strandline_wal::Error::is_full);
-        // A compaction can take the whole reserve before it finds that it does not fit. It can be
-        // repeated later, while only deletions get the store out of a full disk.
+        // A compaction can use up the whole disk reserve before it finds that its output does not
+        // fit. Entries that add no data take that space back, by abandoning the compactions. Those
+        // can be repeated later, while only deletions get the store out of a full disk.
         if was_full && !payloads.iter().any(|payload| self.may_grow(payload)) {
             appended = tree.with_space_of_compactions(append)?;
         }
@@ -432,7 +459,8 @@ impl Engine {
         self.request_room();
     }
 
-    /// Asks a thread that is running [`lead`](Engine::lead) to make all entries up to `index` durable.
+    /// Asks a thread that is running [`lead`](Engine::lead) to make all entries up to `index`
+    /// durable.
     pub fn request(&self, index: Index) {
         self.inner.wal.request(Lsn(index.0));
     }
@@ -451,8 +479,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Waits until all entries up to `index` are applied. Unlike [`wait`](Engine::wait), this does not
-    /// sync the WAL for entries at [`Durability::Memory`].
+    /// Waits until all entries up to `index` are applied. Unlike [`wait`](Engine::wait), this does
+    /// not sync the WAL for entries at [`Durability::Memory`].
     ///
     /// # Errors
     ///
@@ -462,7 +490,8 @@ impl Engine {
             return Ok(());
         }
 
-        // The caller may have learned the index under the WAL's lock, before the entry was queued.
+        // The caller may have learned the index in a `then` callback, before the entry was queued
+        // in the pipeline. `last` takes the WAL's lock, and so waits until that append has ended.
         let appended = Index(self.inner.wal.last().0);
         self.apply_early(index.min(appended))?;
         if self.applied() < index { self.wait(index) } else { Ok(()) }
@@ -589,7 +618,7 @@ impl Engine {
         self.inner.background.keep_from(index);
     }
 
-    /// Returns the statistics of the engine and of the WAL.
+    /// Returns the statistics of the LSM tree and of the WAL.
     pub fn stats(&self) -> (crate::Stats, strandline_wal::Stats) {
         let throttle = self.inner.throttle.stats();
         (crate::Stats { throttle, ..self.inner.tree.stats() }, self.inner.wal.stats())
@@ -668,7 +697,8 @@ impl Engine {
     pub fn work(&self) -> Result<Worked> {
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {
-            // Under load there is always a flush, and level 0 would fill up behind it.
+            // Under load there is always a flush to run. Without this second slice, compaction
+            // would never get a turn, and level 0 would fill up.
             if self.inner.tree.pressure().0 > 0 {
                 self.inner.background.compact()?;
             }
@@ -688,7 +718,8 @@ impl Engine {
     /// # Errors
     ///
     /// If some writes could not be made durable, or the disk failed while the WAL was being marked
-    /// as closed. If it only lacks the room for that, the next recovery reports an unclean shutdown.
+    /// as closed. If it only lacks the room for that, the next recovery reports an unclean
+    /// shutdown.
     pub fn close(&self) -> Result<()> {
         self.inner.close()
     }

@@ -1,5 +1,11 @@
-//! Opening a store: recovers the WAL, opens the tree, and replays the entries that were not
-//! flushed.
+//! Opening a store, which is also its crash recovery:
+//!
+//! 1. Open the WAL. This locks the directory, and finds the last durable entry.
+//! 2. Open the tree. This replays the manifest, and removes the files that a crash has left behind.
+//! 3. Restore the state machine to the flushed index.
+//! 4. Apply the entries after that index. A replica applies none until it learns its commit index.
+//! 5. Install the hook through which the WAL reports durable entries, and start the background
+//!    jobs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -18,8 +24,8 @@ use crate::{
     Changes, Entry, Error, GroupId, Index, MemoryBudget, Result, StateMachine, Tree, Worked,
 };
 
-/// The file that marks a store directory as incomplete while a backup is restored or a checkpoint is
-/// written into it.
+/// The file that marks a store directory as incomplete while a backup is restored or a checkpoint
+/// is written into it.
 pub const RESTORING_FILE: &str = "RESTORING";
 
 /// The state machine of a store that holds only batches.
@@ -132,8 +138,9 @@ impl Engine {
         dir: &Path,
         options: &EngineOptions,
     ) -> Result<(Wal, Recovery)> {
-        // If there is a manifest, there must have been a WAL. A replica may lose its WAL, because
-        // it can recover from its peers.
+        // If there is a manifest, there must have been a WAL, and creating an empty one would hide
+        // the loss of acknowledged writes. A replica may lose its WAL, because it can recover from
+        // its peers.
         let must_exist = options.commit == Commit::WhenDurable
             && disk.exists(&options.group.state_dir(dir).join(crate::manifest::CURRENT))?;
         let background = options.background;
@@ -190,10 +197,14 @@ impl Engine {
         let tree = Arc::new(tree);
         let is_replica = options.commit != Commit::WhenDurable;
         if is_replica && wal.last().0 < tree.flushed().0 {
-            // The process crashed after installing a snapshot and before resetting the WAL.
+            // The process crashed after installing a snapshot and before resetting the WAL. The
+            // manifest is made durable first, or a power cut could bring back the older state
+            // without its log.
             tree.confirm()?;
             wal.reset(Lsn(tree.flushed().0 + 1))?;
         }
+        // A replica's WAL may end with entries that are not committed. Only the flushed ones are
+        // known to be.
         let limit = if is_replica { tree.flushed() } else { Index(u64::MAX) };
         let keeps_state = options.commit != Commit::WithoutState;
         let has_commands = machine.has_commands();
@@ -208,6 +219,8 @@ impl Engine {
             options.retained_entries,
         );
         let mut can_flush = true;
+        // The jobs have not started yet, so this thread flushes and compacts whenever the tree
+        // stalls. That bounds the memory that a long replay needs.
         committer.replay(&wal, &mut || {
             while can_flush && tree.stalled() {
                 let flushed = background.flush();

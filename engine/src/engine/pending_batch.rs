@@ -31,11 +31,14 @@ impl<'a> PendingBatch<'a> {
         let tree = &engine.inner.tree;
         let pipeline = engine.inner.committer.pipeline();
 
-        // A range deletion replaces the engine's state, which only the applier may do.
+        // Range deletions are not stored in the memtable but in the tree's `State`, which only the
+        // applier may replace. Without a memtable here, the applier inserts all rows of the batch.
         let has_range = batch.ops().any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
         let memtable = if has_range { None } else { tree.memtable_with_room() };
         let early = (durability == Durability::Memory).then(|| batch.as_entry().to_vec());
 
+        // The batch enters the pipeline under the WAL's lock. That keeps the pipeline in log order,
+        // and the applier cannot reach the entry before its slot exists.
         let mut preparation = None;
         let (_, was_wal_full) = engine.append_to_wal(&[batch.as_entry()], |index| {
             then(index);
@@ -68,6 +71,8 @@ impl<'a> PendingBatch<'a> {
 
         preparation
             .finish(is_early, |memtable| engine.inner.tree.insert_into(memtable, index, batch));
+        // Making room syncs the WAL, whose hook waits until this entry is prepared. Doing so any
+        // earlier would deadlock.
         if was_wal_full {
             engine.make_room_in_wal();
         }

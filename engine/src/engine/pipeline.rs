@@ -1,8 +1,13 @@
-//! The entries that have an index but are not applied yet, as far as the applier must know of them.
+//! The queue of entries between the WAL and the applier. It lets writers insert their rows in
+//! parallel, while entries still become visible in log order.
 //!
-//! Only two short steps of a batch are serial: taking an index, and becoming visible. Between them
-//! its writer *prepares* it, while other writers prepare theirs. It inserts the rows into a
-//! memtable, where no reader sees them yet, and the library copies the batch to its journal.
+//! A batch goes through three steps, of which only the first and the last are serial:
+//!
+//! 1. Under the WAL's lock, it gets an index and a *slot* in this queue.
+//! 2. Its writer *prepares* it, while other writers prepare theirs. The writer inserts the rows
+//!    into a memtable, where no reader sees them yet. The `strandline` crate also copies the batch
+//!    to its journal in this step.
+//! 3. Once it is committed, the applier takes its slot and makes the rows visible.
 //!
 //! ```text
 //!           applied                                      last index of the WAL
@@ -13,14 +18,14 @@
 //! ```
 //!
 //! The applier takes the entries in log order, and never one that is being prepared. An entry is
-//! therefore visible only when it and all earlier ones are complete. A thread that prepares an entry
-//! must not wait for the WAL or for the applier, because they may be waiting for it.
+//! therefore visible only when it and all earlier ones are complete. A thread that prepares an
+//! entry must not wait for the WAL or for the applier, because they may be waiting for it.
 //!
 //! An entry at level `Memory` is *early*: it is committed as soon as all earlier entries are. The
 //! applier cannot read it from the WAL yet, so its slot has a copy.
 //!
 //! No other lock is taken under the lock of the pipeline. `engine/models` compiles this file with
-//! loom's types, which is why the type of a memtable is a parameter.
+//! the types of the model checker loom, which is why the type of a memtable is a parameter.
 
 use std::collections::VecDeque;
 use std::sync::PoisonError;
@@ -99,6 +104,9 @@ impl<M: Clone> Pipeline<M> {
     }
 
     /// Adds a batch that the caller is going to prepare. The caller holds the WAL's lock.
+    ///
+    /// `early` is a copy of the entry if it is at level `Memory`. `memtable` is the one that the
+    /// caller proposes to insert into, and `applied` is the tree's applied index.
     pub(crate) fn add_batch(
         &self,
         index: Index,
@@ -107,13 +115,14 @@ impl<M: Clone> Pipeline<M> {
         applied: Index,
     ) -> Preparation<'_, M> {
         let mut queue = self.lock();
+        // A gap in the indexes of batches means that another kind of entry was appended in between.
         if index.0 != queue.last_batch.0 + 1 {
             queue.last_other = Index(index.0 - 1);
         }
         queue.last_batch = index;
 
         // Another kind of entry may drop a keyspace. Until it is applied, the writer cannot know
-        // which of its rows belong in the memtable.
+        // which of its rows belong in the memtable, so it leaves inserting them to the applier.
         if applied < queue.last_other && !canary!("engine/inserted-before-keyspace-change") {
             memtable = None;
         }
@@ -198,7 +207,8 @@ impl<M: Clone> Pipeline<M> {
 
 /// A batch that is being prepared. No later entry is applied while this exists.
 ///
-/// If it is dropped unfinished, as by a panic, the entry is applied from the WAL once it is durable.
+/// If it is dropped unfinished, as by a panic, the entry is applied from the WAL once it is
+/// durable.
 pub(crate) struct Preparation<'a, M: Clone> {
     pipeline: &'a Pipeline<M>,
     index: Index,
@@ -236,6 +246,8 @@ impl<M: Clone> Drop for Preparation<'_, M> {
         if !self.stays_early && !canary!("engine/early-without-journal") {
             slot.early = None;
         }
+        // If an earlier entry is still being prepared, its writer advances `first_unprepared` past
+        // this one.
         if pipeline.first_unprepared.load(Ordering::Relaxed) != self.index.0 {
             return;
         }

@@ -23,7 +23,7 @@ impl Engine {
     /// [`Error::ReadOnly`](crate::Error::ReadOnly) or [`Error::Stalled`](crate::Error::Stalled) if
     /// tables cannot be written for a reason other than a full disk.
     pub fn commit(&self, index: Index) -> Result<Index> {
-        // A stalled engine seals nothing, so nothing else would wake the background jobs after a
+        // A stalled tree seals no memtable, so nothing else would wake the background jobs after a
         // failure.
         if self.inner.committer.apply_until(index)? || self.stalled() {
             self.inner.background.wake();
@@ -32,8 +32,8 @@ impl Engine {
         Ok(self.applied())
     }
 
-    /// Stops applying entries until the next call of [`commit`](Engine::commit). A replica calls this
-    /// when it restarts its protocol and may know a lower commit index than before.
+    /// Stops applying entries until the next call of [`commit`](Engine::commit). A replica calls
+    /// this when it restarts its protocol and may know a lower commit index than before.
     pub fn forget_committed(&self) {
         self.inner.committer.forget_limit();
     }
@@ -50,6 +50,8 @@ impl Engine {
     pub fn truncate(&self, last: Index) -> Result<()> {
         assert!(last >= self.applied(), "committed entries are never truncated");
         let truncated = self.inner.wal.truncate(Lsn(last.0));
+        // The applier may have read ahead into the removed entries, and must not apply them. This
+        // is needed even after an error, which may have left the WAL partly truncated.
         self.inner.committer.restart_reader(&self.inner.wal);
         Ok(truncated?)
     }
@@ -65,6 +67,8 @@ impl Engine {
     /// If there would be a gap between the flushed index and `first`.
     pub fn reset_log(&self, first: Index) -> Result<()> {
         assert!(first.0 <= self.flushed().0 + 1, "discarded entries must be flushed");
+        // If a power cut brought back an older manifest, that state would need the discarded
+        // entries.
         self.confirm()?;
         let reset = self.inner.wal.reset(Lsn(first.0));
         self.inner.committer.restart_reader(&self.inner.wal);
@@ -96,8 +100,9 @@ impl Engine {
         }
     }
 
-    /// Like [`request_flush`](Engine::request_flush), for a caller that asks until the flushed index is
-    /// high enough. It adds no memtable to those that wait, because too many would stall writes.
+    /// Like [`request_flush`](Engine::request_flush), for a caller that calls repeatedly until the
+    /// flushed index is high enough. It does nothing while a sealed memtable waits for its flush,
+    /// because too many of them would stall writes.
     pub fn poll_flush(&self) {
         if self.inner.tree.state().sealed.is_empty() {
             self.request_flush();
@@ -122,8 +127,8 @@ impl Engine {
         self.inner.tree.machine_state()
     }
 
-    /// Durably replaces the saved [`machine_state`](Engine::machine_state), and closes the store. This
-    /// hands the data over to another state machine, which must open the store next.
+    /// Durably replaces the saved [`machine_state`](Engine::machine_state), and closes the store.
+    /// This hands the data over to another state machine, which must open the store next.
     ///
     /// # Errors
     ///
@@ -181,6 +186,8 @@ impl Engine {
     ///
     /// If the disk fails. The store must then be reopened.
     pub fn install(&self, install: &CheckpointInstall) -> Result<()> {
+        // The checkpoint must be durable before the WAL is discarded (invariant R12a). After a
+        // crash between the two steps, opening finds a WAL that ends too early, and resets it.
         self.inner.committer.install(install)?;
         self.inner.background.wake();
         self.reset_log(Index(install.index().0 + 1))
@@ -221,9 +228,9 @@ impl Engine {
         self.inner.committer.stop(error);
     }
 
-    /// Returns whether an installed checkpoint's rows are visible although the state machine has not
-    /// restored its state yet. This lasts only for a moment. A reader that combines
-    /// rows with that state must wait for it to end, and then check that the state is unchanged.
+    /// Returns whether an installed checkpoint's rows are visible although the state machine has
+    /// not restored its state yet. This lasts only for a moment. A reader that combines rows with
+    /// that state must wait for it to end, and then check that the state is unchanged.
     pub fn is_restoring(&self) -> bool {
         self.inner.tree.is_restoring.load(Ordering::Acquire)
     }

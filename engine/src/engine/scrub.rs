@@ -20,7 +20,8 @@ use strandline_wal::Wal;
 
 use crate::{Engine, Tree};
 
-/// A small store rests after each pass as if it had this many bytes, so that it stays idle.
+/// After each pass, a store rests for the time that this many bytes take at the scrub rate, which
+/// is 4 s by default. Otherwise a small store would be scrubbed continuously.
 const PASS_LEN_MIN: u64 = 4 << 20;
 /// The shortest rest after a pass, however high the rate is.
 const REST_MIN: Duration = Duration::from_millis(100);
@@ -147,8 +148,9 @@ impl ScrubRate {
 
     /// Runs one step, and returns when the next one is due.
     pub(super) fn turn(&mut self, pacer: &mut Pacer, step: impl FnOnce(u64) -> Step) -> Next {
-        /// When the steps of all stores so far are paid for. With a rate for each store, a process
-        /// with a hundred of them would never be idle.
+        /// The time until which the scrub rate is used up by the steps that all stores have made.
+        /// Each step extends it by `bytes read / rate`. If each store had a rate of its own, a
+        /// process with a hundred of them would never be idle.
         static PAID_UNTIL: Mutex<Option<Instant>> = Mutex::new(None);
 
         // A store that has just been opened has better uses for the disk.

@@ -1,8 +1,9 @@
 //! Keeps a store from filling its disk, and gets it out of a full one.
 //!
-//! The disk's [`Reserve`] decides when the disk counts as full. From then on, entries that may add
-//! data are refused, and all others are accepted. Their effects are flushed at once, because only
-//! then can the WAL be trimmed and compaction free the space of what they deleted.
+//! The disk's [`Reserve`] decides when the disk counts as full, which is before it really is. From
+//! then on, entries that may add data are refused. All others, such as deletions, are accepted.
+//! They are flushed at once, because only then can the WAL be trimmed, and compaction free the
+//! space of what they deleted. See `docs/internals/disk-reserve.md`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,13 +22,14 @@ use crate::{
 /// [`StateMachine::growth_check`](crate::StateMachine::growth_check).
 pub type GrowthCheck = Box<dyn Fn(&Entry<'_>) -> bool + Send + Sync>;
 
-/// The least that an entry is expected to add. A short command can write much more than its length.
+/// Each entry counts as at least this many bytes of growth, because a short command can write much
+/// more than its length.
 const ENTRY_GROWTH_MIN: usize = 128;
-/// From this size on, an entry may need segments that are larger than the smallest reserve.
+/// From this size on, an entry may need WAL segments that are larger than the smallest reserve.
 const LARGE_ENTRY_LEN: usize = 128 << 10;
 
-/// One step of a compaction needs the space of this many tables: for its output, and for the
-/// trimmed cells of an input in each of two levels.
+/// One step of a compaction needs the space of this many tables: one for its output, and one for a
+/// trimmed input in each of two levels.
 const STEP_TABLES: u64 = 3;
 
 /// Gives `disk` a reserve of space for the store directory `dir`, which all its groups share.
@@ -35,10 +37,19 @@ pub fn with_reserve(disk: Arc<dyn Disk>, dir: &Path) -> Arc<dyn Disk> {
     Arc::new(ReservedDisk::new(disk, &GroupId::parent_dir(dir)))
 }
 
-/// Lowers the sizes of memtables and tables until every flush and compaction fits into the
-/// working space of the reserve. The defaults fit on a volume of 8 GiB.
+/// Lowers the sizes of memtables and tables, so that every flush and compaction fits into the
+/// *working space* of the reserve, which is `min(volume / 8, 1 GiB)`:
+///
+/// ```text
+/// memtable_size <= working space / 16
+/// table_size    <= working space / 32
+/// ```
+///
+/// For example, a volume of 1 GiB gets memtables of 8 MiB and tables of 4 MiB. Neither limit is
+/// lower than 16 KiB. The defaults fit on a volume of 8 GiB.
 pub(super) fn fit_to_volume(options: &mut Options, disk: &dyn Disk) {
-    // Only the largest working space is too small for some settings, and those were chosen freely.
+    // From 8 GiB on, the settings are left alone. They can exceed the working space there only if
+    // the user has raised them on purpose.
     let space = disk.reserve().map(Reserve::working_space);
     let Some(space) = space.filter(|space| *space < 32 * Options::default().table_size) else {
         return;
@@ -49,12 +60,12 @@ pub(super) fn fit_to_volume(options: &mut Options, disk: &dyn Disk) {
     options.table_size = options.table_size.min(share(32));
 }
 
-/// A store's claim on the reserve of its disk.
+/// A store's registration with the reserve of its disk. It is unrelated to a compaction's claim.
 pub(crate) struct Claim {
     /// Reports the store's usage to the reserve until the store is closed.
     source: Mutex<Option<Arc<UsageSource>>>,
     growth_check: GrowthCheck,
-    /// The second, by the disk's clock, in which a write last asked for room.
+    /// The second, by the disk's clock, in which a write last triggered the freeing of space.
     asked_at: AtomicU64,
 }
 
@@ -69,7 +80,7 @@ impl Claim {
         Claim { source: Mutex::new(Some(source)), growth_check, asked_at: AtomicU64::new(u64::MAX) }
     }
 
-    /// Ends the claim. Returns its source, unless it had ended before.
+    /// Ends the registration. Returns the source of usage figures, unless it had ended before.
     pub(super) fn close(&self) -> Option<Arc<UsageSource>> {
         self.source.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -80,7 +91,7 @@ impl Tree {
         self.storage.disk.reserve()
     }
 
-    /// Returns whether growth is refused.
+    /// Returns whether the disk counts as full, so that entries that may add data are refused.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.reserve().is_some_and(Reserve::is_full)
     }
@@ -128,7 +139,8 @@ impl Engine {
             return Ok(());
         }
 
-        // A flush for every write would fill level 0 with tiny tables.
+        // Try to free space, but at most once per second. A flush for every write would fill level
+        // 0 with tiny tables.
         let second = self.inner.tree.storage.disk.now().as_secs();
         if self.inner.claim.asked_at.swap(second, Ordering::Relaxed) != second {
             self.inner.background.trim();
@@ -136,7 +148,8 @@ impl Engine {
                 // A failure of the store is reported when the entries are appended.
                 let _ = self.reclaim_space();
             } else {
-                // The caller sends the heartbeats of a replica, and a large entry applies slowly.
+                // This must not wait for the applier. The calling thread also sends the replica's
+                // heartbeats, and a large entry takes long to apply.
                 self.inner.background.reclaim_space_if_idle();
             }
         }
@@ -148,8 +161,9 @@ impl Engine {
         }
     }
 
-    /// Returns whether the larger WAL segments that `len` bytes of entries may need leave room for
-    /// their flush. Such segments take many times the size of the entries.
+    /// Returns whether there is room for `len` bytes of entries, if they need larger WAL segments
+    /// than the present ones. Such segments take many times the size of the entries. The rule is
+    /// `growth of the WAL + 2 * len <= spare space`, which leaves room to flush the entries.
     pub fn has_room_for_segments(&self, len: usize) -> bool {
         self.reserve().filter(|_| len >= LARGE_ENTRY_LEN).is_none_or(|reserve| {
             let growth = self.log().growth_for(len);
@@ -178,7 +192,7 @@ impl Entry<'_> {
     pub fn may_grow(&self, check: &GrowthCheck) -> bool {
         match self.header.kind {
             EntryKind::NOOP | EntryKind::MEMBERSHIP | EntryKind::DISCARD => false,
-            // Both commands start with the answer for the whole entry.
+            // The first byte of both commands says whether the whole large entry may add data.
             EntryKind::FRAGMENT | EntryKind::JOIN => self.command.first() != Some(&0),
             EntryKind::BATCH => {
                 Batch::decode(self.command).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))

@@ -1,9 +1,16 @@
 //! Slows writers down to the rate that the store [allows](crate::compaction::backpressure).
 //!
-//! Each writer pays for its own bytes with a pause, on its own thread or task and without holding
-//! a lock. The writers that are pausing share the rate equally, as in processor sharing. Together
-//! they therefore write at that rate however many they are, and a small write never queues behind a
-//! large one. A pause follows changes of the rate, and ends at once when the backlog is gone.
+//! Each writer pauses in proportion to the bytes that it writes, on its own thread or task and
+//! without holding a lock. The writers that are pausing share the rate equally:
+//!
+//! ```text
+//! pause = bytes * number of pausing writers / allowed rate
+//! ```
+//!
+//! For example, at 1 MB/s and with four writers pausing, a write of 10 kB waits for 40 ms. Together
+//! the writers therefore reach the allowed rate however many they are, and a small write never
+//! queues behind a large one. A pause is computed again every 50 ms, so it follows changes of the
+//! rate and ends when the backlog is gone.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +32,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(50);
 pub(crate) struct Throttle {
     tree: Arc<Tree>,
     background: Arc<Background>,
-    /// The rate that [`Engine::limit_write_rate`] has set, or 0.
+    /// The rate that [`Engine::limit_write_rate`] has set, or 0 if there is no such limit.
     replica_rate: AtomicU64,
     state: Mutex<State>,
 }
@@ -34,9 +41,10 @@ pub(crate) struct Throttle {
 struct State {
     /// The number of writers that are pausing.
     pausing: u64,
-    /// The bytes of writes that were too small for a pause of their own.
+    /// The bytes of writes that were too small for a pause of their own. The next pause includes
+    /// them.
     unpaid: u64,
-    /// The times so far. The other fields are not kept here.
+    /// The total times for which writers have paused and stopped. Its other fields are unused.
     stats: ThrottleStats,
 }
 
@@ -58,8 +66,9 @@ impl Throttle {
         self.own_limit().into_iter().chain(of_replica).min_by_key(|(rate, _)| *rate)
     }
 
-    /// Returns the limit that the store's backlog demands, unless writes are about to fail or stop.
-    /// Waiting would only delay that answer, and the deletions that a full disk needs.
+    /// Returns the limit that the store's own backlog demands. There is none while background work
+    /// is failing or the store is closing. A pause would then only delay the writer's error, or the
+    /// deletions that a full disk needs.
     fn own_limit(&self) -> Option<(u64, ThrottleCause)> {
         self.tree.write_limit().filter(|_| !self.background.is_failing_or_closing())
     }
@@ -80,7 +89,7 @@ impl Throttle {
 /// It takes a share of the allowed rate until it is dropped.
 pub struct Pause {
     throttle: Arc<Throttle>,
-    /// The bytes that are not paid for.
+    /// The bytes for which the writer has yet to wait.
     bytes: u64,
     /// The start of the current sleep, this writer's share of the rate during it, and its cause.
     sleep: Option<(Duration, u64, ThrottleCause)>,
@@ -133,9 +142,9 @@ impl Engine {
     /// Charges a write of `bytes` bytes of keys and values, and returns the pause that its writer
     /// owes, if any. It does not block, and takes no lock unless the store is throttled.
     ///
-    /// [`write`](Engine::write) pauses by itself. A caller of [`append`](Engine::append) or a replica's
-    /// proposer must pause before or after each write, without holding up other writers. Otherwise
-    /// the backlog grows until the store [stalls](Engine::stalled).
+    /// [`write`](Engine::write) pauses by itself. A caller of [`append`](Engine::append) or a
+    /// replica's proposer must pause before or after each write, without holding up other writers.
+    /// Otherwise the backlog grows until the store [stalls](Engine::stalled).
     ///
     /// ```
     /// use strandline_engine::{Engine, EngineOptions};
@@ -170,8 +179,8 @@ impl Engine {
     }
 
     /// Sleeps for the [pause](Engine::pause_for) of a write of `bytes` bytes. In a store without
-    /// [background work](crate::EngineOptions::background) it returns at once, because nothing would
-    /// shrink the backlog meanwhile.
+    /// [background work](crate::EngineOptions::background) it returns at once, because nothing
+    /// would shrink the backlog meanwhile.
     pub fn throttle(&self, bytes: usize) {
         if !self.inner.background.has_jobs() {
             return;
@@ -183,13 +192,14 @@ impl Engine {
         }
     }
 
-    /// Returns the bytes per second that this store's own backlog allows, or `None` without a limit.
+    /// Returns the bytes per second that this store's own backlog allows, or `None` without a
+    /// limit.
     pub fn write_rate(&self) -> Option<u64> {
         self.inner.throttle.own_limit().map(|(rate, _)| rate)
     }
 
-    /// Also limits writers to `rate` bytes per second, or ends that limit. A leader passes on what
-    /// its followers allow in this way.
+    /// Also limits writers to `rate` bytes per second, or with `None` ends that limit. A leader
+    /// uses this to slow its writers down to the rate that its followers allow.
     pub fn limit_write_rate(&self, rate: Option<u64>) {
         let rate = rate.map_or(0, |rate| rate.max(1));
         self.inner.throttle.replica_rate.store(rate, Ordering::Relaxed);
