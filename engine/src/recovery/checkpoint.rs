@@ -1,4 +1,4 @@
-//! Checkpoints: the engine's flushed state at one index, to be kept or [installed](super::install)
+//! Checkpoints: the tree's flushed state at one index, to be kept or [installed](super::install)
 //! elsewhere.
 //!
 //! A checkpoint consists of the tables of one version and a manifest that names them. Creating one
@@ -29,7 +29,7 @@ const COPY_LEN: usize = 1 << 20;
 /// Verified bytes of a table: its position in the checkpoint, their offset, and the bytes.
 type Verified = (usize, usize, Arc<Vec<u8>>);
 
-/// The engine's flushed state at one index.
+/// The tree's flushed state at one index.
 pub struct Checkpoint {
     tables: Vec<Arc<Table>>,
     manifest: Arc<Vec<u8>>,
@@ -93,7 +93,7 @@ impl Checkpoint {
     /// # Errors
     ///
     /// If the bytes are corrupt or cannot be read. This is also recorded as corruption of the
-    /// engine's state.
+    /// tree's state.
     pub fn read(&self, file: usize, offset: u64, len: usize) -> Result<Option<Value>> {
         let Ok(start) = usize::try_from(offset) else { return Ok(None) };
         let end = start.saturating_add(len);
@@ -123,7 +123,7 @@ impl Checkpoint {
         Ok(Some(Value::new(bytes, start - from..end - from)))
     }
 
-    /// Durably writes the checkpoint to the empty directory `dir`, in the layout of an engine.
+    /// Durably writes the checkpoint to the empty directory `dir`, in the layout of a tree.
     pub(crate) fn write_state(&self, disk: &dyn Disk, dir: &Path, may_link: bool) -> Result<()> {
         disk.create_dir_all(dir)?;
         for table in &self.tables {
@@ -134,6 +134,8 @@ impl Checkpoint {
             }
         }
 
+        // `CURRENT` comes last, after all files and their directory entries are durable. A power
+        // cut then cannot leave it naming a manifest or tables that are missing.
         let manifest = disk.open(&dir.join(manifest_name(1)), OpenMode::Create)?;
         manifest.write_at(&self.manifest, 0)?;
         manifest.sync()?;
@@ -158,7 +160,8 @@ fn copy_table(table: &Table, disk: &dyn Disk, path: &Path) -> Result<()> {
 impl Tree {
     /// Returns a checkpoint of the flushed state.
     pub fn checkpoint(&self) -> Checkpoint {
-        // Versions change only under the manifest's lock.
+        // Versions change only under the manifest's lock. Holding it makes the contents and the
+        // version below describe the same index and the same tables (invariant R12a).
         let manifest = self.manifest();
         let mut contents = manifest.contents().clone();
         if canary!("engine/snapshot-newer-than-data") {

@@ -3,20 +3,19 @@
 //! A replica can replace a corrupt state with a checkpoint from a peer. Until then it must not
 //! return wrong data:
 //!
-//! - Reading a corrupt *block* always returns an error. The engine otherwise keeps working and
+//! - Reading a corrupt *block* always returns an error. The tree otherwise keeps working and
 //!   records it in [`Tree::corruption`]. The same holds for metadata that is read after opening.
 //! - Data that fails to read [twice](strandline_disk::twice) counts as corrupt. A failed write
 //!   does not, because it says nothing about stored data.
-//! - If opening finds the manifest or a table corrupt or missing, the engine opens *without
-//!   tables*, and every read fails. Nothing on disk changes until the checkpoint is installed. That
-//!   edit starts a new manifest, so a crash leaves either the corrupt state or the new one.
+//! - If opening finds the manifest or a table corrupt or missing, the tree opens *without tables*,
+//!   and every read fails. Nothing on disk changes until the checkpoint is installed. That edit
+//!   starts a new manifest, so a crash leaves either the corrupt state or the new one.
 //!
-//! An engine without tables takes its flushed index from the manifest if that is readable.
-//! Otherwise it uses the index before the log's first entry, because only flushed entries are
-//! trimmed.
+//! A tree without tables takes its flushed index from the manifest if that is readable. Otherwise
+//! it uses the index before the log's first entry, because only flushed entries are trimmed.
 //!
-//! If the log still starts at index 1, nothing is lost. The engine then opens empty, all entries
-//! are replayed, and the first flush replaces the old files.
+//! If the log still starts at index 1, nothing is lost. The tree then opens empty, all entries are
+//! replayed, and the first flush replaces the old files.
 //!
 //! Up to [`ASIDE_MAX`] corrupt files are kept as `*.aside-1` for investigation. Unreadable files
 //! are not kept.
@@ -66,6 +65,8 @@ impl Tree {
         };
 
         let names = disk.list(dir)?;
+        // The manifest may be readable although a table is corrupt. Its intact tables then need not
+        // be fetched from a peer.
         let known = replay_current(&*disk, dir).ok().map(|(replayed, _)| replayed.contents);
         let reusable_files = known.iter().flat_map(Contents::tables);
         let reusable_files =
@@ -73,7 +74,8 @@ impl Tree {
         let reusable_files = reusable_files.collect();
 
         let reaches_log = |contents: &Contents| contents.flushed.0 + 1 >= log_first.0;
-        // If the log is complete, rebuild from it instead of using the manifest.
+        // If the log starts at index 1, the manifest is ignored, and the state is rebuilt from the
+        // log.
         let known = known.filter(reaches_log).filter(|_| log_first.0 > 1);
         let contents = match known {
             Some(contents) => contents.without_tables(),
@@ -89,7 +91,8 @@ impl Tree {
         if log_first.0 <= 1 {
             tree.set_aside(&corruption);
             let _ = tree.rebuilt.set(corruption);
-            // The first flush starts a new manifest and then removes these.
+            // The old tables stay until the first flush has started a new manifest, because the old
+            // manifest on disk still names them.
             let old = names.iter().filter_map(|name| table_of_name(name));
             tree.uncertain.lock().expect(LIST_LOCK).extend(old);
             return Ok(tree);
@@ -110,7 +113,7 @@ impl Tree {
         self.cache.corruption_log.find(in_use)
     }
 
-    /// Returns whether the engine was opened without tables.
+    /// Returns whether the tree was opened without tables.
     pub(crate) fn is_without_tables(&self) -> bool {
         self.state().missing.is_some()
     }
@@ -136,8 +139,8 @@ impl Tree {
     pub(crate) fn clear_corruption(&self, was_without_tables: bool) {
         self.forget_corrupt_inputs();
         self.reusable_files.lock().expect(LIST_LOCK).clear();
-        // Tables that were open may still have readers, so they are removed like other obsolete
-        // tables.
+        // If the old tables were open, they may still have readers, and are removed later like
+        // other obsolete tables. Tables that were never opened can be removed now.
         if was_without_tables && let Ok(names) = self.storage.disk.list(&self.storage.dir) {
             remove_orphans(&*self.storage.disk, &self.storage.dir, &names, &self.manifest());
         }

@@ -1,10 +1,15 @@
-//! Installing a checkpoint.
+//! Installing a checkpoint, which replaces the whole state of a tree.
 //!
-//! The checkpoint's files are complete and synced in a staging directory. Each table is hard-linked
-//! into the engine's directory under a new number, and its checksum and digest are compared with
-//! the checkpoint's manifest. One manifest edit then replaces all old tables with the new ones. A
-//! crash before that edit leaves the old state and some orphans, and a crash after it leaves the
-//! new state.
+//! The checkpoint's files must be complete and synced in a staging directory. Then:
+//!
+//! 1. `begin_install` reads the checkpoint's manifest.
+//! 2. `continue_install` is called repeatedly. It hard-links each table into the tree's directory
+//!    under a new number, and compares its checksum and digest with that manifest.
+//! 3. `finish_install` syncs the directory, and replaces all old tables with the new ones in a
+//!    single manifest edit (invariant R12).
+//!
+//! A crash before that edit leaves the old state, and some unused files that the next opening
+//! removes. A crash after it leaves the new state.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -28,8 +33,8 @@ use crate::{Error, Index, Result, Tree};
 /// The maximum number of tables that one call links.
 const LINKS_PER_SLICE: usize = 64;
 
-/// A checkpoint that is being installed. Dropping it before it is installed removes the links that
-/// it linked.
+/// A checkpoint that is being installed. Dropping it before it is installed removes the hard links
+/// that it has created.
 pub struct CheckpointInstall {
     contents: Contents,
     staging: PathBuf,
@@ -41,7 +46,8 @@ pub struct CheckpointInstall {
     usage: Vec<(TableId, Usage)>,
     /// The directory that they are linked into.
     storage: Storage,
-    /// Whether a manifest edit may name the tables. The engine then owns their files.
+    /// Whether a manifest edit may name the linked tables. Dropping this must then leave their
+    /// files alone.
     is_owned_by_engine: AtomicBool,
 }
 
@@ -191,13 +197,16 @@ impl Tree {
         let corruption = self.corruption();
         let was_without_tables = self.is_without_tables();
 
-        // Running jobs would install tables of the old state.
+        // A flush or compaction that finished later would add tables of the old state to the new
+        // one.
         let _flushes = self.flushes.suspend();
         let _compactions = self.suspend_compactions();
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);
         }
 
+        // The hard links must be durable before the manifest names them, or a power cut could leave
+        // a manifest whose tables are missing.
         if !canary!("engine/snapshot-not-synced") {
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }
@@ -221,11 +230,15 @@ impl Tree {
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         let mut next_memtable = self.next_memtable.lock().expect("an earlier seal panicked");
         let postponed = self.state().ingested().map(|ingested| ingested.tables.clone());
+        // This is set before the edit is written. An append that fails may still have reached the
+        // disk, and the tables must then exist at the next opening.
         install.is_owned_by_engine.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
             state.active = self.new_memtable();
             *next_memtable = None;
+            // Everything in memory describes the old state. It is replaced together with the
+            // version and the index, so that no reader sees a mix of both states (invariant E7b).
             state.range_tombstones = RangeTombstones::default();
             state.dead_ranges = Arc::default();
             state.sealed.clear();
@@ -234,6 +247,7 @@ impl Tree {
             state.applied_min = index;
             self.gauges.note_checkpoint(&state.version);
         })?;
+        // The checkpoint supersedes a postponed ingestion, whose tables are no longer needed.
         self.obsolete.lock().expect(LIST_LOCK).extend(postponed.unwrap_or_default());
         self.is_ingestion_postponed.store(false, Ordering::Relaxed);
 

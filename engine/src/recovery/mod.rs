@@ -1,7 +1,12 @@
 //! Detecting a corrupt or outdated state and replacing it.
 //!
-//! [`verify_state`] checks every file, [`corrupt`] opens an engine whose files are
-//! corrupt, [`checkpoint`] exports the state, and [`install`] imports it on another replica.
+//! The *state* is the manifest, the tables and the value files, as opposed to the WAL. Ordinary
+//! recovery after a crash is not here, but in `engine/open.rs`.
+//!
+//! - [`verify_state`] checks every file of a closed store.
+//! - [`corrupt`] opens a tree whose files are corrupt.
+//! - [`checkpoint`] exports the state, for example as a Raft snapshot.
+//! - [`install`] imports a checkpoint on another replica.
 
 pub(crate) mod checkpoint;
 pub(crate) mod corrupt;
