@@ -26,7 +26,7 @@ pub(crate) struct Contents {
     pub flushed: Index,
     /// The state machine's state as of `flushed`.
     pub machine_state: Vec<u8>,
-    /// The catalogue as of `flushed`.
+    /// The catalogue of keyspaces as of `flushed`.
     pub keyspaces: Keyspaces,
     /// A number above that of every table created so far.
     pub next_table: u64,

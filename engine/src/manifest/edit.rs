@@ -122,8 +122,8 @@ fn put_bounds(bytes: &mut Vec<u8>, keys: [&[u8]; 2]) {
 }
 
 impl Edit {
-    /// Adds the output of a job to `level`. The job has applied the range deletions up to
-    /// `purged`. A new value file starts without garbage.
+    /// Adds the output of a flush or compaction to `level`. The output holds no cell that a range
+    /// deletion up to the index `purged` hides. A new value file starts without garbage.
     pub(crate) fn add(&mut self, level: u8, written: Written<'_>, purged: Index) {
         for table in written.tables {
             self.added.push((level, TableMeta { purged, ..table.clone() }));
@@ -296,7 +296,8 @@ fn decode_keyspace(input: &mut Input<'_>) -> Result<Keyspace, String> {
     Ok(Keyspace { id, name, created, dropped, former: Vec::new() })
 }
 
-/// Folds each item that repeats the number of the one before it into that keyspace.
+/// A former name is encoded as a further item with the same keyspace number. This attaches such
+/// items to their keyspace.
 fn with_former_names(items: Vec<Keyspace>) -> Result<Vec<Keyspace>, String> {
     let mut keyspaces: Vec<Keyspace> = Vec::new();
     for item in items {

@@ -16,7 +16,8 @@ pub(crate) struct LevelCursor {
     /// Invariant: the tables ascend by key, and no key is in two of them.
     tables: Arc<Vec<Arc<Table>>>,
     mode: ReadMode,
-    /// The tombstones whose hidden blocks are [passed over](TableCursor::pass_over).
+    /// For a compaction, the range tombstones. Blocks that they hide completely are
+    /// [skipped](TableCursor::pass_over).
     purged: Option<RangeTombstones>,
     /// The current table and the cursor in it, or `None` if this cursor is invalid.
     current: Option<(usize, TableCursor)>,

@@ -1,20 +1,30 @@
-//! The manifest: a log of edits to the set of files that make up the engine.
+//! The manifest: a log of edits to the set of files that make up the tree, like RocksDB's MANIFEST.
 //!
-//! Each flush or compaction appends one record. Its files and their directory entries are synced
-//! *before* the record is appended and synced. Only then do readers see the new files, and only
-//! then are the replaced files removed. See `docs/format/manifest.md`.
+//! A manifest file starts with a *base*, which describes the whole state, and continues with
+//! appended edits. See `docs/format/manifest.md`. Each flush, and each step of a compaction, makes
+//! one edit, in this order (invariant E7):
+//!
+//! 1. Sync the new files and their directory.
+//! 2. Append the edit, and sync it.
+//! 3. Append a *marker*, which records that the edit is durable. Replay can then tell a corrupt
+//!    edit from a torn one.
+//! 4. Let readers see the new files.
+//! 5. Remove the replaced files, once no reader uses them.
+//!
+//! This module does steps 2 and 3, and `tree/work/` does the last two.
 //!
 //! The file `CURRENT` names the manifest in use and is replaced atomically. It switches to a new
 //! manifest only after that one durably holds everything in the old one.
 //!
 //! - After a failed write or sync, nothing is appended to the file again. If the disk was full, the
-//!   next edit goes to a new manifest. After any other error, all edits are rejected until the
-//!   engine is reopened.
+//!   next edit goes to a new manifest. After any other error, all edits are rejected until the tree
+//!   is reopened.
 //! - After a failed append, it is unknown whether the edit is in the file. The caller must keep the
 //!   files that it names until another manifest is in use.
-//! - Records read on opening may not be durable, because a killed process leaves unsynced data in
-//!   the page cache. A manifest that was appended to or has a torn tail is therefore rewritten to a
-//!   new file before anything is removed. On a full disk, both wait until the first edit.
+//! - Records that are read on opening may not be durable, because a killed process leaves unsynced
+//!   data in the page cache. If the manifest has appended edits or a torn tail, opening therefore
+//!   writes a new one before it removes any file. On a full disk, the new manifest and the removals
+//!   are put off until the first edit.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -50,10 +60,16 @@ pub(crate) const CURRENT: &str = "CURRENT";
 pub(crate) const CURRENT_TEMPORARY: &str = "CURRENT.tmp";
 const NAME_PREFIX: &str = "MANIFEST-";
 
-/// A new manifest is started when the file exceeds twice its base plus this many bytes. 4 MiB is a
-/// few thousand edits, which replay in milliseconds.
+/// A new manifest is started when `file length > 2 * base length + limit`, where:
+///
+/// ```text
+/// limit = working space of the disk reserve / 256, limited to 64 KiB ..= 4 MiB
+/// ```
+///
+/// 4 MiB is a few thousand edits, which replay in milliseconds. A volume of 1 GiB has a limit of
+/// 512 KiB.
 const APPENDED_LEN_MAX: u64 = 4 << 20;
-/// On a small volume the limit is lower, down to this, which is about a dozen large edits.
+/// The lowest limit, which is about a dozen large edits.
 const APPENDED_LEN_MIN: u64 = 64 << 10;
 
 /// Returns the file name of the manifest with this number.
@@ -87,7 +103,7 @@ enum Health {
     Ready,
     /// The next edit must start a new file.
     Retired,
-    /// Edits are rejected until the engine is reopened.
+    /// Edits are rejected until the tree is reopened.
     Failed(strandline_wal::Error),
 }
 
@@ -96,7 +112,7 @@ enum Health {
 pub(crate) struct Manifest {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The number of the current file.
+    /// The number of the current file, or 0 if there is none yet.
     number: u64,
     /// A number above that of every manifest ever written.
     next_number: u64,
@@ -113,7 +129,8 @@ pub(crate) struct Manifest {
     /// The result of applying all edits.
     contents: Contents,
     health: Health,
-    /// Whether the files on disk are unusable and must be left alone until the first edit.
+    /// Whether the tree was opened without tables because it is corrupt. The files on disk must
+    /// then be left alone until the first edit (invariant R17b).
     is_without_tables: bool,
 }
 
@@ -186,13 +203,14 @@ impl Manifest {
 
     fn read(&mut self) -> Result<()> {
         let (replayed, len) = replay_current(&*self.disk, &self.dir)?;
-        // The file stays in use only if it holds just its base, which is durable.
+        // The file stays in use only if it holds nothing but its base. The base was synced before
+        // `CURRENT` named the file, while appended records may exist only in the page cache.
         self.start_at(replayed.number, len, replayed.next_sequence);
         self.next_number = self.next_number.max(self.number + 1);
         self.contents = replayed.contents;
 
         if !replayed.was_appended_to && replayed.torn_at.is_none() {
-            // Opening writes nothing, so it is retried like a read.
+            // Opening the file writes nothing, so it is safe to try twice, like a read.
             self.file = Some(twice(|| self.disk.open(&self.path(), OpenMode::Write))?);
             // A killed process may have left the rename of `CURRENT` unsynced.
             self.disk.sync_dir(&self.dir)?;
@@ -200,6 +218,8 @@ impl Manifest {
             return Ok(());
         }
 
+        // A store must open on a full disk. The manifest then stays retired, so the first edit
+        // tries again.
         match self.begin() {
             Err(Error::Wal(error)) if error.is_full() => Ok(()),
             other => other,
@@ -256,8 +276,9 @@ impl Manifest {
         self.contents.check(edit).expect("an edit is made from the contents that it changes");
 
         if self.is_without_tables || edit.is_large() {
-            // Write the edit as part of a new base. A crash then never leaves a valid but empty
-            // state, and no record exceeds the size limit.
+            // Write the edit as part of a new base. A large edit would not fit into one record. For
+            // a tree without tables, writing an empty base first could leave a valid but empty
+            // state after a crash.
             let mut contents = self.contents.clone();
             contents.apply(edit).expect("it was checked just above");
             let before = std::mem::replace(&mut self.contents, contents);
@@ -287,8 +308,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns whether a new manifest is due. No compaction reclaims old edits, so those of all
-    /// groups must fit into a small part of the reserve's working space.
+    /// Returns whether a new manifest is due (see `APPENDED_LEN_MAX`). Only a new manifest frees
+    /// the space of old edits, so those of all stores on the volume must fit into a small part of
+    /// the reserve.
     fn is_long(&self) -> bool {
         let appended = self.offset.saturating_sub(2 * self.base_len);
         if appended <= APPENDED_LEN_MIN {
@@ -352,6 +374,8 @@ impl Manifest {
     }
 
     fn write_base(&self, number: u64, bytes: &[u8]) -> Result<Arc<dyn File>> {
+        // The file and its directory entry must be durable before `CURRENT` names it. Otherwise a
+        // power cut could leave `CURRENT` naming a missing or incomplete manifest.
         let path = self.dir.join(manifest_name(number));
         let file = self.disk.open(&path, OpenMode::Create)?;
         file.write_at(bytes, 0)?;

@@ -1,4 +1,4 @@
-//! Tells a reader whether another process has changed the set of tables.
+//! Tells a read-only process whether the writing process has changed the set of tables.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub struct ManifestStamp {
 }
 
 impl ManifestStamp {
-    /// Reads the stamp of the engine in `dir`.
+    /// Reads the stamp of the tree in `dir`.
     ///
     /// # Errors
     ///

@@ -6,8 +6,8 @@
 //! For any key, a higher level holds newer data than a lower one, and level 0 is ordered by index.
 //! A lookup can therefore stop at the first table that has the key.
 //!
-//! A *run* is a sequence of tables that do not overlap. Each level from 1 on is one run, and level 0
-//! has about one for each flush. A lookup checks at most one table of each run.
+//! A *run* is a sequence of tables that do not overlap. Each level from 1 on is one run, and level
+//! 0 has about one for each flush. A lookup checks at most one table of each run.
 //!
 //! Range tombstones belong to the version and not to a table. Each table records the index up to
 //! which it was [purged](TableMeta::purged) of the cells that they hide. A tombstone is kept as
@@ -50,13 +50,13 @@ pub(crate) struct Version {
     pub range_tombstones: RangeTombstones,
     /// All entries up to this index are in tables.
     pub flushed: Index,
-    /// The catalogue as of `flushed`.
+    /// The catalogue of keyspaces as of `flushed`.
     pub keyspaces: Arc<Keyspaces>,
     /// Size of each level, in bytes.
     pub bytes: [u64; LEVELS],
     /// The number of cells in each level.
     pub cells: [u64; LEVELS],
-    /// The number of versions created before this one since the engine was opened.
+    /// The number of versions created before this one since the tree was opened.
     pub number: u64,
 }
 
@@ -124,7 +124,10 @@ impl Version {
         Version { number: self.number + 1, ..next.expect("every table is open already") }
     }
 
-    /// Extends `edit` so that it forgets the range tombstones that hide nothing after it.
+    /// Extends `edit` so that it removes the range tombstones that hide nothing once it is applied.
+    ///
+    /// A tombstone is needed while it overlaps a table that has not been purged of it. Removing it
+    /// earlier would bring the deleted keys of that table back (invariant E10).
     pub(crate) fn forget_range_tombstones(&self, edit: &mut Edit) {
         if self.range_tombstones.is_empty() && edit.range_tombstones.is_empty() {
             return;
@@ -155,7 +158,7 @@ impl Version {
             after.set(tombstone.clone());
         }
 
-        // One range clears a whole run of tombstones.
+        // Consecutive tombstones that are not needed are cleared with a single range.
         let after: Vec<_> = after.iter().collect();
         for run in after.split(|tombstone| is_needed(tombstone)) {
             if let Some((first, last)) = run.first().zip(run.last()) {
