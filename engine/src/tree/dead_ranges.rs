@@ -5,8 +5,11 @@
 //! of them. With this cache each tombstone is stepped over about once, whether it is in a memtable
 //! or a table.
 //!
-//! Invariant: no key in a span has a value at any index from the span's `since` to the last applied
-//! one. Two rules maintain this:
+//! A *span* is such a range, together with the log index `since` from which it is known to be
+//! empty.
+//!
+//! Invariant: no key in a span has a value at any index from `since` to the last applied one. Two
+//! rules maintain this:
 //!
 //! - Before an entry becomes visible, [`DeadRanges::invalidate`] cuts each key that it puts out of
 //!   the spans.
@@ -36,8 +39,9 @@ const KEY_OVERHEAD: usize = 48;
 /// The cache becomes dormant again after this many puts without helping a scan.
 const UNUSED_PUTS_MAX: usize = 1 << 18;
 
-/// Adjacent spans are merged once they are this many entries old. A merged span has the later
-/// `since`, so merging at once would hide it from readers that are only slightly behind.
+/// Adjacent spans are merged once both are this many entries old. A merged span has the later
+/// `since`, and a reader below that index cannot use it. Merging at once would thus take the older
+/// span away from readers that are only slightly behind.
 const MERGE_AGE: u64 = 256;
 
 /// The key ranges that are known to hold only deleted keys.
@@ -115,7 +119,9 @@ impl DeadRanges {
         let beyond =
             if is_forward { (Excluded(last.0), Unbounded) } else { (Unbounded, Excluded(last.0)) };
 
-        // A busy queue has hundreds of spans that are too young to merge, so each costs only a step.
+        // Follow the adjacent spans. A busy queue has hundreds that are too young to merge, so this
+        // steps from one to the next instead of searching for each. A *seam* is the key at which
+        // two spans meet.
         let mut spans = inner.spans.range::<Vec<u8>, _>(beyond);
         let mut seams = Vec::new();
         while let Some(next) = if is_forward { spans.next() } else { spans.next_back() } {

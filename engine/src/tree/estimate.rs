@@ -148,8 +148,11 @@ fn count_visible(
     })
 }
 
-/// Estimates the sum of `measure` over `0..count`, from at most `samples` calls. The first and the
-/// last number stand only for themselves, because a range may cover them in part.
+/// Estimates the sum of `measure` over `0..count`, from at most `samples` calls.
+///
+/// This is stratified sampling: the numbers are divided into equal intervals, and one number stands
+/// for each interval. The first and the last number are always measured and stand only for
+/// themselves, because a key range may cover their blocks only in part.
 fn sum_of_sample(
     count: usize,
     samples: usize,
@@ -162,7 +165,7 @@ fn sum_of_sample(
     let mut sum = measure(0)? + measure(count - 1)?;
     let start = |stratum: usize| 1 + stratum * (count - 2) / (samples - 2);
     for stratum in 0..samples - 2 {
-        // A fixed place within each stratum could resonate with a pattern in the keys.
+        // A fixed offset in each interval could coincide with a periodic pattern in the keys.
         let len = start(stratum + 1) - start(stratum);
         let offset = crate::table::hash(&stratum.to_le_bytes()) as usize % len;
         sum += len as f64 * measure(start(stratum) + offset)?;

@@ -1,16 +1,26 @@
-//! Applies an entry that ingests data, by adding tables to level 0.
+//! Applies an entry that ingests data (a bulk load), by adding tables to level 0.
 //!
-//! The tables are either in the directory already, or are written now from rows that earlier
-//! entries have *staged* in a keyspace. Their cells all get the index of the entry, so they must
-//! lie above everything older. The active memtable is therefore sealed, and the manifest edit of
-//! its flush also adds the tables and moves the flushed index to the entry. That edit makes the
-//! entry visible. If the process dies before it, the entry is replayed.
+//! The data has one of two sources. Either the tables are in the directory already (see
+//! `engine/ingest.rs`), or earlier entries have *staged* the data as rows of a hidden keyspace,
+//! from which each store builds its own tables.
 //!
-//! Later entries wait for this one, so the tables of staged rows are normally *prepared* before it is
-//! proposed. They are only a cache: after a restart they are orphans, and the entry writes them again.
+//! All ingested cells get the index of the entry, so they are newer than everything in the
+//! memtables. A lookup assumes that memtables are newer than tables, so the memtables must be
+//! flushed with them:
 //!
-//! If the disk is full, a replica *postpones* the entry and makes further attempts. Its flush does
-//! not run between them, because a replica's applied index may move only while it applies entries.
+//! 1. Build the tables, if they do not exist yet.
+//! 2. Seal the active memtable, and attach the tables to it.
+//! 3. Flush it. The manifest edit of that flush also adds the ingested tables, and moves the
+//!    flushed index to the entry. That edit makes the entry visible. If the process dies before it,
+//!    the entry is replayed.
+//!
+//! Later entries wait for all of this, so the tables of staged rows are normally *prepared* (built
+//! ahead) before the entry is proposed. Prepared tables are only a cache: a restart removes them,
+//! and the entry then builds them again.
+//!
+//! If the disk is full, a replica *postpones* the entry and tries again later. The flush of step 3
+//! does not run between the attempts. It would advance the applied index, which in a replica may
+//! move only while the replica applies entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -51,6 +61,8 @@ pub fn stage_batch(staging: KeyspaceId, number: u64, batch: &Batch) -> Result<Ba
     let count = batch.encoded().len().div_ceil(STAGED_ROW_LEN_MAX);
     for (part, bytes) in (1_u8..).zip(batch.encoded().chunks(STAGED_ROW_LEN_MAX)) {
         let is_last = usize::from(part) == count;
+        // The key is the batch number, the part number, and a byte that is 1 in the batch's last
+        // part.
         rows.put(staging, &[&number.to_be_bytes()[..], &[part, is_last.into()]].concat(), bytes)?;
     }
     Ok(rows)
@@ -80,7 +92,9 @@ pub(crate) struct Prepared {
 impl Tree {
     /// See [`Engine::prepare_ingestion`](crate::Engine::prepare_ingestion).
     pub(crate) fn prepare_ingestion(&self, staging: KeyspaceId) -> Result<()> {
-        // A snapshot that replaces a corrupt state also removes the files that no manifest names.
+        // Nothing is prepared while a snapshot is being installed. If that replaces a corrupt
+        // state, it removes all files that no manifest names, which would include the prepared
+        // tables.
         let mut all = lock(&self.preparations);
         if !self.state().keyspaces.is_live(staging) || self.is_restoring.load(Ordering::Acquire) {
             return Ok(());
@@ -199,12 +213,13 @@ impl Tree {
             IngestSource::Staged(_) => {}
         }
 
-        // The files of a replayed entry may have appeared after this engine listed the directory.
+        // A replayed entry may name files that appeared after this tree listed the directory. Their
+        // numbers must not be assigned again.
         let unused = edit.added.iter().map(|(_, table)| table.id.0.saturating_add(1)).max();
         self.storage.next_table.fetch_max(unused.unwrap_or(0), Ordering::Relaxed);
 
-        // In the memtable, these writes would give its table the same index as the ingested ones,
-        // and the order of level 0 would be undefined.
+        // The entry's own writes go into the ingested tables. In the memtable, they would give its
+        // table the same index as the ingested ones, and the order of level 0 would be undefined.
         for op in writes.ops() {
             sorter.add(op)?;
         }
@@ -250,6 +265,7 @@ impl Tree {
         for row in view.range(staging, Range::all()) {
             let (key, bytes) = row?;
             batch.extend_from_slice(&bytes);
+            // The batch continues in the next row.
             if key.last() == Some(&0) {
                 continue;
             }

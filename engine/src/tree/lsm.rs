@@ -6,7 +6,7 @@
 //!                    +------------------ get, view ---------------------+
 //! ```
 //!
-//! The engine has no log and no threads. Its owner applies committed entries in order, from one
+//! The tree has no log and no threads. Its owner applies committed entries in order, from one
 //! thread at a time, and after a restart replays those after [`flushed`](Tree::flushed). Flushes,
 //! compactions and file removal run in bounded slices inside [`work`](Tree::work), on whichever
 //! thread calls it.
@@ -16,8 +16,8 @@
 //! reaches its index. Any other entry replaces the state, and becomes visible with it.
 //!
 //! Any number of threads may [insert](Tree::insert_into) the rows of entries that are not applied
-//! yet. Once the active memtable is full they use the *next* one, which replaces it when it is
-//! sealed.
+//! yet. Once the active memtable is full, they insert into the *next* memtable. That becomes the
+//! active one when the full one is *sealed* (made immutable).
 //!
 //! Lock order: the directory (`Storage::lock_for_changes`), the locks of `flushes` and of
 //! `compactions`, `applier`, `next_memtable`, `manifest`, `replacing`, and last the lists, under
@@ -54,20 +54,29 @@ use crate::types::keyspace_entry::Renaming;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Stats, Value, View};
 
-/// Larger memtables are sealed at half their size, or at this size if that is more, until the
-/// store holds [`STORED_PER_MEMTABLE`] times as much.
+/// While a store is small, it seals its memtables earlier than `memtable_size` says:
+///
+/// ```text
+/// size = stored bytes / 8, limited to max(32 MiB, memtable_size / 2) ..= memtable_size
+/// ```
+///
+/// With the default of 64 MiB, that is 32 MiB until the store holds 256 MiB, and 64 MiB from
+/// 512 MiB on. A `memtable_size` of up to 32 MiB is used as it is.
 const MEMTABLE_SIZE_SMALL: usize = 32 << 20;
 const STORED_PER_MEMTABLE: u64 = 8;
 
-/// A memtable is sealed when it has this many range tombstones, because each range deletion copies
-/// a pointer for about every hundred of them.
+/// A memtable is sealed when it has this many range tombstones. Each range deletion copies the
+/// set's list of chunks, which has one pointer for about 100 tombstones, so its cost grows with
+/// their number.
 const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
 
-/// The number of [generations](Generation) of readers while a memtable fills. Each replaces the
-/// state, and a hot key keeps the versions of the last one or two.
+/// The number of [generations](Generation) of readers while one memtable fills. By default, a new
+/// one starts every 128 KiB. More generations let a hot key drop its old versions sooner, because
+/// it keeps those of the last one or two. But each generation replaces the `State`.
 const GENERATIONS_PER_MEMTABLE: usize = 512;
 
-/// A large batch is freed in this many steps. Each moves the rest to the start of its buffer.
+/// A large batch is inserted and freed in this many steps. Each step moves the remaining operations
+/// to the start of the buffer, so more steps would copy more.
 const LARGE_BATCH_PARTS: usize = 8;
 
 /// Opening reads at most this many bytes of filters and indexes, starting with level 0.
@@ -78,7 +87,7 @@ pub struct Tree {
     pub(crate) storage: Storage,
     pub(crate) options: Options,
     pub(crate) cache: Arc<BlockCache>,
-    /// This engine's part of the memory budget, if there is one.
+    /// This tree's part of the memory budget, if there is one.
     share: Option<MemtableShare>,
     /// The current memtables and tables.
     state: ArcSwap<State>,
@@ -86,12 +95,14 @@ pub struct Tree {
     replacing: Mutex<()>,
     /// The index of the last applied entry. Newer cells are invisible.
     pub(crate) applied: AtomicU64,
-    /// Held while an entry is applied. Holds the number of the active memtable's generation.
+    /// Held while an entry is applied. Its value is the number of the current generation of
+    /// readers.
     pub(crate) applier: Mutex<usize>,
     /// The memtable that follows the active one, if a writer has needed it already.
     pub(crate) next_memtable: Mutex<Option<Arc<Memtable>>>,
     manifest: Mutex<Manifest>,
-    /// The flushed index that is known to be durable in the manifest.
+    /// The flushed index that is known to be durable in the manifest. It can be 0 after opening on
+    /// a full disk, until the first edit.
     pub(crate) confirmed: AtomicU64,
     /// Whether a checkpoint's rows are visible before the state machine has restored its state.
     pub(crate) is_restoring: AtomicBool,
@@ -105,14 +116,15 @@ pub struct Tree {
     pub(crate) gauges: Gauges,
     /// The number of threads that may work on a flush, and on compactions.
     pub(crate) slots: usize,
-    /// The number of threads that do, which is taken to be one if the owner drives the work.
+    /// The number of threads that really run at once, for the estimate of their capacity. It is 1
+    /// if the owner drives the work.
     pub(crate) threads: usize,
-    /// Counts the calls that take the slots in turn.
+    /// Counts the calls without a slot of their own, which use the slots in turn.
     pub(crate) next_slot: AtomicUsize,
     /// See [`work_offers`](Tree::work_offers).
     pub(crate) work_offers: AtomicU64,
     pub(crate) has_work_panicked: AtomicBool,
-    /// Whether `compaction_corruption` is set. Every write asks.
+    /// Whether `compaction_corruption` is set. Every write checks this, so it avoids the lock.
     pub(crate) is_compaction_corrupt: AtomicBool,
     /// The corruption on which a compaction last failed. Cleared when no corrupt table is left.
     pub(crate) compaction_corruption: RwLock<Option<String>>,
@@ -123,7 +135,8 @@ pub struct Tree {
     /// The files of a state that was opened without tables, with their checkpoint names. Those that
     /// are intact need not be transferred again.
     pub(crate) reusable_files: Mutex<Vec<(String, PathBuf)>>,
-    /// The tables whose metadata opening has left to background work, the uppermost last.
+    /// The tables whose filter and index opening has left to background work. They are taken from
+    /// the end, where those of level 0 are.
     unread: Mutex<Vec<Weak<Table>>>,
     /// Tables that the current version no longer has but that readers may still use.
     pub(crate) obsolete: Mutex<Vec<Arc<Table>>>,
@@ -145,20 +158,21 @@ impl std::fmt::Debug for Tree {
 }
 
 impl Tree {
-    /// Opens the engine in `dir`, creating it if necessary. Reads the manifest and the header and
+    /// Opens the tree in `dir`, creating it if necessary. Reads the manifest and the header and
     /// footer of each table, and removes files that the manifest does not name. Filters and indexes
     /// beyond the first 4 MiB are read by [`work`](Tree::work), or at their first use.
     ///
     /// # Errors
     ///
     /// If the options are invalid, a file is corrupt or has a newer format, or the disk fails. A
-    /// full disk is an error only for a new engine.
+    /// full disk is an error only for a new tree.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Tree> {
         Self::open_keeping(disk, dir, options, |_, _| Ok(Vec::new()))
     }
 
-    /// Like [`open`](Tree::open), but keeps the tables that `needed` returns. It gets the flushed
-    /// index and the tables that the manifest does not name, and is called only if there are any.
+    /// Like [`open`](Tree::open), but does not remove the tables that `needed` returns. `needed` is
+    /// called with the flushed index and the tables that the manifest does not name, if there are
+    /// any.
     pub(crate) fn open_keeping(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -171,6 +185,8 @@ impl Tree {
         let manifest = Manifest::open(&disk, dir, &names)?;
         let contents = manifest.contents();
 
+        // A table that the manifest does not name is usually the output of a job that a crash has
+        // interrupted. But it may also belong to an ingestion whose entry is still to be replayed.
         let is_unnamed = |id: &TableId| contents.levels.iter().all(|level| !level.contains_key(id));
         let unnamed: Vec<_> =
             names.iter().filter_map(|name| table_of_name(name)).filter(is_unnamed).collect();
@@ -200,7 +216,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Builds the engine from a manifest and its version.
+    /// Builds the tree from a manifest and its version.
     pub(crate) fn of(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -240,7 +256,7 @@ impl Tree {
         let tuning = options.keyspaces.clone().map(|rules| {
             Arc::clone(cache.tuning.get_or_init(|| Tuning::new(rules, &state.keyspaces)))
         });
-        // A cache that was taken over from another engine still has the catalogue of that one.
+        // A cache that was taken over from another tree still has the catalogue of that one.
         if let Some(tuning) = &tuning {
             tuning.set_catalogue(&state.keyspaces);
         }
@@ -298,14 +314,14 @@ impl Tree {
     }
 
     /// Returns the index up to which the log may be trimmed. This equals
-    /// [`flushed`](Tree::flushed), except after opening on a full disk: until the next flush, the
-    /// manifest is not known to be durable.
+    /// [`flushed`](Tree::flushed), except after opening on a full disk. It can then be 0 until the
+    /// next manifest edit, because the manifest is not known to be durable.
     pub fn trimmable(&self) -> Index {
         Index(self.confirmed.load(Ordering::Acquire))
     }
 
     /// Makes the manifest durable, so that a power cut cannot bring back an earlier state that
-    /// needs more of the log. Does nothing if the engine was opened without tables.
+    /// needs more of the log. Does nothing if the tree was opened without tables.
     ///
     /// # Errors
     ///
@@ -364,8 +380,8 @@ impl Tree {
         self.advance(&self.state(), index, &mut generation);
     }
 
-    /// Returns the memtable for the rows of an entry that is about to be appended, unless writers
-    /// are more than a memtable ahead of the applier.
+    /// Returns the memtable into which a writer should insert the rows of its next entry: the
+    /// active one, or the next one if that is full. Returns `None` if both are full.
     pub(crate) fn memtable_with_room(&self) -> Option<Arc<Memtable>> {
         let size = self.memtable_size();
         let with_room =
@@ -403,6 +419,7 @@ impl Tree {
 
         let state = self.state();
         let ops = Batch::decode(encoded).map(|op| op.expect("its writer has encoded the batch"));
+        // This must come before the entry is visible, or a scan could skip the keys that it puts.
         state.dead_ranges.invalidate(index, ops);
         self.advance(&state, index, &mut generation);
     }
@@ -418,8 +435,8 @@ impl Tree {
         }
     }
 
-    /// Inserts the puts and deletions of the entry at `index`, which stay invisible until that entry
-    /// has changed a keyspace or has been applied.
+    /// Inserts the puts and deletions of the entry at `index` without making them visible. They
+    /// become visible when that entry changes a keyspace or is applied.
     pub(crate) fn stage(&self, index: Index, ops: &Batch) {
         let _applier = self.applier.lock().expect("an earlier apply panicked");
         assert!(index > self.applied(), "entries are applied in order, each once");
@@ -447,8 +464,9 @@ impl Tree {
 
     /// Applies a batch with range deletions.
     fn apply_with_ranges<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>> + Clone) {
-        // All cells of an entry have the same index, so a tombstone cannot hide those before it in
-        // the batch. They are left out instead. To find them, positions stand in for indexes.
+        // All cells of an entry have the same index, so a range tombstone cannot hide the writes
+        // that precede it in the same batch. Those writes are left out instead. To find them, a
+        // temporary set of tombstones uses positions in the batch in place of indexes.
         let positioned = || (1..).map(Index).zip(ops.clone());
         let mut by_position = RangeTombstones::default();
         for (position, op) in positioned() {
@@ -460,6 +478,7 @@ impl Tree {
             .filter(|(position, op)| !by_position.hides(&full_key(op.keyspace, op.key), *position));
         self.state().active.insert(index, kept.map(|(_, op)| op));
 
+        // The rows are inserted first, because replacing the state makes the whole entry visible.
         self.replace_state(|state| {
             for deletion in by_position.iter() {
                 state.delete_range(deletion.range.clone(), index);
@@ -475,8 +494,8 @@ impl Tree {
             || state.range_tombstones.len() >= RANGE_TOMBSTONES_MAX
     }
 
-    /// Returns whether the active memtable must not take any more writes, because it has twice its
-    /// size or all the range tombstones that it may have.
+    /// Returns whether the active memtable must be sealed without further delay, because it has
+    /// reached twice its size limit or the limit on range tombstones.
     pub(crate) fn is_seal_overdue(&self) -> bool {
         let state = self.state();
         state.active.size() / 2 >= self.memtable_size()
@@ -662,8 +681,9 @@ impl Tree {
     /// Returns the current state.
     pub(crate) fn state(&self) -> Guard<Arc<State>> {
         let state = self.state.load();
-        // The thread that published this state may not have advanced the index yet. Do it for that
-        // thread instead of waiting, so that nobody sees a change before its index.
+        // The thread that published this state may not have advanced `applied` yet. This thread
+        // does it instead of waiting, so that no reader sees an entry's changes with an earlier
+        // index.
         if self.applied() < state.applied_min {
             self.applied.fetch_max(state.applied_min.0, Ordering::AcqRel);
         }
@@ -674,7 +694,8 @@ impl Tree {
     fn state_and_applied(&self) -> (Guard<Arc<State>>, Index) {
         let mut state = self.state();
         loop {
-            // A state that was replaced meanwhile may lack entries up to this index.
+            // The state is loaded before and after the index. If it was replaced in between, the
+            // index may cover entries that went to a memtable which the old state lacks.
             let applied = self.applied();
             let current = self.state();
             if Arc::ptr_eq(&state, &current) {
@@ -752,9 +773,12 @@ fn open_table(
     })
 }
 
-/// Removes files that a crash left behind. If the manifest is not known to be durable, returns the
-/// orphaned tables instead, to be removed after the first edit. Failed removals are retried at the
-/// next opening. Files with unknown names are left alone.
+/// Removes *orphans*: the tables and manifests that a crash left behind and that are not in use.
+/// Failed removals are retried at the next opening. Files with unknown names are left alone.
+///
+/// If the manifest is not known to be durable, a power cut could bring back an earlier state that
+/// needs those files. Nothing is removed then, and the orphaned tables are returned, to be removed
+/// after the first edit.
 pub(crate) fn remove_orphans(
     disk: &dyn Disk,
     dir: &Path,

@@ -1,8 +1,11 @@
 //! The LSM tree: memtables and tables combined into one ordered, multi-version map.
 //!
-//! [`lsm`] holds the state and applies batches, [`work`] runs flushes and compactions, [`view`]
-//! and [`visible`] serve reads, [`scrub`] looks for latent corruption, and [`verify`] checks every
-//! file at once.
+//! The tree has no log and no threads. `Engine` adds both.
+//!
+//! - [`lsm`] holds the state and applies batches, and `ingest` adds whole tables.
+//! - [`work`] runs flushes and compactions, and `reclaim` decides when to flush early.
+//! - [`view`] and [`visible`] serve reads, with help from `dead_ranges`.
+//! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
 
 mod dead_ranges;
 mod estimate;

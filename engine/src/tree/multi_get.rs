@@ -1,8 +1,8 @@
 //! Looks up many keys with their disk reads in flight together.
 //!
-//! All keys are looked up [without waiting](View::without_waiting), and the blocks that were missing
-//! are then loaded as one batch. A lookup can need several blocks in turn, such as a pointer and
-//! then its value, so this repeats for the keys that remain.
+//! All keys are looked up [without waiting](View::without_waiting), and the blocks that were
+//! missing are then loaded as one batch. A lookup can need several blocks in turn, such as a
+//! pointer and then its value, so this repeats for the keys that remain.
 
 use crate::{Error, KeyspaceId, Miss, Read, Result, Value, View};
 

@@ -10,8 +10,9 @@ use crate::compaction::dead_bytes::large_value_bytes;
 use crate::compaction::purge::hidden_bytes;
 use crate::table::ReadMode;
 
-/// A flush is worthwhile from one tombstone per this many bytes of memtable capacity, which is
-/// 8,192 by default. Flushing for fewer would produce many tiny tables.
+/// A flush is worthwhile if `deletions > memtable size / 8 KiB`, which is 8,192 deletions by
+/// default. There must also be at least one for every four puts. Flushing for fewer would produce
+/// many tiny tables.
 const BYTES_PER_TOMBSTONE: u64 = 8 << 10;
 
 impl Tree {
@@ -19,8 +20,9 @@ impl Tree {
     /// bytes. This takes a few hundred lookups, searches table indexes, and reads no value file.
     pub(crate) fn is_flush_worthwhile(&self) -> bool {
         let state = self.state();
-        // On a full disk every deletion counts, and so does the WAL that a flush releases. The
-        // tiny tables must not stall writes, though, if compaction lacks the space to merge them.
+        // On a full disk, any write is worth flushing, because deletions free space and the flush
+        // lets the WAL be trimmed. This stops at twice the trigger of level 0. If compaction lacks
+        // the space to merge the tiny tables, more of them would stall writes.
         if self.is_disk_full()
             && self.applied() > state.last_sealed()
             && state.version.level_0_runs().len() < 2 * self.options.level_0_trigger
@@ -36,6 +38,8 @@ impl Tree {
         }
 
         let stored: u64 = state.version.tables().map(|table| table.meta().size).sum();
+        // Range deletions are worth a flush if they hide 1/16 of a memtable's size (4 MiB by
+        // default), or a quarter of the store if that is less.
         if self.range_deleted_bytes(&state) > (capacity / 16).min(stored / 4) {
             return true;
         }
@@ -48,6 +52,8 @@ impl Tree {
         };
         let dead =
             samples.puts.estimate(replaced).saturating_add(samples.deletes.estimate(replaced));
+        // The large values that were overwritten or deleted must exceed both a quarter of a
+        // memtable's size (16 MiB by default) and 1/16 of the store.
         dead > (capacity / 4).max(stored / 16)
     }
 

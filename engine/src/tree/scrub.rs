@@ -1,4 +1,4 @@
-//! The engine's part of [scrubbing](crate::Engine::scrub): the tables and the manifest.
+//! The tree's part of [scrubbing](crate::Engine::scrub): the tables and the manifest.
 //!
 //! The scrubber reads the tables in order of their numbers and compares each file with its checksum
 //! in the manifest. [`Tree::corruption`] reports what it finds.
@@ -62,17 +62,18 @@ impl Scrub {
 
 impl Tree {
     /// Verifies the manifest. If it is corrupt or missing, writes a new one from the contents in
-    /// memory. Returns the corruption if that fails too, which the next call gets as
-    /// `known`.
+    /// memory. Returns the corruption if that fails too. The caller passes that result to the next
+    /// call as `known`.
     pub(crate) fn scrub_manifest(
         &self,
         known: Option<strandline_wal::Error>,
     ) -> Option<strandline_wal::Error> {
-        // A closed engine no longer owns the directory.
+        // A closed tree no longer owns the directory.
         let Ok(_guard) = self.storage.lock_for_changes() else { return known };
 
         let corruption = match self.verify_manifest(&mut VerifyReport::default()) {
-            // A manifest that is waiting to be replaced has not been read.
+            // A manifest that is waiting to be replaced is not read at all, so `Ok` proves nothing.
+            // The finding of the previous call still stands, if there was one.
             Ok(()) if !self.manifest().is_confirmed() => known?,
             Err(Error::Wal(error)) if error.is_not_found() => {
                 let expected = "the manifest and the file that names it".into();

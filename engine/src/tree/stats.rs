@@ -1,4 +1,4 @@
-//! Collects the engine's statistics.
+//! Collects the tree's statistics.
 
 use std::sync::MutexGuard;
 
@@ -6,7 +6,7 @@ use super::lsm::{ERROR_LOCK, LIST_LOCK, Tree};
 use crate::stats::{LevelStats, Stats, ValueFileStats};
 
 impl Tree {
-    /// Returns the engine's statistics. This takes neither a job's lock nor the manifest's, so it
+    /// Returns the tree's statistics. This takes neither a job's lock nor the manifest's, so it
     /// never waits for background work.
     pub fn stats(&self) -> Stats {
         // Take each lock in its own statement. Within one expression, all the guards would be held

@@ -1,4 +1,4 @@
-//! Verification of an open engine: reads everything and checks every checksum.
+//! Verification of an open tree: reads everything and checks every checksum.
 //!
 //! Verification repairs nothing and reports all corruption instead of stopping at the first. Reads
 //! and writes continue meanwhile.

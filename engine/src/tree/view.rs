@@ -42,14 +42,16 @@ pub(crate) struct State {
     /// The key ranges that scans can skip. Shared with later states until a checkpoint is
     /// installed.
     pub dead_ranges: Arc<DeadRanges>,
-    /// The catalogue as of the last applied entry.
+    /// The catalogue of keyspaces as of the last applied entry.
     pub keyspaces: Arc<Keyspaces>,
-    /// The lowest index at which the state may be read: that of the last entry or checkpoint that
-    /// changed more than the active memtable.
+    /// The lowest index at which the state may be read. It is the index of the last entry or
+    /// checkpoint that did more than add cells to the active memtable, such as a range deletion.
+    /// Such a change cannot be hidden from a reader at an earlier index.
     pub applied_min: Index,
-    /// The number of open views of this state and of all others of the engine.
+    /// The number of open views of this state and of all others of the tree.
     pub open_views: Arc<StripedCount>,
-    /// The corruption because of which the engine was opened without tables. Every read returns it.
+    /// If the tree was opened without tables, the corruption that caused this. Every read returns
+    /// it.
     pub missing: Option<Arc<strandline_wal::Error>>,
     /// Whether reads of tables wait for the disk.
     pub mode: ReadMode,
@@ -143,7 +145,7 @@ impl State {
         self.sealed.iter().map(|sealed| sealed.memtable.size()).sum()
     }
 
-    /// Fails if the engine was opened without tables.
+    /// Fails if the tree was opened without tables.
     pub(crate) fn check(&self) -> Result<()> {
         match &self.missing {
             Some(error) => Err(error.duplicate().into()),
@@ -156,8 +158,8 @@ impl State {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Returns a cursor for a reader at `at`, which is complete within `range`. It keeps its
-    /// memtables and tables alive.
+    /// Returns a cursor for a reader at `at`. It finds every cell within `range`, but may miss
+    /// cells outside it. It keeps its memtables and tables alive.
     pub(crate) fn cursor(&self, at: Index, range: &FullRange) -> MergeCursor {
         let in_memory = self.memtables().map(|memtable| Box::new(memtable.cursor(at)) as _);
         let in_tables = self.version.cursors(range, self.mode).map(|cursor| Box::new(cursor) as _);

@@ -4,8 +4,8 @@
 //! The cost of a scan does not depend on a key's history. After a few steps over versions of one
 //! key, the scan seeks past the rest, like RocksDB's `max_sequential_skip_in_iterations`. Long runs
 //! of deleted keys are recorded in [`DeadRanges`](super::dead_ranges::DeadRanges), so that later
-//! scans can seek past them too. Under a range tombstone, the tables that are older than it seek to
-//! its end.
+//! scans can seek past them too. When a scan meets keys that a range tombstone hides, the cursors
+//! of all tables that are older than the tombstone seek to its end.
 
 use std::ops::Deref;
 
@@ -28,7 +28,8 @@ const RECORD_EVERY: usize = 32;
 /// A seek with this index finds the newest version of a key.
 const NEWEST: Index = Index(u64::MAX);
 
-/// Turns a full key and its newest cell into what the reader wants of it, if the key is visible.
+/// Turns a full key and its newest cell into the value or its length, or into `None` if the key is
+/// deleted.
 trait Resolve<T>: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>> {}
 
 impl<T, F: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>>> Resolve<T> for F {}

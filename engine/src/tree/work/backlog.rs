@@ -1,4 +1,8 @@
-//! Measures the backlog of background work, and derives from it the rate at which writers may write.
+//! Measures the backlog of background work, and derives from it the rate at which writers may
+//! write.
+//!
+//! This module only collects the figures. The formulas are in `compaction/backpressure.rs` and
+//! `compaction/speed.rs`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,7 +19,8 @@ use crate::tree::lsm::LIST_LOCK;
 use crate::value::garbage::Usage;
 use crate::{Result, Tree};
 
-/// The measurements of background work. Writers read the atomics, which change once in a slice.
+/// The measurements of background work. Every write reads the atomics, which change at most once
+/// per slice.
 pub(crate) struct Gauges {
     speed: Mutex<Speed>,
     read_surplus: Mutex<ReadSurplus>,
@@ -25,12 +30,13 @@ pub(crate) struct Gauges {
     obsolete_cells: AtomicU64,
     /// How much of level 0 the running compaction has merged, in thousandths of a run.
     level_0_progress: AtomicU64,
-    /// Whether disk space was scarce at the last look. Asking the reserve may wait for the disk.
+    /// Whether disk space was scarce when a compaction was last picked. Writers read this copy,
+    /// because asking the reserve may wait for the disk.
     pub(super) is_short_of_space: AtomicBool,
 }
 
 impl Gauges {
-    /// Starts measuring an engine that was opened with `version` at the time `now`.
+    /// Starts measuring a tree that was opened with `version` at the time `now`.
     pub(crate) fn new(version: &Version, now: Duration) -> Gauges {
         Gauges {
             speed: Mutex::new(Speed::new(now)),
@@ -57,9 +63,10 @@ impl Gauges {
         self.obsolete_cells.fetch_add(obsolete_cells, Ordering::Relaxed);
     }
 
-    /// Records that compaction has dropped obsolete cells, and has left `version`.
+    /// Records that a compaction has dropped `cells` obsolete cells. `version` is the result.
     pub(super) fn note_dropped(&self, cells: u64, version: &Version) {
-        // Each obsolete cell has a newer one above it. This ends the drift of the estimate.
+        // Each obsolete cell has a newer one above the last level, so there cannot be more of them
+        // than cells in those levels. This cap keeps errors of the estimate from accumulating.
         let lower = |obsolete: u64| Some(obsolete.saturating_sub(cells).min(newer_cells(version)));
         let _ = self.obsolete_cells.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
     }
@@ -87,7 +94,10 @@ impl Gauges {
     }
 }
 
-/// The estimate is not stored. It starts where a store merges its levels only if it has time.
+/// Guesses the number of obsolete cells after opening, because the estimate is not stored.
+///
+/// The guess is `min(cells above the last level, cells in the last level / 4)`. That can be enough
+/// for an idle store to merge its levels, but stays below the threshold of a busy one.
 fn guess_obsolete_cells(version: &Version) -> u64 {
     newer_cells(version).min(version.cells[LEVELS - 1] / 4)
 }
@@ -113,7 +123,8 @@ impl Tree {
             ..Backlog::default()
         };
 
-        // A corrupt table can block a compaction, and writers that waited for it would wait forever.
+        // A corrupt table can block a compaction, and writers that waited for it would wait
+        // forever.
         if self.is_compaction_corrupt() {
             return backpressure::pressure(&backlog, memtable_size, &self.options);
         }
@@ -153,7 +164,8 @@ impl Tree {
         let now = self.storage.disk.now();
         let size_ratio = self.gauges.speed().size_ratio(now, written, self.threads);
 
-        // Writers that are held back would write faster than the measured rate.
+        // While writers are throttled, the measured rate understates their demand, so the store
+        // counts as fully loaded.
         let size_ratio = if self.pressure().0 > 0 { SIZE_RATIO_MIN } else { size_ratio };
 
         let mut surplus = self.gauges.read_surplus.lock().expect(LIST_LOCK);

@@ -1,5 +1,12 @@
 //! Starts compactions, runs their parts and installs them.
 //!
+//! Each call of `compact_in` does the first of these that is possible:
+//!
+//! 1. Remove obsolete files that no reader uses any more.
+//! 2. Start the task that the scheduler picks. A task that only edits the manifest ends at once.
+//! 3. Run one slice of a part. If the part is then done, install all finished parts that are next
+//!    in key order.
+//!
 //! The running compactions get slices in turn, so a merge of level 0 never waits for a merge of the
 //! whole store, and cannot starve it either.
 
@@ -24,15 +31,18 @@ use crate::{Error, Index, Result, Tree};
 /// How long a manual compaction sleeps while other threads run the parts that it waits for.
 const MANUAL_PAUSE: Duration = Duration::from_millis(1);
 
-/// The most compactions at a time. Each may have two parts for each slot that are not installed.
+/// The most compactions at a time. Each may have `2 * slots` parts that are started but not
+/// installed.
 const RUNNING_MAX: usize = 8;
 const OPEN_PARTS_PER_SLOT: usize = 2;
 
-/// The same while disk space is scarce. Each then has one part at a time, which fits the reserve.
+/// The most compactions at a time while disk space is scarce. Each then runs one part at a time, so
+/// that their output fits into the reserve.
 const SCARCE_RUNNING_MAX: usize = 2;
 
-/// Beside a move on a nearly full disk, a part waits while readers hold more than this many replaced
-/// tables. It gives up after this many pauses, because a backup or an export can hold them for hours.
+/// The limits of `wait_for_readers`. A new part waits while readers keep more than `2 * table_size`
+/// bytes of replaced tables on disk. It gives up after 250 pauses of 2 ms, because a backup or an
+/// export can keep them for hours.
 const HELD_TABLES_MAX: u64 = 2;
 const READER_PAUSES_MAX: usize = 250;
 const READER_PAUSE: Duration = Duration::from_millis(2);
@@ -40,7 +50,7 @@ const READER_PAUSE: Duration = Duration::from_millis(2);
 /// The `expect` message for the locks of compaction.
 const COMPACTION_LOCK: &str = "no earlier compaction panicked";
 
-/// The compactions of an engine.
+/// The compactions of a tree.
 #[derive(Default)]
 pub(crate) struct Compactions {
     /// Shared by the slices that are running, and taken exclusively to suspend them.
@@ -51,28 +61,30 @@ pub(crate) struct Compactions {
     running: Mutex<Vec<Arc<Compaction>>>,
     /// Counts the slices, which go to the running compactions in turn.
     turn: AtomicUsize,
-    /// The bytes of replaced tables whose readers have already been waited for in vain.
+    /// The bytes of replaced tables that readers still held when a wait last timed out. Later parts
+    /// do not wait for these again.
     long_held_bytes: AtomicU64,
 }
 
 #[derive(Default)]
 pub(in crate::tree) struct Picking {
-    /// The number of the last version that had nothing to start, the rounded size ratio, and
-    /// whether the store was mostly read.
+    /// The conditions under which the scheduler last found nothing to start: the version number,
+    /// the size ratio rounded down, and whether the store was mostly read. Picking is skipped until
+    /// one of them changes. `None` forces the next pick.
     idle_at: Option<(u64, u64, bool)>,
     /// The number of manual compactions in progress.
     manual: usize,
-    /// The last merge that one of them has started.
+    /// The last merge that a manual compaction has started.
     manual_job: Weak<Compaction>,
-    /// The tables on which a compaction has failed, each with the index up to which that compaction
-    /// knew the range deletions. Compaction works around them.
+    /// The corrupt tables on which a compaction has failed, each with the flushed index when that
+    /// compaction began. Later compactions avoid them.
     corrupt: BTreeMap<TableId, Index>,
     scheduler: Scheduler,
 }
 
 impl Picking {
-    /// Forgets the corrupt tables that are gone. It also gives another chance to those in which
-    /// a range has been deleted since, because compaction does not read blocks that are hidden.
+    /// Forgets the corrupt tables that are gone. It also forgets those that a range deletion has
+    /// overlapped since the failure. Compaction skips hidden blocks, so it may now succeed.
     fn review_corrupt(&mut self, version: &Version) {
         self.corrupt.retain(|id, failed_at| {
             version.tables().map(|table| table.meta()).any(|table| {
@@ -98,7 +110,7 @@ impl Compactions {
         Claims::new(self.running().iter().map(|job| Arc::clone(&job.claim)).collect())
     }
 
-    /// Removes the output that is not installed, in an engine that is closing.
+    /// Removes the output that is not installed, in a tree that is closing.
     pub(super) fn abandon(&self) {
         for job in std::mem::take(&mut *self.running.lock().expect(LIST_LOCK)) {
             job.abandon();
@@ -135,7 +147,8 @@ impl Tree {
 
             let picking = self.compactions.picking();
             let claims = self.compactions.claims();
-            // Under load, there is always a running compaction.
+            // Normally this also waits for the running compactions to end. Under backpressure it
+            // does not, because one is then always running.
             let is_done = (self.compactions.running().is_empty() || self.pressure().0 > 0)
                 && pick_manual(&self.state().version, manual, &self.options, &claims).is_none();
             if is_done {
@@ -168,7 +181,8 @@ impl Tree {
         let Ok(_gate) = self.compactions.gate.try_read() else { return Ok(Worked::Idle) };
         let _slice = self.begin_slice();
 
-        // The lock is held while a part is installed. A thread waits for that only without work.
+        // Another thread holds this lock while it installs a part, which includes an fsync. If so,
+        // this thread runs a part first, and waits for the lock only if there is none.
         if let Ok(mut picking) = self.compactions.picking.try_lock() {
             if self.start_next(&mut picking, manual)? == Worked::Done {
                 return Ok(Worked::Done);
@@ -190,7 +204,8 @@ impl Tree {
     fn run_part(&self, slot: usize, budget: usize) -> Result<Worked> {
         let mut jobs = self.compactions.running();
         if jobs.is_empty() {
-            // The caller of a manual compaction has the last slot, and need not wait for this.
+            // Only a manual compaction uses the slot number `self.slots`. Its caller should not
+            // have to wait for this unrelated work.
             let has_read = slot < self.slots && self.load_next_metadata();
             return Ok(if has_read { Worked::Done } else { Worked::Idle });
         }
@@ -234,7 +249,8 @@ impl Tree {
                 return Err(error);
             }
         };
-        // Reporting progress would make this thread start the failed task again at once.
+        // Another part has failed and ended the compaction. Returning `Done` would make this thread
+        // start the same task again at once.
         if !job.put_back(number, part, slot, progress) {
             return Ok(Worked::Idle);
         }
@@ -246,10 +262,12 @@ impl Tree {
         Ok(Worked::Done)
     }
 
-    /// Lets brief readers release the tables that earlier parts have replaced.
+    /// Waits briefly for readers to release the tables that earlier parts have replaced.
     ///
-    /// A move leaves only the reserve free, and has the whole store rewritten at full speed. That can
-    /// replace more than the reserve during one scan, and the writes of clients would be refused.
+    /// This applies only while data is moved between groups on a nearly full disk (see
+    /// `Reserve::admit_move`). Such a move leaves only the reserve free, and makes compaction
+    /// rewrite the whole store at full speed. One scan could then keep more replaced tables on disk
+    /// than the reserve holds, and the writes of clients would be refused.
     fn wait_for_readers(&self) {
         let reserve = self.storage.disk.reserve();
         if !reserve.is_some_and(|reserve| reserve.is_lending() && reserve.is_low()) {
@@ -275,7 +293,9 @@ impl Tree {
     fn install_parts(&self, job: &Arc<Compaction>) -> Result<()> {
         let mut picking = self.compactions.picking();
         while let Some(part) = job.pop_done() {
-            // No other thread may install a later part once this one has failed.
+            // After a failure, the job is abandoned while `picking` is still locked. Otherwise
+            // another thread could install a later part, whose trimming of the inputs would lose
+            // this part's cells.
             self.install_part(&mut picking, part).inspect_err(|_| job.abandon())?;
             self.offer_work();
         }
@@ -304,7 +324,8 @@ impl Tree {
             let has_garbage = !edit.usage.is_empty();
             let number = self.install(edit, &tables, |state| state.version.number)?;
 
-            // Picking walks all tables. A step frees no claim, so only its garbage can cause work.
+            // Picking examines all tables, so it is skipped after a step where possible. A step
+            // releases no claim. It can make a new task due only by adding garbage to value files.
             if let Some((idle_number, ..)) = &mut picking.idle_at
                 && *idle_number + 1 == number
                 && !has_garbage
@@ -356,7 +377,7 @@ impl Tree {
             corrupt.extend(inputs);
         }
 
-        // The tasks that work around a new one can start at once.
+        // If a table is newly known to be corrupt, the tasks that work around it can start at once.
         if corrupt.iter().any(|id| !picking.corrupt.contains_key(id)) {
             self.offer_work();
         }
@@ -375,8 +396,8 @@ impl Tree {
         *self.compaction_corruption.write().expect(ERROR_LOCK) = error;
     }
 
-    /// Runs `write` with the disk space that compactions were holding: their unfinished output, and
-    /// the inputs that they have replaced.
+    /// Abandons all compactions, frees their disk space, and then runs `write` before any can start
+    /// again. That space is their unfinished output, and the replaced inputs that no reader uses.
     pub(crate) fn with_space_of_compactions<T>(&self, write: impl FnOnce() -> T) -> Result<T> {
         let guard = self.storage.lock_for_changes()?;
         let _gate = self.suspend_compactions();
@@ -426,8 +447,9 @@ impl Tree {
             }
         }
 
-        // Regular compactions could keep a manual one waiting for ever. Until that runs, the lower
-        // levels are not merged, and other tasks start only if writers are slowed down.
+        // Regular compactions could starve a manual one, by always holding a claim that it needs.
+        // While a manual one waits, no merge below level 0 therefore starts. Other regular tasks
+        // start only if writers are being slowed down.
         let is_manual_running =
             running.iter().any(|job| std::ptr::eq(Arc::as_ptr(job), picking.manual_job.as_ptr()));
         let is_manual_waiting = picking.manual > 0 && !is_manual_running;
@@ -451,7 +473,9 @@ impl Tree {
             Some(task) if is_manual_waiting && task.merges_lower_levels() => Ok(Worked::Idle),
             Some(task) => self.start(picking, version, task).map(|_| Worked::Done),
             None => {
-                // A rewrite takes long, and the garbage that arrives meanwhile must not stay hidden.
+                // With nothing else to do, look for tables that overwrite large values. A running
+                // rewrite of value files does not prevent this. It takes long, and the garbage that
+                // arises meanwhile would go unnoticed.
                 let are_tables_idle = running.iter().all(|job| job.claim.is_of_values());
                 if are_tables_idle && picking.scheduler.dead_bytes.estimate_next(version) {
                     return Ok(Worked::Done);

@@ -1,4 +1,7 @@
 //! Runs the flush of the oldest sealed memtable, one slice of one part at a time.
+//!
+//! Only one flush runs at a time, so that the flushed index advances in log order. The thread that
+//! finishes the last part installs the result.
 
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
@@ -12,7 +15,7 @@ use crate::{Index, Result, Tree};
 /// The `expect` message for the locks of flushes.
 const FLUSH_LOCK: &str = "no earlier flush panicked";
 
-/// The flushes of an engine.
+/// The flushes of a tree.
 #[derive(Default)]
 pub(crate) struct Flushes {
     /// Shared by the slices that are running, and taken exclusively to suspend them.
@@ -73,7 +76,8 @@ impl Tree {
 
         let stepped = self.timed(|| part.step(budget));
 
-        // Another part may have failed meanwhile, and the flush may even have begun again.
+        // Another part may have failed meanwhile and ended the flush. A new attempt may even have
+        // begun, which must not receive this part.
         let mut job = self.flushes.job();
         let Some(flush) = job.as_mut().filter(|flush| flush.id() == id) else {
             part.abandon();
@@ -97,8 +101,15 @@ impl Tree {
         Ok(Worked::Done)
     }
 
-    /// Returns whether the sealed memtables hold more than twice the amount at which writes stall.
-    /// This happens when entries write much more than their own size.
+    /// Returns whether the sealed memtables are far over their limit, which is called an *overrun*:
+    ///
+    /// ```text
+    /// sealed bytes > 2 * memtable size * (sealed_max + 1)
+    /// ```
+    ///
+    /// That is twice the amount at which writes stall, or 640 MiB by default. It happens when
+    /// entries write much more than their own size, because writers are admitted before their
+    /// entries run.
     pub(crate) fn is_overrun(&self) -> bool {
         let sealed = self.state().sealed_size();
         sealed > 2 * self.memtable_size().saturating_mul(self.options.sealed_max + 1)
@@ -106,6 +117,8 @@ impl Tree {
 
     fn next_flush(&self, synced: Index) -> Result<Option<Flush>> {
         let state = self.state();
+        // Tables may hold only entries that are durable in the WAL (invariant E4). Otherwise a
+        // power cut could leave the tables ahead of the log.
         let Some(oldest) = state.sealed.last().filter(|oldest| oldest.last <= synced) else {
             return Ok(None);
         };
@@ -145,12 +158,15 @@ impl Tree {
             if sealed.ingested.is_some() {
                 state.keyspaces = Arc::clone(&sealed.keyspaces);
                 state.applied_min = index;
+                // Ingested keys do not pass through `DeadRanges::invalidate`, so a range that was
+                // known to be empty may no longer be.
                 if !canary!("engine/dead-ranges-outlive-ingestion") {
                     state.dead_ranges = Arc::default();
                 }
             }
 
-            // The picker of a compaction for the new version must see its obsolete cells.
+            // This is recorded before the new version is published. Otherwise the picker could see
+            // the version without its obsolete cells, find nothing to do, and not look again.
             self.gauges.note_flush(sealed.memtable.size(), flush.totals.obsolete_cells);
         })?;
         self.offer_work();

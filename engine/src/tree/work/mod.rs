@@ -1,15 +1,17 @@
 //! Background work in bounded slices: flushes, compactions and file removal.
 //!
-//! Each call does a small amount of work and returns, so the caller can be a background thread, a
-//! writer or a simulator. A slice takes long only when it waits for an fsync.
+//! A *slice* is the small amount of work that one call does before it returns. The caller can
+//! therefore be a background thread, a writer or a simulator. A slice takes long only when it waits
+//! for an fsync.
 //!
-//! One [flush](flushes) and several [compactions] can be in progress at once, and each has parts
-//! that different threads can run. A thread calls with the number of its *slot*, which only keeps a
-//! part on one thread where possible. A single thread takes the slots in turn, so that a simulation
-//! has several parts in progress too.
+//! One [flush](flushes) and several [compactions] can be in progress at once. Each is divided into
+//! *parts* that different threads can run. A thread passes its *slot*, a worker number whose only
+//! purpose is to keep a part on the same thread where possible. A caller without a slot of its own
+//! uses the slots in turn, so that a single-threaded simulation has several parts in progress too.
 //!
-//! Every result is installed the same way: its tables are opened, one edit is appended to the
-//! manifest, and the state is replaced. Obsolete files are removed once no reader uses them.
+//! Every result is *installed* the same way: its tables are opened, one edit is appended to the
+//! manifest, and the state that readers see is replaced. Obsolete files are removed once no reader
+//! uses them.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,11 +43,12 @@ pub(crate) const SLICE_LEN: usize = 256 << 10;
 /// The maximum number of files that one slice removes.
 const REMOVALS_PER_SLICE: usize = 8;
 
-/// The number of slots of an engine whose owner drives it. It does not depend on the machine, so
-/// that a simulation runs the same everywhere.
+/// The number of slots of a tree whose owner drives it. It does not depend on the machine, so that
+/// a simulation runs the same everywhere.
 pub(crate) const SLOTS_DEFAULT: usize = 3;
 
-/// Records a panic in a slice. Its part is then lost, and other threads must not wait for it.
+/// A guard that records a panic during a slice. The slice's part is then lost, and other threads
+/// must not wait for it.
 struct Slice<'a>(&'a AtomicBool);
 
 impl Drop for Slice<'_> {
@@ -66,8 +69,8 @@ impl Tree {
     /// If the disk fails or a table is corrupt. After [`is_full`](strandline_wal::Error::is_full)
     /// nothing has changed and the call can be retried. Corruption found by a compaction is
     /// returned once for each table. Compaction then avoids that table until some of its keys are
-    /// deleted as a range. [`Error::ReadOnly`](crate::Error::ReadOnly) means that the manifest can no
-    /// longer be written.
+    /// deleted as a range. [`Error::ReadOnly`](crate::Error::ReadOnly) means that the manifest can
+    /// no longer be written.
     pub fn work(&self, synced: Index) -> Result<Worked> {
         if self.flush_work(synced)? == Worked::Done {
             return Ok(Worked::Done);
@@ -90,7 +93,8 @@ impl Tree {
         self.has_work_panicked.load(Ordering::Relaxed)
     }
 
-    /// Records that there may be new parts for idle threads. Returns a number that is never reused.
+    /// Records that there may be new parts for idle threads. Returns a number that is never reused,
+    /// which a flush takes as its ID.
     fn offer_work(&self) -> u64 {
         self.work_offers.fetch_add(1, Ordering::AcqRel)
     }
@@ -100,12 +104,12 @@ impl Tree {
         self.work_offers.load(Ordering::Acquire)
     }
 
-    /// Waits for running slices and stops all changes to files, because another engine may own the
+    /// Waits for running slices and stops all changes to files, because another tree may own the
     /// directory afterwards. Reads keep working.
     pub(crate) fn close(&self) {
         let mut is_closed = self.storage.is_closed.write().unwrap_or_else(PoisonError::into_inner);
         *is_closed = true;
-        // Remove the output of unfinished jobs now, before another engine can reuse the file names.
+        // Remove the output of unfinished jobs now, before another tree can reuse the file names.
         self.flushes.abandon();
         self.compactions.abandon();
     }
@@ -133,6 +137,8 @@ impl Tree {
         let mut manifest = self.manifest();
         edit.next_table = self.storage.next_table.load(Ordering::Relaxed);
 
+        // The tables are opened before the edit is written. Once it is durable, publishing it to
+        // readers must not fail.
         let opened: Result<Vec<Arc<Table>>> =
             tables.iter().map(|table| self.open_table(table)).collect();
         let mut opened = opened.inspect_err(|_| {
@@ -149,6 +155,8 @@ impl Tree {
         let appended = manifest.append(&edit);
         self.counters().manifest = manifest.number();
         if let Err(error) = appended {
+            // The edit may have reached the disk although the append failed. The next opening would
+            // then need its tables, so they stay until a later edit has succeeded.
             let mut uncertain = self.uncertain.lock().expect(LIST_LOCK);
             uncertain.extend(tables.iter().map(|table| table.id));
             return Err(error);
@@ -168,11 +176,13 @@ impl Tree {
             state.version = version;
             change(state)
         });
+        // The WAL may now be trimmed up to this index, because the manifest that records it is
+        // durable (invariant E5).
         self.confirmed.store(flushed.0, Ordering::Release);
         self.obsolete.lock().expect(LIST_LOCK).extend(obsolete);
 
-        // This edit went to a manifest without the failed edits, and no older manifest can come
-        // back.
+        // After a failed edit, the next one goes to a new manifest file. That file is now current
+        // and durable, so no manifest that names the tables of the failed edits can come back.
         let uncertain = std::mem::take(&mut *self.uncertain.lock().expect(LIST_LOCK));
         for id in uncertain {
             // A retried checkpoint installation adds the same tables again.
