@@ -5,8 +5,9 @@
 //! an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so a
 //! large scan mostly evicts its own blocks.
 //!
-//! Each [priority](CachePriority) has a clock of its own in every shard. The lowest one loses a
-//! block unless it is down to its minimum share, so that no keyspace is left without any cache.
+//! Each [priority](CachePriority) has a clock of its own in every shard. A block is evicted from
+//! the lowest priority that holds more than an eighth of the shard, so that no keyspace is left
+//! without any cache.
 //!
 //! A block's key is an owner number and its number. A table gets a new owner number each time it is
 //! opened, because table numbers are not unique across restores or across stores that share the
@@ -30,23 +31,24 @@ const SHARD_SIZE_MIN: usize = 512 << 10;
 /// The memory charged per block besides its bytes: the slot, the map entry and allocation headers.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// The least share of the summaries. A cache that keeps nothing should not make every read long.
+/// The smallest size of `Share::Summaries`. Without it, a tiny cache would force the largest pages
+/// and partitions on every table, and so make each read of metadata long.
 const SUMMARIES_SHARE_MIN: usize = 64 << 10;
 
-/// The blocks of each priority may keep one part in this many of a shard.
+/// Eviction spares a priority whose blocks take no more than `shard size / 8`.
 const SHARE_DIVISOR: usize = 8;
 
 /// The owner number of a table and the number of a block in it.
 type Key = (u64, u64);
 
-/// One engine's access to a block cache, with its readers' statistics and the corruption that they
+/// One tree's access to a block cache, with its readers' statistics and the corruption that they
 /// have found.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     pub(crate) blocks: Arc<SharedBlocks>,
     pub(crate) reads: ReadCounters,
     pub(crate) corruption_log: CorruptionLog,
-    /// Decides the priorities of blocks, if the engine has options for single keyspaces.
+    /// Decides the priorities of blocks, if the tree has options for single keyspaces.
     pub(crate) tuning: OnceLock<Arc<Tuning>>,
 }
 
@@ -56,7 +58,7 @@ impl BlockCache {
         Self::sharing(SharedBlocks::new(capacity))
     }
 
-    /// Uses a cache that other engines may use too.
+    /// Uses a cache that other trees may use too.
     pub(crate) fn sharing(blocks: Arc<SharedBlocks>) -> Arc<Self> {
         let reads = ReadCounters::default();
         Arc::new(Self {
@@ -151,8 +153,8 @@ struct Slot {
 /// How a cached block has been used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {
-    /// It was loaded for a [`Miss`](super::Miss), whose reader has not come back yet. That first
-    /// read is not a hit, and does not mark the block.
+    /// It was loaded for a [`Miss`](super::Miss), and the read that missed has not been repeated
+    /// yet. That repeated read does not count as a hit, and does not mark the block.
     Awaited,
     /// It has not been read since it was added, or since the hand last passed.
     Unmarked,
@@ -212,14 +214,16 @@ impl SharedBlocks {
         self.pinned[share as usize].load(Ordering::Relaxed) + bytes <= self.limit_of(share) / 4
     }
 
-    /// Returns the size of a share divided by its free part, which is at least 1.
+    /// Returns `size of the share / its free bytes`. That is 1 while more than half is free, 4 when
+    /// a quarter is free, and `usize::MAX` when nothing is.
     pub(super) fn scarcity(&self, share: Share) -> usize {
         let limit = self.limit_of(share);
         let free = limit.saturating_sub(self.pinned[share as usize].load(Ordering::Relaxed));
         limit.checked_div(free).unwrap_or(usize::MAX)
     }
 
-    /// The shares leave 7/16 of the capacity. In a memory budget, WAL buffers take 4/16.
+    /// Returns the size of a share. The three shares take 9/16 of the capacity. Under a memory
+    /// budget, WAL buffers take another 4/16, which leaves at least 3/16 for blocks.
     fn limit_of(&self, share: Share) -> usize {
         let sixteenth = self.capacity.load(Ordering::Relaxed) / 16;
         match share {

@@ -13,7 +13,8 @@ use super::{ReadMode, Table};
 use crate::Result;
 use crate::types::key::FullRange;
 
-/// One more block is skipped for this many failures in a row.
+/// After a failed attempt, the next `failures in a row / 4` blocks are stored without one. For
+/// example, the 8th failure skips 2 blocks.
 const FAILURES_PER_SKIP: usize = 4;
 
 /// The most blocks between two attempts. Data that starts to compress is noticed after this many.
@@ -92,7 +93,8 @@ pub(crate) fn needs_recompression(
             continue;
         }
 
-        // A file does not record whether compression was turned off or has failed.
+        // An uncompressed block may simply be incompressible, which the file does not record. Only
+        // an attempt tells.
         table.copy_block(number, &mut window, &mut block)?;
         if compressor.compress(&block).1 == stored {
             continue;

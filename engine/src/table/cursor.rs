@@ -79,7 +79,8 @@ impl TableCursor {
         }
     }
 
-    /// Makes `seek`, `first` and `next` omit these ascending ranges of blocks, without reading them.
+    /// Makes `seek`, `first` and `next` omit these ascending ranges of blocks, without reading
+    /// them.
     pub(crate) fn pass_over(&mut self, blocks: Vec<Range<usize>>) {
         self.passed_over = blocks;
     }
@@ -180,7 +181,8 @@ impl Cursor for TableCursor {
         let cell = cell.into();
         self.at = Some(Position { number, bytes, offset, cell });
 
-        // The cell of an ingested table may be newer than its file says.
+        // An ingested table stores a placeholder index, so the search may have found a cell whose
+        // real index is above `index`. That cell sorts before the sought position.
         if index < self.index_floor && self.key == key { self.next() } else { Ok(()) }
     }
 

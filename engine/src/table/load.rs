@@ -24,7 +24,7 @@ pub(crate) enum ReadMode {
     /// Waits for the disk, and adds the blocks to the cache.
     #[default]
     Cached,
-    /// Like `Cached`, for the engine's own lookups, which the statistics leave out.
+    /// Like `Cached`, for the tree's own lookups, which the statistics leave out.
     Background,
     /// Waits for the disk, and bypasses the cache. For cursors that read whole tables, as in a
     /// compaction.

@@ -30,14 +30,20 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Tracks whether the lookups in a table find their keys. Most do in the last level, where reading
-/// a page of the filter first would only add a disk read. Races between threads lose a count.
+/// Tracks whether the lookups in a table usually find their keys, as they do in the last level. If
+/// so, a lookup skips the filter unless its page is cached, because reading that page would only
+/// add a disk read.
+///
+/// The score rises by 1 for a key that is found, and falls by 4 for one that is not. It stays
+/// between 0 and 16, and successes count as usual above 4. Races between threads may lose an
+/// update.
 #[derive(Debug, Default)]
 pub(super) struct Successes(AtomicU8);
 
 impl Successes {
     const SCORE_MAX: u8 = 16;
-    /// A filter that rejects a key saves two reads, and its page serves many keys.
+    /// A failure weighs more than a success. A filter that rejects a key saves two reads, and its
+    /// page then serves many other keys.
     const FAILURE_WEIGHT: u8 = 4;
 
     pub(super) fn are_usual(&self) -> bool {

@@ -1,17 +1,22 @@
 //! Keeps the filter and the block index of a table in memory, as far as they fit.
 //!
 //! These sections take about 2% of a table, so those of a large store do not fit in memory. They
-//! are read and verified as a whole once. The part that stays depends on the room in three
-//! [shares](Share) of the block cache:
+//! are read and verified as a whole once. Then each section is *pinned* (kept in memory) if its
+//! [share](Share) of the block cache has room. Otherwise it is read in [pieces](Piece) when needed:
 //!
-//! | share | contents | without room |
+//! - A *page* is 4 KiB of the metadata, such as a part of the filter.
+//! - A *partition* is the part of the block index for 64 blocks.
+//!
+//! Pieces go through the block cache. The *summary* of the table, which always stays in memory, is
+//! used to find and to verify them.
+//!
+//! | share | contents | if the share has no room |
 //! |---|---|---|
-//! | indexes | the separator and the location of each block | a *partition* of the index is read |
-//! | filters | the filter | a *page* of the filter is read |
-//! | summaries | a checksum for each page, a separator for each partition | both get longer |
+//! | indexes | the separator and the location of each block | a lookup reads a partition |
+//! | filters | the filter | a lookup reads a page |
+//! | summaries | a checksum for each page, a separator for each partition | pages and partitions grow |
 //!
-//! Pages and partitions go through the block cache, and are verified against the checksums of the
-//! summary. This module does no I/O: its callers fetch the [pieces](Piece) that it asks for.
+//! This module does no I/O: its callers fetch the pieces that it asks for.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,7 +37,8 @@ const PAGE_LEN: usize = 4096;
 /// then smaller than the fields that every open table has.
 const COARSENESS_MAX: usize = 16;
 
-/// The mark of a block is the offset of its end, followed by its compression in this many bits.
+/// The *mark* of a block is `end offset << 2 | compression`. A block starts where the previous one
+/// ends, so two adjacent marks describe it completely.
 const COMPRESSION_BITS: u32 = 2;
 
 /// A part of the metadata that is read and cached as a unit.
@@ -89,7 +95,9 @@ impl Metadata {
             Separators::new(lead, saves_memory, (HEADER_LEN as u64) << COMPRESSION_BITS, blocks);
         let pinned_index = cache.pin(Share::Indexes, all.memory()).map(|pin| (all, pin));
 
-        // Summaries halve whenever the rest of their share has, so it lasts for much more data.
+        // The size of pages and partitions doubles each time that the free part of the summaries'
+        // share halves. For example, with a quarter free they are 4 times as large. The summaries
+        // of new tables shrink accordingly, so the share lasts for much more data.
         let coarseness = 1 << cache.scarcity(Share::Summaries).min(COARSENESS_MAX).ilog2();
         let page_len = coarseness * PAGE_LEN;
         let (first, rest) = bytes.split_at((page_len - start % page_len).min(bytes.len()));

@@ -72,7 +72,8 @@ pub(crate) use tuning::Tuning;
 pub use tuning::{CachePriority, KeyspaceOptions, KeyspaceRules};
 pub(crate) use writer::TableWriter;
 
-/// The index in the cells of a table that is written before the entry that ingests it has one.
+/// The placeholder index in the cells of an ingested table. Such a table is written before its
+/// entry has an index. The manifest later records the real one, in `index_min`.
 pub(crate) const INGESTED: Index = Index(0);
 
 /// Identifies a table. Numbers are never reused.
@@ -91,7 +92,7 @@ pub(crate) struct TableMeta {
     /// The number in the table's file name.
     pub id: TableId,
     /// The number under which the file was written, which its checksums cover. It differs from `id`
-    /// if the table came from another engine's checkpoint.
+    /// if the table came from another tree's checkpoint.
     pub written_as: TableId,
     /// The size of the file, in bytes.
     pub size: u64,
@@ -114,8 +115,9 @@ pub(crate) struct TableMeta {
     pub tombstones: u64,
     /// The bytes of keys and values that its pointers refer to.
     pub pointed: u64,
-    /// The table holds no cell that a range deletion up to this index hides. It is at least
-    /// `index_max`, so a later range deletion hides all of the table's cells in its range.
+    /// The index up to which range deletions have been applied to the table: it holds no cell that
+    /// one of those hides. It is at least `index_max`, so a later range deletion hides all of the
+    /// table's cells in its range.
     pub purged: Index,
     /// If this is not 0, a compaction has already merged the cells before `smallest`, which take
     /// about this many bytes. They are still in the file, but no longer belong to the table.
@@ -145,7 +147,8 @@ impl TableMeta {
         Self { index_min: index, index_max: index, purged: index, ..self.clone() }
     }
 
-    /// Returns the index to which a reader raises that of a stored cell.
+    /// Returns the lowest index with which a cell is read. It replaces the placeholder in the cells
+    /// of an ingested table, and changes nothing in other tables.
     fn index_floor(&self) -> Index {
         if canary!("engine/ingested-index-ignored") { INGESTED } else { self.index_min }
     }
@@ -189,7 +192,8 @@ pub(crate) struct TableOptions {
     pub compression: Compression,
     /// Whether to write a Bloom filter.
     pub filters: bool,
-    /// The number of keys at which a table is full, if its output may be divided.
+    /// The number of keys at which a table is full. It is `u64::MAX` if the output must be one
+    /// table.
     pub keys_max: u64,
     /// See [`Options::allows_zstd`](crate::Options::allows_zstd).
     pub allows_zstd: bool,
@@ -198,8 +202,9 @@ pub(crate) struct TableOptions {
 }
 
 impl TableOptions {
-    /// Returns the settings for the tables of a level. The last level holds most of the data and
-    /// is read least often, so only there is the time that zstd takes well spent.
+    /// Returns the settings for the tables of a level. Unless a keyspace asks for it, only the last
+    /// level uses zstd, which is slower than LZ4. That level holds most of the data, and is read
+    /// least often.
     pub(crate) fn for_level(&self, is_last: bool) -> Self {
         let uses_zstd = is_last && self.allows_zstd && format::zstd::IS_AVAILABLE;
         let compression = if uses_zstd { Compression::Zstd } else { self.compression };

@@ -1,4 +1,4 @@
-//! Passes open tables on to the engine that replaces another in a read-only store.
+//! Passes open tables on to the tree that replaces another in a read-only store.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use super::{BlockCache, Table, TableId, TableMeta};
 
-/// The cache and the tables of an engine that is about to be replaced by a later state of its
-/// store.
+/// The cache and the tables of a tree that is about to be replaced by a later state of its store.
 #[derive(Clone, Debug)]
 pub struct Predecessor(Arc<AssertUnwindSafe<Opened>>);
 

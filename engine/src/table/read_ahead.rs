@@ -40,8 +40,8 @@ impl ReadAhead {
         };
         self.run.store(run, Ordering::Relaxed);
 
-        // Each prefetch reaches twice as far as the next one is away, so the reader never catches
-        // up with the disk.
+        // Prefetches happen after 2, 4, 8, ... steps, and then every `steps_max` steps. Each covers
+        // twice the distance to the next, so the reader does not run out of prefetched blocks.
         let block_len = stored.end - stored.start;
         let steps_max = (PREFETCH_LEN_MAX / 2 / block_len.max(1)).clamp(1, RUN_MAX as u64);
         let steps = run.unsigned_abs() as u64;

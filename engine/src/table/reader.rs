@@ -67,7 +67,7 @@ pub(crate) struct Table {
 }
 
 impl Drop for Table {
-    /// Frees the table's share of the cache for blocks that can still be read.
+    /// Removes the table's blocks from the cache, to make room for those that can still be read.
     fn drop(&mut self) {
         if *self.has_cached.get_mut() && self.origin.is_none() {
             let pieces = self.metadata.get().map_or(0, Metadata::piece_count);
@@ -95,8 +95,9 @@ impl Table {
         Table::open_with(disk, dir, meta, cache, |_| true)
     }
 
-    /// Like [`open`](Table::open), but asks `reads_metadata` with the length of the metadata. If
-    /// that declines, only the header and the footer are checked, and the rest at the first use.
+    /// Like [`open`](Table::open), but calls `reads_metadata` with the length of the filter, index
+    /// and properties. If it returns false, only the header and the footer are read now, and the
+    /// rest at its first use.
     pub(crate) fn open_with(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -231,7 +232,7 @@ impl Table {
         &self.meta
     }
 
-    /// Returns the newest cell of `full_key` at or below `at`, for the engine's own use.
+    /// Returns the newest cell of `full_key` at or below `at`, for the tree's own use.
     ///
     /// # Errors
     ///
@@ -291,7 +292,7 @@ impl Table {
         Ok(found)
     }
 
-    /// Adds `counts` to the statistics of the store, unless the engine itself was reading.
+    /// Adds `counts` to the statistics of the store, unless the tree itself was reading.
     pub(super) fn count(&self, counts: &ReadStats, mode: ReadMode) {
         if mode.is_foreground() {
             self.cache.reads.add(counts);
@@ -304,8 +305,8 @@ impl Table {
         self.covers(full_key) && self.passes_filter(hash, ReadMode::Cached).unwrap_or(true)
     }
 
-    /// Returns whether the filter admits a key in `range`. It can tell only if it holds a prefix
-    /// that all of them have.
+    /// Returns whether the table may hold a key in `range`. The filter can rule that out only if it
+    /// holds key prefixes, and all keys in `range` have the same one.
     pub(crate) fn may_hold_any(&self, range: &FullRange, mode: ReadMode) -> bool {
         let filter = self.metadata(mode).ok().and_then(Metadata::filter);
         let len = filter.and_then(|filter| filter.prefix_len(&range.start));
@@ -375,7 +376,7 @@ impl Table {
         Ok(find(&range.start)?.unwrap_or(count)..find(&range.end)?.map_or(count, |last| last + 1))
     }
 
-    /// Passes the cells of a block to `visit`, for the engine's own use.
+    /// Passes the cells of a block to `visit`, for the tree's own use.
     pub(crate) fn visit_block(&self, number: usize, mut visit: impl FnMut(Cell<'_>)) -> Result<()> {
         let bytes = self.block(number, ReadMode::Background, None)?;
         let malformed = |malformed| self.malformed(number, malformed);
@@ -645,7 +646,7 @@ impl Table {
 
     /// Adds the decoded bytes of `part` to the cache.
     pub(super) fn admit(&self, part: Part, bytes: &Arc<Vec<u8>>, usage: Usage) {
-        // Every lookup reads the fields beside this flag, so it is written only once.
+        // Every lookup reads the CPU cache line of this flag, so it is written only once.
         if !self.has_cached.load(Ordering::Relaxed) {
             self.has_cached.store(true, Ordering::Relaxed);
         }
@@ -760,7 +761,8 @@ impl Table {
     /// Converts a disk error, and records it as corruption if stored data is lost.
     #[cold]
     pub(crate) fn refused(&self, error: strandline_wal::Error) -> crate::Error {
-        // The file is opened again whenever it has lost its descriptor.
+        // A file whose descriptor was closed is opened again for a read, so any read can find it
+        // missing.
         let error = or_missing(&self.path, error);
         let is_lost =
             error.is_unreadable() || matches!(error, strandline_wal::Error::Corruption { .. });

@@ -1,17 +1,20 @@
 //! A compact, searchable list of the separators of a [block index](super::format::index).
 //!
 //! It exists only in memory, and takes about 10 bytes for a separator where the file takes 40 or
-//! more. Each separator has a *mark*, an ascending number that locates what it stands for.
+//! more. Each separator has a *mark*, an ascending number with which the caller locates the block
+//! or partition that the separator stands for.
 //!
 //! ```text
 //! keys:  | shared varint | suffix length varint | suffix | ...    a restart point shares nothing
 //! marks: | mark before the restart point, varint | increase varint | increase varint | ...
 //! ```
 //!
-//! Keys are stored without the *lead*, the prefix that all keys of the table share. A search
-//! bisects the *heads* of the restart points, which are their next eight bytes, and then scans.
-//! Where memory is plentiful, every separator is a restart point. That takes three times as much,
-//! and saves the scan.
+//! Keys are stored without the *lead*, the prefix that all keys of the table share. The *head* of a
+//! restart point is the first eight bytes after the lead, as a number. A search is a binary search
+//! over the heads, followed by a scan from that restart point.
+//!
+//! Where memory is plentiful, every separator is a restart point. That takes three times as much
+//! memory, and saves the scan.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -20,11 +23,12 @@ use super::format::block::{push_varint, read_varint};
 use crate::Index;
 use crate::types::key::{common_prefix_len, padded};
 
-/// The bounds of the number of separators from one restart point to the next, to save memory.
+/// The bounds of the interval between restart points, in separators, if memory is to be saved.
 const INTERVAL_MIN: usize = 8;
 const INTERVAL_MAX: usize = 128;
 
-/// Long keys get fewer restart points, so that those add at most this many bytes to a separator.
+/// A restart point stores its whole key. The interval is `mean key length / 4`, so that those keys
+/// add about 4 bytes to each separator. For example, keys of 100 bytes get an interval of 25.
 const RESTART_BYTES_MAX: usize = 4;
 
 /// Separators in ascending order, each with a mark.

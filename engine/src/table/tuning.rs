@@ -58,7 +58,7 @@ impl std::fmt::Debug for KeyspaceRules {
     }
 }
 
-/// Applies the rules to the keyspaces of one engine.
+/// Applies the rules to the keyspaces of one tree.
 #[derive(Debug)]
 pub(crate) struct Tuning {
     rules: KeyspaceRules,

@@ -210,7 +210,9 @@ impl TableWriter {
         self.block.finish(&mut self.encoded);
         let (stored, compression) = self.compressor.compress(&self.encoded);
 
-        // The header cannot change once it is in the file, and more groups may follow by then.
+        // The header must allow groups as soon as the index needs a second one. They are also
+        // allowed just before the first write to the file, because the header cannot change
+        // afterwards and more groups may follow.
         let fills_buffer = self.output.pending.len() + stored.len() + TRAILER_LEN >= WRITE_LEN;
         if fills_buffer || self.index.count() == GROUP_LEN {
             self.output.allow_groups();

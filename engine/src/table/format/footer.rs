@@ -16,10 +16,16 @@
 //! covers every byte of the file. A filter length of 0 means that there is no filter.
 //!
 //! The header has the same layout in all format versions, so an older program reports a newer file
-//! as too new and not as corrupt. Version 2 differs from version 1 only in that its blocks may be
-//! compressed with zstd. A build without zstd therefore refuses such a table by its header.
-//! Versions 3 and 4 are like 1 and 2, but their filter may hold prefixes. Versions 5 to 8 are like
-//! 1 to 4, but their block index is divided into groups.
+//! as too new and not as corrupt. The version encodes three features:
+//!
+//! ```text
+//! version = 1 + (1 if blocks may be compressed with zstd)
+//!             + (2 if the filter may hold key prefixes)
+//!             + (4 if the block index is divided into groups)
+//! ```
+//!
+//! For example, version 6 has zstd and groups. A build without zstd refuses such a table by its
+//! header.
 
 use std::path::Path;
 
@@ -111,7 +117,8 @@ impl Header {
         self.has(ZSTD_VERSION - PLAIN_VERSION)
     }
 
-    /// Each step is a power of two.
+    /// Returns whether the version includes the feature with this `step`. Each step is one bit of
+    /// `version - 1`.
     fn has(self, step: u16) -> bool {
         (self.version - PLAIN_VERSION) & step != 0
     }
