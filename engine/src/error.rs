@@ -7,7 +7,7 @@ use crate::{BATCH_LEN_MAX, Index, KEY_LEN_MAX, VALUE_LEN_MAX};
 /// The result of an engine operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// An error of the store or the engine.
+/// An error of the engine.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -74,7 +74,8 @@ pub enum Error {
         /// The directory of the store's groups.
         dir: std::path::PathBuf,
     },
-    /// A reader has found a large ingestion whose tables the writer has not finished.
+    /// A read-only store has found a large ingestion whose tables the writing process has not
+    /// finished.
     #[error(
         "the writer has yet to finish applying a large ingestion; try again, and open the store \
          for writing if it has no writer"

@@ -1,7 +1,7 @@
 //! An ordered key-value store in a directory: a write-ahead log (WAL) in front of an LSM tree.
 //!
-//! [`Engine`] is the store behind the `strandline` crate and the server. It appends each write to the
-//! WAL as an *entry* and applies committed entries to the [`Tree`], which keeps the state in
+//! [`Engine`] is the store behind the `strandline` crate and the server. It appends each write to
+//! the WAL as an *entry* and applies committed entries to the [`Tree`], which keeps the state in
 //! memtables and tables. An entry is either a [`Batch`] of puts and deletes or a command that a
 //! [`StateMachine`] executes. Applying the same entries always produces the same state, so the
 //! store can be replicated.

@@ -19,14 +19,21 @@ use crate::table::{MemoryReservation, SharedBlocks};
 /// The smallest memtable that a budget imposes. Smaller ones would flush after every few writes.
 const MEMTABLE_SIZE_MIN: usize = 64 << 10;
 
-/// The WAL buffers of the stores get one part in this many of the limit.
+/// The WAL buffers of all stores together get `limit / 8`.
 const WAL_DIVISOR: usize = 8;
 
-/// The hashes that compactions collect for filters take up to one part in this many of the limit.
+/// A compaction keeps an 8-byte hash of each key in memory until it writes the table's Bloom
+/// filter. These hashes may take:
+///
+/// ```text
+/// max(limit / 32, (limit - 128 MiB) / 4)
+/// ```
+///
+/// For example, that is 2 MiB of a limit of 64 MiB, and 224 MiB of a limit of 1 GiB.
 const HASHES_DIVISOR: usize = 32;
 
-/// They may instead take a quarter of what the limit has above this many bytes. Only tiny pairs
-/// need that much, so a large budget leaves the size of other tables alone.
+/// The 128 MiB in the formula above. With a large budget, the second term is high enough that it
+/// shortens only tables of tiny keys and values.
 const SMALL_LIMIT: usize = 128 << 20;
 
 /// The fewest keys per table that a budget imposes.
@@ -62,7 +69,7 @@ pub struct MemoryBudget(Arc<SharedBudget>);
 
 struct SharedBudget {
     limit: AtomicUsize,
-    /// The number of engines that use the budget.
+    /// The number of trees that use the budget.
     members: AtomicUsize,
     /// The bytes in the memtables of all stores that share the budget.
     memtables: Arc<AtomicUsize>,
@@ -157,7 +164,7 @@ impl MemoryBudget {
         *reservation = (members > 0).then(|| self.reserve(total));
     }
 
-    /// Registers an engine, which reduces the memtable share of the others.
+    /// Registers a tree, which reduces the memtable share of the others.
     pub(crate) fn join(&self) -> MemtableShare {
         self.0.members.fetch_add(1, Ordering::Relaxed);
         self.share_wal_memory();
@@ -171,23 +178,28 @@ impl std::fmt::Debug for MemoryBudget {
     }
 }
 
-/// One engine's share of the memory for memtables. Dropping it returns the share to the others.
+/// One tree's share of the memory for memtables. Dropping it returns the share to the others.
 pub(crate) struct MemtableShare(MemoryBudget);
 
 impl MemtableShare {
-    /// Returns the size of each memtable if the engine may have `count` of them.
+    /// Returns the size of each memtable if the tree may have `count` of them.
     pub(crate) fn memtable_size(&self, count: usize) -> usize {
         let members = self.0.0.members.load(Ordering::Relaxed);
         (self.0.limit() / 2 / members / count).max(MEMTABLE_SIZE_MIN)
     }
 
-    /// Returns the most keys in a table if `writers` tables are written at once. A writer keeps
-    /// the hash of each key, which for tiny pairs takes as much memory as the table takes space.
+    /// Returns the most keys in a table if `writers` tables are written at once. A table writer
+    /// keeps the hash of each key, which for tiny pairs takes as much memory as the table takes on
+    /// disk.
+    ///
+    /// The result is `memory for hashes / writers / 8 bytes`, rounded down to a power of two, and
+    /// at least 65,536.
     pub(crate) fn table_keys_max(&self, writers: usize) -> u64 {
         let limit = self.0.limit();
         let memory = (limit / HASHES_DIVISOR).max(limit.saturating_sub(SMALL_LIMIT) / 4);
         let hashes = memory / writers / size_of::<u64>();
-        // The vector of hashes doubles, so any other number would leave a part of it unused.
+        // The vector of hashes grows by doubling, so any other number would leave part of it
+        // unused.
         1 << (hashes as u64).max(TABLE_KEYS_MIN).ilog2()
     }
 

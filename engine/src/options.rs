@@ -5,15 +5,17 @@ use std::sync::Arc;
 use crate::table::{BlockCache, TableOptions};
 use crate::{Error, KeyspaceRules, MemoryBudget, Predecessor, Result};
 
-/// The settings of a [`Tree`](crate::Tree). The defaults suit a machine with a few gigabytes
-/// of memory. All sizes are in bytes. On a volume of less than 8 GiB, an [`Engine`](crate::Engine) lowers
-/// `memtable_size` and `table_size` in proportion.
+/// The settings of a [`Tree`](crate::Tree). The defaults suit a machine with a few gigabytes of
+/// memory. All sizes are in bytes. On a volume of less than 8 GiB, an [`Engine`](crate::Engine)
+/// lowers `memtable_size` and `table_size` in proportion.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The memory use at which a memtable is sealed. The default of 64 MiB makes a flush one long
-    /// sequential write and keeps replay after a crash to about a second. A standalone store also
-    /// seals its memtable when the WAL has grown by 16 times this size. A store with less than
-    /// eight times this much data seals earlier, but not below half of it or 32 MiB.
+    /// sequential write and keeps replay after a crash to about a second.
+    ///
+    /// A standalone store also seals its memtable when the WAL has grown by `16 * memtable_size`. A
+    /// small store seals earlier, at `stored bytes / 8`, but not below
+    /// `max(memtable_size / 2, 32 MiB)`.
     pub memtable_size: usize,
     /// The number of sealed memtables that may wait for a flush before writes stall. The default is
     /// 4.
@@ -27,7 +29,8 @@ pub struct Options {
     /// with zstd are twice as large. The default is 4 KiB.
     pub block_size: usize,
     /// The target size of tables written by compaction, including the large values that they point
-    /// to. Larger tables mean fewer files, but each step of a compaction needs more space. The default is 32 MiB.
+    /// to. Larger tables mean fewer files, but each step of a compaction needs more space. The
+    /// default is 32 MiB.
     pub table_size: u64,
     /// The number of runs in level 0, one for each flush, that triggers a compaction. Writers are
     /// slowed down from one and a half times as many. The default is 4.
@@ -48,11 +51,12 @@ pub struct Options {
     /// tool clears it while it writes a store for another program, which may lack the feature.
     #[doc(hidden)]
     pub allows_zstd: bool,
-    /// An engine on the same directory, whose open tables and cached blocks this one takes over. A
-    /// reader sets it when it recovers a later state.
+    /// A tree on the same directory, whose open tables and cached blocks this one takes over. A
+    /// read-only store sets it when it reopens the directory to see later writes.
     #[doc(hidden)]
     pub predecessor: Option<Predecessor>,
-    /// Whether the engine belongs to a reader, whose disk keeps all changes in memory.
+    /// Whether the tree belongs to a read-only store. Such a store runs on a `Disk` that keeps all
+    /// changes in memory, so it never changes the directory.
     #[doc(hidden)]
     pub is_reader: bool,
 }
@@ -106,7 +110,7 @@ impl Options {
         }
     }
 
-    /// Creates the block cache of one engine.
+    /// Creates the block cache of one tree.
     pub(crate) fn block_cache(&self) -> Arc<BlockCache> {
         match &self.memory_budget {
             Some(budget) => BlockCache::sharing(budget.blocks()),

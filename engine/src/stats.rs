@@ -271,8 +271,9 @@ impl Stats {
         self.levels.iter().map(|level| level.bytes).sum::<u64>() + self.values.bytes
     }
 
-    /// Returns the bytes that flushes and compactions have written for each byte of keys and values,
-    /// or 0 before the first flush. The WAL writes one more. Compression can make it less than 1.
+    /// Returns the bytes that flushes and compactions have written for each byte of keys and
+    /// values, or 0 before the first flush. The WAL writes one more. Compression can make it less
+    /// than 1.
     pub fn write_amplification(&self) -> f64 {
         if self.written_bytes == 0 {
             return 0.0;

@@ -35,7 +35,8 @@ impl<'a> NewCell<'a> {
 
 /// One version of one key.
 ///
-/// Invariant: the key, and the value unless it is in a chunk, are within the buffer of its [`Cells`].
+/// Invariant: the key, and the value unless it is in a chunk, are within the buffer of its
+/// [`Cells`].
 struct MemCell {
     /// The index of the entry that wrote it.
     index: Index,

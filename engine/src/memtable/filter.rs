@@ -14,8 +14,8 @@ const WORDS: usize = 4 << 10;
 #[derive(Default)]
 pub(super) struct Filter(OnceLock<Box<[AtomicU64]>>);
 
-/// Returns the number of a key's word and its two bits there. The tags of leaves use the low bits of
-/// the hash.
+/// Returns the number of a key's word, and a mask of its two bits in that word. It avoids the low
+/// 16 bits of the hash, which the leaves use as tags.
 fn probe(hash: u64) -> (usize, u64) {
     let word = (hash >> 16) as usize % WORDS;
     (word, 1 << (hash >> 58) | 1 << (hash >> 52 & 63))

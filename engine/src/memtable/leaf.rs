@@ -20,7 +20,8 @@ const CELLS_MAX: usize = 128;
 const KEPT_CELLS_MAX: usize = CELLS_MAX * 3 / 4;
 /// A lookup compares this many tags at once.
 const TAGS_PER_GROUP: usize = 16;
-/// A value of this many bytes or more is never removed, and a lookup shares it instead of copying it.
+/// A value of this many bytes or more is never removed, and a lookup shares it instead of copying
+/// it.
 const LARGE_LEN_MIN: usize = 1 << 10;
 
 type Tag = u16;
@@ -34,7 +35,8 @@ fn tag_of(hash: u64) -> Tag {
 
 /// The cells between two separators.
 ///
-/// Invariant: a cell below `sorted_count` is in the order unless its tag is [`VACANT`].
+/// Invariant: a cell whose number is below `sorted_count` is in the sort order, unless its tag is
+/// [`VACANT`].
 pub(super) struct Leaf {
     content: SortedCells,
     /// The number of cells that existed at the last sort.
@@ -121,7 +123,7 @@ impl Leaf {
     fn compact(&mut self, horizon: Index) -> bool {
         self.sort();
         self.content.remove_shadowed(horizon, |cells, number| {
-            // The engine looks up old versions of large values to estimate what a flush frees.
+            // The tree looks up old versions of large values to estimate what a flush frees.
             let is_small = cells.value_len(number) < LARGE_LEN_MIN;
             if is_small {
                 self.tags[number] = VACANT;
@@ -136,8 +138,8 @@ impl Leaf {
         has_room
     }
 
-    /// Returns the sorted position at which to split the leaf for the cell at `sought`, or `None`
-    /// unless it is still as a failed [`make_room`](Leaf::make_room) has left it.
+    /// Returns the sorted position at which to split the leaf for the cell at `sought`. Returns
+    /// `None` if another thread has made room since [`make_room`](Leaf::make_room) failed.
     ///
     /// When appending to the last leaf, the upper half is empty, so that keys inserted in order
     /// fill their leaves completely.

@@ -1,16 +1,21 @@
 //! Memtables: sorted writes in memory.
 //!
 //! Any number of threads insert and read, and entries may be inserted in any order. A reader at an
-//! index sees exactly the writes up to that index. A batch becomes visible only when the engine
+//! index sees exactly the writes up to that index. A batch becomes visible only when the tree
 //! advances its applied index.
 //!
 //! The versions of a key are adjacent, newest first. The first one that a reader sees *shadows* the
 //! others, and cursors search past those, so a scan costs little more for a hot key.
 //!
 //! A full leaf drops the versions that are shadowed for every reader, so a hot key takes only a few
-//! cells. Readers do not announce their indexes. Instead, each holds the [`Generation`] that was
-//! current when it began. Once an ended generation has no holder, no reader is below the index at
-//! which it ended. That index is the *horizon*.
+//! cells. That needs a lower bound on the indexes of all readers, the *horizon*. It is found as in
+//! epoch-based reclamation, so that readers need not register their indexes:
+//!
+//! 1. Each reader holds a reference to the [`Generation`] that was current when it began.
+//! 2. From time to time the tree ends that generation, and records the applied index. All later
+//!    readers are at or above that index.
+//! 3. When an ended generation and all earlier ones have no holder left, the horizon advances to
+//!    its recorded index.
 //!
 //! ```text
 //! bounds      [ m ........ | t ........ | ... ]      one level of separators, few and hot
@@ -25,9 +30,9 @@
 //! readers do not contend for it. No thread asks for that lock while it holds a leaf that others
 //! can reach.
 //!
-//! A memtable is *active* until it is sealed, after which its contents are those of the entries up to
-//! its *last* one. Writers may have inserted later entries, or may still do so. Those cells are
-//! ignored, and the engine inserts them again into the next memtable.
+//! A memtable is *active* until it is sealed, after which its contents are those of the entries up
+//! to its *last* one. Writers may have inserted later entries, or may still do so. Those cells are
+//! ignored, and are inserted again into the next memtable when their entries are applied.
 
 mod cells;
 mod filter;
@@ -62,7 +67,7 @@ const KEY_CAPACITY: usize = 128;
 /// Only a chunk with one value is longer than this, because each value keeps its chunk alive.
 const CHUNK_LEN_MAX: usize = 16 << 10;
 
-/// Held by the readers that began during one span of entries.
+/// A reference count of the readers that began during one span of entries. See the module comment.
 #[derive(Clone, Default)]
 pub(crate) struct Generation(Arc<()>);
 
@@ -71,7 +76,8 @@ pub(crate) struct Generation(Arc<()>);
 struct Readers {
     /// No reader is below this index.
     horizon: Index,
-    /// The ended generations that may have holders, oldest first, and the index at which each ended.
+    /// The ended generations that may have holders, oldest first, and the index at which each
+    /// ended.
     ended: VecDeque<(Weak<()>, Index)>,
 }
 
@@ -197,8 +203,8 @@ impl Memtable {
         self.directory.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a new generation in place of the `current` one. Its readers must be at `applied` or
-    /// above.
+    /// Replaces the `current` generation with a new one. All readers of the new one must be at
+    /// `applied` or above.
     pub(crate) fn end_generation(&self, current: &mut Generation, applied: Index) {
         let ended = Arc::downgrade(&std::mem::take(current).0);
         let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -241,8 +247,9 @@ impl Memtable {
 
                 self.insert_cell(&NewCell { key, index, kind, value, chunk });
 
-                // Buffers have unused room. A cell that is dropped later counts too, because this
-                // size also bounds the log to replay.
+                // A quarter is added for the unused capacity of buffers. The size is not reduced
+                // when a cell is dropped later, because it also bounds the log that a restart must
+                // replay.
                 let len = key.len() + value.len();
                 size += len + len / 4 + CELL_OVERHEAD;
             }
@@ -263,7 +270,8 @@ impl Memtable {
         let hash = hash(cell.key);
         self.filter.add(hash);
 
-        // Other threads can use up the room that a split has made, but then they make progress.
+        // Other threads can fill the leaf again after a split, so this may have to repeat. Some
+        // thread always makes progress.
         loop {
             let directory = self.directory();
             let mut leaf = directory.write_leaf(directory.leaf_of(&sought));
@@ -278,8 +286,9 @@ impl Memtable {
 
     /// Splits the leaf that covers `sought`, unless another thread has made room there.
     ///
-    /// The directory stops every thread while it is locked, so it only gains the separator and an
-    /// empty leaf. The cells move afterwards, under the locks of the two leaves alone.
+    /// Write-locking the directory blocks every other thread, so only the separator and an empty
+    /// leaf are added under that lock. The cells move afterwards, under the locks of the two leaves
+    /// alone.
     fn split(&self, sought: &SearchKey<'_>) {
         let upper_lock = Arc::<RwLock<Leaf>>::default();
         let mut upper = write_lock(&upper_lock);
@@ -301,8 +310,8 @@ impl Memtable {
         upper.narrow(upper_shared_len);
         drop(upper);
 
-        // The lower half still has the bytes of both, and with ascending keys it gets no further
-        // insert that would free them.
+        // The lower leaf's buffer still holds the bytes of the cells that have moved. They are
+        // freed now, because with ascending keys no later insert reaches this leaf.
         lower.narrow(lower_shared_len);
         lower.make_room(|| self.horizon());
     }
@@ -446,8 +455,8 @@ const RUN_LEN_MAX: usize = 256;
 /// A cursor over a memtable for a reader at one index. It skips most of the cells that are shadowed
 /// at that index, and no others. It may or may not see cells inserted after it was created.
 ///
-/// It does return cells that are too new for the reader, because they could continue far beyond the
-/// range that the reader wants.
+/// It does return cells that are too new for the reader. Skipping them here could take it far
+/// beyond the end of the range that the reader wants.
 ///
 /// It holds no lock between calls. Instead it copies a run of cells and fetches the next run when
 /// that one is exhausted.

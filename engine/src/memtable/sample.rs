@@ -1,4 +1,9 @@
 //! A bounded sample of a memtable's writes, for estimating how much older data they replace.
+//!
+//! A write is sampled if a hash of its sequence number has at least `zeros_min` leading zero bits,
+//! which selects one write in `2^zeros_min`. When the sample exceeds 128 writes, `zeros_min` rises
+//! by one, and about half of them are dropped. A sum over the sample, times `2^zeros_min`,
+//! estimates the sum over all writes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +20,8 @@ pub(crate) struct WriteSamples {
     pub deletes: Sample,
 }
 
-/// Builds a [`Sample`] from the writes of many threads. Only a write that is sampled takes the lock.
+/// Builds a [`Sample`] from the writes of many threads. Only a write that is sampled takes the
+/// lock.
 #[derive(Default)]
 pub(super) struct Sampler {
     count: AtomicU64,
@@ -34,7 +40,7 @@ impl Sampler {
 
         let before = self.count.fetch_add(count, Ordering::Relaxed);
         for (number, op) in (before + 1..).zip(ops) {
-            // Fibonacci hashing, unlike a fixed stride, does not resonate with periodic workloads.
+            // Fibonacci hashing, unlike a fixed stride, is not biased by a periodic workload.
             let zeros = number.wrapping_mul(0x9E37_79B9_7F4A_7C15).leading_zeros();
             if zeros >= self.zeros_min.load(Ordering::Relaxed) {
                 let mut sample = self.lock();

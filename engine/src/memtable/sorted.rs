@@ -1,9 +1,9 @@
 //! Cells and their sort order, for a leaf or for the separators between leaves.
 //!
 //! The key prefixes are stored in their own array, so a search touches few cache lines and compares
-//! whole keys only when prefixes are equal. Sorting moves no cell; only an array of their numbers is
-//! kept sorted. A prefix starts after the bytes that all keys between the leaf's separators share,
-//! such as the keyspace and the number of a collection.
+//! whole keys only when prefixes are equal. Sorting moves no cell; only an array of their numbers
+//! is kept sorted. A prefix starts after the bytes that all keys between the leaf's separators
+//! share, such as the keyspace and the number of a collection.
 
 use std::cmp::Ordering as Order;
 
@@ -11,7 +11,8 @@ use super::cells::{Cells, SearchKey, to_usize};
 use crate::Index;
 use crate::types::key::padded;
 
-/// A search first compares every `STRIDE`th prefix, unless there are more than this many.
+/// Up to this many prefixes, a search compares every eighth one and then the eight in between. With
+/// more, it is a binary search.
 const STRIDED_LEN_MAX: usize = 128;
 const STRIDE: usize = 8;
 
@@ -170,8 +171,8 @@ impl SortedCells {
         part
     }
 
-    /// Returns whether a reader at `at` sees the cell before `position`, or a newer version, instead
-    /// of the cell at `position`.
+    /// Returns whether the cell at `position` is shadowed for a reader at `at`: the cell before it
+    /// is a newer version of the same key, and is not too new for that reader.
     fn is_shadowed(&self, position: usize, at: Index) -> bool {
         let Some(before) = position.checked_sub(1) else { return false };
         if self.prefixes.get(position) != Some(&self.prefixes[before]) {

@@ -204,7 +204,8 @@ impl Batch {
         (count, end)
     }
 
-    /// Removes the first `count` operations, which take `encoded_len` bytes, and frees their memory.
+    /// Removes the first `count` operations, which take `encoded_len` bytes, and frees their
+    /// memory.
     pub(crate) fn free_front(&mut self, count: usize, encoded_len: usize) {
         self.bytes.drain(ENTRY_HEADER_LEN..ENTRY_HEADER_LEN + encoded_len);
         self.bytes.shrink_to_fit();

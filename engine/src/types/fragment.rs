@@ -1,8 +1,8 @@
 //! The entries that carry one large entry through the log in fragments.
 //!
-//! A replica copies, checksums and sends an entry in one step, during which it handles no heartbeat.
-//! A leader therefore logs a large entry as `FRAGMENT` entries and a final `JOIN` entry. Other
-//! entries may come in between.
+//! A replica copies, checksums and sends an entry in one step, during which it handles no
+//! heartbeat. A leader therefore logs a large entry as `FRAGMENT` entries and a final `JOIN` entry.
+//! Other entries may come in between.
 //!
 //! ```text
 //! FRAGMENT   | may grow (1) | bytes |
@@ -10,9 +10,10 @@
 //! DISCARD    empty
 //! ```
 //!
-//! Applying a fragment stores its bytes as a row of a hidden keyspace. Flushes, snapshots and backups
-//! therefore need no rule for an entry that is still incomplete. Applying the `JOIN` deletes these
-//! rows, and executes the whole entry at the index of the `JOIN`. A state machine sees no difference.
+//! Applying a fragment stores its bytes as a row of a hidden keyspace. Flushes, snapshots and
+//! backups therefore need no rule for an entry that is still incomplete. Applying the `JOIN`
+//! deletes these rows, and executes the whole entry at the index of the `JOIN`. A state machine
+//! sees no difference.
 //!
 //! A leader has one such entry in progress at a time. If it gives up, it logs a `DISCARD`. If it is
 //! deposed, the `NOOP` that starts the next term has the same effect.
@@ -142,7 +143,8 @@ impl Join {
     }
 }
 
-/// The rows are in the order of the log. The term tells whether their leader was deposed.
+/// Returns the key of a fragment's row. The index keeps the rows in log order, and the term shows
+/// whether the leader that logged them has been deposed.
 #[expect(clippy::big_endian_bytes, reason = "keys must sort by index")]
 fn row_key(index: Index, term: u64) -> Vec<u8> {
     [index.0.to_be_bytes(), term.to_be_bytes()].concat()

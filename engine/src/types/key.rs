@@ -139,7 +139,8 @@ impl FullRange {
         self.start < self.end && &self.start[..] <= largest && smallest < &self.end[..]
     }
 
-    /// Returns the first `len` bytes of the keys in the range, if they are the same in all.
+    /// Returns the first `len` bytes of the keys in the range, if they are the same in all. For
+    /// example, both `abc..abz` and `ab..ac` have the two-byte prefix `ab`.
     pub(crate) fn common_prefix(&self, len: usize) -> Option<&[u8]> {
         let prefix = self.start.get(..len)?;
         let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;

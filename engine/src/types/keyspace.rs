@@ -28,11 +28,12 @@ pub const KEYSPACE_DEFAULT_NAME: &str = "default";
 /// The maximum length of a keyspace name, in bytes.
 pub const KEYSPACE_NAME_LEN_MAX: usize = 255;
 
-/// The number of keyspaces in a chunk. A change copies one chunk and one pointer for each other.
+/// The catalogue is stored in chunks of this many keyspaces, which its copies share. A change
+/// copies only the chunk that it touches, and the list of pointers to the chunks.
 const CHUNK_LEN: usize = 256;
 
-/// The number of buckets in the index of names. A change copies one bucket and one pointer for each
-/// other, and a lookup is a binary search in one bucket.
+/// The number of hash buckets in the index of names. Copies share them like the chunks. A lookup is
+/// a binary search in one bucket.
 const BUCKETS: usize = 64;
 
 /// The most former names that a keyspace keeps. It bounds the size of a manifest record.
@@ -77,8 +78,8 @@ impl Keyspace {
         (position > 0 || self.former.len() < FORMER_NAMES_MAX).then_some(name.as_str())
     }
 
-    /// Returns the index of the entry that has ingested its rows, if one has. Only such an entry
-    /// both renames and drops a keyspace.
+    /// If this was a staging keyspace, returns the index of the entry that has ingested its rows.
+    /// That entry records itself by both renaming and dropping the keyspace, which no other does.
     pub(crate) fn ingested_at(&self) -> Option<Index> {
         self.dropped.filter(|dropped| self.former.last().is_some_and(|(at, _)| at == dropped))
     }

@@ -1,8 +1,9 @@
-//! Merges writes that are not in the engine yet with a scan of the state below them.
+//! Merges writes that are not applied yet, such as those of a transaction, with a scan of the state
+//! below them.
 
 use crate::{Direction, Pair, Result, Value};
 
-/// A scan that passes this many deletions before its first pair reports them as a dead run.
+/// If a scan passes at least this many deletions before its first pair, it calls `on_dead_run`.
 const DEAD_RUN_MIN: usize = 4;
 
 /// Iterates over `base` with `writes` on top. Both must be ordered in `direction`, and a write

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use crate::Index;
 use crate::types::key::FullRange;
 
-/// The maximum number of tombstones in a chunk. A change copies one chunk and one pointer for each
-/// other chunk.
+/// The maximum number of tombstones in a chunk. A change copies the chunks that it touches, and the
+/// list of pointers to all chunks.
 const CHUNK_LEN_MAX: usize = 128;
 
 /// The estimated memory of a tombstone besides the bytes of its bounds.
@@ -122,8 +122,8 @@ impl RangeTombstones {
         let FullRange { start, end } = &new.range;
         assert!(start < end, "a range tombstone is not empty");
 
-        // Take out the chunks that the range touches, and at least one to insert into. A short
-        // chunk takes its successor along, so that removals do not leave many tiny chunks.
+        // Take out the chunks that the range touches, and at least one to insert into. If the first
+        // is short, take out its successor too, so that removals do not leave many tiny chunks.
         let count = self.chunks.len();
         let first = self.first_chunk_ending_after(start).min(count.saturating_sub(1));
         let is_short = self.chunks.get(first).is_some_and(|chunk| chunk.len() < CHUNK_LEN_MAX / 4);

@@ -1,9 +1,13 @@
 //! Accounting for garbage: values that no table points to.
 //!
 //! A value becomes garbage only when a compaction drops its pointer. The compaction counts it, and
-//! its manifest edit records the new totals. The totals are exact, but no data is removed on their
-//! word alone. A rewrite asks the tables what to keep and must reach the same total. A file is
-//! removed unread only if the totals of all tables match those of all value files.
+//! its manifest edit records the new totals.
+//!
+//! The totals are exact, but a value is deleted only if a second source agrees (invariant E15):
+//!
+//! - A rewrite looks up each value in the tables, and must keep exactly the live total.
+//! - A file is removed unread only if the bytes that all tables point to equal the live bytes of
+//!   all value files.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +46,8 @@ impl Usage {
 pub(crate) struct GarbageMeter {
     /// The value files when the compaction began.
     files: ValueFiles,
-    /// For each of those files, the index of one dropped value and the bytes of all of them. If
-    /// the file is rewritten meanwhile, that index identifies its successor.
+    /// For each of those files, the log index of one dropped value, and the bytes of all dropped
+    /// values. If the file is rewritten meanwhile, that index finds the file that has replaced it.
     dropped: BTreeMap<TableId, (Index, u64)>,
 }
 
