@@ -262,14 +262,17 @@ impl Committer {
     /// Replaces the tree's state and the state machine's state with a checkpoint.
     pub(crate) fn install(&self, install: &CheckpointInstall) -> Result<()> {
         let mut applier = self.lock();
+
         // A stopped store stays stopped, with one exception. If the state machine has panicked on
         // an entry that the checkpoint includes, that entry need not be applied here any more.
         if !matches!(applier.failed, Some(Error::ApplyPanicked { index, .. }) if index <= install.index())
         {
             applier.check()?;
         }
+
         // If this fails, the old state remains in use.
         self.tree.finish_install(install)?;
+
         // The records that were read ahead belong to the old state. The caller restarts the reader.
         applier.unfinished = None;
         applier.reader = None;
@@ -279,6 +282,7 @@ impl Committer {
             applier.limit = install.index();
         }
         let restored = applier.machine.restore(install.machine_state());
+
         // Readers have seen the new rows since `finish_install`. Only now does the state machine
         // match them.
         self.tree.is_restoring.store(false, Ordering::Release);
