@@ -2,6 +2,9 @@
 //!
 //! Any node with a copy of the data can take the backups. Prefer the same one each time, because
 //! the tables differ between replicas and another node may have to upload all of its own.
+//!
+//! `strandline-backup` does the uploading. This module gives it a group as its `Source`, which says
+//! how far the log is committed and confirms that the node's state is current.
 
 use std::io::Read;
 use std::path::Path;
@@ -50,17 +53,21 @@ pub fn read_key(path: &Path) -> Result<Key> {
     Key::new(&secret).map_err(|error| invalid(&error))
 }
 
-/// Leaves the directory `dir` of the standalone store `db` as a restore would, ready to found a
-/// cluster. The caller closes the store. Until the cluster is founded, it can be opened as before.
+/// Prepares the standalone store `db`, whose directory is `dir`, to found a cluster. The directory
+/// then looks like a restored backup. The caller closes the store. Until the cluster is founded, it
+/// can still be opened as a standalone store.
 ///
 /// # Errors
 ///
 /// If the disk fails.
 pub fn prepare_founder(db: &Engine, dir: &Path) -> strandline_engine::Result<()> {
-    // A group is founded from tables alone, because these entries have no terms.
+    // The entries of a standalone log have no Raft terms, so the new group cannot use them. Flush
+    // them to tables first, and then discard the log.
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
 
+    // Write the marker last. Founding requires an empty log, so a crash must not leave the marker
+    // beside a log that still has entries.
     let disk = disk::open_plain(dir)?;
     Ok(replace_file(&*disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?)
 }
@@ -145,14 +152,16 @@ impl Source for GroupSource {
     }
 
     fn committed(&self) -> Index {
-        // A local group may have applied writes that it acknowledged from memory.
+        // At `Durability::Memory`, a local group applies writes before they are durable. Only
+        // durable entries may be archived, so ask the group to sync them.
         if self.engine().durable() < self.engine().applied() {
             self.group.drive();
         }
         self.group.committed_in_log().min(self.engine().durable())
     }
 
-    /// The group's own threads do the work, because they also drive its log.
+    /// Requests a flush and polls for its end. The group's own threads do the work, because they
+    /// also drive its log.
     fn flush(&self) -> Result<()> {
         let applied = self.engine().applied();
         let started = Instant::now();
@@ -161,6 +170,8 @@ impl Source for GroupSource {
             if self.group.is_closed() {
                 return Err(strandline_engine::Error::Closed.into());
             }
+            // Called for its side effect, the sync: a memtable is flushed only once its entries are
+            // durable.
             self.committed();
             thread::sleep(POLL_INTERVAL);
         }

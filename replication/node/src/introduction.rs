@@ -1,4 +1,9 @@
-//! [`Caller`]: what a node says about itself in a call, before and after it has joined a cluster.
+//! [`Caller`]: makes calls to other nodes, and holds what this node says about itself in them.
+//!
+//! A *call* is one request and one answer on a connection of its own. Nodes use calls to found and
+//! join a cluster, and to check each other's identity. Both sides send an *introduction*, which has
+//! the node's addresses, its `join` setting and its membership. The same `Caller` serves a node
+//! before and after it has joined a cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;
@@ -18,22 +23,25 @@ use crate::transport::link::Error;
 use crate::transport::{Security, calls};
 use crate::{NodeOptions, Secret};
 
-/// The wait for an answer that the other node gives from memory.
+/// The timeout of a call that the other node answers without changing anything, such as `Look`.
 pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The wait for an admission, which takes a call in the other direction and a change of the map.
+/// The timeout of a request for admission. The other node must call this one back and change the
+/// cluster map before it answers.
 pub(crate) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node's addresses, list and credentials.
+/// A node's addresses, `join` setting and credentials.
 #[derive(Debug)]
 pub(crate) struct Caller {
+    /// A random number that identifies this process among all that have run as this node.
     run: u64,
     entry: Mutex<NodeEntry>,
     /// Whether the host in `entry` is only a guess, which a connection may correct.
     is_host_unknown: bool,
     join: Vec<String>,
     security: Security,
-    /// The key from the clients' password, if the node has no credential.
+    /// The key that is derived from the clients' password. It protects admission to the cluster if
+    /// the node has neither a cluster secret nor TLS.
     password: Option<Secret>,
 }
 
@@ -73,7 +81,8 @@ impl Caller {
         Introduction { run: self.run, entry: self.entry(), join: self.join.clone(), standing }
     }
 
-    /// Takes the host from the node's entry in its map, unless this machine no longer has it.
+    /// If the node's host is not configured, takes it from `known`, the node's entry in the saved
+    /// map. An IP address that this machine no longer has is not taken.
     pub(crate) fn resume_host(&self, known: &NodeEntry) {
         let (host, _) = known.peer_address.rsplit_once(':').unwrap_or_default();
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -82,7 +91,8 @@ impl Caller {
         }
     }
 
-    /// Learns the node's host from a trusted connection that uses its address `local`.
+    /// If the node's host is not configured and is still a loopback address, replaces it by
+    /// `local`, this machine's address on a trusted connection.
     pub(crate) fn learn_host(&self, local: IpAddr) {
         let mut entry = lock(&self.entry);
         let is_guess = self.is_host_unknown && entry.info(NodeId(0)).is_loopback();
@@ -92,7 +102,7 @@ impl Caller {
         }
     }
 
-    /// Calls the node at `address`. `own` is this node's id, or 0.
+    /// Calls the node at `address`. `own` is this node's id, or 0 if it has none yet.
     pub(crate) async fn call(
         &self,
         address: &str,
@@ -129,8 +139,9 @@ impl Caller {
         let password = self.password_for(call)?;
         let is_proved = password.verify(&[call.from.entry.peer_address.as_bytes()], &call.proof);
 
-        // This is a way to guess the password of `default`. Without a credential, the port is on
-        // loopback, where no attempt is refused unchecked.
+        // These calls could be used to guess the password of the user `default`, so they are
+        // delayed like its logins. Without a cluster secret or TLS, the peer port listens only on
+        // loopback. `Logins` never locks that address out, so only the delay is needed here.
         let address = Ipv4Addr::LOCALHOST.into();
         let attempt = Attempt { port: "peer", address, name: b"default", is_user: true };
         let (_, delay) = self.security.logins.judge(attempt, is_proved);

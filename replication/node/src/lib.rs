@@ -1,8 +1,9 @@
 //! Runs replicated groups, for the server and for `strandline::replicated`. Programs should use
 //! that module instead of this crate.
 //!
-//! A [`Node`] is one process's membership in a cluster. It hosts one or more [`GroupHandle`]s, each a
-//! log replicated by Raft, a storage engine and a state machine. Any node accepts writes and reads.
+//! A [`Node`] is one process's membership in a cluster. It hosts one or more [`GroupHandle`]s, each
+//! a log replicated by Raft, a storage engine and a state machine. Any node accepts writes and
+//! reads.
 //!
 //! ```
 //! use strandline_node::{Joining, NodeOptions};
@@ -20,17 +21,28 @@
 //! on any executor. The blocking methods must not be called from an async task.
 //!
 //! The protocol logic is in `strandline-replication`. This crate adds the threads, the clocks and
-//! the network:
+//! the network.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `joining` | founds or joins a cluster, and so creates the `Node` |
+//! | `node` | opens and removes replicas, and runs the periodic work of a cluster member |
+//! | `group` | runs one group: proposals, reads, and the threads that step its Raft replica |
+//! | `transport` | authenticated connections between the nodes |
+//! | `platform` | clocks, threads, disks and sockets, which are either real or simulated |
+//!
+//! A replica is *idle* after two seconds with nothing but heartbeats, and *busy* otherwise. A
+//! message is *brief* if it is short and handling it never waits for the disk. The threads are:
 //!
 //! | thread | one per | work |
 //! |---|---|---|
-//! | replica | busy group | ticks, and steps Raft for whatever no other thread steps at once |
+//! | replica | busy group | ticks Raft, and handles the inputs that other threads queue for it |
 //! | executor | busy group | runs slow requests on the leader, if the machine has an executor |
 //! | apply | busy group | runs the state machine for commands and for large entries |
-//! | commit, twice | busy group | writes and syncs the log, and acknowledges what is durable |
+//! | commit (two threads) | busy group | writes and syncs the log, and acknowledges what is durable |
 //! | `control` | node | decides the cluster map with the other nodes, and sends heartbeats |
-//! | `joining` | node without a cluster | calls the listed nodes until it has founded or joined one |
-//! | `links` | core, up to four, if there are as many groups | receives from peers, handles brief messages, and sends long ones |
+//! | `joining` | node without a cluster | contacts the nodes in `join` until it has founded or joined a cluster |
+//! | `links` | core, but at most four, and at most one per group | receives from peers, handles brief messages, and sends long ones |
 //! | `host` | node | opens and removes replicas as the cluster map says |
 //! | `services` | node | handles requests from other nodes |
 //!

@@ -1,19 +1,27 @@
 //! Slows down, counts and logs failed logins. All ports of a node share one [`Logins`].
 //!
-//! Each failure adds `PENALTY_US` to the debt of its address, which time pays off. Once the debt
-//! exceeds a few failures, the answers to that address wait, on all its connections together:
+//! Each client address has a *debt*, which works like a leaky bucket. A failure adds 100 ms to it,
+//! and it shrinks in real time. It delays the answers on all connections from that address:
+//!
+//! ```text
+//! delay = min(max(debt - 500 ms, 0), 5 s)
+//! ```
+//!
+//! After 20 failures at once, the debt is 2 s and the next wrong attempt waits for 1.5 s. A user
+//! name is *guessed at* if it has failed from that address since the debt was last zero.
 //!
 //! | attempt | answer |
 //! |---|---|
-//! | wrong | after the debt, and after at most [`DELAY_MAX`] |
-//! | right, for a name that the address has not guessed at | at once |
-//! | right, for a name that it has guessed at | after at most `ACCEPTED_DELAY_MAX` |
-//! | any, for such a name, while the debt is at its limit | refused without a check |
+//! | wrong password | after the delay, which is at most [`DELAY_MAX`] |
+//! | right password, for a name that is not guessed at | at once |
+//! | right password, for a name that is guessed at | after the delay, but at most 250 ms |
+//! | any password, for such a name, while the delay is 5 s | refused, even if it is right |
 //!
-//! A right password must wait too, or an attacker would take a millisecond of silence for a
-//! refusal. The last row limits an attacker with many connections. It would also lock out a real
-//! user behind the same gateway, so it spares loopback, and names that have logged in from the
-//! address before. No failure affects another address.
+//! A right password must wait too. Otherwise an attacker could treat any answer that is not
+//! immediate as a refusal, and skip the delay. The last row limits an attacker with many
+//! connections. It would also lock out a real user behind the same gateway, so it does not apply to
+//! loopback, or to names that have logged in from the address before. No failure affects another
+//! address.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -77,7 +85,7 @@ pub struct Logins(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     debts: HashMap<IpAddr, Debt>,
-    /// The last successful login of each network and hash of a name.
+    /// The time of the last successful login, by client network and hash of the user name.
     familiar: HashMap<(IpAddr, u64), u64>,
     failures: u64,
     window: Window,
@@ -87,11 +95,13 @@ struct State {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Debt {
+    /// The time at which the debt reaches zero. The current debt is `paid_at_us - now`.
     paid_at_us: u64,
-    /// A Bloom filter of the names that have failed.
+    /// A Bloom filter of the user names that have failed. Each name sets the bit `hash % 64`.
     names: u64,
 }
 
+/// The failures in the current period of `WINDOW_US`.
 #[derive(Debug, Default)]
 struct Window {
     end_us: u64,
@@ -108,7 +118,7 @@ impl Logins {
     }
 
     /// Records a wrong or missing secret or certificate, and returns the delay for its answer.
-    /// Right ones need no judgement, because they are too long to be guessed.
+    /// Valid ones need not be reported or delayed, because they are too long to be guessed.
     pub fn fail(&self, port: &'static str, address: IpAddr) -> Duration {
         self.judge(Attempt { port, address, name: b"", is_user: false }, false).1
     }
@@ -170,7 +180,7 @@ impl State {
             return (Verdict::Accepted, delay.min(delay_max));
         }
 
-        // The limit makes the debt end within seconds of the attack.
+        // The debt stops growing at the longest delay, so it ends within seconds of the attack.
         let paid_at_us = debt.paid_at_us + if is_at_limit { 0 } else { PENALTY_US };
         let debt = Debt { paid_at_us, names: debt.names | bit };
         insert_bounded(&mut self.debts, network, debt, |debt| debt.paid_at_us);
@@ -204,7 +214,8 @@ impl State {
     }
 }
 
-/// Returns the addresses that count as one. A machine usually has a whole /64 network of IPv6.
+/// Returns the key under which an address is tracked: an IPv4 address itself, or the /64 network of
+/// an IPv6 address, because one machine usually has all of that network.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -212,8 +223,8 @@ fn network_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Inserts an entry. A full table first drops its earlier half, so that a flood of new keys does
-/// not cause a search for each.
+/// Inserts an entry. A full table first drops the half of its entries with the earliest `time`.
+/// Evicting one entry at a time would scan the table for each key in a flood of new ones.
 fn insert_bounded<K: Eq + Hash, V>(
     table: &mut HashMap<K, V>,
     key: K,

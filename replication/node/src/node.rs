@@ -1,4 +1,20 @@
 //! [`Node`]: one process's membership in a cluster.
+//!
+//! A node owns what its groups share: the directory, the disk, the connections to the peers, and
+//! the cluster map. `Joining` creates it. The application then opens groups on it, either one by
+//! one or through `host_groups`, which follows the map.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `host` | opens and deletes replicas as the map says |
+//! | `named` | finds or creates a group by its name |
+//! | `planner` | repairs and balances the placement of replicas |
+//! | `leaders` | measures round trips, for the choice of leaders |
+//! | `proposals` | proposes to a group that may have no replica on this node |
+//! | `departure` | warns a node before it is removed |
+//! | `recover` | recovers from the loss of a majority |
+//! | `upkeep` | reports this node's addresses and log positions to its peers |
+//! | `layout` | the part of the map that backups keep |
 
 mod departure;
 mod histories;
@@ -55,7 +71,9 @@ pub type Groups = Arc<BTreeMap<GroupId, GroupHandle>>;
 /// A group runs until it or the node is closed, or until all handles of both have been dropped.
 #[derive(Clone)]
 pub struct Node {
-    /// Dropped before `inner`. The node's own tasks have none.
+    /// Ends the periodic tasks when the application drops its last handle. It is declared first, so
+    /// that this happens before `inner` is dropped. It is `None` in the handles that the node's own
+    /// tasks use, which would otherwise keep themselves running.
     _upkeep: Option<Arc<upkeep::Upkeep>>,
     inner: Arc<Inner>,
 }
@@ -136,6 +154,7 @@ impl Node {
         node.serve(service::HISTORY, move |_, request| histories::serve(weak.clone(), request));
 
         let calls = node.inner.network.calls.clone();
+        // Wait for this check, so that a copy of a running node's directory serves no request.
         let _ = thread::block_on(node.run(async move { calls.fence_if_cloned().await }));
         Ok(node)
     }
@@ -161,8 +180,8 @@ impl Node {
     }
 
     /// Returns why this node has stopped serving, if it has found evidence that its directory must
-    /// not be used. Its groups are then closed, and it does not open again, unless the cause is that
-    /// its program is too old.
+    /// not be used. Its groups are then closed, and it does not open again, unless the cause is
+    /// that its program is too old.
     pub fn fenced(&self) -> Option<&str> {
         self.inner.network.control.fenced()
     }
@@ -222,9 +241,11 @@ impl Node {
         self.inner.network.control.step(ControlInput::UsersApplied(version));
     }
 
-    /// The time on [`steady_us`](crate::platform::clock::steady_us) until which the applied users contain every
-    /// change for which [`await_users`](Self::await_users) has returned on any node. It stays about
-    /// 2 s ahead while the node hears from a majority of the acceptors.
+    /// The end of this node's lease on the users in the map, on the clock
+    /// [`steady_us`](crate::platform::clock::steady_us). Until then, the users that this node has
+    /// applied include every change for which [`await_users`](Self::await_users) has returned on
+    /// any node. The lease stays about 2 s ahead while the node hears from a majority of the
+    /// acceptors.
     pub fn users_lease_end_us(&self) -> u64 {
         self.inner.network.control.lease_end_us()
     }
@@ -261,8 +282,8 @@ impl Node {
         thread::block_on(self.change_map(MapChange::SetMode(change))).map(drop)
     }
 
-    /// Raises the cluster version to the newest one that the nodes support, and returns it once it is
-    /// active. Older programs can then no longer be used.
+    /// Raises the cluster version to the newest one that the nodes support, and returns it once it
+    /// is active. Older programs can then no longer be used.
     ///
     /// # Errors
     ///
@@ -290,7 +311,8 @@ impl Node {
         self.inner.network.control.watch_liveness()
     }
 
-    /// The round trip to each peer that this node hears: the least in about the last second.
+    /// For each peer whose heartbeats arrive, the shortest round-trip time in about the last
+    /// second.
     pub fn round_trips(&self) -> Arc<RoundTrips> {
         self.inner.network.control.round_trips()
     }
@@ -394,8 +416,9 @@ impl Node {
         Ok(())
     }
 
-    /// Asks all nodes, and describes in one line the work that the planner has left after `node` was
-    /// added or began to drain. Returns `None` if there is none, or if the node has been removed.
+    /// Asks all nodes, and describes in one line the work that the planner has left after `node`
+    /// was added or began to drain. Returns `None` if there is none, or if the node has been
+    /// removed.
     pub async fn planner_progress(&self, node: NodeId) -> Option<String> {
         let own = self.clone();
         let description = self.run(async move { planner::describe(&own, node).await });
@@ -520,11 +543,11 @@ impl Node {
         result
     }
 
-    /// Prepares a planned stop: passes on the leadership of all groups while the node keeps serving.
-    /// It blocks until other nodes lead every group that has a successor, or `timeout` has passed.
-    /// The preferred leaders stay as they are, so the groups return after a restart.
+    /// Prepares a planned stop by transferring the leadership of all groups, while the node keeps
+    /// serving. It blocks until other nodes lead every group that has a successor, or `timeout` has
+    /// passed. The preferred leaders do not change, so leadership returns after a restart.
     ///
-    /// Returns whether there was a group to pass on.
+    /// Returns whether this node led any group that had a successor.
     pub fn hand_over(&self, timeout: std::time::Duration) -> bool {
         self.inner.is_stopping.store(true, Ordering::Relaxed);
         let groups = self.groups();
@@ -549,14 +572,15 @@ impl Node {
         has_led
     }
 
-    /// Returns whether this node is stopping, and should not wait for a leader of `group` because
-    /// too many of its nodes are silent. That is usual when a whole cluster is being stopped.
+    /// Returns whether this node is stopping and at least half of the replicas of `group` are on
+    /// nodes that it does not hear. No leader can be elected then, so the node should not wait for
+    /// one. That is usual when a whole cluster is being stopped.
     pub(crate) fn has_given_up_on(&self, group: GroupId) -> bool {
         let map = self.map();
         let liveness = self.liveness();
         let Some(plan) = map.as_ref().and_then(|map| map.groups.get(&group)) else { return false };
 
-        // Only a majority can declare a node down, so a suspicion must do.
+        // Count suspected nodes too. Declaring a node down takes a majority, which may be gone.
         let nodes = plan.replicas.iter().map(|replica| replica.node());
         let silent = nodes.filter(|id| *id != self.id() && liveness.health(*id) != Health::Up);
         self.inner.is_stopping.load(Ordering::Relaxed) && 2 * silent.count() >= plan.replicas.len()
@@ -573,8 +597,8 @@ impl Node {
         closed.and(self.inner.network.stop())
     }
 
-    /// Calls the node at a peer address, and blocks until it answers. Returns `None` if this node is
-    /// closed.
+    /// Calls the node at a peer address, and blocks until it answers. Returns `None` if this node
+    /// is closed.
     pub(crate) fn call(
         &self,
         address: &str,
@@ -658,7 +682,9 @@ impl Node {
             return Err(Error::WrongDirectory { dir: dir.clone(), reason });
         }
 
-        // The replica must not vote or answer before it is known to have all that it has promised.
+        // Check for a rollback before the replica starts. A replica whose log was rolled back has
+        // forgotten entries that it acknowledged, so it must not vote or answer even once.
+        // `current_map` fails if the check has fenced the node.
         network.calls.positions.note_opened(id, &replica.replica().status());
         network.calls.fence_if_rolled_back();
         self.current_map()?;
@@ -671,6 +697,7 @@ impl Node {
     /// Completes the options of a replica, whose id and members come from the cluster map.
     fn identify(&self, options: Options) -> Options {
         let nodes = &self.inner.nodes;
+        // An unusable directory may be replaced by an empty one only if another node has the data.
         let has_other_copy = |map: Arc<ClusterMap>| {
             let mut placements =
                 map.groups.get(&options.db.group).into_iter().flat_map(|plan| &plan.replicas);
@@ -714,7 +741,9 @@ impl Storage {
     }
 }
 
-/// A witness that the others count as a copy would hide that the data has one copy less.
+/// Checks that the node is configured with the role that the map records for it. For example, if it
+/// ran as a witness while the map counts it as a full replica, the data would silently have one
+/// copy less.
 fn check_role(configured: &NodeEntry, known: &NodeEntry) -> Result<()> {
     let name = if configured.is_witness != known.is_witness {
         "witness"
@@ -730,7 +759,8 @@ fn check_role(configured: &NodeEntry, known: &NodeEntry) -> Result<()> {
     )))
 }
 
-/// Warns about each setting for new clusters that was given a value which the cluster does not have.
+/// Warns about configured settings that are ignored. They apply only when a cluster is founded, so
+/// each one that differs from both the map's value and the default is logged.
 fn compare_settings(configured: &ClusterSettings, map: &ClusterMap) {
     let sharded = map.databases.get(DEFAULT_DATABASE).filter(|database| database.is_sharded);
     let current = ClusterSettings {

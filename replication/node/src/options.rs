@@ -17,8 +17,9 @@ use crate::{Error, Result, TICK};
 /// A leader sends this many heartbeats per election timeout, because some may be late or lost.
 const HEARTBEATS_PER_ELECTION: u32 = 5;
 
-/// After a restart, a node does not vote for this many ticks. It is the shortest election timeout,
-/// which a leader with leases relies on, whatever this node's own settings are.
+/// After a restart, a node does not vote for this many ticks, because it may have promised that to
+/// a leader with a lease. Leases last for at most the shortest election timeout, so this is that
+/// timeout, whatever this node's own settings are.
 const QUIET_TICKS: u32 = 15;
 
 /// The addresses of a node and of its peers, and how they authenticate each other.
@@ -26,10 +27,12 @@ const QUIET_TICKS: u32 = 15;
 pub struct NodeOptions {
     /// The node's addresses, role and name. A witness votes without holding data.
     pub entry: NodeEntry,
-    /// Lets a node that listens on all addresses replace its loopback host by the one that its
-    /// first connection to another machine uses.
+    /// Set this if the node listens on all interfaces and does not know its own host. The loopback
+    /// host in `entry` is then replaced by the local address of the first connection with another
+    /// machine.
     pub is_host_unknown: bool,
-    /// The peer addresses of the listed nodes.
+    /// The peer addresses of the nodes with which this one founds a cluster, or whose cluster it
+    /// joins. They are called the *listed* nodes.
     pub join: Vec<String>,
     /// The client address of each listed server, by its peer address.
     pub servers: BTreeMap<String, String>,
@@ -56,7 +59,7 @@ pub struct NodeOptions {
 
 type Convert = dyn Fn(&Path) -> Result<()> + Send + Sync;
 
-/// The owner's way to prepare a store that is not replicated for the founding of a cluster.
+/// The application's callback that prepares a standalone store to found a cluster.
 #[derive(Clone)]
 pub struct LocalData(pub(crate) Arc<Convert>);
 
@@ -75,11 +78,11 @@ impl std::fmt::Debug for LocalData {
 }
 
 impl NodeOptions {
-    /// Creates the options of the node that peers reach at `address`, written as `HOST:PORT`. `join`
-    /// lists nodes in that form, separated by commas, and is the same on all nodes.
+    /// Creates the options of the node that peers reach at `address`, written as `HOST:PORT`.
+    /// `join` lists nodes in that form, separated by commas, and is the same on all nodes.
     ///
-    /// A node with an empty directory joins the cluster of a listed node. If all listed nodes answer
-    /// that they have none, they found one. The cluster gives each node its id.
+    /// A node with an empty directory joins the cluster of a listed node. If all listed nodes
+    /// answer that they have none, they found one. The cluster gives each node its id.
     ///
     /// # Errors
     ///
@@ -137,7 +140,8 @@ pub struct GroupOptions {
     /// How long a request waits for a leader and for its outcome. The default is 10 s.
     pub request_timeout: Duration,
     /// A node starts an election after one to two times this long without hearing from the leader.
-    /// It grows to four measured round trips. The default and the minimum are 150 ms.
+    /// On a slow network, the timeout grows to four times the measured round trip. The default and
+    /// the minimum are 150 ms.
     pub election_timeout: Duration,
     /// Lets the leader serve linearizable reads without a round trip, assuming that the rates of
     /// the nodes' clocks differ by at most this many parts per thousand. Leases need the default
@@ -146,7 +150,8 @@ pub struct GroupOptions {
     /// How much log is kept for a lagging node before it gets a snapshot. The open groups of a node
     /// share this amount equally. The default is 1 GiB.
     pub retention_bytes_max: u64,
-    /// The leader refuses writes while a live voter lags by more than this. The default is no limit.
+    /// The leader refuses writes while a live voter lags by more than this. The default is no
+    /// limit.
     pub lag_bytes_max: Option<u64>,
     /// Limits the rate at which snapshots are sent. The default is 400 MiB/s.
     pub snapshot_bytes_per_second: u64,

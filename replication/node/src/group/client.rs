@@ -24,8 +24,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// A read waits at most this long beyond its timeout for a group that is busy.
 const READ_EXTENSION_MAX: Duration = Duration::from_secs(60);
 
-/// How long a change is given to take effect before it is checked or sent again. All are
-/// idempotent.
+/// The pause before the result of a leadership transfer or a removal is checked again. A transfer
+/// is then also requested again, which is safe because the request is idempotent.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 impl GroupHandle {
@@ -71,8 +71,16 @@ impl GroupHandle {
         }
     }
 
-    /// How much longer a read should wait after its `timeout` has passed, if at all. A read waits
-    /// for the entries before it, and a large one can take longer than that to apply.
+    /// Returns how much longer a read should wait after its `timeout` has passed, or `None` if it
+    /// should fail. A read waits until the entries before it are applied, and a large entry can
+    /// take longer than the timeout. The timeout therefore counts from the last time at which the
+    /// group was seen to be delayed by such work:
+    ///
+    /// ```text
+    /// extension = min(timeout - time since the last delay, timeout + 60 s - time since `began`)
+    /// ```
+    ///
+    /// With a timeout of 10 s, a read in a group that was last delayed 3 s ago waits 7 s more.
     #[doc(hidden)]
     pub fn read_extension(&self, began: Instant, timeout: Duration) -> Option<Duration> {
         let left_max = timeout.saturating_add(READ_EXTENSION_MAX).saturating_sub(began.elapsed());
@@ -110,7 +118,8 @@ impl GroupHandle {
         }
     }
 
-    /// Replaces the lack of a leader with its cause, if that is a fence or a misconfigured peer.
+    /// Converts a refusal into the most helpful error. A fenced node reports why it is fenced. If
+    /// the group has no leader or no quorum and a peer is misconfigured, the error names that peer.
     pub fn explain(&self, refusal: Refusal) -> Error {
         if let Some(cause) = self.fenced() {
             return Error::of_fence(cause.to_owned());
@@ -135,6 +144,7 @@ impl GroupHandle {
     /// has passed, but the cluster may still finish the work; call again to keep waiting.
     pub fn remove_node(&self, id: NodeId, is_forced: bool) -> Result<()> {
         let control = &self.replicated().ok_or_else(not_in_cluster)?.control;
+        // The map only records the intention. The leader then changes Raft's membership to match.
         block_on(control.change(MapChange::LeaveGroup { group: self.id(), node: id, is_forced }))?;
         self.wait_until(|_| control.map().is_some_and(|map| !map.hosts(self.id(), id)))?;
         self.wait_until(|status| {
@@ -211,6 +221,7 @@ impl Proposed {
     }
 }
 
+/// Passes the outcome of a single proposal to its `Proposed`.
 struct OneCompletion(Mutex<Option<oneshot::Sender<Completion>>>);
 
 impl CompletionSink for OneCompletion {

@@ -1,9 +1,17 @@
-//! Notices that the writes of a group are waiting for a full link.
+//! Detects that the writes of a group are waiting for a saturated connection to a peer.
 //!
-//! Such a write is slow but not lost, so its proposer should keep waiting. While writes are pending,
-//! a replica marks the ends of the queues to its peers. The link is full if the frames before a mark
-//! are slow to leave, whichever group they belong to. The marks move on only when the group has made
-//! progress, so other traffic cannot hide a hung disk. A dead peer's queue ends with its connection.
+//! Such a write is slow but not lost, so its proposer should wait instead of timing out. While a
+//! replica has uncommitted or forwarded writes, it does this on each tick:
+//!
+//! 1. It records a *mark* for each peer: the current end of the send queue to that peer.
+//! 2. If frames before a mark are still queued after `FULL_AFTER`, the link is *full*. It does not
+//!    matter to which group those frames belong.
+//! 3. When all frames before the marks have been sent, it sets new marks, but only if the group's
+//!    log has advanced. Otherwise the traffic of other groups could keep extending the timeout of a
+//!    write that is really waiting for a hung disk.
+//!
+//! A dead peer does not count as a full link for long, because its queue is dropped when its
+//! connection closes.
 
 use std::time::Duration;
 
@@ -20,6 +28,7 @@ const FULL_AFTER: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Congestion(Option<Marks>);
 
+/// The state of the replica and of its send queues when the marks were set.
 struct Marks {
     set_at: Instant,
     term: Term,
@@ -31,8 +40,9 @@ struct Marks {
 }
 
 impl Congestion {
-    /// Returns the peers whose proposers must keep waiting, like those of this node. There are none
-    /// unless a link is full. Call it on every tick.
+    /// If a link is full, returns the peers that must be told to keep their proposals waiting.
+    /// Otherwise the list is empty. Call it on every tick. `has_forwarded` is whether this replica
+    /// has proposals that it has forwarded to the leader and that have no outcome yet.
     pub(super) fn check(
         &mut self,
         status: &Status,
@@ -47,7 +57,8 @@ impl Congestion {
 
         let is_leader = status.role == Role::Leader;
         if let Some(marks) = self.0.as_ref().filter(|marks| marks.term == status.term) {
-            // A leader does not wait for the link to a peer that its quorum can do without.
+            // If a leader has committed everything that was in its log when the marks were set, its
+            // quorum does not need the slow peer, and that link delays no write.
             let is_waiting = !(is_leader && status.committed >= marks.last)
                 && marks.ends.iter().any(|(node, end)| peers.is_sending(*node, *end));
             if is_waiting && marks.set_at.elapsed() >= FULL_AFTER {

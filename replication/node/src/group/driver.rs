@@ -7,11 +7,22 @@
 //! apply thread -- results ----------+    ticks
 //! ```
 //!
-//! A *pass* steps the replica with some requests and then flushes it. The
-//! [`Runner`](super::runner::Runner) decides which thread runs it. The driver's own thread takes all
-//! queued requests into one pass, so a replica under load works in large batches. No pass delays a
-//! heartbeat: it takes requests for at most one tick, each step appends a bounded number of bytes,
-//! and slow commands and large entries are applied on another thread.
+//! The member is a state machine without threads or sockets: each *step* takes one input and
+//! returns effects, such as messages to send. A *pass* is a series of steps that ends with
+//! `Input::Flush` or `Input::Tick`. The member holds proposals and replies back until then, so that
+//! it can handle them as one batch.
+//!
+//! The [`Runner`](super::runner::Runner) decides which thread runs a pass. There are three kinds:
+//!
+//! | pass | thread | inputs |
+//! |---|---|---|
+//! | busy | the driver's own | the queued requests, and a tick if one is due |
+//! | brief | the thread that has the input | one short input that needs no disk access |
+//! | idle | one that all idle drivers share | heartbeats, and the ticks since the last pass |
+//!
+//! Three limits keep a pass from delaying heartbeats. It takes requests for at most one tick, each
+//! step appends a bounded number of bytes, and slow commands and large entries are applied on
+//! another thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,20 +54,23 @@ use crate::{GroupOptions, StorageError};
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
 
-/// The ticks in one pass of an idle driver. This is the shortest interval between heartbeats.
+/// The most ticks in one idle pass. It equals the shortest interval between heartbeats, in ticks.
 const IDLE_TICKS: u32 = 3;
 
-/// Requests, messages and entries up to this many bytes count as brief.
+/// The most bytes that a proposal, a message or an apply task may have to be handled in a brief
+/// pass.
 pub(super) const BRIEF_LEN_MAX: usize = 32 << 10;
 
-/// A follower retains its log only in case it is elected, and so uses just this fraction of the
-/// space that a log may take. On a nearly full disk, moving data to other nodes needs the rest.
+/// A follower needs old log entries only if it is elected later. It therefore retains at most
+/// `log_share / FOLLOWER_LOG_DIVISOR` bytes, where `log_share` is what the disk reserve allows one
+/// log. On a nearly full disk, the rest of the space is needed to move data to other nodes.
 const FOLLOWER_LOG_DIVISOR: u64 = 4;
 
 /// The most requests in one pass, so that a flooded replica still gets its ticks.
 const PASS_REQUESTS_MAX: usize = 4096;
 
-/// The position and length of an append.
+/// Identifies an append message: the index and term of the preceding entry, and the bytes of its
+/// entries.
 type AppendId = (Index, Term, usize);
 
 /// The workers that write the log and apply entries for a driver.
@@ -65,11 +79,12 @@ pub(super) struct Helpers {
     pub(super) apply: Worker,
 }
 
+/// Owns one replica, and connects it to the transport, the callers and the worker threads.
 pub(super) struct Driver {
     member: GroupMember,
     group: GroupId,
     network: Arc<Network>,
-    /// The log that all replicas of the node may retain together.
+    /// The bytes of log that all replicas of the node together may retain for lagging peers.
     retention_bytes_max: u64,
     /// Sends on the group's stripe.
     peers: Peers,
@@ -79,25 +94,29 @@ pub(super) struct Driver {
     helpers: Arc<Helpers>,
     /// Whether the commit workers have been woken and not dismissed since.
     is_committing: bool,
-    /// Whether messages wait for those of the other idle drivers.
+    /// Set during an idle pass. Messages are then queued but not flushed (*corked*), so that the
+    /// heartbeats of all idle groups leave in one write.
     is_corked: bool,
     /// The peers for which this pass has queued messages.
     unflushed: Vec<NodeId>,
-    /// The task that the last step has issued.
+    /// Committed entries that are ready to be applied, and have not been given to a thread yet.
     task: Option<ApplyTask>,
     health: Health,
     /// The last tick that found work other than heartbeats.
     busy_at: Instant,
     /// Whether [`Request::Stop`] has arrived.
     must_stop: bool,
-    /// At the last tick: the log's first index, the participation, and whether it had stopped.
+    /// The log's first index, the replica's participation, and whether the replica had stopped, as
+    /// of the last tick. Waiting callers are woken when one of them changes.
     announced: Option<(Index, Participation, bool)>,
     next_tick: Instant,
+    /// The last token that was issued. A token matches a result of the member to its caller.
     last_token: u64,
-    /// The reads of this pass. They share one confirmation.
+    /// The linearizable reads of this pass. They share one read index.
     new_reads: Vec<Responder>,
     /// The callers that wait for reads and commands, by token.
     responders: BTreeMap<u64, Vec<Responder>>,
+    /// The callers that have asked which nodes have an entry on disk, by token.
     copies: BTreeMap<u64, oneshot::Sender<Option<Copies>>>,
     /// The last large append to each peer, and where it ends in the peer's queue.
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
@@ -180,12 +199,14 @@ impl Driver {
         }
     }
 
-    /// Runs on the shared thread, and so never waits for a request.
+    /// Runs a pass on the thread that all idle drivers share, so it must not block. If the pass
+    /// finds real work, the driver gets its own thread again.
     pub(super) fn idle_pass(&mut self) {
         self.is_corked = true;
 
-        // These ticks come before the queued messages. A lease that a heartbeat starts is therefore
-        // never shortened by time that had passed before the heartbeat was handled.
+        // Make up for the missed ticks before handling the queued messages. A heartbeat can start a
+        // lease, during which this replica must not vote for a number of ticks. Ticks for time that
+        // had passed before the heartbeat would end that promise too early.
         for _ in 0..missed_ticks(self.next_tick.elapsed()) {
             self.step(Input::Tick);
         }
@@ -199,6 +220,7 @@ impl Driver {
         }
     }
 
+    /// Whether the driver has had nothing but heartbeats for `LINGER`, and can give up its thread.
     pub(super) fn is_idle(&self) -> bool {
         !self.must_stop
             && self.next_tick > self.busy_at + LINGER
@@ -209,7 +231,8 @@ impl Driver {
         self.must_stop
     }
 
-    /// Whether `input` may have a [brief pass](Self::brief_pass). It must not overtake a request.
+    /// Whether `input` may be handled in a [brief pass](Self::brief_pass). That requires an empty
+    /// queue, because the input would otherwise overtake earlier requests.
     pub(super) fn is_brief(&self, input: &Input) -> bool {
         self.requests.is_empty() && self.member.is_brief(input)
     }
@@ -217,7 +240,8 @@ impl Driver {
     /// Runs a pass for one input on a thread that must not block. It never ticks, because a tick
     /// may use the disk.
     pub(super) fn brief_pass(&mut self, input: Input) {
-        // Installing entries calls back into the program, and a client's thread may hold its locks.
+        // Applying entries runs the application's code. Proposals and reads arrive on a client's
+        // thread, which may hold locks that this code needs, so they must not apply anything here.
         let may_apply = matches!(input, Input::Received(..) | Input::Flush);
 
         self.handle(Request::Step(input));
@@ -226,8 +250,9 @@ impl Driver {
     }
 
     /// Like [`brief_pass`](Self::brief_pass), for proposals. Returns true if they have only been
-    /// queued for the executor, which the caller must then run. That happens outside the turn,
-    /// because even a brief command can meet a large value, and must not delay a heartbeat.
+    /// queued for the executor. The caller must then release the driver and run the executor. Even
+    /// a simple command can read a large value, and holding the driver for that long would delay
+    /// heartbeats.
     pub(super) fn brief_proposal(&mut self, proposals: Input) -> bool {
         let executes = self.member.is_executing();
         if executes {
@@ -245,7 +270,7 @@ impl Driver {
         let mut handled = 0;
         while let Some(request) = next.take() {
             self.handle(request);
-            // A long task must not wait for the rest of the pass.
+            // Start a long apply task now, so that it runs in parallel with the rest of the pass.
             if self.task.as_ref().is_some_and(|task| !self.is_brief_task(task)) {
                 self.hand_over_task();
             }
@@ -271,9 +296,12 @@ impl Driver {
         self.end_pass(true);
     }
 
+    /// Applies committed entries, sends the queued messages, and starts writing the log. With
+    /// `may_apply`, short apply tasks run on this thread. All others go to the apply worker.
     fn end_pass(&mut self, may_apply: bool) {
         while may_apply && self.task.as_ref().is_some_and(|task| self.is_brief_task(task)) {
-            // A leader's clients wait for the task, whereas a follower's leader waits for its answer.
+            // A follower sends its messages first, because the leader is waiting for them. A leader
+            // applies first, because its clients are waiting for their replies.
             if !self.member.is_leader() {
                 self.flush_peers();
             }
@@ -289,7 +317,9 @@ impl Driver {
         self.start_committing();
     }
 
-    /// Whether a task only copies a few rows. An entry that no executor wrote can take any time.
+    /// Whether an apply task only installs a few rows that the leader's executor has computed.
+    /// Unless the executor handles all proposals, an entry may be a command, which can run for any
+    /// length of time.
     fn is_brief_task(&self, task: &ApplyTask) -> bool {
         self.member.execution().is_some_and(|execution| execution.trigger().is_none())
             && task.unapplied_len().is_some_and(|len| len <= BRIEF_LEN_MAX as u64)
@@ -309,7 +339,8 @@ impl Driver {
         }
     }
 
-    /// Wakes the commit workers if the log needs them. They also report its failure to the store.
+    /// Wakes the commit workers if the log has entries that are not durable. They are also woken
+    /// when the replica has stopped, because they report a failure of the log to the engine.
     fn start_committing(&mut self) {
         if self.is_committing {
             return;
@@ -325,7 +356,16 @@ impl Driver {
         }
     }
 
-    /// Returns the bytes of log that this replica may retain for others.
+    /// Returns the bytes of log that this replica may retain for lagging peers.
+    ///
+    /// ```text
+    /// share                = retention_bytes_max / open replicas on this node
+    /// a voter that follows = min(share, log_share / FOLLOWER_LOG_DIVISOR)
+    /// any other replica    = share
+    /// ```
+    ///
+    /// With 1 GiB and four replicas, the share is 256 MiB. If the disk reserve allows a log only
+    /// 400 MiB, a follower retains 100 MiB.
     fn retention_share(&self) -> u64 {
         let share = self.retention_bytes_max / self.network.routes.count().max(1) as u64;
         let reserve = self.member.replica().engine().reserve();
@@ -334,14 +374,17 @@ impl Driver {
             return share;
         }
 
-        // A witness has nothing but its log to give to a peer.
+        // A witness keeps its full share. It has no data for a snapshot, so its log is the only way
+        // in which it can help a peer to catch up.
         let status = lock(&self.mailbox.status).0.clone();
         let own = status.membership.get(status.id);
         if own.is_some_and(|own| own.role == MemberRole::Voter) { scarce } else { share }
     }
 
+    /// Advances the replica's logical time, checks its health, and publishes its status.
     fn tick(&mut self, now: Instant) {
-        // A late tick delays the next one, because leases assume that ticks never run fast.
+        // Count from now, and not from when this tick was due. Leases assume that n ticks take at
+        // least `n * TICK`, which catching up after a delay would break.
         self.next_tick = now + TICK;
 
         let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
@@ -357,6 +400,7 @@ impl Driver {
         }
         self.step(Input::Tick);
 
+        // Forget the callers that have timed out. The answer to their question may never come.
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.member.replica().status();
         self.health.log_changes(&status);
@@ -383,21 +427,25 @@ impl Driver {
         let current = (status.first, status.participation, has_stopped);
         *lock(&self.mailbox.status) = (Arc::new(status), self.member.nodes().clone());
 
-        // A reader of the log must learn that a snapshot has replaced the entries that it waits
-        // for, or that none will come, although no entry is applied.
+        // Applying entries wakes the readers of the log, but these changes apply none. A reader
+        // would otherwise keep waiting for entries that a snapshot has replaced, or that a stopped
+        // or removed replica will never get.
         if self.announced.replace(current) != Some(current) {
             self.mailbox.progress.notify_waiters();
             self.mailbox.role_change.notify_waiters();
         }
     }
 
-    /// Whether this node sends its own heartbeats to any other member. They use the first stripe.
+    /// Whether the heartbeats of this node's failure detector can reach another member of the
+    /// group. They come from the control thread and use the first stripe, so they can stop while
+    /// Raft's heartbeats continue.
     fn is_heard(&self, status: &Status) -> bool {
         let mut nodes = status.peers.iter().map(|peer| NodeId::hosting(peer.id));
         !self.network.control.is_stuck() && nodes.any(|node| self.network.peers.is_connected(node))
     }
 
-    /// Tells the proposers at both ends of a full link to keep waiting.
+    /// Keeps proposals from timing out while a link is saturated. `Busy` goes to the peer, and also
+    /// to this replica as if the peer had sent it, so that the proposers on both nodes wait.
     fn report_full_links(&mut self, status: &Status) {
         let has_forwarded = self.member.has_forwarded_proposals();
         for peer in self.congestion.check(status, has_forwarded, &self.peers) {
@@ -420,6 +468,7 @@ impl Driver {
         }
     }
 
+    /// Returns a new token, under which `responders` wait for a result of the member.
     fn register(&mut self, responders: Vec<Responder>) -> u64 {
         self.last_token += 1;
         self.responders.insert(self.last_token, responders);
@@ -428,7 +477,8 @@ impl Driver {
 
     fn handle(&mut self, request: Request) {
         match request {
-            // A write that a smaller in-sync set lets through must not overtake the status.
+            // A new map can shrink the in-sync set, and so commit writes that were waiting. Publish
+            // the status now, or a client could get its reply and still see the old set.
             Request::Step(input @ Input::Map(_)) => {
                 self.step(input);
                 self.publish_mode();
@@ -477,6 +527,8 @@ impl Driver {
         }
     }
 
+    /// Passes one input to the member, and carries out the effects. An invalid message from a peer
+    /// is dropped. Any other error stops the replica until it is reopened.
     fn step(&mut self, input: Input) {
         let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
         let is_map = matches!(input, Input::Map(_));
@@ -493,6 +545,8 @@ impl Driver {
                 if !self.mailbox.has_stopped.load(Ordering::Acquire) {
                     let cause = self.member.replica().engine().check_running();
                     let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
+                    // Stored before `has_stopped`. The host thread reopens a stopped replica unless
+                    // it has panicked, so it must never see only `has_stopped` after a panic.
                     self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
                     self.mailbox.has_stopped.store(true, Ordering::Release);
                     if !matches!(error, Error::Diverged(_)) {
@@ -512,8 +566,8 @@ impl Driver {
         }
     }
 
-    /// Fails the reads and writes that a stopped replica will never finish, so that their callers do
-    /// not have to wait for a timeout.
+    /// Fails the reads and writes that a stopped replica will never finish, so that their callers
+    /// do not have to wait for a timeout.
     fn release_callers(&mut self, error: &Error) {
         for responder in std::mem::take(&mut self.responders).into_values().flatten() {
             let _ = responder.send(Err(Refusal::Stopped));
@@ -537,7 +591,7 @@ impl Driver {
         for (to, message) in effects.messages.drain(..) {
             unsent.extend(self.send(to, message));
         }
-        // The rest of a pass on the driver's own thread may wait for the disk.
+        // Send heartbeats and votes now, because a later step of this pass may wait for the disk.
         if is_urgent {
             self.flush_peers();
         }
@@ -558,7 +612,8 @@ impl Driver {
             }
         }
 
-        // A reader that is released below must already see the leader's clock.
+        // Publish the leader's clock before answering reads below. A reader uses that clock to
+        // decide which keys have expired.
         let offset_ms = self.member.clock_offset_ms().unwrap_or(OWN_CLOCK);
         if self.mailbox.clock_offset_ms.load(Ordering::Relaxed) != offset_ms {
             self.mailbox.clock_offset_ms.store(offset_ms, Ordering::Release);
@@ -588,6 +643,8 @@ impl Driver {
         }
 
         self.effects = effects;
+        // These forwarded proposals never left this node, so the member knows that the leader has
+        // not executed them.
         for id in unsent {
             self.step(Input::NotSent(id));
         }
@@ -598,8 +655,8 @@ impl Driver {
     fn send(&mut self, to: NodeId, mut message: PeerMessage) -> Option<u64> {
         let append = large_append(&message);
         let mut peers = &self.peers;
-        // Raft repeats an unanswered append after every heartbeat, which would fill a slow link with
-        // copies.
+        // Raft repeats an unanswered append after every heartbeat. Drop the repetition of a large
+        // one while the original is still being sent, or the copies would fill a slow link.
         let last = self.large_appends.get(&to);
         if last.is_some_and(|(last, end)| Some(*last) == append && peers.is_sending(to, *end)) {
             return None;
@@ -615,7 +672,8 @@ impl Driver {
         let mut frame = Frame::of_buffers(kind, leading, end);
         let len = u64::try_from(frame.len()).expect("a length fits 64 bits");
 
-        // The heartbeats of all idle groups share one frame, and so must share the first stripe.
+        // The heartbeats of all idle groups are bundled into one frame. They must therefore all use
+        // one connection, that of the first stripe, and not their groups' own stripes.
         let is_routine = self.is_corked && kind == FrameKind::Urgent && message.is_routine();
         if is_routine && frame.len() <= ROUTINE_LEN_MAX && self.network.peers.is_connected(to) {
             frame.kind = FrameKind::Routine;
@@ -637,12 +695,15 @@ impl Driver {
         None
     }
 
-    /// Tells all nodes, through the heartbeats, in which term this replica leads, if it does.
+    /// Tells all nodes, through the failure detector's heartbeats, in which term this replica
+    /// leads. `None` means that it does not lead.
     fn announce_leadership(&self, term: Option<Term>) {
         self.network.control.step(ControlInput::Leading(self.group, term));
     }
 
-    /// Lets the member transfer leadership, so that the cluster need not wait for an election timeout.
+    /// Shuts the replica down. It keeps running passes until the member has transferred leadership
+    /// and finished its proposals, or has run out of time. The cluster then need not wait for an
+    /// election timeout.
     pub(super) fn shut_down(mut self) {
         self.step(Input::Stop);
         self.pass(self.requests.try_recv().ok());
@@ -656,8 +717,15 @@ impl Driver {
     }
 }
 
-/// Returns how many ticks an idle pass adds to its own, if that one is late by `delay`. The limit
-/// keeps a process that was paused from suspecting its leader.
+/// Returns how many ticks an idle pass runs in addition to its own tick, which is late by `delay`:
+///
+/// ```text
+/// missed ticks = min(delay / TICK, IDLE_TICKS - 1), rounded down
+/// ```
+///
+/// Idle passes are 32 ms apart, so the tick is normally 22 ms late, and the result is 2. Without
+/// the limit, a process that was paused would run a whole election timeout at once, before it has
+/// read its leader's heartbeats.
 fn missed_ticks(delay: Duration) -> usize {
     (1..IDLE_TICKS).take_while(|ticks| TICK * *ticks <= delay).count()
 }
@@ -672,7 +740,7 @@ fn is_settled(status: &Status) -> bool {
         && status.receiving.is_none()
 }
 
-/// Identifies `message` if it is an append that is sent in pieces.
+/// Identifies `message` if it is an append so large that the transport splits it into pieces.
 fn large_append(message: &PeerMessage) -> Option<AppendId> {
     let PeerMessage::Raft(envelope) = message else { return None };
     let Body::Append { previous, previous_term, entries, .. } = &envelope.message.body else {

@@ -1,5 +1,6 @@
-//! Decides when a leader should give up leadership because of its disk, its memory, or because
-//! the other nodes take its node for dead.
+//! Decides when a leader should transfer leadership because its node is unhealthy. The causes are a
+//! stalled, full or failing disk, low memory, and a node whose failure detector sends no
+//! heartbeats, so that the other nodes consider it dead. The driver asks on every tick.
 //!
 //! A leader with a stalled disk steps down only if a follower's disk has made more progress, so a
 //! machine on which every disk stalls keeps its leader. The successor may be unhealthy too, so
@@ -16,8 +17,10 @@ use crate::{GroupOptions, memory};
 /// The least time between two transfers.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A leader may go unheard for this many times the longest disk stall. Nothing shows that its
-/// successor is better off, so a brief stall of all disks must not count.
+/// A leader steps down once its node has sent no heartbeats for `UNHEARD_STALLS * disk_stall_max`,
+/// which is 4 s by default. A stalled disk can be the cause, and this check cannot tell whether the
+/// successor is healthier. It therefore waits longer than the check of the log, so that a short
+/// stall of all disks causes no transfer.
 const UNHEARD_STALLS: u32 = 4;
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -52,7 +55,7 @@ pub(super) struct Health {
     memory_free_min: u64,
     /// The durable index, and the last time that it moved or nothing was waiting.
     durable: Option<(u64, Instant)>,
-    /// The first check of those in a row that found the node's heartbeats stopped.
+    /// Since when the node's heartbeats have been stopped. `None` while they are being sent.
     unheard_since: Option<Instant>,
     /// Whether a proposal or an ingestion has lacked space since the last check.
     was_disk_full: bool,
@@ -76,7 +79,8 @@ impl Health {
         self.was_disk_full = true;
     }
 
-    /// Records whether the node's own heartbeats reach its peers. Raft's may do so without them.
+    /// Records whether the heartbeats of the node's failure detector can reach its peers. Raft has
+    /// separate heartbeats, which may continue when these have stopped.
     pub(super) fn report_heartbeats(&mut self, now: Instant, are_heard: bool) {
         self.unheard_since = (!are_heard).then(|| self.unheard_since.unwrap_or(now));
     }
@@ -149,6 +153,8 @@ impl Health {
         (successor.is_some() && self.may_transfer(now)).then_some(problem)
     }
 
+    /// Returns the node's most serious problem, if any. `free_memory` is called at most once in
+    /// each `MEMORY_CHECK_INTERVAL`.
     fn check(
         &mut self,
         now: Instant,
@@ -157,6 +163,8 @@ impl Health {
         free_memory: impl FnOnce() -> Option<u64>,
     ) -> Option<Problem> {
         let Positions { durable, last, successor } = positions;
+        // The disk is stuck if entries are waiting and the durable index has not moved since the
+        // last check. In any other case, the time of the stall starts again from now.
         let stuck = self.durable.filter(|(known, _)| *known == durable && last > durable);
         let (_, moved_at) = *self.durable.insert(stuck.unwrap_or((durable, now)));
 

@@ -1,14 +1,17 @@
-//! A group that is not replicated. The caller's event loop drives its log without blocking.
+//! A group that is not replicated. The caller's event loop drives its log without blocking, so a
+//! write normally involves no other thread:
 //!
-//! The event loop appends entries, submits them to the disk at the end of its turn, and watches the
-//! log's completion descriptor. When that is readable, it applies the durable entries itself, so a
-//! write normally involves no other thread.
+//! 1. `submit` appends entries to the log in memory. If the state machine has an executor, it
+//!    queues the request for the executor instead.
+//! 2. At the end of each iteration, the event loop calls `flush`. That runs one round of brief
+//!    requests in the executor, if there is one, and starts the disk write.
+//! 3. The log's completion descriptor becomes readable when the write is durable.
+//! 4. The event loop calls `poll_completions`, which applies the entries and completes the
+//!    proposals.
 //!
-//! A helper thread takes over when so many entries are in flight that applying them would delay the
-//! event loop. It also serves callers that have no event loop.
-//!
-//! If the machine has an executor, the event loop also runs one round of brief requests at the end
-//! of its turn. The executor's own thread runs all other rounds.
+//! A *helper* thread takes over steps 3 and 4 when so many entries are in flight that applying them
+//! would delay the event loop. It also serves callers that have no event loop. The executor's own
+//! thread runs all rounds that step 2 does not.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,21 +27,24 @@ use crate::platform::channel::{self, Receiver, Sender};
 use crate::platform::thread::{self, JoinHandle};
 use crate::sync::{join, lock};
 
-/// With this many entries in flight, waking the helper costs about a hundredth of applying them.
-/// This many are also submitted in the middle of a turn, so that the disk can start on them.
+/// The helper takes over once this many entries are appended but not applied. Waking it then costs
+/// about 1% of applying them. When this many entries are unsubmitted, `submit` also starts the disk
+/// write, without waiting for the end of the event loop's iteration.
 const HELPER_ENTRIES_MIN: u64 = 256;
 
 pub(super) struct Local {
     db: Engine,
     shared: Arc<Shared>,
-    /// The machine's keyspaces, until they have been appended. They are not created at startup,
-    /// because an empty log can still become a copy of another node's.
+    /// The names of the state machine's keyspaces, until the entries that create them have been
+    /// appended. That happens with the first write and not at startup, because a log that is still
+    /// empty can become a copy of another node's log.
     keyspaces: Mutex<Vec<String>>,
     has_keyspaces: AtomicBool,
+    /// Whether writes are acknowledged before they are durable, at `Durability::Memory`.
     acknowledges_early: AtomicBool,
     /// Entries that were appended but not yet submitted to the disk.
     unsubmitted: AtomicU64,
-    /// The first entry that was not durable when a write timed out, or 0.
+    /// The first entry that was not durable when a write timed out. It is 0 if there is no stall.
     stalled_at: AtomicU64,
     /// The index of the executor's last entry.
     last_round: AtomicU64,
@@ -49,9 +55,11 @@ pub(super) struct Local {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
+/// The state that the callers share with the helper thread.
 #[derive(Default)]
 struct Helper {
-    /// The helper waits for the disk up to this index, however few entries are in flight.
+    /// The helper waits until the log is durable up to this index, however few entries are in
+    /// flight. It is 0 if no caller has asked for that.
     target: AtomicU64,
     is_busy: AtomicBool,
     is_closed: AtomicBool,
@@ -110,13 +118,17 @@ impl Local {
             }
         });
         self.executor.get_or_init(|| thread.expect("a thread can be started at startup"));
+        // A local group is always its own leader, and has only the term 0.
         execution.lead(Some(0), &Refusal::Closed);
     }
 
-    /// Appends the entry of a round, and returns whether there was one.
+    /// Appends the entry that a round of the executor has produced, if any. Returns whether the log
+    /// must still be driven to make that entry durable or to apply it.
     fn append(&self, execution: &Arc<Execution>, round: Round) -> bool {
         let (entries, base, waiter) = match execution.accept(round) {
             Some(Accepted::Append { entries, base, waiter }) => (entries, base, waiter),
+            // The round has changed nothing. A replicated group would now confirm that it still
+            // leads, but a local group cannot be deposed.
             Some(Accepted::Confirm(serial)) => {
                 execution.confirm(serial, Ok(()));
                 return false;
@@ -128,7 +140,10 @@ impl Local {
             unreachable!("only replicated groups rewrite proposals")
         };
 
-        // The log also takes the entries of a primary. The round must have seen all of those.
+        // With `REPLICAOF`, entries from a primary enter this log without passing the executor. A
+        // round that has not seen them was computed from outdated rows. So the log must end with
+        // `base`, the last committed entry that the round has read, or with the executor's own
+        // previous entry.
         let last = self.db.log().last().0;
         let is_current = last == base.0 || last == self.last_round.load(Ordering::Relaxed);
         if !is_current && self.db.check_running().is_ok() && self.shared.failure().is_none() {
@@ -168,7 +183,8 @@ impl Local {
         let count = u64::try_from(entries.len()).expect("a length fits 64 bits");
         let durability = self.durability();
         let mut waiter = Some(waiter);
-        // The callback runs under the log's lock, before the entries can be applied.
+        // The callback runs under the log's lock, before the entries can be applied. Registering
+        // the waiter later could miss its replies, because another thread may apply the entries.
         let register = |last: Index| {
             let first = LogId { index: Index(last.0 + 1 - count), term: 0 };
             self.shared.register(first, count, waiter.take().expect("it is called once"));
@@ -178,6 +194,7 @@ impl Local {
             .and_then(|()| self.db.append_then(entries, durability, register));
 
         match appended {
+            // The entries are already applied and acknowledged, so the caller need not flush.
             Ok(last) if durability == Durability::Memory && self.db.applied() >= last => false,
             Ok(_) => {
                 if self.unsubmitted.fetch_add(count, Ordering::Relaxed) + count
@@ -216,7 +233,8 @@ impl Local {
     pub(super) fn flush(&self) {
         if let Some(execution) = self.shared.execution() {
             if self.db.stalled() {
-                // The append would block, and with it the reads of this event loop.
+                // Flushes or compactions are so far behind that the append would block, and with it
+                // the reads of this event loop. Leave the round to the executor's thread.
                 execution.wake();
             } else {
                 run_round(execution, &self.db, true, |round| {
@@ -300,6 +318,7 @@ impl Local {
 
     pub(super) fn close(&self) -> crate::Result<()> {
         let Some(thread) = lock(&self.thread).take() else { return Ok(()) };
+        // Stop the executor first, so that no round is appended while the engine closes.
         let stopped = self.executor.get().map_or(Ok(()), ExecutorThread::close);
         let closed = self.db.close();
         self.helper.is_closed.store(true, Ordering::Release);

@@ -58,6 +58,7 @@ struct Inner {
     shared: Arc<Shared>,
     /// See [`GroupHandle::progress`].
     progress: Arc<Notify>,
+    /// The applied index when the group was opened. See `committed_in_log`.
     applied_at_open: Index,
     request_timeout: Duration,
     kind: Kind,
@@ -114,7 +115,8 @@ impl GroupHandle {
     ) -> strandline_engine::Result<GroupHandle> {
         let id = options.group;
         options.wal.events = true;
-        // The suspect tail is logged before it is fenced off.
+        // Keep invalid data at the end of the log for now. It is discarded by `fence` below, after
+        // `log_recovery` has reported it and the replay is known to have succeeded.
         options.wal.keep_suspect_tail = true;
 
         let keyspaces = machine.keyspaces().to_vec();
@@ -195,8 +197,8 @@ impl GroupHandle {
         }
     }
 
-    /// Passes the submitted proposals to the disk and the peers, and executes brief ones. In a local
-    /// group, the caller's event loop must watch [`completion_fd`](Self::completion_fd).
+    /// Passes the submitted proposals to the disk and the peers, and executes brief ones. In a
+    /// local group, the caller's event loop must watch [`completion_fd`](Self::completion_fd).
     pub fn flush(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.flush(),
@@ -246,8 +248,9 @@ impl GroupHandle {
         }
     }
 
-    /// Like [`since_busy`](Self::since_busy), for a request that has `waited` so long. For its first
-    /// half minute, a full link counts too. That limit keeps other traffic from hiding a hung disk.
+    /// Like [`since_busy`](Self::since_busy), but a saturated link to a peer also counts as a cause
+    /// of delay. `waited` is how long the request has waited so far. The link counts only during
+    /// the first 30 s, so that other traffic cannot keep a request waiting for a hung disk.
     #[doc(hidden)]
     pub fn since_delayed(&self, waited: Duration) -> Option<Duration> {
         const CONGESTED_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -259,8 +262,8 @@ impl GroupHandle {
     }
 
     /// How long ago the group was last known to be occupied by a slow request, such as a script or
-    /// a large write. Proposals wait meanwhile, so a caller should not give up on them while this is
-    /// short.
+    /// a large write, or `None` if it never was. Other proposals wait behind such a request, so a
+    /// caller should not time out while the result is small.
     #[doc(hidden)]
     pub fn since_busy(&self) -> Option<Duration> {
         let shared = &self.inner.shared;
@@ -268,7 +271,9 @@ impl GroupHandle {
         if let Some(execution) = shared.execution() {
             execution.check_busy(now_us);
 
-            // A replica does this in its ticks. Its proposer may hold the lock of its sink here.
+            // A local group has no ticks, so it refuses the proposals behind a stuck round here. A
+            // replicated group does that in its ticks, and must not do it here: refusing calls the
+            // completion sinks, and its caller may hold the lock of one.
             if self.local().is_some() {
                 execution.refuse_if_stuck(now_us);
             }
@@ -410,8 +415,10 @@ impl GroupHandle {
         self.inner.close()
     }
 
-    /// Calls `hook` whenever this replica finds that it has missed a broadcast of an executor, before
-    /// it gets a later one. The hook must not block, and only the first one is kept.
+    /// Calls `hook` whenever this replica finds that it has missed a broadcast, before it delivers
+    /// a later one. A broadcast is data that the leader's executor sends to the replicas outside
+    /// the log, such as published messages. The hook must not block, and only the first one is
+    /// kept.
     pub fn on_missed_broadcast(&self, hook: impl Fn() + Send + Sync + 'static) {
         if let Some(replicated) = self.replicated() {
             let _ = replicated.mailbox.on_missed_broadcast.set(Box::new(hook));
@@ -426,14 +433,14 @@ impl GroupHandle {
         }
     }
 
-    /// Makes this replica pass on the leadership whenever it has it, until it is closed.
+    /// Makes this replica transfer leadership now and whenever it is elected, until it is closed.
     pub(crate) fn resign(&self) {
         if let Some(replicated) = self.replicated() {
             replicated.mailbox.step(Input::Resign);
         }
     }
 
-    /// Tells this replica which nodes have the links to lead its group.
+    /// Tells this replica which nodes are suitable leaders, judged by their round-trip times.
     pub(crate) fn advise(&self, advice: LeaderAdvice) {
         if let Some(replicated) = self.replicated() {
             replicated.mailbox.step(Input::Advice(advice));
@@ -533,6 +540,7 @@ fn not_in_cluster() -> Refusal {
     Refusal::Invalid("this node is not part of a cluster".into())
 }
 
+/// Returns a signal that is notified whenever the group applies entries or its log fails.
 fn watch_progress(shared: &Shared) -> Arc<Notify> {
     let progress = Arc::new(Notify::new());
     let notify = progress.clone();

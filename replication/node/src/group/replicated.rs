@@ -2,6 +2,14 @@
 //!
 //! Requests reach the replica through its [`Mailbox`], where it also publishes its status for any
 //! thread to read. The [`runner`](super::runner) decides which thread handles a request.
+//!
+//! A write takes these steps:
+//!
+//! 1. `submit` collects proposals, and `flush` passes them to the replica as one input.
+//! 2. The replica appends them to the log and sends them to its peers. If the state machine has an
+//!    executor, the leader first executes them, and appends the resulting rows instead.
+//! 3. A commit worker syncs the log. The log's hook then tells the replica what is durable.
+//! 4. Once the entries are committed, they are applied, which completes each proposal's `Waiter`.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -32,13 +40,13 @@ use crate::sync::{lock, until};
 use crate::transport::Peers;
 use crate::{Error, GroupOptions, Result};
 
-/// Two threads write the log, so that one group of records fills while another is being synced.
+/// Two threads write the log, so that one batch of records can fill while another is being synced.
 const COMMIT_THREADS: usize = 2;
 
 /// This many proposals are sent to the replica without waiting for a flush.
 const PROPOSALS_PER_FLUSH: usize = 64;
 
-/// The least time that the leader is given to count the copies of an entry.
+/// The shortest timeout for the leader's answer to `copies`.
 const COPIES_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 thread_local! {
@@ -57,12 +65,14 @@ pub(super) struct Replicated {
     proposals: Mutex<Vec<Proposal>>,
     pub(super) is_witness: bool,
     election_timeout: Duration,
+    /// The reads served from local state. Each thread has its own counter, to avoid contention.
     stale_reads: ThreadLocal<CachePadded<AtomicU64>>,
     is_closed: AtomicBool,
     /// `None` once the group is closed.
     running: Mutex<Option<Running>>,
 }
 
+/// The parts of an open group that `close` stops or releases.
 struct Running {
     driver_ended: Receiver<()>,
     helpers: Arc<Helpers>,
@@ -166,7 +176,9 @@ impl Replicated {
         !lock(&self.proposals).is_empty()
     }
 
-    /// The lock keeps each client's proposals in order, until they are queued or have their turn.
+    /// Passes the collected proposals to the replica. With `may_step`, this thread steps the
+    /// replica itself if it can. The lock on `proposals` is held until they are queued or this
+    /// thread has the driver. Otherwise another thread could pass a client's later proposals first.
     fn send_proposals(&self, mut proposals: MutexGuard<'_, Vec<Proposal>>, may_step: bool) {
         // A fenced node closes its groups on another thread, and must accept nothing meanwhile.
         if self.is_closed() || self.control.fenced().is_some() {
@@ -184,6 +196,7 @@ impl Replicated {
         };
         drop(proposals);
         let must_execute = turn.run(|driver| driver.brief_proposal(input)) == Some(true);
+        // Release the driver before the executor runs, so that a slow command delays no heartbeat.
         drop(turn);
 
         if let Some(execution) = &self.execution
@@ -243,7 +256,8 @@ impl Replicated {
         }
         let max_age_us = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX);
         self.mailbox.max_age_us.store(max_age_us, Ordering::Relaxed);
-        // The clock is read after the proof, so the age is never underestimated.
+        // `fresh_us` is the last time at which the state was known to be current, or 0 if there is
+        // none. The clock is read after it, so the age is never underestimated.
         let fresh_us = self.mailbox.fresh_us.load(Ordering::Acquire);
         (fresh_us > 0).then(|| Duration::from_micros(clock::steady_us().saturating_sub(fresh_us)))
     }
@@ -287,12 +301,16 @@ impl Replicated {
         };
 
         self.begin_close();
+        // The driver's leadership transfer needs the workers, the mailbox's route and the log, so
+        // they stop only after the driver has ended.
         let _ = driver_ended.recv();
         let mut results = vec![self.mailbox.runner.stop(), helpers.apply.stop()];
         results.extend(executor.as_ref().map(ExecutorThread::close));
         network.routes.detach(&self.mailbox);
         drop(network);
 
+        // Close the engine before stopping the commit workers. Stopping waits for a worker, which
+        // may stay in `Engine::lead` until the log is closed.
         results.push(self.db.close().map_err(Error::from));
         results.extend(helpers.commit.iter().map(Worker::stop));
         // Nothing more will be applied, so release the callers whose entries are still uncommitted.
@@ -301,6 +319,8 @@ impl Replicated {
     }
 }
 
+/// Creates the commit workers and the apply worker. A simulation has no commit workers, because it
+/// drives the log itself.
 fn start_helpers(
     db: &Engine,
     mailbox: &Arc<Mailbox>,
@@ -328,7 +348,8 @@ fn start_helpers(
 
 /// Passes a round of the executor to the replica.
 fn emit(mailbox: &Mailbox, execution: &Arc<Execution>, round: Round) {
-    // The replica has ended, and has invalidated the round. This refuses it.
+    // The input comes back only if the replica has ended, which has already invalidated the round.
+    // `accept` then refuses the round's proposals, so that their callers do not wait.
     if let Some(Request::Step(Input::Round(round))) = mailbox.step_here(Input::Round(round)) {
         execution.accept(round);
     }

@@ -1,20 +1,26 @@
 //! Decides which thread runs a [`Driver`].
 //!
-//! | thread | when |
+//! A driver is *busy* while it has a thread of its own. After [`LINGER`](super::worker::LINGER)
+//! with nothing but heartbeats, it becomes *idle* and gives that thread up. Any other request makes
+//! it busy again at once. In both states, a thread must lock the driver to use it, which is called
+//! taking a *turn*.
+//!
+//! | thread | when it runs the driver |
 //! |---|---|
-//! | the one that has an input | the input is brief, the driver is busy, and no other thread is using it |
+//! | the one that has an input | the input is brief, the driver is busy, and no other thread has a turn |
 //! | the driver's own | for ticks, and for all other requests of a busy driver |
 //! | one that all idle drivers share | once in each [`IDLE_PERIOD`] |
 //!
-//! The first row lets a lone write run to completion. A connection's thread executes, appends and
-//! sends it, the thread that has synced the log acknowledges it, and the thread that reads the
-//! acknowledgement installs it. A thread never waits for the driver, but queues its request instead.
-//! Under load, requests therefore collect for the driver's own thread, which handles them in batches.
+//! The first row saves thread switches when a write is alone in its group. The connection's thread
+//! executes, appends and sends the write. The thread that has synced a follower's log acknowledges
+//! it, and the thread that reads the acknowledgement installs it.
 //!
-//! After [`LINGER`](super::worker::LINGER) with nothing but heartbeats, a driver becomes *idle* and
-//! gives up its thread. It then makes up for the ticks between its passes. Any other request makes
-//! it *busy* at once. The replica sees the same ticks and messages either way, so elections and
-//! leases do not depend on this state.
+//! A thread with an input never waits for a turn, but queues the input instead. Under load,
+//! requests therefore collect for the driver's own thread, which handles them in batches.
+//!
+//! An idle driver runs several ticks in each pass, to make up for the time between its passes. The
+//! replica sees the same ticks and messages in both states, so elections and leases do not depend
+//! on the state.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,10 +37,11 @@ use crate::platform::thread::{Parker, Unparker};
 use crate::sync::lock;
 use crate::{Error, Result};
 
-/// The interval between the passes of an idle driver. It exceeds the ticks of such a pass a little,
-/// so that all of them are due although the previous pass was late.
+/// The interval between the passes of an idle driver. Such a pass runs three ticks of 10 ms. The
+/// extra 2 ms ensure that all three are due even if the previous pass was a little late.
 pub(super) const IDLE_PERIOD: Duration = Duration::from_millis(32);
 
+/// The driver, as all the threads that may run it share it.
 #[derive(Default)]
 struct Slot {
     /// Empty once the driver has begun to shut down, or has panicked.
@@ -104,8 +111,10 @@ impl Slot {
             self.is_busy.store(true, Ordering::Release);
             let next_pass = turn.run(Driver::busy_pass)?;
 
-            // Requests are received only during a turn, so that no brief one overtakes them. Waiting
-            // on the channel would also yield first, which can cost an election timeout under load.
+            // Park instead of blocking on the channel, for two reasons. A request that is received
+            // outside a turn leaves the queue empty, so a brief input could overtake it. And a
+            // blocking receive first yields the processor, which under load can take as long as an
+            // election timeout.
             drop(turn);
             parker.park_deadline(next_pass);
             turn = self.turn();
@@ -162,6 +171,7 @@ impl Runner {
     pub(super) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
         // An idle driver has ticks to make up for, which must come before any input.
         let turn = self.slot.is_busy().then(|| self.slot.try_turn())??;
+        // Check again under the lock, because the driver may have become idle meanwhile.
         let is_brief = self.slot.is_busy() && turn.driver.as_ref()?.is_brief(input);
         is_brief.then_some(turn)
     }
@@ -176,8 +186,9 @@ impl Runner {
     }
 }
 
-/// Returns the time until the next idle pass. All drivers choose the same instants, so that one
-/// wake-up serves them all and their heartbeats share packets.
+/// Returns the time until the steady clock next reaches a multiple of `IDLE_PERIOD`. All drivers
+/// therefore choose the same instants, so one wake-up serves them all and their heartbeats share
+/// packets.
 fn until_idle_pass() -> Duration {
     let period_us = u64::from(IDLE_PERIOD.subsec_micros());
     Duration::from_micros(period_us - clock::steady_us() % period_us)

@@ -1,4 +1,8 @@
 //! Runs a group's background jobs, which hold a thread of the process's pool only while they work.
+//!
+//! A `Worker` wraps one job, and remembers whether it has panicked. `ExecutorThread` is the worker
+//! that runs the *rounds* of a group's executor. A round executes a batch of requests on the
+//! leader, and yields their changes for the log.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -115,7 +119,8 @@ impl ExecutorThread {
         self.is_closed.store(true, Ordering::Release);
         let _ = self.wake.try_send(());
 
-        // A request can hold the last handle of the group, and then closes it in that very round.
+        // A request can hold the last handle of the group. Dropping it then calls this function on
+        // the executor's own thread, in which case `stop` does not wait.
         self.worker.stop()
     }
 }
@@ -129,6 +134,8 @@ pub(super) fn run_round(
 ) -> bool {
     let now = || Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
     execution.run(db, &now, is_brief, |round, loads: Vec<Load>| {
+        // Each load reads data that a request needs from the disk, and then queues that request
+        // again. Other threads run the loads, so that the executor does not wait for them.
         for load in loads {
             disk::spawn_read(|| load.run());
         }

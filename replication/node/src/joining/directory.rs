@@ -7,9 +7,15 @@
 //! | a part of a restored backup | founds a cluster together with the other parts |
 //! | replicas, but no readable map | joins the cluster of those replicas, and founds none |
 //!
-//! A founder with data becomes the only member of each of its groups, and the other founders receive
-//! snapshots. Each step can be repeated after a crash, because the directory stays marked as
-//! restored until the map is saved.
+//! A *founder* is one of the nodes that create a cluster together. A founder with data does this:
+//!
+//! 1. It converts a standalone store, so that the directory looks like a restored backup.
+//! 2. It makes each stored group a Raft group with itself as the only member. The other founders
+//!    later receive snapshots.
+//! 3. It saves the first map.
+//! 4. It removes the file that marks the directory as restored.
+//!
+//! After a crash before step 3, the directory is still marked, and the steps can be repeated.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -50,7 +56,7 @@ pub(super) struct Contents {
     pub(super) id: DirectoryId,
     pub(super) has_data: bool,
     pub(super) part: Option<Part>,
-    /// The member whose replicas it has.
+    /// The cluster and the node id of the replicas in the directory, if it has lost only its map.
     pub(super) former: Option<(ClusterId, NodeId)>,
     lock: Box<dyn Lock>,
 }
@@ -81,14 +87,15 @@ impl Directory {
         let opened = Controller::open(self.disk.clone(), &self.path, control_config());
         let controller = opened.map_err(|error| Error::of_opening(&self.path, error))?;
 
+        // A crash between saving the first map and removing the markers leaves them behind.
         if controller.is_some() {
             self.remove_markers()?;
         }
         Ok(controller)
     }
 
-    /// Locks and examines a directory without a map. `may_be_founder` is whether another node can
-    /// name it in a first map.
+    /// Locks and examines a directory without a map. `may_be_founder` is whether another node may
+    /// list this directory as a founder in the first map of a cluster.
     pub(super) fn examine(&self, has_local_data: bool, may_be_founder: bool) -> Result<Contents> {
         let lock = self.disk.lock(&self.path.join(MAP_LOCK_FILE)).map_err(storage)?;
         let layout = Layout::of_restored(&self.path)?;
@@ -100,6 +107,8 @@ impl Directory {
         let saved = disk::read_to_string(&path).ok();
         let saved = saved.and_then(|text| u64::from_str_radix(text.trim(), 16).ok());
         let id = DirectoryId(saved.unwrap_or_else(|| Randomness::new().draw()));
+        // Save the id before any other node learns it. A node with a whole store need not do so,
+        // because it writes the first map itself.
         if saved.is_none() && may_be_founder && (!has_data || part.is_some()) {
             replace_file(&*self.disk, &path, format!("{id}\n").as_bytes()).map_err(storage)?;
         }
@@ -143,6 +152,7 @@ impl Directory {
             Outcome::Admitted(own, map) => (own, map, "joined"),
         };
 
+        // The controller takes the same lock.
         drop(contents.lock);
         let cluster = map.cluster;
         let disk = self.disk.clone();
@@ -154,7 +164,9 @@ impl Directory {
         Ok(controller)
     }
 
-    /// A node that loses its map must neither found its cluster again nor reuse its directory's id.
+    /// Removes the files that were needed only until the first map was saved. If they stayed and
+    /// the node lost its map, it would found its cluster again from the restored data. Or it would
+    /// reuse its directory id, although it has forgotten the Paxos promises made under that id.
     fn remove_markers(&self) -> Result<()> {
         for path in [ID_FILE, RESTORED_FILE].map(|name| self.path.join(name)) {
             if self.disk.exists(&path).map_err(storage)? {
@@ -171,7 +183,8 @@ impl Directory {
         })
     }
 
-    /// Makes the groups of this directory's part the replicas that the first map has placed here.
+    /// Turns the groups in this directory, which is one part of a restored backup, into the
+    /// replicas that the first map places on this node.
     fn bring_part(&self, map: &ClusterMap, own: NodeId) -> Result<()> {
         for group in self.layout()?.share.iter().flat_map(Share::own_groups) {
             let replica = ReplicaId::new(own, 0);
@@ -184,8 +197,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Replaces the empty groups of a first map by those that the directory holds, and those that
-    /// the `holders` of the other parts do.
+    /// Replaces the empty groups of a first map by the groups of the restored data. If the backup
+    /// was restored in parts, `holders` has the founder with each of the other parts, by part
+    /// number.
     fn bring_data(
         &self,
         mut map: ClusterMap,

@@ -1,8 +1,9 @@
 //! [`Joining`]: takes a node from any directory to a running member of a cluster.
 //!
-//! A directory with a cluster map opens at once. Any other waits on a thread of its own, which calls
-//! the listed nodes and answers their calls on the peer port. The thread ends when it has founded a
-//! cluster or has been admitted to one, and hands the port to the [`Node`].
+//! A directory with a cluster map opens at once. Without one, the node is *waiting*. Its `joining`
+//! thread then calls the *listed* nodes, which are those in the setting `join`, and answers their
+//! calls on the peer port. A call is one request and one answer. The thread ends when the node has
+//! founded a cluster or has been admitted to one, and hands the port to the [`Node`].
 //!
 //! `docs/internals/joining.md` explains the rules.
 
@@ -177,8 +178,9 @@ impl Joining {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidInput`] if a cluster exists that does not admit this node, or if another listed
-    /// node has data, or is running but does not complete a call. That includes a single server.
+    /// [`Error::InvalidInput`] if a cluster exists that does not admit this node, or if another
+    /// listed node has data, or is running but does not complete a call. That includes a single
+    /// server.
     pub fn init(&self) -> Result<Node> {
         match self.ask(Request::Init) {
             Some(Setback::Busy(reason) | Setback::Refused(reason)) => {
@@ -188,8 +190,8 @@ impl Joining {
         }
     }
 
-    /// Sets the slots that the node brings into the cluster that it [meets](Self::meet). A node with
-    /// all slots founds a cluster. Returns false if it has joined one, or is doing so.
+    /// Sets the slots that the node brings into the cluster that it [meets](Self::meet). A node
+    /// with all slots founds a cluster. Returns false if it has joined one, or is doing so.
     pub fn claim_slots(&self, slots: SlotSet) -> bool {
         self.waiting.as_ref().is_some_and(|waiting| waiting.claim(slots))
     }
@@ -223,7 +225,8 @@ impl Joining {
         }
     }
 
-    /// Passes a request to the waiting thread. Returns `None` if that has finished.
+    /// Passes a request to the `joining` thread, and returns why it has failed. Returns `None` if
+    /// the node is no longer waiting, because it has a map or has been stopped.
     fn ask(&self, request: impl FnOnce(oneshot::Sender<Setback>) -> Request) -> Option<Setback> {
         let (responder, setback) = oneshot::channel();
         if let Err(setback) = self.waiting.as_ref()?.submit(request(responder)) {

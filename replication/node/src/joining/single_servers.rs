@@ -1,7 +1,11 @@
 //! Finds listed servers that are running without a cluster, and so have no peer port.
 //!
-//! Such a server is about to bring its data into the new cluster. One that was founded without it
-//! would refuse that data. An open client port is evidence enough, and needs no password.
+//! Such a *single server* may have data, which the operator is about to bring into the new cluster
+//! by restarting it. Only a founder can bring data, so a cluster that was founded without that
+//! server would refuse it.
+//!
+//! If the peer port of a listed server is unreachable, this module connects to its client port. An
+//! open client port is enough to keep the node waiting, and that check needs no password.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -59,7 +63,8 @@ impl SingleServers {
             ));
         }
 
-        // The rest only replaces the advice to run `cluster init`, on which the rules decide.
+        // The remaining checks only improve the message, which would otherwise suggest
+        // `cluster init`. They do not apply when the operator has already run that command.
         let silent = self.addresses.keys().find(|peer| is_silent(peer));
         let silent = silent.filter(|_| trigger == Trigger::Round)?;
 

@@ -1,7 +1,14 @@
 //! [`Waiting`]: the calls of a node that has no cluster map, until it gets one.
 //!
-//! One task makes all outgoing calls and all decisions, so the node cannot end up in two clusters.
-//! The tasks that answer calls only leave notes for it.
+//! The *deciding task* repeats these steps, which together are called a round here:
+//!
+//! 1. It calls each node in the setting `join`, and any member that has recently called this node.
+//! 2. The rules in `strandline_replication::cluster::joining` decide from the replies.
+//! 3. The task asks a member for admission, founds a cluster, or records why it must wait.
+//!
+//! That one task makes all outgoing calls and all decisions, so the node cannot end up in two
+//! clusters. The tasks that answer incoming calls only update the shared `Notes` or queue a request
+//! for it.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -42,7 +49,7 @@ const REQUESTS_MAX: usize = 16;
 
 const NO_LIST: &str = "it waits for CLUSTER MEET or for its slots";
 
-/// The way in which a node gets its first map.
+/// How a node has got its first map. The first two fields are its id and that map.
 #[derive(Debug)]
 pub(super) enum Outcome {
     /// The last field has the other founders that hold parts of a restore, by the part's number.
@@ -78,13 +85,15 @@ struct Contact {
     time: Instant,
 }
 
+/// The inputs of the deciding task, apart from the replies to its own calls.
 #[derive(Debug)]
 struct Notes {
     applicant: Applicant,
     contact: Option<Contact>,
     /// Whether the node is asking for admission, or has got its map. Its slots are then fixed.
     is_applying: bool,
-    /// Whether the node founds a cluster whose slots the operator assigns.
+    /// Whether the node must found a cluster alone, because it has been given all slots or another
+    /// waiting node has sent it `CLUSTER MEET`.
     must_found: bool,
 }
 
@@ -166,8 +175,8 @@ impl Waiting {
         self.caller.introduce(self.standing())
     }
 
-    /// Calls and decides until the node has a map. With `must_init`, the node founds
-    /// a cluster alone as soon as it may.
+    /// Runs the deciding task until the node has a map. With `must_init`, the node founds a cluster
+    /// alone as soon as the rules allow it.
     pub(super) async fn run(
         self: Arc<Self>,
         mut requests: mpsc::Receiver<Request>,
@@ -196,6 +205,8 @@ impl Waiting {
                 }
             }
 
+            // The pause is 5% of the time waited so far: 50 ms for the first second, and 500 ms
+            // after ten seconds.
             let pause = (self.started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX);
             request =
                 timeout(pause, requests.recv()).await.ok().flatten().unwrap_or(Request::Review);
@@ -210,15 +221,19 @@ impl Waiting {
         lock(&self.notes).applicant.reason = reason;
     }
 
-    /// Calls every node that it knows of, and does what their replies allow.
+    /// Calls the listed nodes and the current contact. Then joins or founds a cluster, if their
+    /// replies allow it.
     async fn round(self: &Arc<Self>, trigger: Trigger) -> Result<Outcome, Setback> {
+        // An existing cluster may have this address in its map without being in this node's list.
+        // Give its members time to call before founding another cluster.
         if trigger == Trigger::Init {
             sleep(FOUNDING_DELAY.saturating_sub(self.started.elapsed())).await;
         }
         let may_found = self.started.elapsed() >= FOUNDING_DELAY;
         let mut replies = self.look_around().await;
 
-        // A cluster that no longer calls has no claim on this node, even if its member has answered.
+        // The contact may have expired during the calls. Its cluster has then stopped calling this
+        // address, so ignore its reply unless it is a listed node.
         let own = self.introduce();
         if lock(&self.notes).contact().is_none() {
             replies.retain(|address, _| self.caller.join().contains(address));
@@ -232,7 +247,8 @@ impl Waiting {
             decide_when_called(&own, &replies, trigger, waited_us)
         };
 
-        // The rules know only the peer ports, which a single server does not have.
+        // The rules see only the answers on peer ports. A server that is running without a cluster
+        // has no peer port, so look for it separately.
         let is_beside_cluster = replies.values().flatten().any(|node| node.affiliation().is_some());
         if !is_beside_cluster && let Some(reason) = self.servers.objection(&replies, trigger).await
         {
@@ -287,7 +303,8 @@ impl Waiting {
 
     /// Asks the members in turn, because one may be cut off from the others.
     async fn join(&self, members: &[String]) -> Result<Outcome, Setback> {
-        // A node without a list has been met, and keeps its slots.
+        // A node without a list can only be here because of `CLUSTER MEET`. With that purpose, it
+        // keeps the slots that it has claimed.
         let purpose = if self.caller.join().is_empty() { Purpose::Meet } else { Purpose::Join };
 
         let mut first_setback = None;
@@ -310,6 +327,7 @@ impl Waiting {
         self.apply(address, Purpose::Meet).await
     }
 
+    /// Asks the node at `address` to admit this one to its cluster.
     async fn apply(&self, address: &str, purpose: Purpose) -> Result<Outcome, Setback> {
         lock(&self.notes).is_applying = true;
         let answer = self.call(address, purpose, ADMISSION_TIMEOUT).await;
@@ -349,6 +367,7 @@ impl Waiting {
         Ok(Outcome::Founded(own, map.map_err(|error| error.to_string())?, holders.collect()))
     }
 
+    /// Founds a cluster with this node as its only member, and with the slots that it has claimed.
     async fn found_for_meeting(&self) -> Result<Outcome, Setback> {
         // A cluster that has this address in its map needs a moment to call it.
         sleep(FOUNDING_DELAY.saturating_sub(self.started.elapsed())).await;
@@ -395,8 +414,9 @@ impl Waiting {
         }
     }
 
-    /// Of two waiting nodes, the one that is met founds the cluster. All nodes can then meet the
-    /// same one at once, as `redis-cli --cluster create` makes them.
+    /// Answers `CLUSTER MEET` from another waiting node. The node that is called founds the
+    /// cluster, and the caller then joins it. All nodes can therefore meet the same node at once,
+    /// which is what `redis-cli --cluster create` makes them do.
     fn judge_meeting(&self, other: &Applicant) -> Verdict {
         let mut notes = lock(&self.notes);
         if !notes.applicant.settings.is_sharded {
@@ -421,7 +441,8 @@ impl Waiting {
 }
 
 impl Setback {
-    /// A node closes its connections when it becomes a member, so that is worth another try.
+    /// Classifies a failed call. A closed or reset connection is worth another try, because a
+    /// waiting node closes its connections when it becomes a member.
     pub(super) fn of(error: &link::Error) -> Setback {
         let was_interrupted = match error {
             link::Error::Closed { .. } => true,
@@ -443,7 +464,8 @@ fn may_found(notes: &Notes) -> bool {
     notes.contact().is_none() && notes.applicant.replaces.is_none() && !notes.applicant.has_data
 }
 
-/// The id fits a JSON number and a TOML integer. Calls use 0.
+/// Returns a random id of 53 bits, which a JSON number and a TOML integer hold exactly. It is never
+/// 0, which means "no cluster" in the handshake of a call.
 fn new_cluster_id() -> ClusterId {
     ClusterId((Randomness::new().draw() >> 11).max(1))
 }

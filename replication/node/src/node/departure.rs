@@ -1,7 +1,12 @@
 //! Warns a node that is about to be removed from its cluster.
 //!
-//! The other nodes close their links to it as soon as they have the new map. Its clients would
-//! then never learn what has become of the requests that it has passed on.
+//! The other nodes close their links to it as soon as they have the new map. Without a warning, its
+//! clients would never learn the outcome of the requests that it has forwarded.
+//!
+//! 1. The node that proposes the removal sends a `DEPARTURE` request with the byte 1.
+//! 2. The leaving node answers when its requests have finished.
+//! 3. The proposer changes the map after that answer, or after `ANSWER_MAX`.
+//! 4. If the change is refused, the proposer sends the byte 0, which withdraws the warning.
 
 use std::time::Duration;
 
@@ -27,8 +32,12 @@ pub(super) async fn announce(node: &Node, change: &MapChange) -> Option<NodeId> 
         _ => return None,
     };
 
-    // A node stays in the map while it has replicas. A change that takes its last one can be applied
-    // twice, if its proposer fails. One that repeats a removal can meet a newer map.
+    // A node stays in the map while it has replicas, so it is warned only in two cases:
+    //
+    // - The change takes its last replica. If the proposer fails, the change can be applied a
+    //   second time, which removes the node itself.
+    // - This map already contains the change, so `next` is `None`, and at most one replica is left.
+    //   The change may be applied to a newer map in which that replica is gone.
     let map = node.map()?;
     let next = map.apply(change).ok()?;
     let is_last_step =

@@ -1,4 +1,5 @@
-//! Opens and removes this node's replicas as the cluster map says.
+//! Opens and removes this node's replicas as the cluster map says. The `host` thread compares them
+//! with the map every 25 ms.
 //!
 //! | the map | the replica | action |
 //! |---|---|---|
@@ -80,7 +81,8 @@ impl HostThread {
             comparisons: Comparisons::default(),
         };
         let mut errors = host.review(node);
-        // One damaged group must not keep the others down. If all fail, the cause is common to them.
+        // One damaged group must not keep the others down. If all fail, the cause is common to
+        // them.
         if node.groups().is_empty() && !errors.is_empty() {
             return Err(errors.swap_remove(0).1);
         }
@@ -103,7 +105,7 @@ struct Host {
     factory: Factory,
     /// The replicas that are open, or have failed to open.
     replicas: BTreeMap<GroupId, HostedReplica>,
-    /// The version of the map for which unneeded directories were last deleted.
+    /// The version of the map for which `sweep` last deleted the directories of removed replicas.
     swept_version: Option<u64>,
     comparisons: Comparisons,
 }
@@ -121,6 +123,9 @@ struct HostedReplica {
 
 impl HostedReplica {
     /// Notes that the replica has failed, and returns whether its pause is over.
+    ///
+    /// The first pause is 5 s, and each further failure doubles it, up to 60 s. It starts at 5 s
+    /// again if the replica has run for more than 60 s since it was last opened.
     fn is_due(&mut self) -> bool {
         if self.reopen_at.is_none() {
             let has_run = self.attempted.is_some_and(|at| at.elapsed() > REOPEN_PAUSE_MAX);
@@ -164,6 +169,7 @@ impl Host {
         hosted.filter_map(|id| Some((*id, self.keep_open(node, &map, *id).err()?))).collect()
     }
 
+    /// Opens, reopens or replaces one replica that `map` places on this node.
     fn keep_open(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<()> {
         let group = node.hosted(id);
         if group.is_some() && !self.replicas.contains_key(&id) {
@@ -174,14 +180,16 @@ impl Host {
         let replica = self.replicas.entry(id).or_default();
         let status = group.as_ref().and_then(|group| group.status().cluster);
 
-        // The replica may have been fenced by a later version than `map`, which has deleted its group.
+        // The replica may have been fenced by a later version than `map`. If that version has
+        // deleted its group, no new replica must be created, so ask the newest map.
         let newest = node.map();
         let plan = newest.as_ref().and_then(|newest| newest.groups.get(&id));
         let is_wanted = plan.is_some_and(|plan| plan.placement_on(node.id()).is_some());
         match status {
             Some(status) if is_wanted && status.replica.participation == Participation::Fenced => {
                 replica.close(node, id);
-                // After an error the replica is reopened after a pause, and is fenced again.
+                // If this fails, the old directory is reopened after a pause. It is then fenced
+                // again, which repeats this step.
                 let path = set_aside(&*disk(node)?, node.dir(), id)?;
                 tracing::warn!(
                     group = id.0,
@@ -189,10 +197,13 @@ impl Host {
                     "the fenced replica is replaced by an empty one"
                 );
             }
+            // The replica is running, or would only panic again.
             Some(status) if !status.has_stopped || status.has_panicked => return Ok(()),
+            // The first attempt needs no pause.
             None if replica.attempted.is_none() => {}
             _ if !replica.is_due() => return Ok(()),
-            // An unmounted volume must not be mistaken for a new disk.
+            // The replica has stopped and its files have vanished. The volume may only be
+            // unmounted, and opening now would create an empty replica as if the disk were new.
             Some(_) if matches!(stored_id(node, id), Ok(None)) => {
                 tracing::error!(
                     dir = %id.dir(node.dir()).display(),
@@ -222,6 +233,8 @@ impl Host {
         for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
             // A directory without a readable identity is left for the operator to examine.
             let Ok(Some((cluster, replica))) = stored_id(node, id) else { continue };
+            // This map says nothing about a replica of another cluster or of a later version, so
+            // its absence from the map is no reason to delete it.
             if cluster != map.cluster.0 || is_newer(id, replica, map) {
                 continue;
             }
@@ -262,8 +275,8 @@ fn disk(node: &Node) -> Result<Arc<dyn Disk>> {
     lock(&node.inner.storage).disk.clone().ok_or(Error::Refused(crate::Refusal::Closed))
 }
 
-/// Renames a group's directory durably before it deletes it, so that a crash cannot leave a part of
-/// a replica behind.
+/// Deletes a group's directory. It is first renamed durably to `ID.deleted`. A crash during the
+/// deletion could otherwise leave a partial replica that would be opened at the next start.
 fn delete(dir: &Path, group: GroupId) {
     let path = group.dir(dir);
     let rename = || {
@@ -280,6 +293,7 @@ fn delete(dir: &Path, group: GroupId) {
     }
 }
 
+/// Removes all directories named `ID.deleted`, including those that a crash has left behind.
 fn finish_deletions(dir: &Path) -> io::Result<()> {
     // A node that has never had a replica lacks the directory.
     let groups = GroupId::parent_dir(dir);

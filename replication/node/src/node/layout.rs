@@ -1,7 +1,8 @@
 //! The part of the cluster map that survives a restore: databases, groups and slots, but no nodes.
 //!
-//! It is archived as the details of every group. A restore saves it in the directory, and the node that opens the
-//! directory turns it into the first map of a new cluster.
+//! The backup of every group stores this *layout* in its `details`. A restore saves it in a file in
+//! the new directory. The node that opens that directory turns it into the first map of a new
+//! cluster, and then removes the file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -45,7 +46,8 @@ pub struct Layout {
     pub share: Option<Share>,
 }
 
-/// The way in which a restore has divided the groups among several directories.
+/// Describes a restore that has divided the groups among several directories, one for each future
+/// node. Each of those directories is a *part*, and the parts are numbered from 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// The part in this directory.
@@ -74,14 +76,14 @@ pub struct DatabaseLayout {
     pub copies: u8,
     /// The slots of each group, by the group's id.
     pub groups: BTreeMap<u64, SlotSet>,
-    /// The prefixes that have slots of their own. They are not archived, because a restore takes
-    /// them from the home's log.
+    /// The key prefixes that are spread over several groups. They are not archived, because a
+    /// restore takes them from the log of the *home*, the group that has all other keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Rule>,
 }
 
 impl DatabaseLayout {
-    /// Returns the id of the group that has slot 0, unless the database is sharded.
+    /// Returns the id of the home group, which has slot 0. A sharded database has no home.
     pub fn home(&self) -> Option<u64> {
         let home = self.groups.iter().find(|(_, slots)| slots.contains(0) && !self.is_sharded);
         home.map(|(id, _)| *id)

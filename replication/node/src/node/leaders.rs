@@ -1,5 +1,10 @@
-//! Collects the round trips of the nodes that share a group with this one, and passes the verdict
-//! of each group's [`LeaderAdvisor`] to its replica.
+//! Measures the network between the nodes, so that each group can choose a well-connected leader.
+//! Once in each `LINKS_INTERVAL`, a node does this:
+//!
+//! 1. It records its own round-trip times to its peers.
+//! 2. It asks the nodes with which it shares a group for theirs.
+//! 3. It passes all of them to each group's [`LeaderAdvisor`], and passes the resulting advice to
+//!    the group's replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -49,7 +54,8 @@ async fn run(node: Weak<Inner>, reported: Arc<Mutex<RoundTrips>>) {
             let (advisor, last) = groups.entry(group.id()).or_default();
             let advice = advisor.review(node.id(), plan, &links);
 
-            // A replica that was reopened needs the advice again, but most never need any.
+            // Repeat any advice but the default, because a replica that was reopened has forgotten
+            // it. Most groups always have the default, and need not be woken.
             if advice != *last || advice != LeaderAdvice::default() {
                 group.advise(advice.clone());
             }
@@ -58,8 +64,9 @@ async fn run(node: Weak<Inner>, reported: Arc<Mutex<RoundTrips>>) {
     }
 }
 
-/// Returns this node's round trips. A leader that fills its links seems far away, and so would its
-/// successor, so the figure for a busy link does not rise above the one from `before`.
+/// Returns this node's round-trip times. While a peer has `QUEUED_BYTES_MIN` outstanding, its time
+/// may not rise above the one in `before`. A leader that saturates its links would otherwise seem
+/// distant and be replaced, although its successor would have the same load.
 fn measure(node: &Node, before: &RoundTrips) -> RoundTrips {
     let mut queued: BTreeMap<NodeId, u64> = BTreeMap::new();
     for status in node.groups().values().filter_map(|group| group.status().cluster) {

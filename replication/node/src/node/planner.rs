@@ -1,8 +1,11 @@
 //! Runs the [planner](strandline_replication::cluster::planner) on one node of the cluster.
 //!
-//! Every node answers requests for statistics and notes how long its peers have been down. The
-//! running node with the lowest id also collects the statistics and applies the planner's steps.
-//! That choice needs no agreement, because a step applies only to the map that it was planned for.
+//! The planner decides which replicas and slots to move. Every node answers requests for statistics
+//! and notes how long its peers have been down. The running node with the lowest id also collects
+//! the statistics and proposes the planner's steps as changes of the cluster map.
+//!
+//! The nodes need not agree on which of them plans. Each step names the version of the map that it
+//! was planned for, and applies to no other, so two planners cannot interfere.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -57,7 +60,7 @@ pub fn check_zone(zone: &str) -> Result<()> {
 struct Statistics {
     zone: String,
     disk_bytes: Option<u64>,
-    /// The sizes that it remembers for the nodes that it does not hear.
+    /// The last known disk sizes of the nodes that this node suspects to be down.
     silent_disks: BTreeMap<NodeId, u64>,
     /// The id, term and report of each group that the node leads.
     groups: Vec<(u64, Term, GroupReport)>,
@@ -93,6 +96,7 @@ fn silent_disks(node: &Node) -> BTreeMap<NodeId, u64> {
     sizes
 }
 
+/// Describes the work that the planner has left for `subject`. See `Node::planner_progress`.
 pub(super) async fn describe(node: &Node, subject: NodeId) -> Option<String> {
     let liveness = node.liveness();
     let mut seen = observe(node, &liveness).await;
@@ -139,6 +143,8 @@ async fn run(node: Weak<Inner>) {
         if is_due && planning_node(&map, &liveness) == Some(node.id()) {
             planned = Instant::now();
             let mut seen = observe(&node, &liveness).await;
+            // A node that has been down for this long is lost, and its replicas are rebuilt
+            // elsewhere. Zero turns that off.
             let patience = Duration::from_millis(map.balancing.rebuild_after_ms);
             let is_lost = |since: &Instant| !patience.is_zero() && since.elapsed() >= patience;
             let lost = down_since.iter().filter(|(_, since)| is_lost(since));
@@ -163,7 +169,8 @@ async fn apply_steps(node: &Node, seen: &Observations) {
     }
 }
 
-/// The node that should run the planner. A draining node would stop in the middle of its removal.
+/// The node that should run the planner: the one with the lowest id that is not down. Draining
+/// nodes come last, because such a node would stop in the middle of its own removal.
 fn planning_node(map: &ClusterMap, liveness: &Liveness) -> Option<NodeId> {
     let alive = map.nodes.iter().filter(|(id, _)| liveness.health(**id) != Health::Down);
     alive.min_by_key(|(id, node)| (node.is_draining, **id)).map(|(id, _)| *id)

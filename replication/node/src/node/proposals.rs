@@ -1,9 +1,15 @@
 //! Proposes an entry to any group of the cluster, whether or not this node has a replica of it.
 //!
-//! A node without a replica asks the nodes that have one, in turn. It moves on only after a refusal,
-//! so an entry is appended at most once. The request is the group id, a byte that is 1 if the
-//! proposer is throttled, and the entry. The response is a forward reply, as between the members of
-//! a group.
+//! The entry goes to the local replica if there is one, and then to the other replicas in turn,
+//! starting with the preferred leader. The next one is tried only if the entry was certainly not
+//! appended, so it is appended at most once.
+//!
+//! ```text
+//! request: | group id (8) | 1 if the proposer is throttled, or else 0 (1) | entry |
+//! ```
+//!
+//! The response is a `PeerMessage::ForwardReply`, with which a leader also answers the proposals
+//! that its followers forward.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -17,7 +23,8 @@ use crate::group::network::services::{REQUEST_TIMEOUT, RequestError, service};
 use crate::platform::clock::Delay;
 use crate::sync::until;
 
-/// How long a replica waits for the outcome. It is short enough for a remote caller to get it.
+/// How long a replica waits for the outcome. It is shorter than the timeout of a remote caller, so
+/// that the answer still reaches that caller.
 const OUTCOME_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_secs(1));
 
 type Outcome = Result<Vec<u8>, Failure>;
@@ -44,6 +51,7 @@ pub(super) async fn propose(
         let request = [&group.0.to_le_bytes()[..], &[u8::from(is_throttled)], entry].concat();
         outcome = match node.request(peer, service::PROPOSE, request).await {
             Ok(response) => decode(response),
+            // The peer may have appended the entry, so no other peer may be tried.
             Err(RequestError::Unknown(_)) => Err(Failure::Unknown),
             Err(RequestError::Overloaded) => Err(Failure::Refused(Refusal::Overloaded)),
             Err(RequestError::Unreachable(_) | RequestError::NoService(_)) => outcome,
@@ -53,7 +61,7 @@ pub(super) async fn propose(
     outcome
 }
 
-/// Whether another node may accept what one node refused for this reason.
+/// Whether this refusal concerns only the node that gave it, so that another node may accept.
 fn is_local(refusal: &Refusal) -> bool {
     use Refusal::{Closed, LeaderUnreachable, Leaving, NoLeader, Stopped};
     matches!(refusal, NoLeader | LeaderUnreachable(_) | Leaving | Stopped | Closed)

@@ -1,4 +1,12 @@
 //! Recovers a cluster that has lost a majority. [`RecoveryPlan`] holds the logic.
+//!
+//! 1. The node on which the operator runs the recovery asks every node for the state of its
+//!    replicas.
+//! 2. From the answers it plans, for each group without a majority, from which surviving copy the
+//!    group continues.
+//! 3. The operator confirms that exactly the nodes that did not answer are lost.
+//! 4. The node records the plan in the cluster map. If a majority of the acceptors is lost too, it
+//!    forces a new map without Paxos.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -115,6 +123,7 @@ impl Node {
         Ok(plan)
     }
 
+    /// Collects the reports of all nodes, and returns the plan with the map on which it is based.
     async fn survey(&self) -> Result<(Arc<ClusterMap>, RecoveryPlan)> {
         let not_ready = |reason: &str| Error::Refused(Refusal::NotReady(reason.to_owned()));
         let map = self.map().ok_or_else(|| not_ready("this node is fenced; ask another one"))?;
@@ -126,6 +135,8 @@ impl Node {
         let mut reports = BTreeMap::new();
         for (peer, answer) in Vec::from_iter(map.nodes.keys().map(ask)) {
             let bytes = answer.await.map_err(|_| Refusal::Closed)?;
+            // This node is running but cannot report all its replicas. Counting it as lost could
+            // discard the newest copy of a group.
             if let Err(RequestError::Failed(reason)) = &bytes {
                 return Err(not_ready(reason));
             }

@@ -1,4 +1,4 @@
-//! The periodic work that keeps a node's identity true.
+//! The periodic tasks that keep a node's addresses current and detect misuse of its directory.
 //!
 //! The node records its addresses in the map, tells its peers how far its directory has come, and
 //! calls the listed nodes that are not its peers. It also syncs the files in which its replicas
@@ -36,8 +36,8 @@ const COMMIT_POINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between calls to the listed nodes that are not in the map.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Ends the periodic work when it is dropped. No task then holds the node, so dropping the node's last
-/// handle releases its port and its directory at once.
+/// Ends the periodic work when it is dropped. No task then holds the node, so dropping the node's
+/// last handle releases its port and its directory at once.
 #[derive(Debug)]
 pub(super) struct Upkeep(Access);
 
@@ -47,7 +47,8 @@ impl Drop for Upkeep {
     }
 }
 
-/// The tasks' way to the node.
+/// Gives the tasks temporary access to the node. `with` holds the lock while it uses the node, so
+/// dropping `Upkeep` waits for that use to end and prevents any later one.
 #[derive(Clone, Debug)]
 struct Access(Arc<Mutex<Weak<Inner>>>);
 
@@ -134,7 +135,8 @@ fn positions(node: &Node, map: &ClusterMap) -> Vec<Position> {
     logs.chain([Position { group: Position::MAP, directory, index: map.version }]).collect()
 }
 
-/// Closing blocks, and this thread must keep answering for the node's status.
+/// Closes the groups on a new thread. Closing blocks, and the `services` thread, on which this
+/// runs, must keep answering requests.
 fn close_groups(node: Node) {
     let closing = thread::spawn("fencing", move || {
         if let Err(error) = node.close_groups() {

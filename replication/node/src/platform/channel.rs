@@ -1,4 +1,7 @@
 //! Channels on which a thread can block, with the methods and errors of Crossbeam's.
+//!
+//! In a simulation, all threads share one real thread, which must never block. A simulated receiver
+//! therefore polls the same queue, and waits for a notification in virtual time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +85,8 @@ impl<T> Clone for Sender<T> {
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        // A simulated receiver runs only after the queue has been dropped too.
+        // This wakes the receivers before `queue` is dropped. That is safe, because no other
+        // simulated thread runs until this one waits, so they will see the channel disconnected.
         self.notify();
     }
 }

@@ -1,4 +1,7 @@
 //! Recurring background work. It runs on the process's pool, or on a simulated thread of its own.
+//!
+//! A job is a closure that does one *slice* of work and returns when it wants to run next: at once,
+//! after a delay, or when it is woken.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -39,7 +42,8 @@ impl Signals {
                 Next::WhenWoken => _ = thread::wait_for(&self.woken, None),
             }
 
-            // One thread runs this lane in turn, so a woken job follows all that are already due.
+            // In the real pool, one thread runs all `Tick` jobs in order, so a woken job runs after
+            // those that are already due. This sleep gives the same order.
             if matches!((lane, next), (Lane::Tick, Next::WhenWoken)) {
                 thread::sleep(Duration::from_millis(1));
             }

@@ -1,4 +1,7 @@
 //! Threads, and the calls that block one.
+//!
+//! Each function uses the operating system, or the installed simulation. Simulated threads are
+//! coroutines on one real thread, so they must wait only through these functions.
 
 use std::io;
 use std::pin::pin;
@@ -157,10 +160,11 @@ pub fn yield_now() {
     simulation.suspend();
 }
 
-/// Takes a lock regardless of poisoning. Its holder may block.
+/// Takes a lock regardless of poisoning. The thread that holds it may block, even in a simulation.
 #[inline]
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A simulated holder needs the same real thread to continue.
+    // All simulated threads share one real thread. Blocking it on the mutex would keep the holder
+    // from ever running again, so poll in virtual time.
     while installed().is_some() && matches!(mutex.try_lock(), Err(TryLockError::WouldBlock)) {
         sleep(SIMULATED_TICK);
     }

@@ -50,7 +50,8 @@ pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Er
 }
 
 /// Calls the node at `address`, and waits for its response for at most `within`. `own` is this
-/// node's id, or 0. `request` gets the address of this machine from which the call leaves.
+/// node's id, or 0 if it has none yet. `request` builds the request, and is given the local IP
+/// address of the connection.
 pub(crate) async fn call(
     address: &str,
     security: &Security,

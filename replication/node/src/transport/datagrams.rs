@@ -158,7 +158,8 @@ impl Datagrams {
         // One more byte shows that a datagram was too long.
         let mut buffer = [0; DATAGRAM_LEN_MAX + 1];
         loop {
-            // An error reports the fate of a datagram that was sent, and does not concern this one.
+            // An error here is about a datagram that this node sent earlier, such as "port
+            // unreachable". It does not affect receiving.
             let Ok(len) = socket.recv(&mut buffer).await else { continue };
             if let Some((from, payload)) = self.open(&buffer[..len]) {
                 take(from, payload);

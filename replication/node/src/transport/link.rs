@@ -67,8 +67,9 @@ const DISCARDED_LEN_MAX: u64 = 16 << 10;
 const READ_LEN: usize = 64 << 10;
 /// A read buffer that has grown beyond this is freed when it is empty.
 const READ_KEPT: usize = 1 << 20;
-/// A connection is congested if data arrives, but no urgent frame for this long. That is twice the
-/// shortest interval between heartbeats, and less than half of the default election timeout.
+/// A connection is congested if data keeps arriving, but no urgent frame has for this long. That is
+/// twice the shortest interval between heartbeats, and less than half of the default election
+/// timeout.
 const CONGESTED_AFTER: Duration = Duration::from_millis(60);
 
 /// A connection that has completed its handshake.
@@ -77,7 +78,8 @@ pub(crate) struct Link {
     /// The node at the other end.
     pub(crate) peer: NodeId,
     pub(crate) stripe: Stripe,
-    /// Whether the connection is a [call](super::calls), whose peer is only a claim.
+    /// Whether the connection is a [call](super::calls). The handshake of a call does not check
+    /// `peer` against the list of nodes.
     pub(crate) is_call: bool,
     /// The key of the datagrams from the dialer to the acceptor.
     pub(crate) datagram_key: [u8; MAC_LEN],
@@ -142,7 +144,8 @@ impl Link {
             hello => hello,
         };
 
-        // The connection decides, because the stage in the hello is only a claim.
+        // Check whether the connection really uses TLS. The TLS stage in the hello is only the
+        // dialer's claim.
         if identity.security.requires_tls() && !stream.has_tls() {
             let error = match hello {
                 Ok(hello) => {
@@ -178,11 +181,13 @@ impl Link {
         let secret = if is_protected { identity.secret() } else { None };
         let proof: [u8; PROOF_LEN] = read(&mut stream, "read a proof").await?;
 
-        // The rest of the connection uses the secret that the dialer has proved.
+        // While the cluster secret is being replaced, this node accepts two secrets. The rest of
+        // the connection uses the one that the dialer has proved.
         let is_proved =
             |secret: &&Secret| transcript.verify(Some(secret), Role::Dialer, &proof).is_ok();
         let secret = secret.map(|own| own.accepted().find(is_proved).unwrap_or(own));
         let verified = transcript.verify(secret, Role::Dialer, &proof);
+        // Delay the answer, which limits the rate at which an attacker can guess the secret.
         if matches!(verified, Err(Error::Secret)) {
             tokio::time::sleep(identity.security.logins.fail("peer", remote.ip())).await;
         }
@@ -347,13 +352,16 @@ async fn receive(
         }
         buffer.drain(..at);
 
-        // An urgent frame cannot overtake the bytes that the sender's socket has already taken.
+        // A heartbeat cannot overtake the bytes that are already in the sender's socket buffer. If
+        // a frame is still arriving, report congestion, so that the replicas do not mistake the
+        // late heartbeats for a dead peer.
         let is_within_frame = !buffer.is_empty() || opener.has_pieces();
         if is_within_frame && Instant::now() >= congested_at {
             congested_at = Instant::now() + CONGESTED_AFTER;
             on_congestion();
         }
 
+        // After a large read, let the other connections on this thread run.
         if at >= READ_LEN {
             tokio::task::yield_now().await;
         }

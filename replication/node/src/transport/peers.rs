@@ -62,8 +62,9 @@ const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// How often [`Peers::drain`] checks the queues.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Receives each [`PeerEvent`] with its peer. It must not block, because it runs on a stripe's
-/// thread, except for frames of several megabytes and those behind them.
+/// Receives each [`PeerEvent`] with its peer. It must not block, because it normally runs on a
+/// stripe's thread. Only frames of several megabytes, and the frames that wait behind them, are
+/// delivered on another thread.
 pub type Inbox = Box<dyn Fn(NodeId, PeerEvent<'_>) + Send + Sync>;
 
 /// How nodes authenticate each other.
@@ -124,7 +125,7 @@ struct Transport {
     /// The stripes on which this node dials its peers. It is locked while the queues are replaced.
     stripes: Mutex<BTreeSet<Stripe>>,
     threads: StripeThreads,
-    /// They take their keys from the connections of the first stripe.
+    /// The UDP socket. Its keys come from the handshakes of the first stripe's connections.
     datagrams: Datagrams,
     failures: FailureLog,
     inbox: Inbox,
@@ -305,7 +306,8 @@ impl Peers {
         self.with_queue(to, |outgoing| outgoing.distrusted.notify_waiters());
     }
 
-    /// Returns the current end of the peer's queue, for [`is_sending`](Self::is_sending).
+    /// Returns the current end of the peer's queue, as a position in the stream of all frames that
+    /// were queued. Pass it to [`is_sending`](Self::is_sending) to learn when they have been sent.
     pub fn queue_end(&self, to: NodeId) -> usize {
         self.with_queue(to, Outgoing::end)
     }
@@ -325,11 +327,14 @@ impl Peers {
         self.shared.failures.mismatches()
     }
 
-    /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed ones.
+    /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed
+    /// ones.
     pub fn update(&self, nodes: Arc<NodeList>) {
         self.replace_queues(&lock(&self.shared.stripes), nodes);
     }
 
+    /// Builds one queue for each peer and stripe. A peer keeps its queues unless its address has
+    /// changed. The transport's thread then dials for the new queues and closes the others.
     fn replace_queues(&self, stripes: &BTreeSet<Stripe>, nodes: Arc<NodeList>) {
         let before = self.shared.queues();
         let old = self.shared.identity.nodes();
@@ -437,8 +442,8 @@ fn dial_all(shared: &Arc<Transport>, tasks: &mut JoinSet<()>, calls: &mut Calls)
     }
 }
 
-/// Returns the result of a task, unless it was aborted. A panic ends the whole transport, so that it
-/// does not silently end one connection.
+/// Returns the result of a task, unless it was aborted. A panic ends the whole transport, so that
+/// it does not silently end one connection.
 fn pass_on_panic<T>(ended: Result<T, JoinError>) -> Option<T> {
     match ended {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),

@@ -164,7 +164,8 @@ impl Secret {
         self.accepted().any(|secret| secret.mac_of(parts).verify_slice(tag).is_ok())
     }
 
-    /// The prefix differs from that of every input in a link's handshake.
+    /// Starts the HMAC of a signed message. Its prefix differs from that of every input in a link's
+    /// handshake, so a signature can never serve as a proof or a key there.
     fn mac_of(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
         parts.iter().fold(self.mac().chain_update(b"signed message"), |mac, part| {
             mac.chain_update((part.len() as u64).to_le_bytes()).chain_update(part)

@@ -6,8 +6,9 @@
 //!   accepts   plain       both        both      TLS
 //! ```
 //!
-//! Neighbours can connect in both directions. Only a node's own stage decides how it dials and what
-//! it accepts. There is no fallback, so nothing on the network can downgrade a connection.
+//! Nodes in the same or in adjacent stages can connect in both directions, so a rolling restart can
+//! move the cluster by one stage. Only a node's own stage decides how it dials and what it accepts.
+//! There is no fallback, so nothing on the network can downgrade a connection.
 
 use std::fmt;
 use std::str::FromStr;

@@ -3,6 +3,9 @@
 //! One thread that reads every socket would limit a node with many busy groups. Each *stripe*
 //! therefore has its own connections, queues and thread. A stripe costs nothing until a group uses
 //! it, so a node with one group has one `links` thread and one connection to each peer.
+//!
+//! Groups are assigned to the stripes in turn: `stripe = (group id - 1) % count`. With four
+//! stripes, groups 1 and 5 use stripe 0, which is called the *first* stripe.
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
@@ -13,8 +16,9 @@ use crate::platform::task::Handle;
 use crate::platform::thread;
 use crate::sync::{RuntimeThread, lock};
 
-/// A `links` thread has about a quarter of the work of a replicated write, so four of them keep up
-/// with 16 cores. Beyond that, they leave more of it to the groups' own threads.
+/// The most stripes. A `links` thread does about a quarter of the work of a replicated write, so
+/// four of them keep up with 16 cores. On a larger machine, they leave more of the work to the
+/// groups' own threads.
 const COUNT_MAX: u8 = 4;
 
 /// This node's number of stripes. More of them than cores would only make the batches smaller.

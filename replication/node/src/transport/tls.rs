@@ -122,7 +122,8 @@ impl Tls {
         Ok(TlsConnector::from(self.configs.get().0).connect(node_name(), stream).await?.into())
     }
 
-    /// Performs the server handshake. The caller must check the peer's identity with [`is_from_node`].
+    /// Performs the server handshake. The caller must check the peer's identity with
+    /// [`is_from_node`].
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         Ok(TlsAcceptor::from(self.configs.get().1).accept(stream).await?.into())
     }

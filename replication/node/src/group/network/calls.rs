@@ -1,7 +1,18 @@
-//! A member's side of the calls between nodes.
+//! Makes and answers the calls of a node that is a cluster member.
 //!
-//! The member admits waiting nodes, and calls each peer before it links to it. Either kind of call
-//! can bring the evidence on which it fences itself. The rules are in
+//! A *call* is one request and one answer on a connection of its own. Each side introduces itself
+//! with its cluster, node id and addresses, and with its *run*, a random number that identifies the
+//! process. A *link* is the lasting connection that carries Raft's messages.
+//!
+//! | purpose of the call | what the member that is called does |
+//! |---|---|
+//! | `Look` | It only introduces itself. |
+//! | `Link` | It checks the caller's identity. A member makes this call before it opens a link. |
+//! | `Join`, `Meet` | It admits the caller, which has no cluster yet. |
+//!
+//! A call or its answer can prove that this node's directory must not be used: it is a clone, was
+//! rolled back or replaced, or belongs to a second cluster at the same addresses. The node then
+//! *fences* itself, which means that it stops serving for good. The rules are in
 //! [`joining`](strandline_replication::cluster::joining).
 
 use std::collections::BTreeMap;
@@ -36,7 +47,9 @@ pub(crate) struct Calls {
     pub(crate) caller: Arc<Caller>,
     control: Arc<Control>,
     pub(crate) positions: Positions,
+    /// For each peer, the one process that this node accepts under that peer's id.
     processes: Mutex<Processes>,
+    /// The peers that refuse this node because they hear another process with its id.
     duplicates: Mutex<Duplicates>,
     /// The conflict that each peer has reported in its last answer. It outlasts the peer's process.
     diverged: Mutex<BTreeMap<NodeId, String>>,
@@ -109,9 +122,10 @@ impl Calls {
         true
     }
 
-    /// Fences the node if it has started at a new address while another process still runs as this
-    /// member at the old one. It must neither serve nor link before this returns. Peers cannot do
-    /// that in its place: a lone member has none, and one that restarts knows neither process.
+    /// Fences this node if it has started at a new address while another process still runs with
+    /// the same id at the old one. The check runs once, and the node must neither serve nor open
+    /// links before it has finished. It cannot be left to the peers: a cluster of one node has
+    /// none, and a peer that has just restarted does not know which process came first.
     pub(crate) async fn fence_if_cloned(&self) {
         let Some(address) = &self.former_address else { return };
         let check = || async {
@@ -150,7 +164,8 @@ impl Calls {
         Ok(answer)
     }
 
-    /// Starts to dial a member at the address at which it has answered, unless it is heard at another.
+    /// Handles the introduction of a node that has answered a call. If it is a member from which no
+    /// heartbeats arrive, it may have moved, so it is dialed at the address that it announces.
     pub(crate) fn locate_silent_member(&self, other: &Introduction) {
         let Standing::Member(own) = self.standing() else { return };
         let Some(member) = other.affiliation().filter(|member| member.cluster == own.cluster)
@@ -163,6 +178,7 @@ impl Calls {
         }
     }
 
+    /// Describes this node's membership, for its introduction in a call.
     fn standing(&self) -> Standing {
         let map = self.control.map().filter(|map| map.nodes.contains_key(&self.own));
         let Some(map) = map else { return Standing::Out };
@@ -170,8 +186,10 @@ impl Calls {
         let liveness = self.control.liveness();
         let is_up = |node: &NodeId| liveness.health(*node) == Health::Up;
 
-        // A few nodes that are left over from a large cluster can still lead some of its groups. The
-        // failure detector takes the others for up at first, so they must really have been heard.
+        // `has_leader` lets this cluster fence a rival, so it must show that the cluster is really
+        // alive. A leader is not enough: a few survivors of a large cluster can still lead some of
+        // its groups. A majority of the acceptors must have been heard too. `liveness` cannot tell
+        // that, because it reports every node as up just after a start.
         let is_heard = |node: &&NodeId| {
             **node == self.own
                 || lock(&self.processes).has_other(**node, self.caller.run(), steady_us())
@@ -189,10 +207,14 @@ impl Calls {
         })
     }
 
+    /// Fences this node if `other` belongs to a rival cluster that takes precedence. `is_listed` is
+    /// whether the map of `other` has a member at this node's address.
     fn yield_to(&self, other: &Introduction, is_listed: bool) {
         let own = self.caller.introduce(self.standing());
 
-        // A node that has moved may have been given a used address, which old maps and lists name.
+        // A node that has changed its address may have got one that another cluster used before,
+        // and that is still in that cluster's map or `join` setting. So it yields only to a node
+        // whose `join` setting is the same as its own.
         let has_moved = self.former_address.is_some()
             || self.control.map().is_some_and(|map| map.moved.contains(&self.own));
         if has_moved && !own.has_same_list(other) {
@@ -213,6 +235,7 @@ impl Calls {
         }
     }
 
+    /// Decides the answer to a call from another node.
     async fn judge(&self, call: &Call) -> Verdict {
         if let Some(refusal) = self.caller.check_password(call).await {
             return refusal;
@@ -247,6 +270,9 @@ impl Calls {
         }
     }
 
+    /// Answers a member of a second cluster that uses the same addresses. The call counts only if
+    /// the caller also answers at its announced address. Otherwise a node of an unrelated network
+    /// with equal addresses could fence this one.
     async fn judge_rival(&self, call: &Call, rivalry: Rivalry) -> Verdict {
         if let Err(reason) = self.check_address(call).await {
             tracing::debug!(caller = call.from.label(), reason, "ignored another cluster's call");
@@ -262,6 +288,8 @@ impl Calls {
         }
     }
 
+    /// Answers a member that wants to open a link. `place` describes the caller's membership, and
+    /// `callee` is the node that the caller expects at this address.
     async fn judge_link(
         &self,
         map: &ClusterMap,
@@ -275,8 +303,9 @@ impl Calls {
             return objection;
         }
 
-        // This node may be at an address that another has had. The caller may even be this node, or the
-        // process of which it is a clone. Only a third node can tell which of two came first.
+        // Give no verdict in two cases. If `callee` is another node, this node has merely taken
+        // over its address. If the caller has this node's id, it is this node itself or a clone,
+        // and only a third node can tell which of two processes came first.
         if peer == self.own || callee != self.own {
             return Verdict::Noted;
         }
@@ -296,11 +325,14 @@ impl Calls {
             return objection;
         }
 
-        // The peer cannot record a new address in the map before some nodes reach it there.
+        // Dial the peer at its announced address from now on. Waiting for the map would not work:
+        // to change its address in the map, the peer must receive the acceptors' answers.
         self.control.locate(Sighting::Linked(from.entry.info(peer)));
         Verdict::Linked(self.positions.of_earlier_runs(peer, from.run))
     }
 
+    /// Admits a node that has no cluster map. If a member has the same address, the new node
+    /// replaces it and gets its id. Otherwise a change of the map adds it. `Err` holds a refusal.
     async fn admit(
         &self,
         mut map: Arc<ClusterMap>,
@@ -316,6 +348,8 @@ impl Calls {
         let mut admitted = admission(&map)?;
         self.check_address(call).await.map_err(Verdict::Refused)?;
 
+        // Once the map lists the new node, the same rules find it at its address and return
+        // `Replace` with its id. Both cases therefore continue in the same way.
         if let Admission::Add(change) = admitted {
             map = self.control.change(change).await.map_err(|error| match error {
                 ChangeError::Refused(reason) => Verdict::Refused(reason.to_string()),
@@ -334,9 +368,9 @@ impl Calls {
         Ok(Verdict::Admitted { node, map: Box::new(ClusterMap::clone(&map)) })
     }
 
-    /// Checks that the address which a caller announces leads to that very node. A wrong one would
-    /// add a member that nobody reaches, displace the member that has it, or let a node of another
-    /// network fence this one.
+    /// Calls the caller back at the address that it announces, and checks that the same process
+    /// answers. Trusting a wrong address could add a member that nobody can reach, displace the
+    /// member that really has that address, or let a node of another network fence this one.
     async fn check_address(&self, call: &Call) -> Result<(), String> {
         let address = &call.from.entry.peer_address;
         let problem = match self.call(address, Purpose::Look, LOOK_TIMEOUT).await {
@@ -352,6 +386,7 @@ impl Calls {
     }
 
     /// Acts on a peer's answer to a request for a link, and returns whether to open the link.
+    /// `asked_us` is when the request was made, on the steady clock.
     fn heed(&self, peer: NodeId, verdict: Verdict, asked_us: u64) -> bool {
         let mut duplicates = lock(&self.duplicates);
         let is_clone = duplicates.record(peer, &verdict, asked_us, steady_us());
@@ -362,7 +397,9 @@ impl Calls {
         match verdict {
             Verdict::Linked(seen) => {
                 self.positions.note_seen(&seen);
-                // A clone is usually behind as well, and should be reported as what it is.
+                // Open no link while any peer reports a duplicate of this node. Skip the check for
+                // a rollback too: a clone usually fails it, and would be fenced with the wrong
+                // cause.
                 return duplicates.is_empty() && !self.fence_if_rolled_back();
             }
             Verdict::Duplicate if is_clone => self.control.fence(format!(
@@ -375,7 +412,10 @@ impl Calls {
                 self.own
             )),
             Verdict::Superseded => self.control.fence_superseded(),
-            // This node cannot adopt that map, and the other side will never call it.
+            // The peer's map comes from a separate `cluster recover`, and does not list this node.
+            // This node's own recovery takes precedence, so it cannot adopt that map. But the peer
+            // will never call a node that it does not list, and so will never fence itself. This
+            // node stops instead, so that only one side serves.
             Verdict::Removed(map)
                 if self.control.map().is_some_and(|own| own.supersedes(map.history())) =>
             {
@@ -424,7 +464,8 @@ impl Greeter for Calls {
                 Some(other) if other.cluster != own.cluster => {
                     Err(Error::Cluster { found: other.cluster.0, expected: own.cluster.0 })
                 }
-                // That peer fences itself when it calls this node.
+                // The peer comes from a separate recovery that this node's map supersedes. It will
+                // fence itself when it calls this node.
                 Some(other)
                     if self.control.map().is_some_and(|map| map.supersedes(other.history)) =>
                 {

@@ -5,6 +5,14 @@
 //! replicas -- changes, leadership --+--> channel --> control +--> replicas: maps, suspected nodes
 //! callers --- changes --------------+                     +--> callers: results, map, liveness
 //! ```
+//!
+//! The controller runs Paxos for the cluster map, and the failure detector, whose view of the nodes
+//! is called *liveness*. Other threads queue requests through `Control`, and read the latest map
+//! and liveness from it without waiting for this thread.
+//!
+//! Saving the map can block this thread on the disk. The node sends no heartbeats meanwhile, and
+//! requests that can be repeated are dropped once the queue is full. The thread ends when the node
+//! is stopped or fenced.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +43,8 @@ use crate::transport::{Frame, FrameKind, Peers};
 /// The interval between the controller's ticks.
 pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
 
-/// The file that holds the cause for which a node was fenced. The node does not start while it exists.
+/// The file that holds the cause for which a node was fenced. The node does not start while it
+/// exists.
 pub(crate) const FENCED_FILE: &str = "FENCED";
 
 /// The advice to an operator about a directory that must not be used again.
@@ -49,7 +58,8 @@ const INBOX_BYTES_MAX: usize = 64 << 20;
 /// Each request counts this many bytes beyond its message.
 const REQUEST_COST: usize = 1024;
 
-/// The longest wait for the last message to a removed node. It delays heartbeats.
+/// The longest wait for a new map to be sent to a node that it removes. The thread sends no
+/// heartbeats meanwhile.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An error that persists is logged at this interval.
@@ -70,7 +80,8 @@ pub(super) enum Request {
 }
 
 impl Request {
-    /// The bytes that the request counts in the inbox. It is 0 for those that are never repeated.
+    /// The bytes that the request counts towards `INBOX_BYTES_MAX`. A request that its sender would
+    /// not repeat costs 0, and is never dropped.
     fn cost(&self) -> usize {
         match self {
             Request::Step(ControlInput::Received(_, bytes) | ControlInput::Datagram(_, bytes)) => {
@@ -173,6 +184,8 @@ impl Control {
         self.stop_serving(cause, true);
     }
 
+    /// Withdraws the map at once, and asks the thread to close the links. With `is_permanent`, the
+    /// thread also writes `FENCED_FILE`.
     fn stop_serving(&self, cause: String, is_permanent: bool) {
         if self.fenced.set(cause.clone()).is_ok() {
             tracing::error!("this node is fenced: {cause}");
@@ -300,8 +313,10 @@ impl Control {
     }
 }
 
+/// The state that belongs to the control thread.
 struct Driver {
     dir: PathBuf,
+    /// The addresses at which peers have been seen. They can be newer than those in the map.
     locations: Locations,
     controller: Controller,
     control: Arc<Control>,
@@ -379,6 +394,8 @@ impl Driver {
     /// Closes all links of a fenced node. A permanent cause also keeps it from starting again.
     fn isolate(self, is_permanent: bool) {
         let mut alone = NodeList::alone(self.nodes.cluster, self.nodes.own().clone());
+        // An id up to `id_last` that is not in the list counts as removed, so this also refuses all
+        // incoming links.
         alone.id_last = u64::MAX;
         self.peers.update(Arc::new(alone));
         if !is_permanent {
@@ -429,7 +446,7 @@ impl Driver {
         if let Some(liveness) = effects.liveness {
             self.publish_liveness(liveness);
         }
-        // A caller that is released here already sees the new map.
+        // Answer the callers last, so that a caller whose change has succeeded sees the new map.
         for (token, result) in effects.results {
             if let Some(responder) = self.responders.remove(&token) {
                 let _ = responder.send(result);
@@ -451,6 +468,8 @@ impl Driver {
         self.flush_to_removed_nodes(&map);
         self.update_peers();
         self.routes.publish_map(&map);
+        // Replace the callers' map only if there is one. Another thread may have fenced the node
+        // meanwhile, and its `None` must stay.
         self.control
             .map
             .send_if_modified(|current| current.as_mut().map(|old| *old = map).is_some());

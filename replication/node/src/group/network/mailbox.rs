@@ -1,4 +1,11 @@
-//! The requests that reach a replica, and the status that it publishes.
+//! The `Mailbox` through which other threads reach a replica and read its status.
+//!
+//! An input takes one of two paths. If it is brief and no other thread is using the replica, the
+//! calling thread steps the replica itself. Otherwise the input is queued for the replica's own
+//! thread. Neither path waits for the replica.
+//!
+//! A *routine* input, such as the heartbeat of an idle group, can wait for the next idle pass. Any
+//! other input gives an idle replica its own thread again.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -25,6 +32,7 @@ const QUERIES_MAX: usize = 1 << 16;
 /// The value of [`Mailbox::clock_offset_ms`] while this node's own wall clock applies.
 pub(crate) const OWN_CLOCK: i64 = i64::MIN;
 
+/// Takes the result of a read or of an operator's command back to its caller.
 pub(crate) type Responder = oneshot::Sender<std::result::Result<(), Refusal>>;
 
 /// A message for the replica's thread.
@@ -54,8 +62,9 @@ pub(crate) struct Mailbox {
     pub(crate) has_work: AtomicBool,
     /// Whether the replica is a follower that is next to be removed from its group.
     pub(crate) is_leaving: AtomicBool,
-    /// The queued frames in bytes, and the number of queued queries.
+    /// The bytes of the queued frames.
     pub(crate) frame_bytes: AtomicUsize,
+    /// The number of queued queries.
     pub(crate) queries: AtomicUsize,
     pub(crate) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
     pub(crate) mode: Mutex<ModeStatus>,
@@ -113,7 +122,8 @@ impl Mailbox {
         None
     }
 
-    /// Returns a turn in which this thread must step `input`, if that is brief.
+    /// Locks the driver if `input` is brief and the driver is free. The caller must then step
+    /// `input` during the returned turn.
     pub(in crate::group) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
         let len = match input {
             Input::Propose(all) => all.iter().flat_map(|one| &one.entries).map(Vec::len).sum(),
@@ -128,8 +138,8 @@ impl Mailbox {
         Some(turn)
     }
 
-    /// Passes on a message from a peer, unless too many are waiting. With `may_step`, a brief one is
-    /// handled on this thread.
+    /// Passes on a message from a peer, unless too many are waiting. With `may_step`, a brief one
+    /// is handled on this thread.
     pub(crate) fn receive_frame(&self, from: NodeId, frame: Frame, may_step: bool) {
         let cost = frame.cost();
         let input = match PeerMessage::decode(frame.body) {
@@ -149,6 +159,7 @@ impl Mailbox {
 
     /// Starts confirming a linearizable read, on this thread if that is brief.
     pub(crate) fn read(&self, responder: Responder) -> std::result::Result<(), Refusal> {
+        // Only the kind of input matters for this check. The driver issues the real token.
         match self.brief_turn(&Input::Read { token: 0 }) {
             Some(mut turn) => {
                 turn.run(|driver| driver.brief_read(responder)).ok_or(Refusal::Closed)
@@ -169,7 +180,8 @@ impl Mailbox {
 /// Whether an input can wait for the next pass of an idle driver.
 fn is_routine(input: &Input) -> bool {
     match input {
-        // These mostly concern other groups.
+        // These go to every replica of the node, and mostly concern only a few. Waking all idle
+        // replicas for them would give each a thread.
         Input::Map(_) | Input::Congested(_) => true,
         Input::Received(_, message) => message.is_routine(),
         _ => false,

@@ -8,10 +8,12 @@
 //! ```
 //!
 //! Dispatching never blocks, and each destination has its own bounded queue. A busy group therefore
-//! cannot displace the frames that have arrived for another. Groups are spread over several
-//! links threads by their stripes. Such a thread handles a brief message itself, but spends at
-//! most half of its time on that. The groups' own threads take the rest, so that a busy node uses
-//! more cores.
+//! cannot displace the frames that have arrived for another.
+//!
+//! Each group belongs to a *stripe*, which is a set of connections with its own `links` thread.
+//! That thread passes a brief message straight to the replica, which saves a thread switch. It does
+//! so for at most 5 ms in each 10 ms, and queues further messages for the groups' own threads, so
+//! that a busy node uses more cores.
 
 pub(crate) mod calls;
 pub(crate) mod control;
@@ -66,7 +68,7 @@ pub(crate) struct Network {
     pub(crate) services: Services,
     pub(crate) control: Arc<Control>,
     pub(crate) calls: Arc<Calls>,
-    /// Sends the frames that idle replicas have corked.
+    /// Sends the frames that idle replicas have queued without flushing them.
     flusher: Job,
     links: Mutex<Option<JoinHandle<io::Result<()>>>>,
 }
@@ -115,7 +117,8 @@ impl Network {
         Ok(network)
     }
 
-    /// Sends the corked frames after the other idle replicas that are due have had their turn.
+    /// Schedules a flush of the frames that idle replicas have queued. It runs after all idle
+    /// passes that are due, so that the heartbeats of all groups leave together.
     pub(crate) fn flush_after_idle_passes(&self) {
         self.flusher.wake();
     }
@@ -152,6 +155,8 @@ impl Routes {
     /// Starts delivering the messages of `group`.
     pub(crate) fn attach(&self, group: GroupId, mailbox: Arc<Mailbox>) {
         let mut mailboxes = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
+        // Read the map under the write lock. `publish_map` stores a map before it broadcasts it, so
+        // a concurrent map is either read here or sent to this mailbox afterwards.
         if let Some(map) = lock(&self.map).clone() {
             mailbox.step(Input::Map(map));
         }
@@ -226,6 +231,7 @@ impl Dispatcher {
         }
     }
 
+    /// Passes a group's message to its replica, and counts the time against this thread's budget.
     fn deliver(&self, from: NodeId, frame: Frame) {
         let group = PeerMessage::group(&frame.body);
         let Some(mailbox) = group.and_then(|group| self.routes.mailbox(group)) else {
@@ -243,6 +249,7 @@ impl Dispatcher {
         STEPPING.set((period, spent + began.elapsed()));
     }
 
+    /// Reports a closed connection to the groups that use its stripe.
     fn end(&self, peer: NodeId, stripe: Stripe, direction: Direction) {
         self.routes.broadcast(|group| {
             stripe.carries(group).then_some(match direction {
@@ -250,6 +257,8 @@ impl Dispatcher {
                 Direction::From => Input::Interrupted(peer),
             })
         });
+        // The remaining reports concern traffic that belongs to no group, which uses the first
+        // stripe.
         if !stripe.is_first() {
             return;
         }

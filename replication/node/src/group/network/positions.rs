@@ -1,8 +1,20 @@
-//! Remembers how far the peers' directories have come, so that a rollback of one is noticed.
+//! Detects that a node's directory has been rolled back, for example to a snapshot of its machine.
+//! Such a node has forgotten votes and acknowledged entries, so it must not take part in Raft.
 //!
-//! The file `peer-positions` is never synced. It is only evidence about other nodes: an old or
-//! damaged copy can miss a rollback, but cannot report one that has not happened. The file `starts`
-//! is what this node compares such evidence with. It is synced before the node reports a position.
+//! A *position* is the version of a node's cluster map, or an index in one of its logs. A *run* is
+//! the random id of one process of a node.
+//!
+//! 1. At each start, a node records its run and the positions that it finds on its disk in the file
+//!    `starts`.
+//! 2. While it runs, it reports the positions that it has durably reached to its peers. They keep
+//!    the reports in their file `peer-positions`.
+//! 3. When the node asks a peer for a link, the peer answers with the reports of the node's earlier
+//!    runs.
+//! 4. If a start has found a lower position than an earlier run had reported, the directory was
+//!    rolled back, and the node fences itself.
+//!
+//! `starts` is synced before the node reports a position. `peer-positions` is never synced: an old
+//! or damaged copy can miss a rollback, but cannot report one that has not happened.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,14 +47,16 @@ pub(crate) struct Positions {
     starts: Mutex<Starts>,
     /// Held while the file `starts` is written.
     saving: Mutex<()>,
-    /// Whether the file `starts` has this run. Otherwise its reports would later look like a rollback.
+    /// Whether this run has been saved in `starts`. A run that is missing there counts as older
+    /// than all recorded starts, so its reports would later look like evidence of a rollback.
     may_report: AtomicBool,
     /// The highest index that a peer has seen, by earlier run, group and directory.
     seen: Mutex<BTreeMap<(u64, u64, DirectoryId), u64>>,
 }
 
 impl Positions {
-    /// Reads the peers' positions from `dir`, and records that `run` has started with the map at `map`.
+    /// Reads the files in `dir`, and records the start of `run`. `map` is the position of the
+    /// cluster map that this run has found.
     pub(crate) fn open(dir: &Path, run: u64, map: Position) -> Positions {
         let open = |name, mode| disk::open_plain(dir)?.open(&dir.join(name), mode);
         let file = open(POSITIONS_FILE, OpenMode::Write)
@@ -72,12 +86,14 @@ impl Positions {
         let index = status.last.max(status.applied).0;
         let end = Position { group: group.0, directory: status.directory, index };
 
-        // A replica that knows of lost entries has its own rules for them.
+        // A replica that knows that it has lost entries records no position. Its log is expected to
+        // be shorter, and it restricts its own votes until it has caught up.
         self.update_starts(|starts| starts.open_group(group.0, is_intact(status).then_some(end)));
     }
 
     fn update_starts(&self, change: impl FnOnce(&mut Starts)) {
-        // The links thread must not wait for the disk, so the file is written from a copy.
+        // The `links` thread also locks `starts`, and must not wait for the disk. So the file is
+        // written from a copy, and `saving` keeps an older copy from overwriting a newer one.
         let _saving = lock(&self.saving);
         let bytes = {
             let mut starts = lock(&self.starts);
@@ -105,6 +121,7 @@ impl Positions {
         }
     }
 
+    /// Describes the evidence that this node's directory was rolled back, if there is any.
     pub(super) fn find_rollback(&self) -> Option<String> {
         let seen = lock(&self.seen).clone().into_iter();
         let seen = seen
@@ -112,6 +129,7 @@ impl Positions {
         lock(&self.starts).find_rollback(&seen.collect::<Vec<_>>())
     }
 
+    /// Returns what `peer` has reported in runs other than `run`, each position with its run.
     pub(super) fn of_earlier_runs(&self, peer: NodeId, run: u64) -> Vec<(u64, Position)> {
         lock(&self.peers).before_run(peer, run)
     }
@@ -140,7 +158,9 @@ impl Positions {
     }
 }
 
-/// Returns the position that a running replica can promise never to fall behind.
+/// Returns the position that a running replica reports: its last entry that is both committed and
+/// durable. An uncommitted entry may be truncated, and one that is not durable may be lost in a
+/// crash. Either would look like a rollback. Returns `None` if the log is not intact.
 pub(crate) fn reached(group: GroupId, status: &Status) -> Option<Position> {
     let index = status.committed.min(status.durable).0;
     is_intact(status).then_some(Position { group: group.0, directory: status.directory, index })

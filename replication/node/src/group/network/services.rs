@@ -30,7 +30,7 @@ pub mod service {
     pub const PROPOSE: u8 = 1;
     /// Reports the sizes and members of the receiving node's groups to the planner.
     pub const STATISTICS: u8 = 2;
-    /// Reports how far the sender's directory has come.
+    /// Reports the sender's map version and log positions, so that a rollback can be detected.
     pub const POSITIONS: u8 = 6;
     /// Reports the logs of the receiving node's replicas, for a recovery.
     pub const RECOVERY: u8 = 7;
@@ -75,6 +75,7 @@ const TRAILER_LEN: usize = 9;
 /// The request number of a notification.
 const NOTIFICATION: u64 = 0;
 
+// The status in the trailer of a response.
 const DONE: u8 = 0;
 const FAILED: u8 = 1;
 const OVERLOADED: u8 = 2;
@@ -230,8 +231,9 @@ impl Endpoint {
     }
 
     /// Sends a response. Each direction has its own connection, so a request can arrive before this
-    /// node has dialed its sender. The response then waits, if there is room for it. The caller of a
-    /// lost response would wait for the whole [`REQUEST_TIMEOUT`].
+    /// node has connected to its sender. The response then waits for up to `LINK_WAIT_MAX`, if it
+    /// fits into `SERVING_BYTES_MAX`. Dropping it would make the caller wait for the whole
+    /// [`REQUEST_TIMEOUT`].
     fn respond(self: Arc<Self>, to: NodeId, body: Vec<u8>, number: u64, status: u8) {
         if to == self.own || self.peers.is_connected(to) || canary!("node/early-response-dropped") {
             self.send(to, FrameKind::Response, body, number, status);
@@ -328,7 +330,8 @@ impl Services {
         }
     }
 
-    /// Like [`request`](Self::request), on the stripe of `group`.
+    /// Like [`request`](Self::request), but on the connection that carries the messages of `group`,
+    /// so that the request arrives after those that were sent before it.
     pub(crate) async fn request_behind(
         &self,
         group: GroupId,
@@ -375,7 +378,8 @@ impl Services {
     }
 }
 
-/// The fields follow the body, so that neither side has to move a long body.
+/// Appends the request number and `code`, which is the service of a request or the status of a
+/// response. They follow the body, so that neither side has to move a long body.
 fn encode(mut body: Vec<u8>, number: u64, code: u8) -> Vec<u8> {
     body.reserve_exact(TRAILER_LEN);
     body.extend_from_slice(&number.to_le_bytes());

@@ -1,4 +1,7 @@
-//! The disk, and the threads that work on it.
+//! Access to the disk, which is either the real file system or that of a simulated machine.
+//!
+//! The log and the engine use the `Disk` that `open` returns. The other functions cover the small
+//! files and the directories that a node handles itself.
 
 mod reads;
 
@@ -22,7 +25,8 @@ pub fn open(dir: &Path, sync_method: Option<SyncMethod>) -> Result<Arc<dyn Disk>
     }
 }
 
-/// Opens the disk for small files. Unlike the choice of a log's sync method, this writes nothing.
+/// Opens the disk for small files, with plain `fsync`. Unlike `open` without a sync method, this
+/// writes nothing to find the best method.
 pub fn open_plain(dir: &Path) -> Result<Arc<dyn Disk>> {
     open(dir, Some(SyncMethod::PortableFsync))
 }
@@ -57,8 +61,9 @@ pub fn open_directory(dir: &Path) -> io::Result<Option<File>> {
     installed().is_none().then(|| File::open(dir)).transpose()
 }
 
-/// Waits for the file system and the device, with an empty write to a file without a name and a
-/// sync. Returns that file, for the next call.
+/// Blocks for as long as the file system or the device is stalled, so that the caller can time it.
+/// It makes an empty write to an unnamed temporary file, and syncs that file. Returns the file,
+/// which the next call can reuse.
 #[cfg(target_os = "linux")]
 pub fn probe(dir: &Path, file: Option<std::os::fd::OwnedFd>) -> Option<std::os::fd::OwnedFd> {
     use rustix::fs::{Mode, OFlags};

@@ -10,8 +10,8 @@ use crossbeam::channel::{self, Receiver, Sender};
 
 use crate::platform::simulation::installed;
 
-/// The most threads. A job for a single key has one read in flight, and an NVMe disk needs about
-/// this many to be busy. A job for several keys has more.
+/// The most threads. A job for a single key has one read in flight, and it takes about this many
+/// concurrent reads to saturate an NVMe disk. A job for several keys has more reads in flight.
 const THREADS_MAX: usize = 64;
 
 type Job = Box<dyn FnOnce() + Send>;

@@ -1,8 +1,9 @@
 //! Packs the heartbeats of idle groups into one compressed frame.
 //!
 //! An idle group sends the same bytes again and again. A *bundle* is therefore compressed with LZ4,
-//! and its dictionary is the end of the earlier bundles on the connection. A repeated heartbeat then
-//! takes a byte or two, and the replicas still get every message, so their timing is unchanged.
+//! and its dictionary is the end of the earlier bundles on the connection. A repeated heartbeat
+//! then takes a byte or two, and the replicas still get every message, so their timing is
+//! unchanged.
 //!
 //! ```text
 //! bundle:   | length of the contents (2) | LZ4 block |
@@ -18,12 +19,13 @@ pub(crate) const MESSAGE_LEN_MAX: usize = u8::MAX as usize;
 /// The most messages in a bundle. Even if they do not compress, they fit into an urgent frame.
 pub(super) const MESSAGES_MAX: usize = 240;
 
-/// The dictionary has the contents of about this many bundles, because some messages are rarer.
+/// The dictionary holds about this many bundles, because not every message occurs in each bundle.
 const BUNDLES_KEPT: usize = 8;
-/// LZ4 cannot refer to earlier bytes than these.
+/// The longest dictionary. LZ4 cannot refer further back than this.
 const DICTIONARY_LEN_MAX: usize = u16::MAX as usize;
 
-/// The state that both ends of a connection keep in step.
+/// The compression dictionary. Both ends of a connection build the same one from the bundles, so
+/// every bundle that is packed must be sent, in order.
 #[derive(Default)]
 pub(super) struct Bundler {
     dictionary: Vec<u8>,

@@ -38,7 +38,8 @@ pub(crate) const PIECE_LEN: usize = 256 << 10;
 /// that has arrived, on a thread that also carries heartbeats.
 const BUFFER_LEN: usize = 4 << 20;
 
-/// A frame counts this many bytes in a queue beyond its body, which bounds the number of empty ones.
+/// A frame counts this many bytes in a queue beyond its body, which bounds the number of empty
+/// ones.
 pub(crate) const FRAME_COST: usize = 64;
 
 const KIND: usize = 4;
@@ -57,8 +58,8 @@ pub enum FrameKind {
     Reply = 2,
     /// A short message, such as a heartbeat, that overtakes queued data.
     Urgent = 3,
-    /// An urgent message of up to 255 bytes that is sent again and again. On the connection, a frame
-    /// of this kind is a compressed bundle of such messages.
+    /// An urgent message of up to 255 bytes that is sent again and again. On the connection, a
+    /// frame of this kind is a compressed bundle of such messages.
     Routine = 4,
     /// A message about the cluster as a whole. It overtakes queued data.
     Control = 6,
@@ -151,7 +152,8 @@ fn total_len(buffers: &[Vec<u8>]) -> usize {
     buffers.iter().map(Vec::len).sum()
 }
 
-/// Encodes the frames of one direction of a connection.
+/// Encodes the frames of one direction of a connection. To *seal* a frame is to compute its header
+/// and its authentication tag.
 pub(crate) struct Sealer {
     /// A keyed HMAC without input, or `None` without a secret.
     mac: Option<Hmac<Sha256>>,
@@ -222,7 +224,7 @@ impl Sealer {
 
 /// Decodes frames.
 pub(crate) struct Opener {
-    /// Follows the peer's encoder, to compute the tags that it must have sent.
+    /// A copy of the peer's encoder, which computes the tag that each frame must have.
     sender: Sealer,
     /// The pieces received for the next frame: some full buffers, and then `pieces`.
     leading: Vec<Vec<u8>>,
@@ -291,7 +293,7 @@ impl Opener {
         }
 
         let Some(kind) = kind else {
-            // The body of a keepalive is empty.
+            // This is a piece, or a keepalive, whose empty body adds nothing to the pieces.
             if self.pieces.len() + body.len() > BUFFER_LEN {
                 let next = Vec::with_capacity(BUFFER_LEN);
                 self.leading.push(std::mem::replace(&mut self.pieces, next));

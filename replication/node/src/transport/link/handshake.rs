@@ -45,6 +45,7 @@ const NAME_LEN: usize = 4;
 /// The cluster in the hellos of a [call](crate::transport::calls). No cluster has this id.
 pub(super) const NO_CLUSTER: u64 = 0;
 
+// The first bytes of a hello, and the offsets of its fields.
 const MAGIC: [u8; 4] = *b"SLLK";
 const VERSION_AT: usize = MAGIC.len();
 const ROLE: usize = VERSION_AT + 2;
@@ -153,6 +154,7 @@ pub(crate) struct Hello {
     /// The stripe that a dialer opens.
     pub(crate) stripe: Stripe,
     pub(crate) role: Role,
+    /// Whether the sender has a cluster secret.
     pub(crate) is_protected: bool,
     /// It is `None` if the sender has no certificates.
     pub(crate) tls_stage: Option<TlsStage>,
@@ -267,8 +269,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Nodes that are two stages apart could connect in one direction. Refusing that too lets both
-    /// of them report the cause.
+    /// Refuses a peer whose TLS stage is more than one step from this node's. Such nodes may be
+    /// able to connect in one direction. Refusing that too lets both of them report the cause.
     fn check_stage(&self, hello: &Hello) -> Result<()> {
         let own = self.security.tls_stage();
         if TlsStage::encode(own).abs_diff(TlsStage::encode(hello.tls_stage)) > 1 {
@@ -277,9 +279,11 @@ impl Identity {
         Ok(())
     }
 
-    /// Checks that both ends have a secret, or neither. Before the last stage of TLS a certificate
-    /// can stand in for it, because a cluster that has only certificates could otherwise never get
-    /// the secret that it needs without them. The end that has the secret decides.
+    /// Checks that both ends have a cluster secret, or neither. A difference is allowed on a TLS
+    /// connection, unless this node has a secret and is in the stage `Complete`.
+    ///
+    /// The exception lets a cluster that has only certificates turn TLS off. It needs a secret for
+    /// that, and its nodes can only get one by restarting one at a time.
     fn check_protection(&self, hello: &Hello, has_tls: bool) -> Result<()> {
         let is_ours = self.secret().is_some();
         let needs_both = is_ours && self.security.requires_tls();
@@ -289,7 +293,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Builds the hello for a dialer that is wrong about TLS. It has nothing that TLS would hide.
+    /// Builds the hello that refuses a dialer which uses TLS and must not, or the reverse. It is
+    /// sent unencrypted, so it reveals nothing about this node's cluster or id.
     pub(crate) fn tls_refusal(&self) -> Hello {
         let own = self.hello(Role::Acceptor, NodeId(0), HelloStatus::TlsStage, [0; NONCE_LEN]);
         Hello {

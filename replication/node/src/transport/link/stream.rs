@@ -52,8 +52,9 @@ impl Socket for tokio_rustls::TlsStream<TcpStream> {
     }
 }
 
-/// Wraps one end of a connection, and performs the TLS handshake if the dialer's stage calls for it.
-/// An acceptor can get a plain stream in any stage, so that it can tell the dialer why it refuses.
+/// Wraps one end of a connection, and performs the TLS handshake if the dialer's stage calls for
+/// it. An acceptor can get a plain stream in any stage, so that it can tell the dialer why it
+/// refuses.
 #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
 pub(super) async fn wrap(socket: TcpStream, role: Role, security: &Security) -> io::Result<Stream> {
     #[cfg(feature = "tls")]

@@ -30,9 +30,10 @@ pub(crate) struct Writer {
     stream: WriteHalf<Stream>,
     sealer: Sealer,
     bundler: Bundler,
-    /// Sealed bytes that have not been written.
+    /// Encoded frames that have not been written to the socket yet.
     buffer: Vec<u8>,
-    /// The cost of the frames that have been sealed but not released from the queue's budget.
+    /// The cost of the frames that have been encoded, but still count towards the queue's limit. It
+    /// is released once they have been written to the socket.
     leaving: usize,
 }
 
@@ -47,8 +48,8 @@ impl Writer {
         })
     }
 
-    /// Takes and writes short frames without blocking, and returns whether they have left. Otherwise the
-    /// link's task must send the rest, and it also finds the error if there was one.
+    /// Takes short frames and writes them without blocking. Returns whether the socket has accepted
+    /// all of them. If not, the link's task must send the rest, and it also detects any error.
     pub(crate) fn write_now(&mut self, frames: &mut Vec<Frame>) -> bool {
         assert_eq!(self.leaving, 0, "earlier frames have left");
         self.add_all(frames);
@@ -181,7 +182,8 @@ impl Writer {
         }
     }
 
-    /// Takes the routine frames, and appends them to the buffer in bundles.
+    /// Removes the routine frames, which are the heartbeats of idle groups, from `frames`, and
+    /// appends them to the buffer in compressed bundles.
     fn add_routine(&mut self, frames: &mut Vec<Frame>) {
         let routine: Vec<_> =
             frames.extract_if(.., |frame| frame.kind == FrameKind::Routine).collect();
@@ -197,7 +199,8 @@ impl Writer {
     async fn write_with(&mut self, body: &[u8]) -> Result<()> {
         let mut slices = [IoSlice::new(&self.buffer), IoSlice::new(body)];
         let mut slices = &mut slices[..];
-        // This drops empty slices, because a write of zero bytes would look like a closed connection.
+        // This drops empty slices, because a write of zero bytes would look like a closed
+        // connection.
         IoSlice::advance_slices(&mut slices, 0);
         while !slices.is_empty() {
             let written = self.stream.write_vectored(slices).await;

@@ -1,5 +1,8 @@
 //! Accepts peer connections, limits pending handshakes, and keeps one connection for each
 //! stripe of a node.
+//!
+//! A connection is *pending* until it has authenticated. It then becomes either a call, which is
+//! answered and closed, or a link, whose frames are received on the thread of its stripe.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,6 +31,7 @@ pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Incoming(Mutex<Calls>);
 
+/// The tasks of all accepted connections, whether they are links or calls.
 #[derive(Debug, Default)]
 struct Calls {
     last_number: u64,
@@ -170,7 +174,8 @@ async fn receive(mut link: Link, ended: Ended) -> link::Error {
     let peer = link.peer;
     let on_congestion = move || (shared.inbox)(peer, PeerEvent::Congested);
 
-    // The callback owns the guard, so that no frame follows the news of the connection's end.
+    // The callback owns `ended`, so the end of the connection is reported only after its last frame
+    // has been delivered.
     let delivery = Delivery::new(move |frame| ended.deliver(frame));
     link.receive_into(|frame| delivery.push(frame), on_congestion).await
 }
@@ -186,7 +191,8 @@ async fn accept_link(
     let local = calls::local_ip(&stream)?;
     let remote = stream.peer_addr().map_err(link::io_error("set up the connection"))?;
     let link = Link::accept(stream, identity, caller).await.inspect_err(|error| {
-        // Unlike a wrong secret, this is no guess whose answer needs a delay.
+        // Count the failure, but do not delay the answer. Unlike a wrong secret, a missing
+        // credential or an invalid certificate is not a guess.
         if error.lacks_credential() {
             identity.security.logins.fail("peer", remote.ip());
         }

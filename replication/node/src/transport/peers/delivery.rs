@@ -1,8 +1,8 @@
 //! Passes the frames of one connection to the inbox, without holding up its heartbeats.
 //!
-//! Joining and decoding a frame of 100 MiB takes longer than an election timeout on a busy machine.
-//! A long frame is therefore delivered on one of the runtime's blocking threads. Urgent frames
-//! overtake it, as they do at the sender, and all others wait behind it.
+//! Reassembling and decoding a frame of 100 MiB takes longer than an election timeout on a busy
+//! machine. A long frame is therefore delivered on one of the runtime's blocking threads. Urgent
+//! frames overtake it, as they do at the sender, and all others wait behind it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -14,9 +14,11 @@ use crate::transport::Frame;
 /// Further frames are dropped while this many bytes wait, as a full mailbox would drop them.
 const WAITING_LEN_MAX: usize = 256 << 20;
 
-/// The frames that wait are still delivered after it is dropped, because they include the last
-/// replies of a node that has stopped. The callback is dropped after its last call, so it can own a
-/// guard that reports the end of the connection.
+/// Delivers the frames of one connection to a callback.
+///
+/// Waiting frames are still delivered after this value is dropped, because they can include the
+/// last replies of a node that has stopped. The callback is dropped after its last call, so it can
+/// own a guard that reports the end of the connection.
 pub(super) struct Delivery(Arc<Shared>);
 
 struct Shared {

@@ -1,7 +1,8 @@
 //! The queue of frames for one peer.
 //!
 //! The queue is bounded in bytes, and rejects frames while there is no connection. A dead peer
-//! therefore costs no memory, and senders learn at once that a frame will not be sent.
+//! therefore costs no memory, and senders learn at once that a frame will not be sent. The *cost*
+//! of a frame is the bytes that it counts towards that bound: its length plus a fixed overhead.
 //!
 //! A sender writes a few short frames to the socket itself if no earlier frame is still being sent.
 //! Otherwise it wakes the link's task.
@@ -27,7 +28,8 @@ pub(crate) struct Outgoing {
     queue: Mutex<Queue>,
     /// Notified when there are frames to send.
     filled: Notify,
-    /// Notified when the current connection should be replaced.
+    /// Notified when the peer does not seem to receive this node's frames, so that the connection
+    /// should be replaced.
     pub(super) distrusted: Notify,
 }
 
@@ -37,11 +39,12 @@ struct Queue {
     is_open: bool,
     /// In the order in which they were queued.
     frames: Vec<Frame>,
-    /// Whether the sender has been notified since it last took the frames.
+    /// Whether the link's task has been woken since it last took the frames.
     is_announced: bool,
     /// The cost of the queued frames and of those that are being sent.
     cost: usize,
-    /// The cost of all frames that have been sent or dropped.
+    /// The total cost of all frames that have been sent or dropped, which wraps around. The frames
+    /// that have not been sent yet occupy the positions from here to `position + cost`.
     position: usize,
     /// The connection's sending half, while its task waits for frames.
     writer: Option<Box<Writer>>,
@@ -68,7 +71,8 @@ impl Queue {
 
     /// Tries to write the queued frames on this thread. Returns whether they have all left.
     fn write_now(&mut self) -> bool {
-        // A higher cost includes frames that are being sent, which must not be overtaken.
+        // If `cost` exceeds that of the queued frames, the link's task is still sending earlier
+        // frames, which these must not overtake.
         let is_next = self.cost <= DIRECT_COST_MAX
             && self.cost == self.frames.iter().map(Frame::cost).sum::<usize>();
         let Some(writer) = &mut self.writer else { return false };
@@ -119,8 +123,8 @@ impl Outgoing {
         self.filled.notify_one();
     }
 
-    /// Waits for frames, or for the lent writer to need help, and takes all frames. Dropping the
-    /// future loses none.
+    /// Waits until there are frames, or until a sender's direct write has left bytes unsent, and
+    /// takes all frames. Dropping the future loses none.
     pub(crate) async fn take(&self) -> Vec<Frame> {
         loop {
             {
@@ -176,6 +180,7 @@ impl Outgoing {
     /// Whether any frame before `end` is still queued or being sent.
     pub(crate) fn is_sending(&self, end: usize) -> bool {
         let queue = lock(&self.queue);
+        // This is `position < end <= position + cost`, in wrapping arithmetic.
         (1..=queue.cost).contains(&end.wrapping_sub(queue.position))
     }
 

@@ -35,9 +35,9 @@ const BUFFER_LEN: usize = 512;
 /// The length of an uncompressed P-256 point, which ends the SubjectPublicKeyInfo encoding.
 const POINT_LEN: usize = 65;
 
-/// Generates the node certificate `NAME.pem` with its key in `dir`, and an authority if there is none.
-/// An existing certificate is replaced. It also names `hosts`, which are DNS names or IP addresses.
-/// `now_s` is the Unix time. Returns the paths of the written files.
+/// Generates the node certificate `NAME.pem` with its key in `dir`, and an authority if there is
+/// none. An existing certificate is replaced. It also names `hosts`, which are DNS names or IP
+/// addresses. `now_s` is the Unix time. Returns the paths of the written files.
 ///
 /// # Errors
 ///
