@@ -1,8 +1,8 @@
 //! Runs real replicas of any state machine on simulated disks and a simulated network, in virtual
 //! time. A seed determines the faults and all latencies, so a run can be replayed exactly.
 //!
-//! `strandline::testing::cluster_test` and Strandline's own simulator are built on this crate. It is
-//! not a stable API.
+//! `strandline::testing::cluster_test` and Strandline's own simulator are built on this crate. It
+//! is not a stable API.
 //!
 //! | module | purpose |
 //! |---|---|

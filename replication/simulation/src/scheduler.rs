@@ -1,8 +1,13 @@
 //! Runs code that blocks or awaits in virtual time.
 //!
-//! A simulated [`Thread`] is a real one that runs only while the event loop waits for it, until it
-//! blocks in [`Scheduler::block_on`]. One thread runs at a time, in an order that the event loop
-//! chooses, so a run is repeatable. A thread must not block while it holds a lock that another needs.
+//! Each simulated [`Thread`] is a real thread, but only one thread runs at a time:
+//!
+//! 1. The event loop calls `Thread::run`, which resumes the thread and waits for it.
+//! 2. The thread runs until it blocks in [`Scheduler::block_on`], or ends.
+//! 3. The event loop continues. A waker or a timer marks the thread as ready to run again.
+//!
+//! The event loop chooses the order, so a run is repeatable. A thread must not block while it holds
+//! a lock that another needs.
 
 use std::any::Any;
 use std::cell::{OnceCell, RefCell};
@@ -22,7 +27,8 @@ use strandline_disk::sync::lock;
 
 use crate::world::time::Time;
 
-/// A thread that runs for this long in real time waits for something outside the simulation.
+/// A thread that runs for this long in real time is assumed to wait for something outside the
+/// simulation.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
 thread_local! {
@@ -100,7 +106,7 @@ impl Scheduler {
         lock(&self.0).timers.first_key_value().map(|((due, _), _)| *due)
     }
 
-    /// Sets the time, and wakes those who have waited for it.
+    /// Sets the time, and fires the timers that are due.
     pub fn advance(&self, now: Time) {
         let mut state = lock(&self.0);
         state.now = now;
@@ -145,7 +151,8 @@ impl Scheduler {
         LINK.with(|link| {
             let link = link.get().expect("the event loop of a simulation cannot wait");
 
-            // Each call has its own flag, so that an inner one cannot use up the wake of an outer.
+            // Calls can nest. Each has its own flag, so that an inner call cannot consume a wake-up
+            // that was meant for an outer one.
             let woken = Arc::new(Woken(AtomicBool::new(false)));
             let waker = Waker::from(Arc::clone(&woken));
             let mut context = Context::from_waker(&waker);
@@ -244,7 +251,8 @@ impl Thread {
 
 impl Drop for Thread {
     fn drop(&mut self) {
-        // The thread unwinds once its channel closes. Its destructors must not overlap the next event.
+        // The thread unwinds once its channel closes. Its destructors must not overlap the next
+        // event.
         if self.running.take().is_some() {
             let began = Instant::now();
             while began.elapsed() < STUCK_AFTER && self.blocked.recv_timeout(STUCK_AFTER).is_ok() {}

@@ -51,7 +51,8 @@ impl<A: Copy + Ord + Display> Outstanding<A> {
         }
     }
 
-    /// Notes the arrival of a message. Returns the last broadcast that it tells its recipient of.
+    /// Notes the arrival of a message. Returns the latest broadcast whose existence the message
+    /// reveals to its recipient, if any.
     pub(super) fn on_receive(
         &mut self,
         from: ReplicaId,
@@ -76,7 +77,8 @@ impl<A: Copy + Ord + Display> Outstanding<A> {
         self.missing.remove(&replica);
     }
 
-    /// Checks a replica that has handled a message which tells it of the broadcast at `last`.
+    /// Checks that a replica which has learned of the broadcast at `last` has received or reported
+    /// every earlier broadcast of that leader and term.
     pub(super) fn check(&self, replica: A, last: Position) -> CheckResult {
         let (from, lifetime, ..) = last;
         let due = (from, lifetime, 0, 0)..=last;

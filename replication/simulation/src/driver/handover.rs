@@ -1,7 +1,11 @@
-//! Stops a replica as a server does in planned work, and checks that this costs no client anything.
+//! Stops a replica as a server does for planned maintenance, and checks that no client is affected.
 //!
-//! The replica resigns, is told to stop a moment later, and keeps running until it may close. Unless
-//! it has run out of time, it must then neither lead other members nor leave an outcome unknown.
+//! 1. In half of the cases, the replica is first told to resign, which transfers its leadership.
+//! 2. Up to 100 ms later, it is told to stop.
+//! 3. It keeps running until `may_close` is true, and is then closed and restarted.
+//!
+//! Unless the shutdown has taken `PATIENCE` or longer, the replica must close without leading other
+//! members, and without leaving the outcome of a write unknown.
 
 use strandline_disk::sync::lock;
 use strandline_replication::ReplicaId;

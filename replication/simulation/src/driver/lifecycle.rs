@@ -1,4 +1,8 @@
 //! Starts and crashes replicas, and judges whether a fault explains the errors that they stop with.
+//!
+//! An error is *excused* if an injected fault can have caused it: a failed disk operation, a full
+//! disk or corruption. The replica then restarts, or gets a new disk. Any other error is a
+//! violation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -66,7 +70,9 @@ impl<S: Scenario> World<S> {
         node.has_existed = true;
         node.health.refusals = 0;
         if is_corrupt && !node.health.is_corrupt {
-            // Repairing the state from the leader would hide a bug.
+            // No corruption was injected, so only repeated read errors can explain this. The leader
+            // would repair the state with a snapshot, which would hide a bug unless it is checked
+            // here.
             let is_excused = node.faults() >= READS;
             ensure!(is_excused, Opening, "the state of replica {id} is corrupt on a healthy disk");
             node.health.corrupt();
@@ -101,6 +107,8 @@ impl<S: Scenario> World<S> {
         Ok(Some(Process::new(group, program)))
     }
 
+    /// Handles a replica that has failed to open. It is retried, or is given up if its disk is
+    /// corrupt. Too many failures in a row without an injected fault are a violation.
     fn refused_to_open(&mut self, id: S::Address, error: &Error) -> CheckResult {
         self.trace(|| format!("{id} does not start: {error}"));
         let delay = 20 * MILLISECOND + self.random.below(200 * MILLISECOND);
@@ -110,6 +118,8 @@ impl<S: Scenario> World<S> {
         node.crash(Fault::Kill);
 
         if node.health.is_corrupt && is_detection(error) && !hit_fault {
+            // A corrupt table or manifest must not prevent opening. The replica should open without
+            // its state, and wait for a snapshot from the leader.
             ensure!(!is_replaceable, Opening, "replica {id} does not await a snapshot: {error}");
             self.lose(id);
             return Ok(());
@@ -216,8 +226,8 @@ impl<S: Scenario> World<S> {
         self.queue.after(downtime, DriverEvent::Start(host));
     }
 
-    /// Isolates a host, or crashes it within the next few milliseconds. The short runs aim these
-    /// faults themselves.
+    /// Partitions the network, preferably at `host`, or crashes that host within 3 ms. Scenarios
+    /// with short runs call this to choose the time and the target of a fault themselves.
     pub fn strike_at(&mut self, host: ReplicaId) {
         let kills = self.swarm.has(FaultClass::Kills);
         if self.swarm.has(FaultClass::Partitions) && (!kills || self.random.chance(400)) {

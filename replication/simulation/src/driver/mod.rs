@@ -1,8 +1,12 @@
-//! The driver of every profile: the event loop, and the replicas on their nodes.
+//! The event loop of every simulation, and the replicas that it runs on simulated nodes.
 //!
 //! A [`World`] has the virtual time, the network, the nodes and the counters of a run. It starts,
 //! steps, connects and crashes replicas of any state machine. A [`Scenario`] adds the state
 //! machine, the clients, the choice of faults and its own checks.
+//!
+//! A *node* here is one replica with its disk and its clock. A *host* is a machine, which has one
+//! node for each of its groups. Everything runs on one thread, and all durations are in
+//! microseconds of virtual time.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -82,16 +86,18 @@ impl Address for ReplicaId {
     }
 }
 
-/// The state machine for a new process and the state beside it, or `None` if it cannot start yet.
+/// The state machine of a new process and the scenario's own state for that process, or `None` if
+/// the process cannot start yet.
 pub type Launch<P> = strandline_replication::Result<Option<(Box<dyn Application>, P)>>;
 
-/// One kind of simulation. The methods with a default tell it what a replica does.
+/// One kind of simulation. The methods with a default implementation are hooks, which the `World`
+/// calls as its replicas start and step.
 pub trait Scenario: Sized {
     /// The events that the scenario schedules for itself.
     type Event;
     /// How it names a replica.
     type Address: Address;
-    /// The state of a process beside its replica.
+    /// The scenario's own state in each process. A crash destroys it.
     type Program;
 
     /// The name of the random stream.
@@ -133,7 +139,8 @@ pub trait Scenario: Sized {
         Ok(())
     }
 
-    /// The process has survived that, and has completed these proposals.
+    /// Follows `applied` unless the process has crashed, and passes the proposals that have
+    /// completed.
     fn completed(_: &mut World<Self>, _: Self::Address, _: Vec<Completion>) -> CheckResult {
         Ok(())
     }
@@ -161,7 +168,7 @@ pub enum DriverEvent<A, E> {
     Scenario(E),
     /// An event that waits while the process is busy.
     Request { to: A, event: E },
-    /// The same, for an event that a peer has sent. A partition or a full inbox drops it.
+    /// Like `Request`, for an event that a peer has sent. A partition or a full inbox drops it.
     Packet { from: ReplicaId, to: A, event: E },
     /// A message arrives at a replica.
     Message { from: ReplicaId, to: A, bytes: Vec<u8> },
@@ -221,7 +228,7 @@ type Queued<S> = DriverEvent<<S as Scenario>::Address, <S as Scenario>::Event>;
 pub struct World<S: Scenario> {
     /// The scenario's own state.
     pub state: S,
-    /// The faults and the shape of this run.
+    /// The enabled faults and the cluster parameters of this run.
     pub swarm: Swarm,
     /// The virtual time and the future events.
     pub queue: EventQueue<Queued<S>>,
@@ -320,7 +327,7 @@ impl<S: Scenario> World<S> {
             DriverEvent::Packet { from, to, .. } | DriverEvent::Message { from, to, .. } => {
                 (*to, Some(*from))
             }
-            // These happen on other threads.
+            // In a real node these happen on other threads, so a busy process does not delay them.
             DriverEvent::Process {
                 event: ProcessEvent::MessageDeparts(..) | ProcessEvent::ApplyRuns,
                 ..
@@ -413,7 +420,8 @@ impl<S: Scenario> World<S> {
             && let Some(event) = self.process_mut(id).and_then(|process| process.inbox.pop_front())
         {
             self.perform(event)?;
-            // The last event of a pass may not have reached the replica.
+            // A step ends its pass only if the inbox is empty. If the last event in the inbox
+            // caused no step, the pass is still open and must be ended here.
             if self.process(id).is_some_and(Process::must_flush) {
                 self.step(id, Input::Flush)?;
             }

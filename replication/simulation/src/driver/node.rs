@@ -30,7 +30,8 @@ pub const DIR: &str = "/replica";
 /// The processing time per event on a healthy node, in microseconds.
 pub const COST: u64 = 20;
 
-/// Returns the id under which the simulation knows the node of `replica`: that of generation 0.
+/// Returns the id under which the simulation knows the node of `replica`. A replica id is a node id
+/// and a generation, which changes when the disk is replaced. This id has generation 0.
 pub fn host(replica: ReplicaId) -> ReplicaId {
     ReplicaId::new(NodeId::hosting(replica), 0)
 }
@@ -94,7 +95,8 @@ pub struct Node<S: Scenario> {
     pub latency: (u64, u64),
     /// An extra delay for the next durable write, in microseconds.
     pub hang: u64,
-    /// The replica on the disk, and its last durable entry, after the latest step.
+    /// After the latest step: the replica id that is stored on the disk, and the higher of the
+    /// durable and the applied index.
     pub on_disk: (ReplicaId, Index),
     /// The source of this node's latencies and seeds.
     pub random: Random,
@@ -118,7 +120,7 @@ pub struct Process<S: Scenario> {
     pub(super) inbox: VecDeque<Queued<S>>,
     /// The delayed apply task or its result.
     pub(super) apply_thread: ApplyThread,
-    /// The rounds that have run and have not reached the replica.
+    /// The executor's rounds that have run, but whose results have not reached the replica.
     pub(super) rounds: VecDeque<Round>,
     /// The completed proposals that the simulator has not read yet.
     pub(super) completions: Arc<Mutex<Vec<Completion>>>,
@@ -210,10 +212,13 @@ impl<S: Scenario> Node<S> {
         let Some(process) = &mut self.process else { return Ok(()) };
         let mut result = Ok(());
         loop {
-            // The server ends every pass. To save time, skip those with nothing left to do.
+            // A real node ends every pass with a flush. To save time, the simulation skips the
+            // flush after inputs that leave nothing for it to do.
             process.needs_flush = match &input {
                 Input::Tick | Input::Flush => false,
-                // A message can confirm a round without changes, and release a reply to a peer.
+                // These need a flush only while proposals are pending. For example, a message can
+                // confirm the leadership for a round that changed nothing, which releases the reply
+                // to a forwarded request.
                 Input::Received(_, PeerMessage::Raft(_))
                 | Input::Replica(_)
                 | Input::Applied(_) => process.needs_flush || process.group.has_pending_proposals(),

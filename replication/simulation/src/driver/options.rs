@@ -1,4 +1,6 @@
 //! The settings of a replica, which depend on the fault classes of the run.
+//!
+//! Choices that are random come from the run's seed, so the same seed gives the same settings.
 
 use strandline_engine::EngineOptions;
 use strandline_replication::group::{GroupConfig, NodeId, NodeList};
@@ -11,8 +13,8 @@ use crate::world::swarm::{FaultClass, Swarm};
 pub const NODES_MAX: usize = 10;
 
 impl<S: Scenario> World<S> {
-    /// Adapts the options to a run of a few seconds without controllers. All replicas of the group
-    /// are voters for ever, and even a short outage can force a snapshot.
+    /// Adapts the options to a run of a few seconds without a cluster map. All replicas of the
+    /// group are voters for ever. With `SmallLogs`, even a short outage forces a snapshot.
     pub fn adapt_to_short_run(&self, id: S::Address, options: &mut Options) {
         let voter = |id: S::Address| Member { id: id.host(), role: MemberRole::Voter };
         options.members = self.replicas_of(id.group()).into_iter().map(voter).collect();
@@ -85,6 +87,7 @@ pub(super) fn options(address: impl Address, swarm: &Swarm) -> Options {
     let has_leases = swarm.has(FaultClass::Leases);
     let drift_per_mille = swarm.drift_per_mille();
     let is_small = swarm.has(FaultClass::SmallMessages);
+    // With `SmallMessages`, from 4 messages in flight at the lowest strength to 1 at the highest.
     let in_flight = 5 - swarm.scaled(FaultClass::SmallMessages, 1, 4);
     let mut random = swarm.stream("options");
     let mut pick = |choices: [u32; 4]| choices[random.index(4)];

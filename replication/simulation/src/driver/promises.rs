@@ -33,8 +33,9 @@ pub(super) enum Promise {
 }
 
 impl Promise {
-    /// Returns the promises that the sender of a message makes. In a chain, it also passes on
-    /// acknowledgements that are not its own.
+    /// Returns the promises that the sender of a message makes. On the route `chain`, a message
+    /// also relays the acknowledgements of other replicas. Only those with one hop are the sender's
+    /// own.
     pub(super) fn all_of(message: &PeerMessage) -> impl Iterator<Item = (ReplicaId, Promise)> {
         let (direct, relayed) = match message {
             PeerMessage::Raft(envelope) => (Some(envelope), &[][..]),
@@ -74,7 +75,7 @@ struct Promised {
     lifetime: u64,
     /// The highest term in which it acknowledged entries.
     has: Term,
-    /// The same, counting only earlier lifetimes.
+    /// The highest term in which it acknowledged entries before its latest restart.
     had: Term,
     /// Its last vote.
     vote: Option<(Term, ReplicaId)>,

@@ -1,4 +1,7 @@
 //! Delivers ticks, messages and proposals to replicas, and handles their effects.
+//!
+//! `step` is the counterpart of a real node's driver. It passes one input to the replica, lets the
+//! scenario check the result, and turns messages and disk writes into future events.
 
 use strandline_disk::sync::lock;
 use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposal, Tag, Waiter};
@@ -168,6 +171,8 @@ impl<S: Scenario> World<S> {
         }
         S::stepped(self, id, &effects)?;
 
+        // A sync outside the WAL, such as that of a vote, takes no virtual time during the step.
+        // Its messages must still leave only after the time that the sync would have taken.
         let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };
         for (to, message) in effects.messages.drain(..) {
             let to = ReplicaId::new(to, 0);

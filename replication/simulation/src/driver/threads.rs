@@ -5,9 +5,9 @@
 //! meanwhile, so it sees a store that is behind the commit index and then one that is ahead of the
 //! last result.
 //!
-//! Likewise, a round of the executor normally runs as soon as it can, and reaches the replica at
-//! once. With that class either step can wait for a later event, so proposals pile up and rounds
-//! arrive after their term has ended.
+//! Likewise, a round of the executor normally runs as soon as it can, and its result reaches the
+//! replica at once. With `SlowApply`, either step can wait for a later event, so proposals pile up
+//! and rounds arrive after their term has ended.
 
 use strandline_engine::Worked;
 use strandline_replication::group::{Input, Load};
@@ -94,7 +94,8 @@ impl<S: Scenario> World<S> {
         }
 
         let process = self.process(id).expect("the replica runs");
-        // The worst time for a late round is when its node leads again, and could append it.
+        // Hold a late round back until its node leads again. That is the most dangerous time for it
+        // to arrive, because a bug could then append it in the wrong term.
         let is_held = self.has_faults && !process.group.is_leader();
         if process.rounds.is_empty() || self.delays_apply() || is_held {
             return Ok(());
@@ -129,8 +130,9 @@ impl<S: Scenario> World<S> {
             duration = 2 * MILLISECOND;
         }
 
-        // This fault ends with the others. The clients ignore throttling and repeat what times out,
-        // so they could otherwise keep a store overloaded for ever.
+        // `LateWork` delays background work by little once the fault phase is over. The clients
+        // ignore throttling and repeat requests that time out, so they could otherwise keep an
+        // engine overloaded for ever.
         let latest = if self.has_faults { 1000 * MILLISECOND } else { 50 * MILLISECOND };
         let late = self.swarm.scaled(FaultClass::LateWork, 50 * MILLISECOND, latest);
         let duration = duration + self.random.below(late + duration);

@@ -216,6 +216,8 @@ impl Network {
 
     /// Adds a random partition of the given shape and returns its ID for [`Network::heal`].
     /// `favoured`, usually the leader, is more likely to be cut off than the other replicas.
+    ///
+    /// With fewer than two replicas, nothing is cut, and the result is 0, which no partition has.
     pub fn cut(
         &mut self,
         cut: Partition,

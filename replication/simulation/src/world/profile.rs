@@ -1,4 +1,7 @@
 //! A profile biases the random choice of faults.
+//!
+//! By default, the seed decides which classes of faults a run has. A profile forces some of them on
+//! or off, and adjusts the cluster's parameters, to concentrate on one kind of failure.
 
 use crate::world::swarm::{FaultClass, Shape};
 
@@ -38,7 +41,7 @@ impl Profile {
     }
 }
 
-/// Runs for a few seconds on this many hosts, with quick elections and restarts.
+/// Adjusts `shape` for a run of a few seconds on `hosts` hosts, with quick elections and restarts.
 pub fn short_run(shape: &mut Shape, hosts: u64) {
     shape.replicas = hosts;
     shape.tick = 20_000;

@@ -85,9 +85,9 @@ stats! {
     forwards,
     /// Apply tasks that ran while the replica kept stepping.
     delayed_applies,
-    /// Proposals of active expiry.
+    /// Proposals that delete expired keys.
     sweeps,
-    /// Transactions proposed, each after an audit.
+    /// Transactions proposed. The accounts are checked before each one.
     transactions,
     /// Scripts in a sharded database whose message was delivered.
     scripts,
@@ -97,15 +97,15 @@ stats! {
     slot_moves,
     /// Slot moves that were cancelled.
     slot_moves_cancelled,
-    /// Blocks of prefixes that a home has released.
+    /// Blocks of slots, each for one spread prefix, that a home group has released to other groups.
     blocks_released,
-    /// Blocks that have joined their home again.
+    /// Blocks of slots that have returned to their home group.
     blocks_joined,
-    /// Blocks that a home has given to another prefix than before.
+    /// Blocks of slots that a home group has reused for a different prefix.
     blocks_reused,
     /// Renames of collections, while prefixes were spread and gathered.
     renames,
-    /// Whole scans in that time.
+    /// Complete scans of all keys, while prefixes were spread and gathered.
     scans,
     /// Sessions opened.
     sessions,

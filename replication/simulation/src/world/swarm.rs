@@ -187,9 +187,9 @@ pub struct Shape {
     pub fault_phase: u64,
     /// The shortest time for which a crashed node stays down.
     pub downtime_min: u64,
-    /// The longest further time for which it usually stays down.
+    /// The longest random time that is added to `downtime_min` for an ordinary crash.
     pub downtime: u64,
-    /// The same for one crash in ten.
+    /// Replaces `downtime` for one crash in ten during the fault phase.
     pub outage: u64,
     /// The minimum and maximum latency of a durable write on a healthy disk.
     pub write_latency: (u64, u64),
@@ -244,7 +244,8 @@ impl Swarm {
         self.strengths.contains_key(&class)
     }
 
-    /// Maps the strength of a class onto `least..=most`. Returns 0 if the class is disabled.
+    /// Returns `least + (most - least) * strength / 1000`, or 0 if the class is disabled. For the
+    /// range from 10 to 300, a strength of 500 gives 155.
     pub fn scaled(&self, class: FaultClass, least: u64, most: u64) -> u64 {
         assert!(least <= most, "the range is empty");
         self.strength(class).map_or(0, |strength| least + (most - least) * strength / 1000)
@@ -263,12 +264,15 @@ impl Swarm {
         self.has(FaultClass::Witnesses) && may_be && is_odd && id == ReplicaId(self.shape.replicas)
     }
 
-    /// Returns the spread of the clock rates, in parts per thousand.
+    /// Returns the difference between the fastest and the slowest possible clock rate, in parts per
+    /// thousand. With a spread of 300, the rates range from 850 to 1150, where 1000 is true time.
     pub fn clock_spread(&self) -> u64 {
         self.scaled(FaultClass::ClockRates, 10, 300)
     }
 
-    /// Returns the tightest valid bound on the drift between two clocks, in parts per thousand.
+    /// Returns the tightest valid bound on the drift between two clocks, in parts per thousand:
+    /// `1000 * spread / fastest rate`, rounded up, plus 1. With a spread of 300, the fastest rate
+    /// is 1150 and the bound is 262.
     pub fn drift_per_mille(&self) -> u32 {
         let spread = self.clock_spread();
         let fastest = 1000 - spread / 2 + spread;

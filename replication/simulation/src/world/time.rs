@@ -122,6 +122,7 @@ impl Clock {
 
     /// Reads the monotonic clock in microseconds. Readings of different nodes are not comparable.
     pub fn steady_us(&self, now: Time) -> u64 {
+        // The first term gives clocks with different rates different origins.
         u64::from(self.rate) * SECOND + now.0 * u64::from(self.rate) / 1000
     }
 

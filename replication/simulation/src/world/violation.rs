@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A checked property. Each canary names the checkers that must catch it.
+/// A checked property. Each canary, which is a deliberate bug for testing the simulator, names the
+/// checkers that must catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Checker {
     /// All replicas execute the same command and reach the same state at each index.
@@ -33,7 +34,8 @@ pub enum Checker {
     Messages,
     /// A slot is open in at most one group, and only that group keeps and counts its rows.
     Ownership,
-    /// Each key is where the rules for prefixes put it, and a rule changes only when that is safe.
+    /// Each key is in the group that the rules for spread prefixes assign it to, and a rule changes
+    /// only when that is safe.
     Spreading,
     /// Every member of the in-sync set has every committed entry on disk.
     InSync,
@@ -47,7 +49,7 @@ pub enum Checker {
     Identity,
     /// No cluster is founded beside a listed node's data, and clusters that meet do not both serve.
     Split,
-    /// Only a node that is wrong is fenced.
+    /// A node is fenced only if its directory really must not be used.
     Fencing,
     /// The check of the program under test passes.
     Invariant,
