@@ -29,6 +29,7 @@ pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Returns any error of the disk. The file then has either its old or its new contents.
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = temporary_of(path);
+    // A crash or an error may have left the temporary file, and `Create` fails if it exists.
     remove_if_present(disk, &temporary)?;
     let file = disk.open(&temporary, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
@@ -43,7 +44,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
 ///
 /// # Errors
 ///
-/// Returns any error of the disk. It then has either of the two names.
+/// Returns any error of the disk. The file or directory then has either of the two names.
 ///
 /// # Panics
 ///
@@ -60,7 +61,8 @@ pub fn rename_durably(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
 ///
 /// Returns any error of the disk. The file may then still exist.
 pub fn remove_durably(disk: &dyn Disk, path: &Path) -> Result<()> {
-    // A missing file needs the sync too, because a killed process may have removed it.
+    // Sync even if the file is already missing. A killed process may have removed it without
+    // syncing the directory, and a power cut would then bring it back.
     remove_if_present(disk, path)?;
     disk.sync_dir(parent_of(path))
 }

@@ -1,4 +1,5 @@
-//! Shares a device between the logs, which callers wait for, and background I/O, which can wait.
+//! Rate-limits background I/O, so that it delays the commits of the WALs on the same device as
+//! little as possible.
 //!
 //! A durable write queues behind whatever the device is doing. Flushes, compactions, scrubbing,
 //! snapshot transfers and backups therefore work in small slices. While a log on the device is
@@ -7,15 +8,19 @@
 //!
 //! | limit | purpose |
 //! |---|---|
-//! | the time in which the logs write as many bytes as the slice | background work keeps up |
-//! | [`PAUSE_FACTOR`] times the duration of the slice | it always has a share of the device |
-//! | [`PAUSE_MAX`] | one slow slice does not stop it |
+//! | `bytes of the slice / bytes per second that the logs commit` | background work keeps up with the logs |
+//! | [`PAUSE_FACTOR`] times the duration of the slice | background work always gets a share of the device |
+//! | [`PAUSE_MAX`] | one slow slice does not cause a long pause |
 //!
-//! The pauses of all users of a device follow each other on one timeline. More users therefore do
-//! not cause more I/O, and each of them gets its turn. While the logs are idle there are no pauses.
+//! For example, a slice of 1 MiB takes 2 ms while the logs commit 50 MiB/s. The three limits are 20
+//! ms, 32 ms and 100 ms, so the pause is 20 ms.
 //!
-//! Snapshot transfers are [urgent](Pacer::urgent), because a group lacks a copy until its transfer
-//! ends. They have shorter pauses, on a timeline of their own.
+//! Each background task has a `Pacer`, and all pacers of a device share one `IoBudget`. A pause
+//! starts only when the previous pause of any pacer has ended. More tasks therefore do not cause
+//! more I/O, and each of them gets its turn. While the logs are idle there are no pauses.
+//!
+//! Snapshot transfers are [urgent](Pacer::urgent), because a Raft group is one replica short until
+//! the transfer ends. Their pauses are shorter, and queue only behind those of other urgent pacers.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,10 +31,12 @@ use std::time::{Duration, Instant};
 use super::Disk;
 
 const PAUSE_FACTOR: u32 = 16;
-/// All urgent users together take at most a quarter of the device's time.
+/// Replaces `PAUSE_FACTOR` for urgent pacers. A pause of three times the slice gives them a quarter
+/// of the device's time.
 const URGENT_PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Shorter pauses are added up, because a replica cannot wait for less than one tick.
+/// A shorter pause is not taken at once, but adds to the next one. The reason is that a Raft
+/// replica cannot wait for less than one tick.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The write rate of the logs is measured over at least this time.
 const WINDOW: Duration = Duration::from_millis(50);
@@ -50,7 +57,7 @@ struct Timeline {
     latest: (Instant, u64),
     /// The end of the last pause.
     end: Instant,
-    /// The same for urgent users.
+    /// The end of the last pause of an urgent pacer.
     urgent_end: Instant,
 }
 
@@ -84,7 +91,8 @@ impl IoBudget {
         self.committed.fetch_add(len, Ordering::Relaxed);
     }
 
-    /// Charges a slice of `len` bytes that ended `now`. Returns when its user may continue.
+    /// Accounts for a slice of `len` bytes that ended `now`. Returns when the next slice of the
+    /// same pacer may start.
     fn charge(&self, len: u64, took: Duration, now: Instant, is_urgent: bool) -> Instant {
         let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
         let committed = self.committed.load(Ordering::Relaxed);
@@ -100,13 +108,15 @@ impl IoBudget {
             (&mut timeline.end, PAUSE_FACTOR)
         };
 
-        // The window still includes a bulk load that has just ended. Small commits that follow it
-        // show at once in the time since the last slice, so the lower of the two rates counts.
+        // Measure the rate of the logs twice, over the window and since the last slice, and use the
+        // lower rate. The window alone would still include a bulk load that has just ended, and so
+        // give too short a pause for the small commits that follow it.
         let earlier = [oldest, latest].into_iter().filter(|(_, before)| committed > *before);
         let pace = |(since, before): (Instant, u64)| {
             (now - since).as_secs_f64() / (committed - before) as f64
         };
         let Some(seconds_per_byte) = earlier.map(pace).reduce(f64::max) else {
+            // No log has committed in either period, so there is no pause.
             *end = now;
             return now;
         };

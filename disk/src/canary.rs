@@ -65,11 +65,12 @@ pub fn switch_off() {
     ON.store(0, std::sync::atomic::Ordering::Relaxed);
 }
 
-/// Whether the calling sync is to do nothing, for `.ci/steps/missing-syncs`.
+/// Returns whether the sync that the caller is about to perform must be skipped. The check
+/// `.ci/steps/missing-syncs` uses this to see whether the tests notice a missing sync.
 ///
-/// `STRANDLINE_TEST_SKIP_SYNC` names such calls as `FILE:LINE`, with commas between them. While it
-/// is set, each call is printed when it is first reached. Like a canary, this needs the feature
-/// `canary` or debug assertions. It applies only to a disk that `is_simulated`.
+/// `STRANDLINE_TEST_SKIP_SYNC` lists the calls to skip as `FILE:LINE`, separated by commas. While
+/// it is set, the location of every sync is printed when it is first reached. Like a canary, this
+/// needs the feature `canary` or debug assertions. It applies only to a disk that `is_simulated`.
 #[inline]
 #[track_caller]
 pub fn skips_sync(is_simulated: impl FnOnce() -> bool) -> bool {

@@ -52,6 +52,7 @@ pub fn write_all(
             ended.push(Completion { id, result });
         }
     }
+    // Wait for every write before reporting an error, so that none is in flight after the return.
     while ended.len() < count {
         ended.extend(queue.complete());
     }

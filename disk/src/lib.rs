@@ -18,6 +18,9 @@
 //! | creating a file, [`Disk::rename`], [`Disk::remove`], [`Disk::link`] | may undo it, independently of other changes |
 //! | [`Disk::sync_dir`] | keeps every earlier change to that directory |
 //!
+//! A *durable write* is a write and its sync in one operation, like a write with `O_DSYNC`. The
+//! write-ahead log (the *log*) is written this way.
+//!
 //! After a write or a sync *fails*, the affected range may hold the old bytes, the new bytes or a
 //! mixture. A later successful sync says nothing about that range, so never retry a failed sync.
 //!
@@ -159,7 +162,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn mount_of(&self, _dir: &Path) -> Option<Mount> {
         None
     }
-    /// Returns the space that is kept for getting out of a full disk, if this disk keeps any.
+    /// Returns the disk space that is kept so that data can still be deleted on a full disk, if
+    /// this disk keeps any.
     fn reserve(&self) -> Option<&reserve::Reserve> {
         None
     }
@@ -170,7 +174,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn readers_max(&self) -> usize {
         1
     }
-    /// Returns whether the logs of this process hold more than their share of its descriptors.
+    /// Returns whether this process has more log files open than `descriptors_max`. A log then
+    /// keeps fewer descriptors open.
     fn is_short_of_descriptors(&self) -> bool {
         false
     }
@@ -205,9 +210,10 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Writes all of `bytes` at `offset`, without making them durable.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()>;
-    /// Starts sending the written bytes of `range` to the device, and waits until those before it
-    /// have been sent. This bounds the work of the next [`sync`](File::sync), but makes nothing
-    /// durable. The default, for files that cannot write in the background, syncs.
+    /// Starts the write-back of `range` from the page cache to the device, and waits for the
+    /// write-back of all bytes before `range`, like `sync_file_range`. This bounds the work of the
+    /// next [`sync`](File::sync), but makes nothing durable. The default, for files that cannot
+    /// write in the background, syncs.
     ///
     /// An error counts as a failed sync: data may be lost, and a later sync will not report that.
     fn write_back(&self, _range: Range<u64>) -> Result<()> {
@@ -363,8 +369,9 @@ pub struct Profile {
     pub depth_max: usize,
 }
 
-/// The largest alignment that a disk may require, which is also the size of a log block. Every
-/// group starts on a new block, so a later write never touches bytes that are already durable.
+/// The largest alignment that a disk may require, which is also the size of a log block. The log
+/// starts each group commit on a new block, so a later write never touches bytes that are already
+/// durable.
 pub const ALIGNMENT_MAX: usize = 4096;
 
 /// Wraps an `io::Error` with the operation, path and offset that failed.

@@ -1,8 +1,9 @@
 //! The threads that run the background work of all stores in a process.
 //!
-//! A store owns no threads. It owns a few [`Job`]s, each of which is a function that does one
-//! slice of work and says when it wants to run again. Outside [`Lane::Dedicated`], slices are
-//! short.
+//! A store owns no threads. It owns a few [`Job`]s, each of which is a function that the pool calls
+//! repeatedly. One call is a *slice*: it does a piece of work, and returns a `Next` that says when
+//! to call it again. Each job belongs to a *lane*, which is a class of work such as flushes or
+//! compactions. Outside [`Lane::Dedicated`], slices are short.
 //!
 //! ```text
 //!            wake, or its timer         a thread of its lane is free
@@ -14,9 +15,9 @@
 //! Each [`Lane`] has its own queue and its own limit on running slices, so a flush never waits
 //! behind a compaction. Within a lane, the jobs take turns slice by slice.
 //!
-//! A slice can block for ever on a disk that hangs. After a while it therefore stops counting
-//! against the limit, and another thread serves the other jobs. A job runs on one thread at a
-//! time, so the number of jobs bounds the number of threads.
+//! A slice can block for ever on a disk that hangs. After a timeout (`Lane::patience`) it therefore
+//! stops counting against its lane's limit, and another thread serves the other jobs. A job runs on
+//! one thread at a time, so the number of jobs bounds the number of threads.
 //!
 //! Worker threads start on demand and exit when they have been idle. One more thread fires the
 //! timers and starts the workers. It runs while any job exists.
@@ -34,8 +35,8 @@ use crate::{Result, io_error};
 const LINGER: Duration = Duration::from_secs(2);
 /// How often the timer thread checks on jobs that are ready but have no thread.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// A job may run an interpreter, which recurses on the thread's stack. Only the pages that are used
-/// take memory.
+/// The stack size of the pool's threads. A job may run the Lua interpreter, which recurses on the
+/// stack. Only the pages that are used take memory.
 const STACK_LEN: usize = 16 << 20;
 /// A longer delay is shortened to this, so that adding it to the clock cannot overflow.
 const DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -43,7 +44,8 @@ const DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// A kind of background work. Free threads serve the lanes in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// The ticks of idle replicas. They are many and brief, so one thread runs them in turn.
+    /// The periodic timer ticks of idle Raft replicas. They are many and short, so one thread runs
+    /// them in turn.
     Tick,
     /// Jobs that keep their thread for as long as they have work. They never wait for each other.
     Dedicated,
@@ -319,7 +321,8 @@ impl Pool {
     fn dispatch(&self, state: &mut PoolState, now: Instant) {
         let needed = if state.wake_worker(now) { Some(now) } else { state.next_alarm(now) };
 
-        // A worker that is on its way calls this again.
+        // A worker that has just been woken or started calls `dispatch` again, so the timer thread
+        // is not needed yet.
         if !state.is_worker_coming
             && let Some(needed) = needed
             && state.alarm.is_none_or(|alarm| needed < alarm)
@@ -372,7 +375,8 @@ impl Pool {
             state.idle.push(this.clone());
             self.dispatch(&mut state, Instant::now());
 
-            // The thread that wakes a worker removes it from the list.
+            // Sleep for as long as this worker is in the idle list. The thread that wakes a worker
+            // removes it from that list, which tells a real wake-up from a spurious one.
             let deadline = Instant::now() + LINGER;
             while let Some(place) = state.idle.iter().position(|idle| idle.id() == this.id()) {
                 let Some(left) = deadline.checked_duration_since(Instant::now()) else {
@@ -401,7 +405,9 @@ impl Pool {
         let entry = state.jobs.get_mut(&id).expect("a cancelled job is not ready");
         let mut slice = entry.slice.take().expect("a job runs on one thread at a time");
         entry.is_ready = false;
-        // The swap makes the slice see everything that was done before the wake-ups.
+        // Clear the flag before the slice starts, so that a wake-up during the slice causes another
+        // one. Unlike a plain store, the swap also has acquire ordering, so the slice sees all that
+        // other threads did before they called `wake`.
         entry.is_woken.swap(false, Ordering::AcqRel);
         self.dispatch(&mut state, since);
         drop(state);
@@ -419,8 +425,8 @@ impl Pool {
                 state.timers.insert((due, id));
             }
         } else {
-            // The job is cancelled or has panicked. `stop` also waits until it has let go of
-            // everything that it owns.
+            // The job is cancelled or has panicked. Drop its function before it leaves `running`,
+            // so that `stop` returns only after all that the function owns is released.
             drop(state);
             drop(slice);
             state = self.lock();

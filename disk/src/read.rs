@@ -1,5 +1,7 @@
-//! Reads that are retried once before the data is treated as lost: one range, or several at the
-//! same time.
+//! Reads one range of a file, or several ranges concurrently.
+//!
+//! A read that fails with a media error is retried once before the data is treated as lost. The
+//! function `twice` explains why.
 
 use super::File;
 use super::real::immutable::read_concurrently;
@@ -46,7 +48,8 @@ pub fn read_together(reads: &[ReadRequest<'_>]) -> Vec<Result<Vec<u8>>> {
         vec![None; reads.len()]
     });
 
-    // An ordinary read retries a failed one, and reports its error in the usual way.
+    // `None` means that the range was not read concurrently, or that this failed or was short. An
+    // ordinary read then fetches the range or reports the error.
     results
         .into_iter()
         .zip(reads)

@@ -1,7 +1,8 @@
-//! The disk space that the stores in one directory keep in order to get out of a full disk.
+//! Keeps enough disk space free that the stores in one directory can recover from a full disk.
 //!
-//! Deleting data needs space before it frees any: for the log, for the flush and for the output of
-//! compaction. The stores therefore stop growing while that space is still there.
+//! In an LSM tree, deleting data needs space before it frees any: for the log entry, for the flush
+//! and for the output of compaction. The stores therefore refuse writes that add data while that
+//! space is still there. The disk then counts as *full*, although deletions still work.
 //!
 //! ```text
 //! |<-------------------------------- volume -------------------------------->|
@@ -10,11 +11,35 @@
 //!                                 |<----------- free ---------->|  ballast   |
 //! ```
 //!
+//! # The ballast file
+//!
 //! Another program can take free space, so a part of the required space is held in a preallocated
-//! *ballast* file. When a write through a [`ReservedDisk`] finds the disk full, the ballast shrinks
-//! by one step and the write is retried. Releasing all of it at once would hand it to a program
-//! that is still writing. The ballast grows back as soon as there is room. Its content is never
-//! read, so it needs no protection against crashes.
+//! *ballast* file. When a write through a [`ReservedDisk`] fails for lack of space, the ballast
+//! shrinks a little and the write is retried. Releasing all of it at once would hand it to a
+//! program that is still writing. The ballast grows back as soon as there is room. Its content is
+//! never read, so it needs no protection against crashes.
+//!
+//! # Sizes
+//!
+//! `Reserve::measure` computes these amounts from the size of the volume and the stores' `Usage`:
+//!
+//! ```text
+//! working space  = min(volume / 8, 1 GiB)
+//! required       = min(working space, 1 MiB + stored + unflushed) + unflushed
+//! ballast target = min(working space, 1 MiB + max(largest flush, min(largest step, stored / 4)))
+//! spare          = free space + length of the ballast
+//! surplus        = spare - required
+//! ```
+//!
+//! The *working space* is the most that is kept for flushes and compactions. For example, with 10
+//! GiB of tables and 64 MiB of memtables on a volume of 100 GiB, it is 1 GiB. The disk counts as
+//! full once less than 1 GiB + 64 MiB is spare.
+//!
+//! # Moves
+//!
+//! A *move* copies data before it deletes the original, as the server does when it moves hash slots
+//! between groups. A move may use only the surplus. While it runs, a part of the required space is
+//! *lent* to other writes, as `Reserve::admit_move` explains.
 //!
 //! See `docs/internals/disk-reserve.md`.
 
@@ -29,27 +54,27 @@ use crate::{Result, canary};
 /// The name of the ballast file.
 const BALLAST_FILE: &str = "RESERVE";
 
-/// The working space is this fraction of the volume, up to [`WORKING_SPACE_MAX`].
+/// The working space is `min(volume / VOLUME_DIVISOR, WORKING_SPACE_MAX)`.
 const VOLUME_DIVISOR: u64 = 8;
-/// Enough for the steps of all running compactions with the engine's default sizes.
+/// With the engine's default sizes, this holds all that the running compactions write before they
+/// free their inputs.
 const WORKING_SPACE_MAX: u64 = 1 << 30;
 
 /// The ballast of an empty store. It covers two small log segments, a manifest and a small table.
 const BALLAST_MIN: u64 = 1 << 20;
-/// The ballast also holds one step of a compaction, but at most this fraction of the stored bytes,
-/// or the largest flush if that is more.
+/// The ballast holds at most `stored / STORED_DIVISOR` bytes for the output of a compaction.
 const STORED_DIVISOR: u64 = 4;
 /// A closed store with less data keeps no ballast, because deleting it would free next to nothing.
 const TINY_STORE_LEN: u64 = 256 << 10;
-/// A release frees at least this fraction of the ballast, because each one costs an fsync.
+/// A release frees at least `ballast / RELEASE_DIVISOR` bytes, because each one costs an fsync.
 const RELEASE_DIVISOR: u64 = 16;
 const RELEASE_MIN: u64 = 64 << 10;
 
-/// Moves leave this fraction of the required space free in addition.
+/// Moves leave `required / MOVE_MARGIN_DIVISOR` bytes of the surplus unused.
 const MOVE_MARGIN_DIVISOR: u64 = 16;
 /// The [loan](Reserve::admit_move) ends this long after a move has last asked for room.
 const LOAN_TIME: Duration = Duration::from_secs(10);
-/// It also ends when writes have taken this fraction of the required space.
+/// The loan also ends once writes have borrowed more than `required / BORROWED_DIVISOR` bytes.
 const BORROWED_DIVISOR: u64 = 8;
 
 /// A ballast that is too large shrinks only after this time, because memtables soon fill again.
@@ -80,16 +105,20 @@ pub struct Reserve {
     dir: PathBuf,
     /// The lock also guards the length of the ballast.
     state: Mutex<ReserveState>,
-    /// The results of the last measurement, and the time at which they expire, in microseconds.
+    /// The free space plus the ballast, in bytes, or `u64::MAX` if the size of the volume is
+    /// unknown or no store is open. This and the following fields hold the results of the last
+    /// measurement, so that writers can read them without the lock.
     spare: AtomicU64,
     required: AtomicU64,
     /// The part of `required` that writes may use while data moves.
     lent: AtomicU64,
-    /// The bytes that writes have taken of it since a move has last found room.
+    /// The bytes that writes have taken from `lent` since a move last found enough room.
     borrowed: AtomicU64,
+    /// The spare bytes that `room` holds back: half of the ballast's target size.
     floor: AtomicU64,
     log_share: AtomicU64,
     is_full: AtomicBool,
+    /// When the last measurement expires, in microseconds on the disk's clock.
     expires_us: AtomicU64,
     /// The bytes that may still be admitted without measuring again.
     allowance: AtomicI64,
@@ -119,16 +148,21 @@ impl ReserveState {
         usages.fold(Usage::default(), |all, one| Usage {
             stored: all.stored + one.stored,
             unflushed: all.unflushed + one.unflushed,
-            // Each flush lets a log be trimmed, which makes room for the next.
+            // Space for one flush is enough, and not for the sum of all. Each flush lets its store
+            // trim the log, which makes room for the next flush.
             largest_flush: all.largest_flush.max(one.largest_flush),
             largest_step: all.largest_step.max(one.largest_step),
         })
     }
 
-    /// Returns the length that a ballast of `held` bytes should have, if that is another one. The
-    /// `target` moves with every write and flush, so the file follows it only in large steps.
+    /// Returns the new length for a ballast of `held` bytes, or `None` to leave the file as it is.
+    ///
+    /// The `target` changes with every write and flush, so the file is resized with hysteresis. It
+    /// grows when `held < target`, and shrinks when `held > 2 * target` has been true for
+    /// `SHRINK_AFTER`. In both cases the new length is `1.25 * target`, as far as `spare` allows.
     fn new_len(&mut self, now: Duration, held: u64, target: u64, spare: u64) -> Option<u64> {
-        // On a volume without any free block, the file system could not even extend a directory.
+        // Leave a little space free. On a volume without any free block, the file system could not
+        // even extend a directory.
         let len = (target + target / 4).min(spare.saturating_sub(RELEASE_MIN));
         if held > 2 * target {
             return (now.saturating_sub(self.needed_at) > SHRINK_AFTER).then_some(len);
@@ -164,7 +198,8 @@ impl Reserve {
             self.expect_growth(len);
         }
 
-        // The write that fills the disk may cross the limit, but must leave most of the reserve.
+        // The write that fills the disk may be larger than the surplus, but it must leave half of
+        // the required space that is not lent.
         let kept = || self.required().saturating_sub(self.lent.load(Ordering::Relaxed)) / 2;
         let is_admitted = !self.is_full() && len <= self.spare().saturating_sub(kept());
         if is_admitted && self.is_lending() && self.surplus() == 0 {
@@ -173,8 +208,8 @@ impl Reserve {
         is_admitted || canary!("disk/reserve-spent-on-growth")
     }
 
-    /// Counts `len` bytes that are about to be written, and measures again if the last result may no
-    /// longer hold for them. Another program can have filled the volume since then.
+    /// Deducts `len` bytes that are about to be written from the allowance, and measures again if
+    /// that is used up. Another program can have filled the volume since the last measurement.
     pub fn expect_growth(&self, len: u64) {
         let charge = i64::try_from(len).unwrap_or(i64::MAX);
         if self.allowance.fetch_sub(charge, Ordering::Relaxed) < charge {
@@ -182,17 +217,25 @@ impl Reserve {
         }
     }
 
-    /// Returns the room beyond `need` bytes for data that is copied before its original is deleted,
-    /// or `None` if that must wait.
+    /// Asks whether a move may write `need` bytes. Returns how many more bytes it could write, or
+    /// `None` if there is not enough room and the move must wait.
     ///
-    /// Such a move takes all the surplus, and the compactions that return it then run in the
-    /// required space. That would make the disk count as full. While a move goes on, other writes
-    /// may therefore borrow three quarters of the space for compactions besides the ballast.
+    /// A move can use up nearly all the surplus, because its originals take space until compaction
+    /// removes them. The output of that compaction then goes into the required space, so the disk
+    /// would count as full and clients' writes would fail. To prevent that, a successful call
+    /// starts a *loan*, which lowers the limit at which the disk counts as full by:
     ///
-    /// No compaction returns what those writes add themselves, and deleting it needs the reserve.
-    /// The loan therefore ends once they have added a little, until the move finds room again.
+    /// ```text
+    /// lent = 3/4 * (required - unflushed - ballast target)
+    /// ```
+    ///
+    /// Compaction frees the space of the move, but not that of new data from other writes, and
+    /// deleting such data needs the required space. The loan therefore ends when other writes have
+    /// borrowed more than `required / 8` bytes, and resumes when a move finds room again. It also
+    /// ends `LOAN_TIME` after the last call.
     pub fn admit_move(&self, need: u64) -> Option<u64> {
-        // Within the interval between measurements, a move can write more than a small disk has left.
+        // Always measure. Between two periodic measurements, a move can write more than a small
+        // disk has left.
         self.measure();
         let left = self.room_to_move().unwrap_or(u64::MAX).checked_sub(need);
 
@@ -201,6 +244,7 @@ impl Reserve {
         if left.is_some() {
             self.borrowed.store(0, Ordering::Relaxed);
         }
+        // A move that waits for room extends a running loan, but does not start one.
         if left.is_some() || now < state.lent_until {
             state.lent_until = now + LOAN_TIME;
         }
@@ -230,7 +274,8 @@ impl Reserve {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the disk is full or nearly so. Space is then worth more than writes.
+    /// Returns whether the disk is full, or the surplus is smaller than the required space. Callers
+    /// then prefer freeing space to saving I/O.
     pub fn is_low(&self) -> bool {
         self.is_full() || self.surplus() < self.required()
     }
@@ -240,13 +285,14 @@ impl Reserve {
         self.spare.load(Ordering::Relaxed)
     }
 
-    /// The spare bytes that a replica may spend on entries that its leader has accepted. The rest is
-    /// half of the ballast, and is kept for a snapshot.
+    /// The bytes that a follower may use for entries that its leader has already accepted:
+    /// `spare - ballast target / 2`. The rest is kept for receiving a snapshot.
     pub fn room(&self) -> u64 {
         self.spare().saturating_sub(self.floor.load(Ordering::Relaxed))
     }
 
-    /// The bytes of flushed log that one store may keep for other replicas.
+    /// The bytes of already flushed log that one store may retain for replicas that lag:
+    /// `max(surplus, working space / 2) / number of stores`.
     pub fn log_share(&self) -> u64 {
         self.log_share.load(Ordering::Relaxed)
     }
@@ -266,7 +312,8 @@ impl Reserve {
         let now = self.disk.now();
         self.expires_us.store(micros(now + MEASURE_INTERVAL), Ordering::Relaxed);
 
-        // Without an open store, the directory may belong to another process.
+        // Without an open store, the directory may belong to another process, so the ballast must
+        // not be touched.
         state.stores.retain(|store| store.strong_count() > 0);
         let Some(volume) = self.disk.volume(&self.dir).filter(|_| !state.stores.is_empty()) else {
             self.spare.store(u64::MAX, Ordering::Relaxed);
@@ -290,10 +337,12 @@ impl Reserve {
         let resized = ballast.and_then(|file| {
             new_len.map_or(Ok(()), |len| self.resize_ballast(&*file, held, len, volume))
         });
-        // A quota shows only here. Other errors also reach the stores, which report them better.
+        // A disk quota may not show in the free space of the volume, but it does make the ballast
+        // fail to grow. Other errors also reach the stores, which report them better.
         let is_refused = resized.is_err_and(|error| error.is_full());
 
-        // The margin keeps the stores from refusing and admitting writes in quick succession.
+        // Hysteresis: a full disk needs an extra `required / 8` bytes to stop being full. Otherwise
+        // the stores would refuse and admit writes in quick succession.
         let margin = if self.is_full.load(Ordering::Relaxed) { required / 8 } else { 0 };
         let surplus = spare.saturating_sub(required);
         let allowance = (surplus / 2).min(target / 4);
@@ -329,7 +378,7 @@ impl Reserve {
     }
 
     /// Runs `write`, which needs about `len` bytes of space, and releases ballast until it fits.
-    /// It must be safe to repeat after a failure, which a sync is not.
+    /// `write` must be safe to repeat after a failure, so it must not be a sync.
     pub fn retry<T>(&self, len: u64, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             match write() {
@@ -345,16 +394,18 @@ impl Reserve {
         let file = self.disk.open(&self.dir.join(BALLAST_FILE), OpenMode::Write)?;
         let held = file.len()?;
         let available = self.disk.volume(&self.dir).map_or(0, |volume| volume.available);
+        // Keep the ballast if the write would not fit even without it.
         if held == 0 || len > held.saturating_add(available) {
             return Ok(false);
         }
 
         let step = len.max(held / RELEASE_DIVISOR).max(RELEASE_MIN);
         file.allocate(held.saturating_sub(step))?;
-        // A journaling file system reuses freed blocks only after a commit.
+        // A journaling file system reuses freed blocks only after it has committed its journal.
         file.sync()?;
 
-        // The next measurement would take the space back before the write has been retried.
+        // Postpone the next measurement, which could grow the ballast again before the write has
+        // been retried.
         self.expires_us.store(micros(self.disk.now() + MEASURE_INTERVAL), Ordering::Relaxed);
         self.is_full.store(true, Ordering::Relaxed);
         Ok(true)
@@ -366,12 +417,15 @@ impl Reserve {
 
         file.allocate(len)?;
         let available = self.disk.volume(&self.dir).map_or(0, |volume| volume.available);
+        // The blocks are really reserved if the free space has fallen by at least half of the
+        // growth. This is always true if the ballast shrinks.
         if before.available.saturating_sub(available) >= len.saturating_sub(held) / 2 {
             return Ok(());
         }
 
         // Without `fallocate` the new part is a hole, which reserves nothing until it is written.
-        // Appending keeps the length true if the disk fills up meanwhile.
+        // Remove the hole and append zeros instead. If the disk fills up meanwhile, the file's
+        // length then still equals the space that it holds.
         file.allocate(held)?;
         for offset in (held..len).step_by(ZEROS.len()) {
             let rest = usize::try_from(len - offset).unwrap_or(usize::MAX);
@@ -405,7 +459,8 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A disk with a [`Reserve`], on which its writes draw when the volume is full.
+/// A disk with a [`Reserve`]. An operation that fails for lack of space releases a part of the
+/// ballast and is retried. Syncs and the writes to log files are not retried.
 #[derive(Debug)]
 pub struct ReservedDisk {
     inner: Arc<dyn Disk>,
@@ -450,7 +505,8 @@ impl Disk for ReservedDisk {
             OpenMode::Write | OpenMode::Create => {
                 Arc::new(ReservedFile { inner, reserve: Arc::clone(&self.reserve) })
             }
-            // Queues need the disk's own type of file. The log draws on the reserve itself.
+            // Log files are not wrapped, because a write queue downcasts them to the inner disk's
+            // file type. The WAL calls `Reserve::retry` itself.
             OpenMode::Read | OpenMode::Immutable | OpenMode::Log | OpenMode::CreateLog => inner,
         })
     }

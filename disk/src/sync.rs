@@ -1,4 +1,4 @@
-//! The way in which Strandline's crates take a lock.
+//! Locks a mutex and ignores poisoning. This module is not about `fsync`.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

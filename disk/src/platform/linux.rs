@@ -1,4 +1,7 @@
-//! The Linux backend.
+//! The Linux backend: direct I/O, preallocation, write-back, page cache advice and `eventfd`.
+//!
+//! The parent module forwards its calls here. Calls that only give advice to the kernel ignore
+//! their errors.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
@@ -38,7 +41,8 @@ pub(crate) fn write_back(file: &File, range: Range<u64>) -> Result<(), Errno> {
         return Err(Errno::NOSYS);
     }
 
-    // Starting first keeps the device busy during the wait.
+    // Start the write-back of the new range before waiting for the earlier bytes, so that the
+    // device stays busy during the wait.
     let wait = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     sync_file_range(file, range.clone(), libc::SYNC_FILE_RANGE_WRITE)?;
     sync_file_range(file, 0..range.start, libc::SYNC_FILE_RANGE_WRITE | wait)

@@ -43,7 +43,8 @@ pub(crate) fn create_all(dir: &Path) -> Result<()> {
         missing.push(std::mem::replace(&mut deepest, parent));
     }
     match sync(parent_of(&deepest)) {
-        // We cannot have created a directory whose parent we cannot read or sync.
+        // `deepest` may come from an earlier call that crashed before its sync. If its parent
+        // cannot be read or synced, assume that another program created it.
         Err(Error::Io { source, .. }) if is_unsyncable(source.kind()) => {}
         other => other?,
     }

@@ -72,11 +72,14 @@ pub(crate) fn lock(path: &Path) -> Result<LockFile> {
     let holder = std::process::id();
     let text = format!("{holder}\n");
     let _ = file.set_len(0).and_then(|()| file.write_all_at(text.as_bytes(), 0));
+    // Wait only once the lock is held, so that no live process can be starting more writes.
     orphaned_writes::wait(path)?;
     Ok(LockFile { file, directory, path: path.to_path_buf(), holder })
 }
 
-/// Locks the directory of a file named `LOCK`. Other lock files may share a directory with one.
+/// If the lock file is named `LOCK`, also locks its directory. Lock files with other names do not,
+/// because they may be in the same directory as a `LOCK`. Returns `None` if no directory was
+/// locked.
 fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
     let parent = path.parent().filter(|_| path.ends_with("LOCK"));
     let Some(directory) = parent.and_then(|parent| fs::File::open(parent).ok()) else {

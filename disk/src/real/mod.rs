@@ -79,9 +79,9 @@ pub struct RealDisk {
 impl RealDisk {
     /// Opens the disk that holds `dir`, durably creating the directory if necessary.
     ///
-    /// With `None`, the sync method is chosen by a few trial writes. With `Some`, the given method
-    /// is checked by one trial write. [`SyncMethod::PortableFsync`] is never checked, so it creates
-    /// and writes nothing, which makes it suitable for read-only tools.
+    /// If `wanted` is `None`, the sync method is chosen by a few trial writes. Otherwise the given
+    /// method is checked by one trial write. [`SyncMethod::PortableFsync`] is never checked, so it
+    /// creates and writes nothing, which makes it suitable for read-only tools.
     ///
     /// A full disk is opened without trial writes.
     ///
@@ -121,7 +121,8 @@ impl RealDisk {
     }
 }
 
-/// A lock that also keeps the disk bound to its directory.
+/// The guard of a lock file. While it exists, the disk also checks that its directory has not been
+/// replaced; see the module `root`.
 #[derive(Debug)]
 struct BoundLock {
     _lock: lock_file::LockFile,

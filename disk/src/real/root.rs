@@ -26,7 +26,7 @@ use crate::{Error, Result};
 pub(super) struct Identity {
     device: u64,
     inode: u64,
-    /// File systems reuse the number of a removed inode at once.
+    /// The creation time, because file systems reuse the number of a removed inode at once.
     created: Option<SystemTime>,
 }
 
@@ -45,7 +45,8 @@ pub(super) struct Root {
     resolved: PathBuf,
     /// The working directory at the time of opening.
     working_dir: PathBuf,
-    /// The identity of the directory. The lock guards keep it alive.
+    /// The identity that the directory must keep. Only the lock guards hold strong references, so
+    /// the check ends when the last lock is released.
     bound: Mutex<Weak<Identity>>,
 }
 

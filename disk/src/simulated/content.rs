@@ -93,6 +93,8 @@ impl Content {
     /// did not reach the disk stays unsynced, because file systems keep metadata dirty until it is
     /// written.
     pub(super) fn sync_failed(&mut self, survival: &Survival, random: &mut Random) {
+        // Decide whether reads keep seeing the new bytes, as if the pages stayed in the cache, or
+        // see the old ones, as if the pages were evicted.
         let keeps_new = random.chance(PER_MILLE / 2);
         let mut kept = Vec::new();
         let mut writes = Vec::new();
@@ -151,6 +153,9 @@ impl Content {
     /// Simulates a power cut. If a length survives without its data, the new sectors contain zeros
     /// or their previous contents, which are taken from `stale` and are random past its end.
     pub(super) fn power_cut(&mut self, survival: &Survival, random: &mut Random, stale: &Pages) {
+        // `len` is the length that survives. `reach` is the largest length that the unsynced
+        // effects can give the file. The sectors between the two first get zeros or garbage, then
+        // the surviving effects are applied, and finally the file is cut to `len`.
         let mut len = self.durable.len();
         let reach = self.unsynced.iter().fold(len, |reach, (_, effect)| match effect {
             Effect::Length(len) => reach.max(*len),
@@ -176,6 +181,8 @@ impl Content {
                     self.write_some(offset, &bytes, survival, random);
                 }
                 Effect::Length(new) if random.chance(survival.lengths) => {
+                    // A truncation discards the bytes behind it, even if a later effect extends the
+                    // file again.
                     if new < len {
                         self.durable.resize(new);
                         self.durable.resize(reach);

@@ -1,4 +1,7 @@
-//! The implementation of [`Disk`] for [`SimulatedDisk`].
+//! The implementation of [`Disk`] for [`SimulatedDisk`]: directories, opening files, and locks.
+//!
+//! Each operation locks the shared state, and takes the three steps that the module `state`
+//! describes. Operations on an open file are in the module `file`, and durable writes in `queue`.
 
 use std::io;
 use std::panic::Location;
@@ -72,6 +75,8 @@ fn lock_file(state: &mut DiskState, path: &Path) -> io::Result<Option<(FileId, u
     if !state.locks.insert(file) {
         return Ok(None);
     }
+    // As on the real disk, taking a lock waits for the writes that a killed process still has in
+    // flight.
     if !canary!("disk/late-writes-not-awaited") {
         state.apply_orphaned_writes(true);
     }

@@ -11,6 +11,10 @@
 //! Each file has a *cache*, which reads see, and *durable* contents. The same is true of directory
 //! entries. Buffered writes, changes of length and changes to directories all start out *unsynced*.
 //!
+//! Calls that reach the disk are *operations*. They are numbered from 1, so that a test can plan a
+//! fault for a certain one. A durable write normally completes when it is submitted. In *stepped
+//! mode* it stays in flight until the test completes it.
+//!
 //! ```text
 //!             write_at, allocate                    sync(file)
 //!   caller ───────────────────────▶ cache+unsynced ────────────▶ durable content
@@ -171,9 +175,9 @@ impl SimulatedDisk {
         Arc::new(SimulatedDisk { state: Arc::new(Mutex::new(state)), generation: None })
     }
 
-    /// Calls `watcher` before each sync with the code that asks for it, and before each durable
-    /// write with `None`. A crash can lose the most at those moments, so they are the ones at which
-    /// to [`fork`](SimulatedDisk::fork).
+    /// Calls `watcher` before each sync, with the source location of the caller, and before each
+    /// durable write, with `None`. A crash can lose the most at those moments, so they are the ones
+    /// at which to [`fork`](SimulatedDisk::fork).
     ///
     /// This replaces an earlier watcher, and changes no random decision. A fork has no watcher.
     pub fn watch_syncs(

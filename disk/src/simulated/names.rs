@@ -279,6 +279,9 @@ impl Names {
     /// Makes the changes to the chosen entries durable, together with the earlier changes that they
     /// depend on. For example, a rename can only be durable if the creation of its file is.
     fn make_durable(&mut self, chosen: impl Fn(&Entry) -> bool) {
+        // Walk from the newest change to the oldest. `carried` marks the changes that become
+        // durable, and `needed` collects their entries, so that earlier changes to those are marked
+        // too.
         let mut needed: BTreeSet<Entry> = BTreeSet::new();
         let mut carried = vec![false; self.unsynced.len()];
         for ((_, change), carried) in self.unsynced.iter().zip(&mut carried).rev() {

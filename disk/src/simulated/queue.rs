@@ -127,8 +127,9 @@ impl DiskState {
         }
     }
 
-    /// Applies the orphaned writes of killed processes: all of them, or each with a low
-    /// probability.
+    /// Applies writes that killed processes have left in flight, in a random order. With `all`, it
+    /// applies every one. Otherwise it applies one with a probability of 2%, and repeats that until
+    /// the draw fails.
     pub(super) fn apply_orphaned_writes(&mut self, all: bool) {
         while !self.orphaned_writes.is_empty() && (all || self.orphan_timing.chance(20)) {
             let flight =

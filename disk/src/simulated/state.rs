@@ -95,9 +95,11 @@ pub(super) struct DiskState {
     pub(super) files: BTreeMap<FileId, Content>,
     /// The number of files ever created, which is also the most recent file ID.
     file_count: u64,
-    /// The first bytes of the most recently deleted file.
+    /// The first bytes of the most recently deleted file. They can reappear in a file whose length
+    /// survives a power cut without its data.
     stale: Pages,
-    /// The number of the current simulated process. Handles of earlier processes are rejected.
+    /// The number of the current simulated process, which every crash increments. A handle
+    /// remembers the generation that created it, and is rejected in any later one.
     pub(super) generation: u64,
     /// The crash that took the disk down, or `None` while it is up.
     pub(super) down: Option<Fault>,
@@ -134,7 +136,7 @@ pub(super) struct DiskState {
     hash: u64,
     /// The number of events so far, which drives the simulated clock.
     pub(super) events: u32,
-    /// The bytes that the disk writes in a second of its clock, if that is limited.
+    /// The write speed in bytes per simulated second, or `None` if writes take no extra time.
     pub(super) write_speed: Option<u64>,
     /// The time by which the simulated clock has been advanced explicitly, or by slow writes.
     pub(super) idle_time: std::time::Duration,
@@ -363,6 +365,8 @@ impl DiskState {
         let bytes = flight.bytes.as_slice();
         let whole_sectors = bytes.len() / SECTOR;
 
+        // `count` is the number of bytes that are stored. `error` is returned only if there is a
+        // fault or they do not all fit.
         let (count, error) = match flight.fault {
             None => {
                 let end = self.growth_limit(file, offset + bytes.len());

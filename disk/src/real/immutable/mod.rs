@@ -4,8 +4,9 @@
 //! Sequential readers ask for it with [`File::prefetch`].
 //!
 //! A large store has more tables than a process may have descriptors. All immutable files of the
-//! process therefore share [`descriptors_max`] descriptors. A file that has lost its descriptor
-//! opens itself again at the next read. Files give up their descriptors in CLOCK order.
+//! process therefore share [`descriptors_max`] descriptors, like RocksDB's table cache. When there
+//! are too many, the CLOCK (second chance) algorithm chooses one to close. Its file is opened again
+//! by path at the next read.
 
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
@@ -28,7 +29,7 @@ use crate::{Error, File, ReadRequest, Result, io_error, platform};
 /// The most descriptors that immutable files hold. With tables of 32 MiB that is 128 GiB of data.
 const DESCRIPTORS_MAX: usize = 4096;
 
-/// Immutable files use at most one in this many of the descriptors that the process may have.
+/// Immutable files use at most `RLIMIT_NOFILE / DESCRIPTORS_DIVISOR` descriptors.
 const DESCRIPTORS_DIVISOR: u64 = 8;
 
 /// The files that hold a descriptor, in CLOCK order. Some may have been dropped.
@@ -66,7 +67,8 @@ impl Descriptor {
         let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
         open.push_back(Arc::downgrade(self));
 
-        // Readers keep marking their files, so each file gets at most one second chance.
+        // Readers can set `is_used` again at any time. Limiting the second chances to one pass over
+        // the list makes sure that the loop ends.
         let mut chances = open.len();
         while open.len() > limit {
             let Some(other) = open.pop_front().and_then(|other| other.upgrade()) else { continue };
@@ -111,9 +113,11 @@ impl ImmutableFile {
             return Ok(file);
         }
 
-        // Once the store is closed, the name may belong to a file of another store. Until then
-        // the check of the directory is enough, and unlike this one it works on overlay file
-        // systems, where a hard link can change the identity of a file.
+        // The path must still lead to the same file. While the store is open, `resolve` ensures
+        // that by checking the directory. Once it is closed, the name may belong to a file of
+        // another store, so the identity of the file is compared. That comparison is not made for
+        // an open store, because on an overlay file system, creating a hard link can change a
+        // file's identity.
         let (file, identity) = open_for_random_reads(&self.root.resolve(&self.path)?)?;
         if identity != self.identity && !self.root.is_bound() {
             return Err(io_error("open", &self.path, 0, ErrorKind::NotFound.into()));

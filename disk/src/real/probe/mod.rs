@@ -145,6 +145,9 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     Ok(file.direct_alignment().unwrap_or(self::trial::SECTOR))
 }
 
+/// Tries the sync methods in the order of preference, and chooses one. Unless `all` is set, it
+/// stops after the first one that works. io_uring does not stop it, because rule 2 may prefer
+/// `pwritev2`.
 fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     let file_system = file_system_of(dir)?;
     let device = device_of(dir);
@@ -184,7 +187,8 @@ fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
         io_error("durable write", dir, 0, std::io::Error::other(refusals))
     })?;
 
-    // The usual reasons describe how a write reaches the disk, which would be untrue.
+    // On a mount that drops syncs, a reason that describes how a write reaches the disk would be
+    // untrue.
     let durability_warning = durability_warning(dir);
     let why = if durability_warning.is_some() && !file_system.in_memory {
         "it works, but no method can make writes durable here".into()

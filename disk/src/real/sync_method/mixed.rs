@@ -1,11 +1,16 @@
 //! An event-loop queue that sends lone small writes to io_uring and all others to writer threads.
 //!
-//! This queue is for devices that must flush their cache. There, the kernel passes each durable
-//! io_uring write to a kernel worker on the submitting CPU. If that CPU is idle, this is the
-//! fastest path, because none of our threads has to wake up. If the CPU is busy, the worker waits
-//! for it twice while the disk idles. A [writer thread](super::writer_threads) must be woken for
-//! each write, but can run on any free CPU. A small write with nothing else in flight indicates
-//! light load, so it goes to the ring. Both paths signal the same descriptor.
+//! A write is *lone* if no other write is in flight when it is submitted. This queue is for devices
+//! that must flush their cache for each durable write. On those, the two paths compare as follows:
+//!
+//! - With io_uring (the *ring*), the kernel passes the write to a kernel worker on the submitting
+//!   CPU. If that CPU is idle, this is the fastest path, because none of our threads has to wake
+//!   up. If it is busy, the worker waits for the CPU twice while the disk idles.
+//! - A [writer thread](super::writer_threads) must be woken for each write, but can run on any free
+//!   CPU.
+//!
+//! A lone small write indicates light load, so it goes to the ring. Both paths signal the same
+//! descriptor.
 //!
 //! When all CPUs are busy, the kernel worker can be delayed for milliseconds. If a ring write takes
 //! more than twice as long as the threads usually do, the ring is avoided for a while, with
@@ -72,7 +77,12 @@ impl Router {
         in_ring
     }
 
-    /// Records the completion of a write.
+    /// Records the completion of a write. Only the most recent lone write has an effect:
+    ///
+    /// - If it went to the threads, it updates the average: `usual = (7 * usual + latency) / 8`.
+    /// - If it went to the ring and took more than `2 * usual`, the next `pause` lone writes go to
+    ///   the threads, and `pause` doubles.
+    /// - Otherwise the ring was fast, and `pause` shrinks by one.
     fn end(&mut self, id: u64, now: Instant) {
         let Some((_, began, in_ring)) = self.alone.take_if(|(alone, ..)| *alone == id) else {
             return;

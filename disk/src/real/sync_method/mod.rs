@@ -1,4 +1,14 @@
 //! The write queues of the real disk, one for each way of making a write durable.
+//!
+//! | module | how it writes | blocks the submitting thread |
+//! |---|---|---|
+//! | `uring` | io_uring with `RWF_DSYNC` | no |
+//! | `pwritev2` | `pwritev2` with `RWF_DSYNC` | yes |
+//! | `fdatasync` | a write, and then a sync of the whole file | yes |
+//! | `writer_threads` | runs a blocking queue on other threads | no |
+//! | `mixed` | chooses between `uring` and `writer_threads` for each write | no |
+//!
+//! The last two are only for event loops, which must not block.
 
 mod fdatasync;
 #[cfg(target_os = "linux")]
@@ -49,8 +59,9 @@ pub(crate) fn write_queue(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn
 
 /// Creates the queue of a sync method for an event loop.
 ///
-/// If `pwritev2` was chosen automatically (`is_probed`), lone small writes still go to io_uring
-/// where it is available. An operator who asks for `pwritev2` gets nothing else.
+/// If `pwritev2` was chosen automatically (`is_probed`), a small write with nothing else in flight
+/// still goes to io_uring where that is available; see the module `mixed`. If the operator has
+/// asked for `pwritev2`, io_uring is never used.
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn event_queue(
     sync_method: SyncMethod,

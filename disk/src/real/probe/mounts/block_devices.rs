@@ -76,8 +76,9 @@ impl BlockDevice {
             return false;
         }
 
-        // md claims a cache whatever its members have. The claim of device-mapper counts, because
-        // it follows the devices below, and because a thin pool needs flushes for its own metadata.
+        // Software RAID (md) reports a write cache even if its members have none, so ask the
+        // members. The report of device-mapper is trusted, because it reflects the devices below,
+        // and because a thin pool needs flushes for its own metadata.
         let members = BlockDevice::all_in(&disk.0.join("slaves"));
         !disk.0.join("md").exists()
             || members.is_empty()

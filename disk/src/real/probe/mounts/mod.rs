@@ -46,7 +46,8 @@ const LAYERS_MAX: usize = 12;
 
 /// The recent results, with the time of each check. The stores on a mount share one.
 ///
-/// Nobody waits for this lock, because a forked process may have inherited it in the locked state.
+/// This lock is only taken with `try_lock`, because a forked process may have inherited it in the
+/// locked state.
 static RECENT: Mutex<BTreeMap<Location, (Instant, Option<String>)>> = Mutex::new(BTreeMap::new());
 
 /// Returns a warning if `dir` is on a mount that is known to drop syncs. The warning is a clause
@@ -73,7 +74,8 @@ impl Mount {
         let dir = std::path::absolute(dir).ok()?;
         let location = platform::locate(dir.ancestors().find(|path| path.exists())?)?;
 
-        // The kernel gives the numbers of a mount that has just been removed to the next one.
+        // Forget any cached result. It may be that of an unmounted file system, because the kernel
+        // reuses mount IDs and device numbers at once.
         if let Ok(mut recent) = RECENT.try_lock() {
             recent.remove(&location);
         }
@@ -124,8 +126,9 @@ impl System {
 
     fn entry_at(&self, location: Location) -> Entry {
         let by_id = self.mounts.iter().find(|entry| Some(entry.id) == location.mount_id);
-        // A chroot hides the mount around it. Another mount of the same file system has the same
-        // options, and even without one the type and the device say a lot.
+        // In a chroot, the table omits the mount that holds the new root. Another mount of the same
+        // file system has the same options. If none is listed, the type and the device can still be
+        // checked.
         let by_device = || self.mounts.iter().find(|entry| entry.device == location.device);
         let unlisted = || Entry::unlisted(&file_system_name(location.magic), location.device);
         by_id.or_else(by_device).cloned().unwrap_or_else(unlisted)
@@ -159,8 +162,8 @@ impl System {
         Some(format!("{mount} is on {cause}"))
     }
 
-    /// The mount table omits the options that `tune2fs` has made the default of an ext4 file
-    /// system, but its driver lists them all.
+    /// Returns `mount` with the options from `/proc/fs/ext4` added. The mount table omits those
+    /// that `tune2fs` has made the default of an ext4 file system.
     fn with_hidden_options(&self, mount: &Entry, devices: &[BlockDevice]) -> Entry {
         let mut mount = mount.clone();
         for device in devices {

@@ -1,8 +1,12 @@
 //! Finds the file system that receives the writes to an overlay.
 //!
-//! The mount table names the upper directory, but in a container that path does not exist or means
-//! something else. An overlay does report the size and the free space of its upper file system, and
-//! the size of its upper directories. The first of these steps that finds anything decides:
+//! An overlay file system stores all writes in its *upper directory*, so it is only as durable as
+//! the file system of that directory. The mount table has the directory's path, but in a container
+//! that path does not exist or means something else.
+//!
+//! However, `statvfs` on an overlay returns the size and the free space of the upper file system,
+//! which this module calls its *figures*. `stat` likewise returns the size of a directory there.
+//! The search tries these candidates in order, and stops at the first step that finds any:
 //!
 //! 1. The upper directory, if it exists and its file system has the same figures.
 //! 2. The other mounts with the same figures. A container often has one at `/etc/hosts`.
@@ -78,14 +82,16 @@ fn has_same_figures(overlay: &Path, other: &Path) -> bool {
     let size = |figures: &StatVfs| (figures.f_blocks, figures.f_frsize);
     let free = |figures: &StatVfs| (figures.f_bfree, figures.f_ffree);
 
-    // The free space tells two file systems of one size apart, but only while it does not change.
+    // Two file systems of one size are told apart by their free space. If that of the overlay has
+    // changed between its two readings, it cannot be compared, and the size alone decides.
     size(&before) == size(&other)
         && (free(&before) == free(&other) || free(&before) != free(&after))
 }
 
 /// Returns the file systems that may have `size_bytes`, among those without a reachable mount.
 fn hidden_file_systems(system: &System, size_bytes: u64) -> Vec<Entry> {
-    // The reported size excludes the journal and other metadata.
+    // The size of a file system excludes its journal and other metadata, so accept anything from
+    // 75% to 100% of the size of the device.
     let fits = |device_bytes: u64| (device_bytes / 4 * 3..=device_bytes).contains(&size_bytes);
     let is_hidden =
         |number| !system.mounts.iter().any(|mount| mount.device == number && is_reachable(mount));
@@ -109,7 +115,8 @@ fn looks_like_memory(dir: &Path, figures: &StatVfs) -> bool {
     let Ok(directory) = fs::metadata(dir) else { return false };
     let len = directory.len();
 
-    // ext4 and f2fs reserve blocks, and btrfs does not count its inodes. ramfs has no size at all.
+    // ramfs reports no size at all. tmpfs differs from ext4 and f2fs in that it reserves no blocks
+    // (`f_bfree == f_bavail`), and from btrfs in that it counts inodes (`f_files > 0`).
     let is_unlimited = figures.f_blocks == 0;
     let is_like_tmpfs = figures.f_bfree == figures.f_bavail && figures.f_files > 0 && len > 0;
     directory.blocks() == 0

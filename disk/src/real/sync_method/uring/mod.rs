@@ -128,6 +128,8 @@ impl UringQueue {
             }) {
                 Ok(count) => started += count,
                 Err(error) => {
+                    // The rejected entries stay in the ring, and any later submission would send
+                    // them after their writes were reported as failed.
                     state.refused = true;
                     let flight = state.slots[slots[started]].as_ref();
                     let flight = flight.expect("only a slot in use is started");
@@ -152,6 +154,8 @@ impl UringQueue {
             return Err(flight.failed_at("io_uring_enter", error));
         }
         file.verify_path()?;
+        // The mark must exist before the kernel sees the write. If this process is killed, it makes
+        // the next process wait until the write has ended.
         file.mark();
         let rest = &bytes[flight.done..];
         let len = u32::try_from(rest.len().min(TRANSFER_MAX)).expect("a transfer fits a u32");
