@@ -16,7 +16,7 @@ static FIRST_SIGNAL: AtomicI32 = AtomicI32::new(0);
 /// Installs the signal handlers.
 pub fn watch() -> Result<()> {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
-        // A handler would undo the effect of `nohup`.
+        // `nohup` starts a program with SIGHUP ignored, and installing a handler would undo that.
         if signal == SIGHUP && ignores_hangup() {
             continue;
         }
@@ -36,7 +36,7 @@ pub fn watch() -> Result<()> {
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    // The lowest bit stands for signal 1.
+    // The lowest bit stands for signal 1, which is SIGHUP.
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
         .is_some_and(|bits| bits & 1 == 1)
 }

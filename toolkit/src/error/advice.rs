@@ -16,7 +16,8 @@ use crate::quoted;
 pub fn advice_on(error: &(dyn Error + 'static)) -> String {
     let mut causes = std::iter::successors(Some(error), |error| (**error).source());
     let refused = causes.find_map(|error| match error.downcast_ref() {
-        // The data directory is created first, so it is the one that is missing.
+        // The data directory is the first directory that a store creates, so it is the one that
+        // could not be created.
         Some(strandline_wal::Error::Io { operation: "create directory", path, source, .. })
             if source.kind() == ErrorKind::PermissionDenied =>
         {

@@ -1,4 +1,5 @@
-//! The self-contained HTML page that `--report` writes, and the wording of figures.
+//! The self-contained HTML page that `--report` writes, and the formatting of numbers and
+//! durations.
 //!
 //! A page has no scripts and loads nothing. Its charts are inline SVG, and its colours follow the
 //! reader's light or dark theme.
@@ -14,7 +15,7 @@ use crate::error::{Error, Result};
 const HEAD: &str = "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\">\n\
                     <meta name=\"generator\" content=\"strandline\">\n";
 
-/// The file of a report, which gets its name only when it is complete.
+/// The file of a report. It is written under a temporary name, and renamed when it is complete.
 pub struct ReportFile {
     file: tempfile::NamedTempFile,
     path: PathBuf,
@@ -61,7 +62,7 @@ fn is_report(path: &Path) -> bool {
         && start == HEAD.as_bytes()
 }
 
-/// Returns a list of facts, each after its label.
+/// Returns an HTML description list of pairs of a label and a text. Only the text is escaped.
 pub fn facts(facts: &[(&str, String)]) -> String {
     let items =
         facts.iter().map(|(name, fact)| format!("<dt>{name}</dt><dd>{}</dd>", escape(fact)));
@@ -91,7 +92,7 @@ pub fn count(number: f64) -> String {
     HumanCount(number.round() as u64).to_string()
 }
 
-/// Returns a time with two or three digits and its unit.
+/// Formats a time in microseconds with two or three digits and a unit, such as `1.5 ms` for 1500.
 pub fn duration(micros: f64) -> String {
     let (number, unit) = match micros {
         ..1e3 => (micros, "us"),
