@@ -11,7 +11,9 @@ use crate::program::quoted;
 /// The number of moves of one check.
 const MOVES: usize = 8;
 
-/// Makes random moves, which depend only on `pairs`. Seeks go to one of `targets`, or just behind.
+/// Moves the cursor at random, and compares each result with `pairs`. The seed is derived from
+/// `pairs`, so the moves can be replayed. A seek goes to one of `targets` or the empty key, or to
+/// the key that directly follows it.
 pub(crate) fn check_cursor<T>(
     mut cursor: Cursor<T, T>,
     pairs: &[(&[u8], &[u8])],
@@ -22,7 +24,7 @@ where
     Vec<u8>: AsKey<T>,
 {
     let mut random = Random::new(pairs.iter().map(|(_, value)| value.len() as u64).sum());
-    // The pairs are numbered from 1, so that both ends have a place.
+    // The pairs are numbered from 1. Place 0 is before the first pair, and `end` is after the last.
     let end = pairs.len() + 1;
     let mut place = None;
     let mut moves = Vec::new();

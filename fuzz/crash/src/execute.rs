@@ -101,7 +101,8 @@ struct Runner<'a> {
     snapshots: Vec<(Snapshot, Handles, Rc<Version>)>,
     /// A read-only store, and the version up to which it has caught up.
     reader: Option<(Db, Rc<Version>)>,
-    /// The positions of the commits of copies and purges, which the feed need not show.
+    /// The positions of internal commits, such as those of a keyspace copy or of the deletion of
+    /// expired keys. The change feed may omit them.
     unseen: BTreeSet<u64>,
     /// The expected contents of each checkpoint, and whether it was completed.
     checkpoints: Vec<(Rc<Version>, bool)>,
@@ -114,12 +115,14 @@ struct Runner<'a> {
 /// The course of a program.
 impl Runner<'_> {
     fn run(&mut self, program: &Program) -> Result {
-        // Half of the power cuts of a sweep lose everything that is not synced.
+        // A `first_fault` comes from a test that tries a fault at each operation in turn. At every
+        // second operation, let a power cut lose everything that is not synced.
         if program.first_fault.is_some_and(|planned| planned.after % 2 == 1) {
             self.machine.disk().set_survival(Survival::NOTHING);
         }
         self.recover(program.first_fault.as_slice())?;
-        // The store is created honestly, so that it is the writes that get lost.
+        // Start to ignore syncs only after the store has been created. A power cut then loses
+        // writes, instead of the store itself.
         self.machine.disk().set_lying(self.setup.ignores_fsync);
 
         for step in &program.steps {
@@ -150,20 +153,24 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Returns what a crash at this moment may leave.
+    /// Returns the check that the store must pass after a crash at this moment.
     fn promise(&self) -> Store {
         Store::new(self.setup, self.model.clone(), self.had_power_cut)
     }
 
-    /// Tells the recorder what a crash since the last call of this may leave. A recovery forgets
-    /// versions, so it passes the promise from `before` it.
+    /// Ends a call to the store, and gives the recorder the checks for crashes during it and after
+    /// it.
+    ///
+    /// A recovery removes from the model the versions that it did not find. A crash during that
+    /// recovery may still leave one of them, so `recover` passes the promise from `before` it.
     fn end_call(&mut self, before: Option<Store>) {
         let after = self.promise();
         let Some(recorder) = &mut self.recorder else { return };
         let disk = self.machine.disk();
         let faults = disk.counters().faults;
 
-        // A call that fails may undo a change which a crash would keep, and the model never sees.
+        // Aim no crashes at a call that met a fault. Such a call may make a change and undo it
+        // again. A crash in between would keep the change, which the model never sees.
         if faults > self.faults_before_call || self.machine.is_corrupt() || disk.is_down() {
             recorder.discard_call();
         } else {
@@ -348,7 +355,8 @@ impl Runner<'_> {
             self.machine.disk().set_capacity(Some(self.machine.disk().used()));
         }
 
-        // Retained commits keep their space until newer ones have replaced them.
+        // The commits that are retained for the change feed keep their space until as many newer
+        // ones have replaced them.
         let deletion = [Write { keyspace: DEFAULT, edit: Edit::DeletePrefix(b"bulk".into()) }];
         for _ in 0..=self.setup.retained_commits {
             self.batch(&db, &deletion, Durability::Disk)?;
@@ -402,6 +410,9 @@ impl Runner<'_> {
 /// Writes.
 impl Runner<'_> {
     /// Updates the model with the outcome of a write that should lead to the state `next`.
+    ///
+    /// After `Error::Storage`, the write may or may not have been committed. After any other error,
+    /// it must have had no effect.
     fn settle(
         &mut self,
         db: &Db,
@@ -529,7 +540,9 @@ impl Runner<'_> {
 
     /// Lets time pass. Deleting the keys that have expired then changes nothing that can be read.
     fn idle(&mut self, db: &Db) -> Result {
-        // The copies of the disk so far have the earlier time.
+        // End the call before the clock advances. The copies of the disk taken so far have the
+        // earlier time, so they must be checked against the model in which the keys have not
+        // expired yet.
         self.end_call(None);
         self.machine.idle();
         self.model.age();
@@ -552,7 +565,8 @@ impl Runner<'_> {
         ensure(db.position() == after, || "expired keys are left after their deletion".into())
     }
 
-    /// Compacting a whole expiring keyspace may commit the removal of index rows first.
+    /// Compacts a range. For a whole expiring keyspace, the store may first make a commit that
+    /// removes rows of its expiry index.
     fn compact(&mut self, db: &Db, name: &str, range: &Range) -> Result {
         let outcome = with!(self.keyspace(db, name)?, |it| it.compact_range(range.clone()));
         let next = self.model.current().position + 1;
@@ -585,7 +599,8 @@ impl Runner<'_> {
             })
         });
 
-        // Filling it discards what a failed copy has left.
+        // Adding data to an ingestion can make commits, which discard what a failed keyspace copy
+        // has left behind.
         self.settle_hidden(db, None, filled)?;
         if is_cancelled {
             return Ok(());
@@ -623,7 +638,8 @@ impl Runner<'_> {
             self.unseen.insert(position);
         }
 
-        // A call that fails cleans up, and does not report the errors of that.
+        // A call that fails tries to clean up with another commit, and does not report whether that
+        // succeeded. The store may therefore recover with one more commit.
         if outcome.is_err() && (self.machine.had_faults() || self.machine.is_corrupt()) {
             self.unseen.insert(last + 1);
             self.model.attempt(before);
@@ -791,7 +807,8 @@ impl Runner<'_> {
             check_point_reads(state, place, keyspace)?;
             check_listing(state, name, keyspace)?;
 
-            // Expired keys count until they are deleted. A sample never finds other absent keys.
+            // The estimate must be 0 for an empty range, except in the expiring keyspace, where
+            // expired keys count until they are deleted.
             let is_empty = name != EXPIRING && !keys.iter().any(|key| range.contains(key));
             let count = keyspace.estimate_count(range.clone())?;
             ensure(!is_empty || count == 0, || {
@@ -826,7 +843,8 @@ impl Runner<'_> {
         ensure(found == *expected, || expected.difference(&found))
     }
 
-    /// A reader keeps its state until it catches up, and then has every acknowledged write.
+    /// Checks a read-only store that is open beside the writer. It must keep its state until it
+    /// catches up, and must then have every acknowledged write.
     fn read_beside(&mut self) -> Result {
         let reader = match self.reader.take() {
             Some((reader, version)) => {

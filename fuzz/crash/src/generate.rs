@@ -19,7 +19,8 @@ use crate::target::Aim;
 const STEPS_MAX: usize = 200;
 /// The length of the longest input that a seed expands to. A step takes about ten bytes.
 const INPUT_LEN_MAX: usize = 1600;
-/// The keyspaces. Most writes go to one of them, so that they overwrite each other.
+/// The keyspaces to choose from. The default one is listed three times, so that most writes go
+/// there and overwrite each other.
 const KEYSPACES: [&str; 5] = [DEFAULT, DEFAULT, DEFAULT, "moons", EXPIRING];
 /// The bytes that keys are made of: two adjacent values and both extremes.
 const LETTERS: [u8; 4] = [b'a', b'b', 0, 0xff];
@@ -132,6 +133,8 @@ impl Generator<'_> {
         let rival = self.choices.any::<bool>().then(|| self.write());
         let writes = self.writes();
 
+        // Bit 0 decides whether conflicts are retried. If bits 1 and 2 are both set, there is a
+        // savepoint, and the remaining bits choose its place.
         let bits = usize::from(self.choices.any::<u8>());
         let savepoint = (bits & 6 == 6).then(|| (bits >> 3) % writes.len());
         Step::Transaction { read, rival, writes, savepoint, is_retried: bits & 1 == 1 }
@@ -199,7 +202,8 @@ impl Generator<'_> {
         Place { keyspace: self.keyspace(), key: self.key() }
     }
 
-    /// Returns one of 84 keys, of which the short ones are the most frequent.
+    /// Returns a key of one, two or three `LETTERS`. Each length is equally likely, so of the 4 +
+    /// 16 + 64 = 84 keys, the short ones are the most frequent.
     fn key(&mut self) -> Vec<u8> {
         let bits = self.choices.below(192);
         (0..=bits / 64).map(|index| LETTERS[(bits >> (2 * index)) % 4]).collect()

@@ -1,9 +1,13 @@
 //! Fuzzes the crash recovery of [`strandline::Db`].
 //!
 //! A [`Program`] is a list of calls of the public API, mixed with faults of the simulated disk.
-//! [`run`] executes it, and compares every answer and every recovered state with a model.
-//! [`shrink`] reduces a failing program to the steps that matter. With an [`Aim`], a program also
-//! crashes copies of its disk at chosen places.
+//! [`run`] executes it, and compares every answer and every recovered state with a *model*, which
+//! is a set of in-memory sorted maps. [`shrink`] reduces a failing program to the steps that
+//! matter. A *campaign* runs many programs with consecutive seeds.
+//!
+//! The faults of a program hit random I/O operations. With an [`Aim`], it also tries *aimed
+//! crashes*: it copies its disk just before syncs, and later crashes and checks those copies. The
+//! module `aim` describes that.
 //!
 //! ```text
 //! seed (`strandline fuzz`) ─┐                    ┌─▶ Db on a simulated disk ─┐

@@ -1,4 +1,7 @@
-//! The simulated machine of one program. It injects the faults, and knows which errors they explain.
+//! The simulated machine of one program: a simulated disk, and the options of the store on it.
+//!
+//! It injects the faults, and remembers which have happened since the store was opened. An error
+//! from the store is acceptable only if one of those faults explains it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -149,7 +152,8 @@ impl Machine {
             && self.disk.files().iter().any(|file| file.unsynced_sectors > 0)
     }
 
-    /// Damages a file of the store, at a byte that is not zero. Most other bytes are unused.
+    /// Corrupts a file of the store at a byte that is not zero, because most zero bytes are unused
+    /// space.
     pub(crate) fn corrupt(&mut self, corruption: Corruption) {
         let files = self.disk.files().into_iter().filter(|file| file.path.starts_with(STORE));
         let files: Vec<_> = files

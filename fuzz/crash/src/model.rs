@@ -1,8 +1,13 @@
 //! The model: sorted maps, and the versions of them that a crash may leave behind.
 //!
-//! Each commit makes a new [`Version`]. A recovered store must be exactly one of the versions, with
-//! that version's position. It may not be older than the last acknowledged version after a kill, or
-//! than the last durable one after a power cut.
+//! Each commit makes a new [`Version`], whose *position* is the number of that commit. A recovered
+//! store must equal exactly one of the versions, and report its position. Which versions are
+//! allowed depends on the crash:
+//!
+//! - After a kill, the store must have every acknowledged commit.
+//! - After a power cut, it must have every commit that is known to be durable.
+//!
+//! If a write failed with an unknown outcome, the store may also recover with that write applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
@@ -180,7 +185,9 @@ pub(crate) fn mismatch(expected: Option<&[u8]>, found: Option<&[u8]>) -> Option<
 pub(crate) struct Version {
     pub position: u64,
     pub state: State,
-    /// The position of the commit that has reserved the internal keyspace, which changes no state.
+    /// The position of the extra commit with which the library reserves its internal keyspace,
+    /// before it creates the first named one. That commit changes nothing that can be read. `None`
+    /// until then.
     pub reservation: Option<u64>,
     previous: Option<Rc<Version>>,
 }
@@ -243,10 +250,13 @@ impl Model {
         !self.uncertain.is_empty()
     }
 
+    /// Records a commit that the store has acknowledged, and that leads to `state`.
     pub(crate) fn acknowledge(&mut self, state: State) {
         self.current = self.successor(state);
     }
 
+    /// Records a write that has failed but may still have been committed, and would lead to
+    /// `state`.
     pub(crate) fn attempt(&mut self, state: State) {
         self.uncertain.push(self.successor(state));
     }
@@ -308,7 +318,8 @@ impl Model {
             let missing = state.difference(found);
             let message = format!("{recovered}, but had acknowledged commit {required}: {missing}");
 
-            // With a kind of its own, shrinking cannot turn a lost key into this.
+            // A lost commit that changed no data is a separate kind of failure. Otherwise shrinking
+            // could turn a program that loses a key into one that only loses a position.
             let kind =
                 if state == found { FailureKind::LostCommit } else { FailureKind::LostWrite };
             return Err(Failure::new(kind, message));

@@ -1,4 +1,4 @@
-//! Programs as plain data, and their text.
+//! The data types of a program, and their description in words for the report of a failure.
 //!
 //! Every step is valid in every state: for example, a write creates its keyspace if necessary. Any
 //! steps can therefore be removed from a program, which is what shrinking does.
@@ -21,7 +21,10 @@ pub(crate) const TWINS: [&str; 2] = ["moons", "planets"];
 /// The time that [`Step::Idle`] lets pass. All other steps together take far less.
 pub(crate) const IDLE_TIME: Duration = Duration::from_secs(3600);
 /// The times to live. They end at once, at the next [`Step::Idle`], at the one after it, and never.
-/// The third is so short that the first of those steps usually moves its index row.
+///
+/// The store finds expired keys through index rows, which can come due before the key expires and
+/// must then be rewritten. The third value is only a little more than `IDLE_TIME`, so that the
+/// first idle step usually causes such a rewrite.
 pub(crate) const TTLS: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_secs(1800),
@@ -85,7 +88,8 @@ pub(crate) enum Step {
         read: Place,
         rival: Option<Write>,
         writes: Vec<Write>,
-        /// The first of the writes that follow a savepoint, and are rolled back at the end.
+        /// The index in `writes` at which a savepoint is set. The writes from there on are rolled
+        /// back before the commit.
         savepoint: Option<usize>,
         is_retried: bool,
     },
@@ -95,7 +99,7 @@ pub(crate) enum Step {
         new: Option<Filler>,
     },
     DropKeyspace(&'static str),
-    /// Gives the first twin the name of the second, by a swap if that exists.
+    /// Renames the first keyspace of `TWINS` to the second, or swaps them if both exist.
     Rename,
     /// Reads the store and all open snapshots in every way.
     Read {
@@ -110,9 +114,10 @@ pub(crate) enum Step {
         writes: Vec<Write>,
         is_cancelled: bool,
     },
-    /// Replaces the second twin by a copy of the first.
+    /// Replaces the second keyspace of `TWINS` by a copy of the first.
     Copy,
-    /// Commits large writes at level `Memory` and syncs, so that the fault meets several WAL writes.
+    /// Commits large writes at level `Memory`, plans the fault and then syncs, so that several WAL
+    /// writes are in flight when the fault happens.
     Burst(Planned),
     /// Follows the change feed from this many commits ago.
     Changes(u64),
@@ -139,7 +144,8 @@ pub(crate) enum Step {
     },
     /// Keeps files from growing, or allows it again.
     SetFull(bool),
-    /// Fills a small volume, deletes the data and expects writes to resume.
+    /// Fills a small volume, deletes the data and expects writes to resume. With `has_rival`,
+    /// another program takes the remaining free space before the deletion.
     FillVolume {
         has_rival: bool,
     },
@@ -169,6 +175,7 @@ pub(crate) enum CorruptionKind {
     MisdirectedWrite,
 }
 
+/// A key together with its keyspace.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub keyspace: &'static str,

@@ -51,7 +51,8 @@ impl Shrinker {
         let mut program = self.program.clone();
         change(&mut program);
 
-        // A lost write is the plainest symptom of a bug, so it may replace any other.
+        // The program must fail in the same way as before, or with a lost write, which is the
+        // symptom that is easiest to understand.
         let kinds = [self.failure.kind, FailureKind::LostWrite];
         let failure = run(&program, TIMEOUT).1.filter(|failure| kinds.contains(&failure.kind));
         let Some(failure) = failure else { return false };
@@ -69,8 +70,8 @@ impl Shrinker {
             let mut end = self.program.steps.len();
             while end > 0 {
                 let start = end.saturating_sub(len);
-                // Removing steps changes which sectors survive later faults. In a short program,
-                // it is cheap to try other choices of the disk.
+                // Removing steps changes which sectors survive later faults, which can hide the
+                // failure. In a short program, it is cheap to try other seeds of the disk too.
                 let seeds = if self.program.steps.len() <= 16 { 4 } else { 1 };
                 (0..seeds).any(|offset| {
                     self.attempt(|program| {

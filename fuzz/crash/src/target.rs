@@ -1,4 +1,9 @@
-//! The targets of aimed crashes, and the counts by which a campaign prefers new ones.
+//! Identifies aimed crashes, and chooses those that a program tries.
+//!
+//! A `Target` is a place in the store's code (`Site`) together with a kind of crash (`Crash`). A
+//! program passes more targets than it has time to try. The programs of a campaign therefore share
+//! a `Coverage`, which counts the tries of each target, and each program picks the least tried
+//! ones. The module `aim` performs the crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
@@ -7,29 +12,34 @@ use std::sync::{Arc, Mutex};
 
 use strandline_disk::sync::lock;
 
-/// The aimed crashes of one program. Together they take about as long as its steps.
+/// The usual number of aimed crashes in one program. Together they take about as long as its steps.
 const CRASHES: usize = 16;
-/// The limit that applies while there are targets that no program has tried.
+/// A program tries up to this many if it has reached that many targets that no program has tried.
 const CRASHES_MAX: usize = 48;
 
-/// The crashes that are tried on copies of a program's disk, after its steps have passed.
+/// Selects the crashes that are tried on copies of a program's disk, after all its steps have
+/// passed.
 #[derive(Clone, Debug, Default)]
 pub enum Aim {
-    /// None. The program also ends without a checkpoint, backup, restore or repair of its store.
+    /// No aimed crashes. The final checkpoint, backup, restore or repair, which exists only to be
+    /// crashed, is skipped too.
     #[default]
     Off,
-    /// Those that the programs with these counts have tried least often.
+    /// The crashes whose targets have been tried least often by the programs that share this
+    /// `Coverage`.
     LeastTried(Arc<Coverage>),
-    /// The one with this [number](AimedCrash::number), for a replay.
+    /// The crash with this [number](AimedCrash::number), for a replay.
     Number(usize),
-    /// All with this target, if there is one. Unlike a number, it stays valid during shrinking.
+    /// All crashes with this target, or no crash for `None`. Shrinking uses this, because removing
+    /// steps changes the numbers of the crashes but not their targets.
     Only(Option<Target>),
 }
 
 /// One aimed crash of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AimedCrash {
-    /// Its position among all that the program offers, which does not depend on other programs.
+    /// Its index in the list of all possible aimed crashes of the program. That list does not
+    /// depend on other programs.
     pub number: usize,
     /// Its place and kind.
     pub target: Target,
@@ -45,25 +55,35 @@ pub struct Target {
 /// A place in the code at which the machine can crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Site {
+    /// The work in progress, in words, such as "a backup".
     pub activity: &'static str,
-    /// The last event in another source file, which tells the callers of shared code apart.
+    /// The event that precedes the crash. Of consecutive syncs in one source file, all keep the
+    /// event before the first of them. That tells apart the callers of shared code such as
+    /// `replace_file`.
     pub after: Event,
+    /// The event that is about to happen when the machine crashes.
     pub before: Event,
 }
 
-/// Something that relies on earlier changes to the disk, or makes them durable.
+/// A point in the execution before which a crash can be aimed. It either makes earlier changes to
+/// the disk durable, or relies on their being durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Event {
+    /// The sync of a file or directory at this source location.
     Sync(&'static Location<'static>),
+    /// A durable write to the WAL.
     DurableWrite,
+    /// The return of a call to the application.
     Return,
 }
 
+/// The kind of an aimed crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Crash {
     /// A power cut that loses all that is unsynced.
     LoseAll,
-    /// A power cut that loses one unsynced operation, which this many others follow.
+    /// A power cut that loses exactly one unsynced operation. 0 is the newest, 1 the one before it,
+    /// and so on.
     LoseOne(usize),
     /// A power cut that loses only the oldest unsynced operation.
     LoseOldest,
@@ -80,7 +100,7 @@ pub(crate) enum Crash {
 pub struct Coverage(Mutex<BTreeMap<Target, u64>>);
 
 impl Coverage {
-    /// Returns the number of places at which a crash was tried, and the number that were reached.
+    /// Returns the number of sites at which a crash was tried, and the number that were reached.
     pub fn places(&self) -> (u64, u64) {
         let tries = lock(&self.0);
         let count = |tries_min| {

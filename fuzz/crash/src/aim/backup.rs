@@ -1,8 +1,12 @@
-//! Backups. Each one that an archive lists can be restored, and so can all that was archived.
+//! Aimed crashes during backups, log archiving and pruning. After a crash of the archive's disk,
+//! every backup that the archive lists must be restorable, and so must the last commit that was
+//! reported as archived.
 //!
-//! A backup reads the store on one thread while another writes the archive, and names some objects
-//! at random. The archive therefore has a disk of its own, and only one timeline. The sequence of
-//! operations on that disk is then the same in every run, apart from those names.
+//! A replay needs the same sequence of disk operations in every run, but a backup has two sources
+//! of variation. It reads the store on one thread while another writes the archive, so the archive
+//! gets a disk of its own. It also names some objects at random, so the archive is kept to one
+//! *timeline*, which is one unbroken run of archived entries. Only the names then differ between
+//! runs.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Checkpoints and restores. Their directory is empty, marked as unfinished, or a complete store.
+//! Aimed crashes during checkpoints and restores, which both write a copy of a store.
+//!
+//! After a crash, the directory of the copy must be empty, contain the marker `RESTORING_FILE`, or
+//! hold a complete store. Once the call has returned, only the last is allowed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +19,8 @@ pub(super) const COPY: &str = "/copy";
 #[derive(Clone)]
 struct StoreCopy {
     store: Store,
-    /// The source of a restore. Unlike a checkpoint, that can be started again after a crash.
+    /// The source of a restore, or `None` for a checkpoint. Only a restore can be started again
+    /// after a crash.
     archive: Option<Archive>,
     is_finished: bool,
 }
@@ -38,7 +42,8 @@ impl Promise for StoreCopy {
             return Ok(());
         }
 
-        // Nothing would ever free the space of a download that has come back.
+        // A restore downloads into `state.incoming/`. If a power cut brought files there back after
+        // the restore has finished, nothing would ever delete them.
         for file in disk.files() {
             let path = file.path.to_string_lossy();
             ensure(!path.contains(".incoming/"), || format!("the restore has left {path}"))?;
@@ -63,7 +68,8 @@ impl Promise for StoreCopy {
     }
 }
 
-/// Writes a checkpoint as if to another file system. Those of a program's steps use hard links.
+/// Writes a checkpoint to another disk, so that its files are copied. `Step::Checkpoint` covers
+/// checkpoints that use hard links.
 pub(super) fn checkpoint(store: &Store, disk: &Arc<SimulatedDisk>) -> Result<Vec<Moment>> {
     let db = open_engine(disk)?;
     let destination = empty_disk(disk);

@@ -1,8 +1,14 @@
-//! Aimed crashes.
+//! Aimed crashes: crashes just before a sync or the return of a call, which lose chosen changes.
 //!
 //! A fault at a random operation rarely hits a short window, and rarely loses just the change that
-//! matters. A [`Recorder`] therefore copies the disk at the moments before syncs, and notes what has
-//! been promised by then. After the program, some of the copies are crashed and checked.
+//! matters. Aimed crashes search for such cases systematically:
+//!
+//! 1. While the program runs, a [`Recorder`] copies the disk before syncs, before durable writes
+//!    and at the end of calls. With each copy it keeps a `Promise`, which is the check that must
+//!    pass after a crash at that point. The two form a `Moment`.
+//! 2. After the last step, `maintain` runs a checkpoint, a backup and restore, or a repair, and
+//!    records its moments too.
+//! 3. `try_crashes` lists the possible crashes of each moment, and performs some of them.
 //!
 //! ```text
 //! steps ──┬────────┬──▶ checkpoint, backup, restore or repair ──┬──▶
@@ -12,7 +18,7 @@
 //! ```
 //!
 //! The copies do not affect the program or each other. Other programs influence which crashes are
-//! chosen, but the outcome of each depends only on the program and its number.
+//! chosen, but the outcome of a crash depends only on the program and on the number of the crash.
 
 mod backup;
 mod copy;
@@ -34,7 +40,8 @@ pub(crate) use store::Store;
 /// How many of the newest unsynced operations are lost one at a time.
 const SINGLE_LOSSES_MAX: usize = 4;
 
-/// Runs one kind of maintenance on a copy of the disk, and returns its moments.
+/// Runs a checkpoint, a backup and restore, or a repair on a copy of the disk, and returns the
+/// moments recorded meanwhile. The seed of the disk decides which.
 pub(crate) fn maintain(
     mut store: Store,
     disk: &SimulatedDisk,
@@ -77,7 +84,8 @@ pub(crate) fn try_crashes(
         Aim::Number(number) => offered.retain(|crash| crash.number == *number),
         Aim::Only(target) => offered.retain(|crash| Some(crash.target) == *target),
         Aim::LeastTried(coverage) => {
-            // Without the shuffle, each place would be tried only while the store is nearly empty.
+            // `choose` keeps the first crash of each target. Without the shuffle, that would always
+            // be one at which the store is still nearly empty.
             let mut random = Random::new(seed);
             offered.sort_by_cached_key(|_| random.next_u64());
             offered = coverage.choose(offered);
@@ -127,14 +135,19 @@ fn try_crash(moment: &Moment, crash: Crash) -> Result {
             disk.set_survival(Survival::of(500));
             disk.power_cut();
         }
-        // The copy already belongs to a new process.
+        // No `kill` is needed, because forking a disk ends its process and keeps the unsynced
+        // changes readable.
         Crash::Kill => return resume_and_cut_power(moment, &disk, from_end(0)),
     }
     moment.promise.check(&disk)
 }
 
-/// A new process sees what the killed one has left unsynced, up to the operation `newest`. It must
-/// not rely on that before it has synced it.
+/// Tests a kill that is followed by a power cut.
+///
+/// After a kill, the next process can read changes that are still unsynced, of which the operation
+/// `newest` is the last. It must sync them before it relies on them. This function lets that
+/// process run, and checks two power cuts: one that tears the writes at a random moment, and one
+/// that loses all that the killed process left unsynced.
 fn resume_and_cut_power(killed: &Moment, disk: &Arc<SimulatedDisk>, newest: u64) -> Result {
     let mut recorder = Recorder::of_all(disk, killed.site.activity);
     killed.promise.resume(disk, &mut recorder)?;
@@ -144,7 +157,8 @@ fn resume_and_cut_power(killed: &Moment, disk: &Arc<SimulatedDisk>, newest: u64)
     }
     try_crash(&moments[Random::new(newest).index(moments.len())], Crash::Tear)?;
 
-    // The later the power fails, the more has been built on the operation.
+    // Use the last moment at which `newest` is still unsynced. By then the new process has done the
+    // most work that may depend on it.
     let is_exposed = |moment: &&Moment| moment.disk.unsynced_operations().contains(&newest);
     let Some(last) = moments.iter().rfind(is_exposed) else { return Ok(()) };
     last.disk.power_cut_losing(0..newest + 1);

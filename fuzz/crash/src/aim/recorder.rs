@@ -1,4 +1,9 @@
-//! Collects copies of a disk, each with the promise that a crash at that moment must keep.
+//! Collects copies of a disk, each with the check that it must pass after a crash.
+//!
+//! The simulated disk calls the recorder before each sync and durable write, and the recorder forks
+//! the disk there. The states that a crash may leave depend on the outcome of the call to the store
+//! that is running. The copies therefore wait until `end_call` supplies their `Promise`, or
+//! `discard_call` drops them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,11 +20,13 @@ pub(crate) trait Promise {
     /// Checks a disk that has crashed.
     fn check(&self, disk: &Arc<SimulatedDisk>) -> Result;
 
-    /// Continues as a user would after a kill, and tells `recorder` what that promises.
+    /// Continues on `disk` as a user would after a kill, for example by reopening the store. It
+    /// ends each of its calls in `recorder`, so that a power cut can then be aimed at them.
     fn resume(&self, disk: &Arc<SimulatedDisk>, recorder: &mut Recorder) -> Result;
 }
 
-/// A copy of a disk that has not crashed yet.
+/// A copy of a disk that has not crashed yet, with the place at which it was taken and the check
+/// that must pass after a crash.
 pub(crate) struct Moment {
     pub site: Site,
     pub disk: Arc<SimulatedDisk>,
@@ -35,7 +42,7 @@ pub(crate) struct Recorder {
 /// The part of a recorder that the disk calls.
 struct Watcher {
     site: Site,
-    /// The number of visits to each place, unless the disk is copied at all of them.
+    /// The number of visits to each site, or `None` if the disk is copied at every visit.
     visits: Option<BTreeMap<Site, u32>>,
     /// The copies from the running call, whose outcome is not known yet.
     copies: Vec<(Site, Arc<SimulatedDisk>)>,
@@ -81,14 +88,15 @@ impl Recorder {
         recorder
     }
 
-    /// Ends a call, with the promises that hold `during` it and `after` it.
+    /// Ends a call to the store. The copies taken since the previous call get the promise `during`.
+    /// The return of the call is itself a place to crash, with the promise `after`.
     pub(crate) fn end_call<P: Promise + 'static>(&mut self, during: P, after: P) {
         self.keep_copies(Rc::new(during));
         lock(&self.watcher).visit(&self.disk, Event::Return);
         self.keep_copies(Rc::new(after));
     }
 
-    /// Ends a call whose promise is not known.
+    /// Ends a call and drops its copies, because it is not known what a crash during it may leave.
     pub(crate) fn discard_call(&mut self) {
         let mut watcher = lock(&self.watcher);
         watcher.copies.clear();

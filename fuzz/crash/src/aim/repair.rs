@@ -1,7 +1,10 @@
-//! The repair of a corrupt WAL, as by `strandline repair`.
+//! Aimed crashes during the repair of a corrupt WAL, as by `strandline repair`.
 //!
-//! A repair loses no more than its plan says, keeps a copy of each file that it changes, and can be
-//! run again after a crash. If it cuts the WAL, the journal of unsynced writes never comes back.
+//! This module corrupts a segment of a closed store, repairs it, and checks after each crash that:
+//!
+//! - the repair can be run again, and loses no more than its plan said;
+//! - a copy exists of each file of which the plan promised one;
+//! - if the repair truncates the WAL, the library's journal of unsynced writes stays deleted.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -28,7 +31,9 @@ const JOURNAL: &str = "unsynced-v3-00000000-00000000-0";
 #[derive(Clone)]
 struct Repair {
     store: Store,
+    /// The first LSN that is not in the tables, and that the store therefore needs from the WAL.
     needed: Lsn,
+    /// The first LSN that the plan discards, or `None` if it does not truncate the WAL.
     lose_from: Option<Lsn>,
     /// The files of which the plan promises a copy.
     originals: Rc<[(PathBuf, Vec<u8>)]>,
@@ -93,7 +98,8 @@ pub(super) fn damage_and_repair(
     let needed = Lsn(db.flushed().0 + 1);
     drop(db);
 
-    // Damage takes time, in which the kernel writes back all that is unsynced.
+    // Make all unsynced changes durable, by a power cut that loses nothing. Real corruption appears
+    // long after the kernel has written them back.
     disk.power_cut_losing(0..0);
     damage(disk, random);
     let plan = plan(disk, needed)?;

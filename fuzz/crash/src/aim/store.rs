@@ -1,4 +1,8 @@
-//! The promise of a store: it opens, with a version of the model that has every durable commit.
+//! The crash check of a store: it must open, and must equal a version of the model that includes
+//! every durable commit.
+//!
+//! `Store` is not an open store. It holds what is expected of one, and implements `Promise`. The
+//! checks of checkpoints, backups and repairs build on it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +37,8 @@ impl Store {
         Store { setup, model, acknowledged }
     }
 
-    /// Returns the promise that holds on the way from `earlier` to this one.
+    /// Returns the promise for a crash during the call that led from `earlier` to `self`. The store
+    /// may then have the commits of that call, but must only have those that `earlier` required.
     pub(crate) fn or_as_old_as(&self, earlier: &Store) -> Store {
         let acknowledged = self.acknowledged.min(earlier.acknowledged);
         Store { acknowledged, ..self.durable_to(earlier.model.durable()) }
@@ -65,7 +70,7 @@ impl Store {
 
     pub(super) fn check_at(&self, disk: &Arc<SimulatedDisk>, path: &str) -> Result {
         let _db = self.clone().open_at(disk, path)?;
-        // This saves the time of closing the store.
+        // After a kill, dropping the store does no I/O, which saves the time of a clean close.
         disk.kill();
         Ok(())
     }
@@ -96,6 +101,7 @@ impl Promise for Store {
     fn resume(&self, disk: &Arc<SimulatedDisk>, recorder: &mut Recorder) -> Result {
         let mut store = self.clone();
         let newest = disk.unsynced_operations().pop();
+        // Unlike a power cut, a kill must not lose any acknowledged commit, even an unsynced one.
         store.model.sync_to(self.acknowledged);
         let db = store.open(disk)?;
         recorder.end_call(self.clone(), store.clone());
@@ -109,7 +115,8 @@ impl Promise for Store {
             batch.commit()?;
             recorder.end_call(store.durable_to(before), store.clone());
 
-            // A file that the killed process has left unsynced may come into use only later.
+            // Keep writing while the last operation of the killed process is unsynced. The store
+            // may start to use the file that it changed only after some more writes.
             if newest.is_none_or(|newest| !disk.unsynced_operations().contains(&newest)) {
                 break;
             }
