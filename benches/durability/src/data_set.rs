@@ -17,7 +17,7 @@ use super::to_usize;
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The length of a key in bytes.
 pub(crate) const KEY_LEN: u64 = 8;
-/// The length of the number and version at the start of a value.
+/// The length of the key's number and the version, with which each value starts.
 pub(crate) const STAMP_LEN: u64 = 16;
 /// The approximate size of the values in one batch, in bytes.
 const BATCH_LEN: u64 = 64 << 10;

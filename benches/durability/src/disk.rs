@@ -34,8 +34,14 @@ pub(crate) struct DiskLimit {
 }
 
 impl DiskLimit {
-    /// Returns the share of the limit that a load uses: of syncs or of bytes, whichever is larger.
-    /// A serial load can have only one sync in flight.
+    /// Returns the fraction of the disk's limit that a load uses:
+    ///
+    /// ```text
+    /// max(syncs_per_s / highest sync rate, bytes_per_s / bandwidth)
+    /// ```
+    ///
+    /// For example, 2,000 of 8,000 syncs/s and 50 of 500 MB/s give max(0.25, 0.1) = 0.25. A load
+    /// that `is_serial` has only one sync in flight, so its highest sync rate is that of `serial`.
     pub(crate) fn share(&self, syncs_per_s: f64, bytes_per_s: f64, is_serial: bool) -> f64 {
         let concurrent = if is_serial { 0.0 } else { self.concurrent.ops_per_s };
         (syncs_per_s / self.serial.ops_per_s.max(concurrent)).max(bytes_per_s / self.bytes_per_s)

@@ -1,4 +1,5 @@
-//! Runs writers as fast as they get replies, and records their latencies.
+//! Runs a closed-loop load and records its latencies: each thread starts its next write as soon as
+//! the previous one has returned.
 //!
 //! Latencies are recorded in nanoseconds with three significant digits and shown in microseconds.
 //! Each thread has its own histogram, and the histograms are merged at the end.
@@ -35,12 +36,12 @@ pub(super) struct Times {
     pub(super) threads: ThreadTime,
 }
 
-/// The time of one or more threads. For the rest of `total` they were asleep.
+/// How one or more threads spent their time. They were asleep for `total - running - queued`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ThreadTime {
     pub(super) total: Duration,
     pub(super) running: Duration,
-    /// They were ready to run, but all processors were busy.
+    /// The time in which they were ready to run, but all processors were busy.
     pub(super) queued: Duration,
 }
 

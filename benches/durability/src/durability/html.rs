@@ -1,4 +1,5 @@
-//! The results as a page with charts.
+//! Writes the results as an HTML page. The charts are inline SVG, inserted into the template
+//! `page.html`.
 
 use strandline_toolkit::error::Result;
 use strandline_toolkit::report::{self, ReportFile, count, duration};
@@ -12,7 +13,7 @@ use crate::scaling::Work;
 const WIDTH: f64 = 520.0;
 const PLOT_LEFT: f64 = 90.0;
 const PLOT_WIDTH: f64 = 310.0;
-/// This leaves room for the name of a limit.
+/// The plots of the scaling charts are narrower, to leave room for the name of the bottleneck.
 const SCALING_PLOT_WIDTH: f64 = 270.0;
 const LINE_HEIGHT: f64 = 20.0;
 

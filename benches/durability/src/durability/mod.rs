@@ -75,7 +75,8 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     let page = args.report.as_deref().map(ReportFile::prepare).transpose()?;
     let busy = busy_warning();
 
-    // A tmpfs is often too small as well, and more room would not make its results useful.
+    // Warn about a directory that is not durable even if the run fails. A tmpfs is often too small,
+    // and the user should know that enlarging it would not make the results useful.
     let mut results = measure(args).inspect_err(|_| args.common.warn_if_not_durable())?;
     if let Some(baseline) = &baseline {
         results.compare_with(baseline);

@@ -21,7 +21,7 @@ pub(super) struct Results {
     pub machine: Machine,
     pub disk: DiskLimit,
     pub rows: Vec<Row>,
-    /// A baseline need not have any.
+    /// The measurements with rising numbers of threads. The JSON of a baseline may lack them.
     #[serde(default)]
     pub scaling: Vec<Step>,
     pub recovery: Recovery,
@@ -78,7 +78,7 @@ impl Level {
     }
 }
 
-/// One load at one level.
+/// The results of one load, which is a number of writers and a size of values, at one level.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Row {
     pub level: Level,
@@ -93,7 +93,7 @@ pub(super) struct Row {
     pub ratio_to_baseline: Option<f64>,
 }
 
-/// Opening a store whose process was killed.
+/// The result of opening a store whose process was killed.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Recovery {
     /// The acknowledged writes that were only in the WAL.
@@ -133,7 +133,7 @@ impl Results {
             Some(Baseline { machine: machine.clone(), disk: *disk, recovery: *recovery });
     }
 
-    /// Draws the conclusions.
+    /// Fills in `warnings` and `advice` from the measurements.
     pub(super) fn advise(&mut self) {
         self.warnings = self.find_warnings();
         self.advice = self.find_advice().expect("every load was measured");

@@ -1,9 +1,18 @@
-//! Concludes from the measurements of a step which stage limits it.
+//! Names the bottleneck of a step, which is one kind of work with one number of threads.
 //!
 //! The kernel counts how long the threads ran and how long they were queued for a processor. The
 //! store counts how long it throttled them, how long they waited for room in the WAL, and how long
 //! its syncs took. Any other sleep is taken to be a wait for another thread, in the part of the
 //! work that only one thread can do.
+//!
+//! The first of these rules that applies decides:
+//!
+//! 1. If the threads were throttled for 20% of their time, the limit is flushes or compaction.
+//! 2. If the disk is at 85% of its limit, it is the disk.
+//! 3. If the processors are 85% busy, it is the processors. It is contention instead if a key takes
+//!    2.5 times as much processor time as with one thread.
+//! 4. If the threads spend 80% of their time on useful work, there are too few of them.
+//! 5. Otherwise it is whatever takes the largest share of their remaining time.
 
 use std::time::Duration;
 
@@ -15,8 +24,8 @@ use crate::measure::ThreadTime;
 const THROTTLED_SHARE_MIN: f64 = 0.2;
 /// The processors or the disk are saturated from this share of their limit.
 const SATURATED_SHARE: f64 = 0.85;
-/// Threads get in each other's way if a key takes this many times the processor time that it takes
-/// one thread. Two threads that share a physical core stay below that.
+/// The threads contend if `Evidence::cost_growth` reaches this. Two threads that merely share a
+/// physical core stay below it.
 const CONTENDED_COST_GROWTH: f64 = 2.5;
 /// More threads would help if each spends this share of its time on the work itself.
 const WORKING_SHARE_MIN: f64 = 0.8;
@@ -48,7 +57,7 @@ pub(super) struct Waits {
 }
 
 impl Shares {
-    /// Divides the time.
+    /// Divides the total time of the threads into shares.
     pub(super) fn of(time: &ThreadTime, waits: Waits) -> Shares {
         // The parts come from different clocks, and the last is only an upper bound, so each gets
         // no more than the earlier ones have left.
@@ -83,7 +92,7 @@ pub(super) struct Evidence {
     pub time: Shares,
     pub share_of_disk: f64,
     pub share_of_processors: f64,
-    /// The threads' processor time for a key, divided by that of one thread.
+    /// The processor time for each key in this step, divided by that in the step with one thread.
     pub cost_growth: f64,
 }
 
@@ -124,8 +133,10 @@ impl Limit {
     /// Names what takes most of the threads' time apart from the work, while processors are idle.
     fn of_largest_loss(evidence: &Evidence) -> Limit {
         let time = evidence.time;
+        // Only the processor time that one thread would need counts as work, and the rest as
+        // contention. For example, running for 60% of the time at a cost growth of 2 is 30% work.
         let working = time.running / evidence.cost_growth.max(1.0);
-        // A lone thread has no other to wait for.
+        // A single thread has no other to wait for, so its unexplained sleep counts as work.
         let unexplained = if evidence.threads == 1 { time.serial } else { 0.0 };
         if working + unexplained >= WORKING_SHARE_MIN {
             return Limit::TooFewThreads;

@@ -1,9 +1,9 @@
 //! How throughput grows with threads, and which stage limits it.
 //!
-//! Each kind of [`Work`] runs with 1, 2, 4, ... threads on one store. A step records where the time
-//! of its threads went and what the whole process used, and [`limit`] concludes from that. Every
-//! step of writes starts with an empty store and writes new keys in random order, so a longer step
-//! includes more flushes and compactions.
+//! Each kind of [`Work`] runs with 1, 2, 4, ... threads on one store. One such measurement is a
+//! *step*. It records where the time of its threads went and what the whole process used, from
+//! which [`limit`] names the bottleneck. Every step of writes starts with an empty store and writes
+//! new keys in random order, so a longer step includes more flushes and compactions.
 
 mod limit;
 
@@ -26,14 +26,15 @@ const VALUE_LEN: usize = 256;
 /// The size of a row in the WAL, roughly.
 const ROW_LEN: u64 = VALUE_LEN as u64 + 32;
 const BATCH_KEYS: u64 = 100;
-/// Values are pieces of this much random data, which is more than a block of a table can repeat.
+/// Values are slices of a random buffer of this size. It is so large that the values in one block
+/// of a table rarely overlap, so they do not compress.
 const NOISE_LEN: usize = 4 << 20;
 /// The most keys to read from. They fit in the block cache.
 const READ_KEYS_MAX: u64 = 200_000;
 /// A thread that waits for a sync needs no processor, so synced puts get more threads.
 const SYNCED_THREADS_PER_PROCESSOR: usize = 4;
 const SYNCED_THREADS_MIN: usize = 64;
-/// A step ends early once it has written this part of the free space.
+/// A step ends early once it has written `free space / FREE_PER_WRITTEN` bytes.
 const FREE_PER_WRITTEN: u64 = 4;
 
 /// The operation that each thread repeats.
@@ -91,7 +92,8 @@ pub(super) struct Step {
     pub busy_processors: f64,
     /// The processor time of the calling threads alone.
     pub processor_us_per_key: f64,
-    /// As in a row of the levels, but with the bytes of new segments, flushes and compactions.
+    /// The result of `DiskLimit::share`. The bytes include those of the WAL, of preallocating its
+    /// segments, of flushes and of compactions.
     pub share_of_disk: f64,
     pub time: Shares,
     pub flushes: u64,
@@ -286,8 +288,9 @@ impl Sample {
         }
     }
 
-    /// Returns the longest time for which the threads can have waited for syncs. A write may have
-    /// to wait for the end of one sync before its own begins.
+    /// Returns an upper bound on the time for which the threads have waited for syncs:
+    /// `2 * writes * mean duration of a sync`. The factor is 2 because a write may have to wait for
+    /// the end of one sync before its own begins.
     fn sync_wait(&self, work: Work) -> Duration {
         let syncs = self.growth(|now| now.syncs);
         if work != Work::SyncedPuts || syncs == 0 {
@@ -302,7 +305,8 @@ struct Values(Vec<u8>);
 
 impl Values {
     fn of(&self, number: u64) -> &[u8] {
-        // Keys that are neighbours in a table share their first bytes, but not their last.
+        // Choose the slice by the last bytes of the key. Neighbours in a table share their first
+        // bytes, and would otherwise get equal values, which compress.
         let [.., low, high] = DataSet::key(number);
         let start = usize::from(u16::from_le_bytes([low, high])) * VALUE_LEN % NOISE_LEN;
         &self.0[start..start + VALUE_LEN]
