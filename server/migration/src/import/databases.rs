@@ -1,6 +1,6 @@
-//! Names the databases of a Strandline cluster that a copy leaves out.
+//! Warns about the named databases of a Strandline cluster that an import or export does not copy.
 //!
-//! An import or export copies the one named database that its login selects.
+//! A cluster can have several named databases, but only the one that the login selects is copied.
 
 use strandline_client::Reply;
 use strandline_replication::cluster::DEFAULT_DATABASE;

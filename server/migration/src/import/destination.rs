@@ -1,13 +1,15 @@
 //! Writes to and reads from the server that receives the import, which may be sharded. The
 //! comparison reads a running source in the same way.
 //!
-//! Writes are collected into *waves*. Within a wave, all commands for one hash slot, or all
-//! commands if the server is not sharded, form one transaction. A refused or redirected transaction
-//! can then be sent again without reordering the writes to any key. The [`Router`] does that, and
-//! uses [`Receipts`] so that commands such as `INCR` run exactly once.
+//! Writes are collected into batches, called *waves*. Within a wave, all commands for one hash
+//! slot, or all commands if the server is not sharded, form one transaction. A refused or
+//! redirected transaction can then be sent again without reordering the writes to any key. The
+//! [`Router`] does that, and uses [`Receipts`] so that commands such as `INCR` run exactly once.
 //!
-//! The keys of a spread prefix have slots too, but any node takes them. Its [`Division`] can change
-//! during an import, and is therefore read again from time to time and after a `CROSSSLOT`.
+//! A Strandline database that is not sharded can *spread* the keys with certain prefixes over
+//! several groups. Those keys have slots too, but any node accepts commands for them. The set of
+//! prefixes can change during an import, so the [`Division`] of keys into slots is read again from
+//! time to time and after a `CROSSSLOT` error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,9 @@
-//! [`Division`]: the keys that one transaction may combine in a destination.
+//! [`Division`]: how the destination assigns keys to hash slots.
+//!
+//! A transaction may only use keys of one slot, so the import needs each key's slot to group its
+//! writes. A Redis Cluster or a sharded database hashes every key. Any other Strandline database
+//! keeps its keys in slot 0, except for those with a *spread prefix*, which are hashed into a block
+//! of slots of their own.
 
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::slots::slot_by_rule;

@@ -1,15 +1,20 @@
 //! Keeps keys and hash fields from expiring in the destination while it follows the source.
 //!
-//! The destination lags. A key could expire there just before the `PERSIST` or `EXPIRE` arrives
-//! that has saved it in the source, and it would be lost. Every expiry time is therefore postponed
-//! by the same large amount. The source replicates a `DEL` when a key expires, and the real times
-//! are [restored](super::times) before or at the switch.
+//! The destination lags behind the source. Suppose that a client extends the life of a key with
+//! `EXPIRE` or `PERSIST` just before it expires. The key could expire in the destination before
+//! that command arrives, and would be lost. The import therefore *postpones* every expiry time: it
+//! adds a constant of about 240 million years for a key, and 1,100 years for a hash field. Keys
+//! still disappear, because the source replicates a `DEL` when one expires. The real times are
+//! [restored](super::times) before or at the *switch*, which is the cutover at the end of the
+//! import.
 //!
-//! The switch recognizes the postponed time of a key by its range. Other times stay as they are:
-//! those that are too distant to need postponing, and those of the keys that `--merge` found.
-//! A time that the switch could not restore exactly is refused, whether the source has it or the
-//! destination. The primaries of a Redis Cluster are imported at once, so each import checks and
-//! restores only the keys of its own slots.
+//! A postponed time of a key is recognized by lying in the range `POSTPONED_MS`. Other times stay
+//! as they are: those after the year 5138, which need no postponing, and those of the keys that the
+//! destination already had with `--merge`. The import refuses a real time in or just below that
+//! range, in either server, because it could be mistaken for a postponed one.
+//!
+//! The primaries of a Redis Cluster are imported concurrently, so each import checks and restores
+//! only the keys of its own slots.
 
 use std::cell::Cell;
 use std::ops::Range;

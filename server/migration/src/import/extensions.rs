@@ -1,5 +1,10 @@
-//! The commands that only a Strandline source sends: its positions, and the patches and pieces of
-//! large values. `docs/format/export-stream.md` describes them.
+//! Handles the commands in a replication stream that only a Strandline source sends.
+//!
+//! - *Positions* say how much of each group's log the copy contains.
+//! - A *patch* changes a part of a large value that the destination already has.
+//! - *Pieces* carry a whole large value in several commands.
+//!
+//! `docs/format/export-stream.md` describes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;

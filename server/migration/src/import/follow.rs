@@ -1,7 +1,15 @@
-//! Applies the source's commands after the snapshot, and switches over.
+//! Applies the source's replication stream after the snapshot, and performs the switch.
 //!
-//! Between the commands, [`Times`] and the [`Verifier`] do the work that concerns all keys. The
-//! switch is left with the keys that have changed recently or expire soon.
+//! The *switch* is the cutover at the end of `--follow`. The operator stops the application's
+//! writes to the source and presses Ctrl-C. The import then:
+//!
+//! 1. applies all commands that the source had executed by that time;
+//! 2. restores the expiry times that it has postponed, as the module `expiry` explains;
+//! 3. compares the destination with the source.
+//!
+//! The application cannot write meanwhile, so the switch must be short. [`Times`] and the
+//! [`Verifier`] therefore scan all keys in advance, between the commands of the stream. Steps 2 and
+//! 3 then need to visit only the keys that have changed recently or expire soon.
 
 use std::io::IsTerminal;
 use std::sync::Arc;

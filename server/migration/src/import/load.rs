@@ -1,9 +1,10 @@
 //! Writes the keys of snapshots that have been checked.
 //!
-//! The snapshot of a Strandline or a Redis Cluster is sorted by slot. In that order it would fill
-//! one group of a sharded or spread destination after another, and the planner would keep moving
-//! slots away from whichever is being filled. For such a destination, the snapshots are cut into
-//! chunks, and those are written in an order that fills all groups at the same pace.
+//! The snapshot of a Strandline or a Redis Cluster is sorted by slot. If the destination divides
+//! its slots among several replication groups, that order would fill one group after another, and
+//! its automatic rebalancing would keep moving slots away from the group being filled. For such a
+//! destination, the snapshots are cut into chunks, and those are written in an order that fills all
+//! groups at the same pace.
 //!
 //! If the destination has keys from an [earlier attempt](super::resume), each is read first, and is
 //! written only if it differs.

@@ -1,4 +1,8 @@
-//! The keys that commands change, and bounded sets of them.
+//! Finds the keys that a command of the source changes, and keeps sets of such keys.
+//!
+//! A *place* is a key together with the number of its database. A set that grows beyond
+//! `PLACES_MAX` forgets its keys and records that it has overflowed. Its user must then scan all
+//! keys instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
 //! Adds a receipt to each transaction that must not run twice.
 //!
-//! A receipt is a key that the transaction sets to a new number. It is in the slot of the
+//! A *receipt* is an extra key that the transaction sets to a new number. If the reply is lost, the
+//! value of that key tells whether the transaction has run. The key is in the slot of the
 //! transaction, so it stays with the written keys through a failover or a slot move. There is at
-//! most one for each slot and database, and they are deleted from time to time.
+//! most one receipt for each slot and database, and they are deleted from time to time.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

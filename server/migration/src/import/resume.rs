@@ -1,13 +1,14 @@
-//! Lets a copy continue in a destination that has keys from an earlier attempt.
+//! Resumes an interrupted import or export, in a destination that has keys from the earlier
+//! attempt.
 //!
-//! The attempt takes a new snapshot, deletes the keys that the snapshot lacks, and [writes only
+//! The new attempt takes a new snapshot, deletes the keys that the snapshot lacks, and [writes only
 //! those that differ](super::load). It therefore need not know which of the earlier writes took
-//! effect. Within one process, this follows the loss of the source's stream.
+//! effect. A running process also does this when it has lost the source's stream.
 //!
-//! For a later process, an import keeps a *marker* key in the destination until it ends. The marker
-//! says that the keys belong to an unfinished import, and from which source they are. It disappears
-//! together with them after `FLUSHALL`. An export has none, because its target must be fit for use
-//! at any moment. `docs/format/import-marker.md` describes the marker.
+//! So that a new process can resume too, an import keeps a *marker* key in the destination until it
+//! ends. The marker says that the keys belong to an unfinished import, and from which source they
+//! are. `FLUSHALL` removes it together with them. An export writes no marker, because its target
+//! must be fit for use at any moment. `docs/format/import-marker.md` describes the marker.
 
 use std::hash::{BuildHasher, RandomState};
 

@@ -1,13 +1,15 @@
 //! Sends requests to the nodes of a server or cluster, and executes each of them once.
 //!
-//! A request that is refused or redirected is sent again. After `UNKNOWN` or a broken connection it
-//! may have been executed, and its [`Repeat`] says what happens then. A write such as `INCR` is in
-//! a transaction that also sets a *receipt* key, which tells whether the transaction has run.
+//! A request that is refused or redirected is sent again. After a broken connection or the error
+//! `UNKNOWN`, with which Strandline reports an unknown outcome, the request may have been executed.
+//! Its [`Repeat`] says what happens then. A write such as `INCR` is in a transaction that also sets
+//! a *receipt* key, which tells whether the transaction has run.
 //!
-//! This assumes that the first attempt cannot take effect after a later request. A node keeps the
-//! order of its writes even after `UNKNOWN`, so a request goes to another node only if its own has
-//! redirected it or accepts no connections. A node that is merely silent can still execute what it
-//! has received at any time, so its silence is an error.
+//! This assumes that the first attempt cannot take effect after a later request, such as the read
+//! of its receipt. One node keeps the order of its writes even after `UNKNOWN`, but two nodes do
+//! not. A request therefore goes to another node only if the first has redirected it or accepts no
+//! connections. If a node merely stops answering, the import fails, because that node could still
+//! execute the request at any time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};

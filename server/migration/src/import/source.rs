@@ -1,11 +1,12 @@
 //! A running Redis, Valkey or Strandline, to which the import connects as a replica.
 //!
 //! After `PSYNC` the source sends a snapshot and then every write command. A thread copies those
-//! commands to the [`Spool`], acknowledges the applied offset once a second, and continues with a
-//! partial resynchronization if the connection breaks. Strandline has no partial
-//! resynchronization, and its stream ends with [`Error::Resync`] instead, as does one that
-//! Redis cannot continue. The new snapshot can come from any of the [`Nodes`] of a Strandline that
-//! has the [`Positions`] of the copy.
+//! commands to the [`Spool`], and acknowledges the applied offset once a second. If the connection
+//! breaks, it continues with a partial resynchronization.
+//!
+//! Strandline has no partial resynchronization, and Redis may refuse one. The stream then ends with
+//! [`Error::Resync`], and the import needs a new snapshot. Of a Strandline cluster, any of its
+//! [`Nodes`] can supply that, if it has reached the log [`Positions`] that were already copied.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};

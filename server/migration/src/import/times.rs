@@ -1,13 +1,16 @@
 //! Restores [postponed](super::expiry) expiry times while the import still follows the source, so
-//! that the switch need not visit every key.
+//! that the final cutover (the *switch*) need not visit every key.
 //!
-//! A time is a danger only when it is near. Once the import has caught up, a scan therefore gives
-//! every key its real time, unless that is within [`NEAR_MS`]. A key that the source changes later
-//! is treated alike. A [`Schedule`] tells when a real time comes near, and it is then postponed
-//! again. The switch restores only the near times, and those of hash fields.
+//! A key can expire too early in the destination only if its real time is *near*, that is, within
+//! [`NEAR_MS`] of now. Only near times therefore have to stay postponed:
 //!
-//! If the import is held up until a real time has passed, a key may have expired although the
-//! source has extended it. The import then takes a new snapshot.
+//! 1. Once the import has caught up, a scan gives every key its real time, unless that is near.
+//! 2. A key that the source changes later is visited again, and treated in the same way.
+//! 3. The restored times are kept in a [`Schedule`]. When one becomes near, it is postponed again.
+//! 4. The switch restores the near times, and those of hash fields.
+//!
+//! If the import stalls until a restored time has passed, the key may have expired in the
+//! destination although the source has extended its life. The import then takes a new snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,12 +1,14 @@
-//! Compares the destination with the source while it follows, so that the switch need not read
-//! every key.
+//! Compares the destination with the source while the import follows it, so that the final cutover
+//! (the *switch*) need not read every key.
 //!
-//! Once the import has nearly caught up, one pass compares all keys. A key that the source changes
-//! later is compared again when it has been left alone for a moment. A difference means little
-//! while the destination lags, so such a key only becomes a suspect. The switch compares the
-//! suspects and the keys that have just changed, and only those differences count.
+//! 1. Once the import has nearly caught up, one pass compares all keys.
+//! 2. A key that the source changes later is compared again once it has been unchanged for a
+//!    second, or for a minute if it is large.
+//! 3. A difference may only be due to the lag, so the key is just noted as a *suspect*.
+//! 4. The switch compares the suspects, and the keys that have changed since their last comparison.
+//!    Only these differences are reported.
 //!
-//! This assumes that nobody else writes to the destination.
+//! This assumes that no other client writes to the destination.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
