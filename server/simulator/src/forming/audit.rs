@@ -1,4 +1,9 @@
-//! The checks. They use what the simulator knows to have happened, not what the nodes believe.
+//! The safety checks of the simulation. They use what the simulator knows to have happened, not
+//! what the nodes believe.
+//!
+//! The main checks are that each version of a cluster map has one value, that two clusters which
+//! can reach each other do not both take writes, that joining discards no data, and that a member
+//! is fenced only for a true reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,9 @@
-//! The calls of waiting nodes and of members. Every decision is made by the real rules.
+//! Simulates *calls*, the requests with which nodes find each other before they have a link.
+//!
+//! A waiting node calls the addresses in its list in rounds, and then founds a cluster, asks a
+//! member for admission, or keeps waiting. A member calls each peer to ask for a link. This module
+//! only carries the calls and acts on the answers. Every decision is made by the real rules in
+//! `cluster::joining`.
 
 use std::collections::BTreeSet;
 

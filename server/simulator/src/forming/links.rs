@@ -1,4 +1,7 @@
-//! The links between members, and the controllers that talk over them.
+//! Simulates the links between members, and drives the controllers that talk over them.
+//!
+//! A *link* is one direction of a connection between two running members, and opens after a
+//! successful call. A *controller* is the real code that agrees on the cluster map by Paxos.
 
 use easy_ext::ext;
 use strandline_replication::cluster::joining::Position;

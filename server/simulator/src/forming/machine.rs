@@ -1,4 +1,8 @@
-//! The directories of the machines, and the start and the end of their processes.
+//! The simulated machines: the data directory of each, and the process that runs on it.
+//!
+//! A machine keeps its address, while the operator may wipe its directory or replace it with a
+//! copy. A process is waiting for a cluster, a member of one, or fenced. Its `run` number tells it
+//! apart from earlier processes on the same machine.
 
 use std::collections::BTreeMap;
 use std::path::Path;

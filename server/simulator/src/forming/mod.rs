@@ -1,10 +1,17 @@
 //! The simulation of founding and joining a cluster, for the profile `forming`.
 //!
-//! Three listed machines, and a fourth with the same list, follow the real rules of
-//! [`joining`](strandline_replication::cluster::joining) and run real controllers. They have no
+//! There are four machines. Their setting `join` lists the first three, so the fourth is not in its
+//! own list. They follow the real rules of [`joining`](strandline_replication::cluster::joining),
+//! and run the real *controllers*, which agree on the cluster map by Paxos. They have no Raft
 //! replicas: a *write* is a change of the cluster map, which needs a majority as a log entry does.
-//! In some runs the fourth machine starts as a *stranger*, in a cluster that has a listed address.
-//! An operator makes mistakes for a while, and afterwards does only what the nodes ask for.
+//!
+//! A node is *waiting* until it has founded or joined a cluster, and is then a *member*. A member
+//! that finds evidence that its directory is wrong is *fenced*, and stops taking part. In some runs
+//! the fourth machine starts as a *stranger*: a member of an unrelated cluster, one of whose former
+//! nodes had an address that is now in the list.
+//!
+//! A simulated operator makes mistakes for a while, and afterwards does only what the nodes ask
+//! for. `docs/internals/joining.md` describes the protocol.
 //!
 //! | module | purpose |
 //! |---|---|

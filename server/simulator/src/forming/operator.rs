@@ -1,4 +1,9 @@
-//! Faults, an operator's mistakes, and the repairs that the nodes ask for.
+//! The simulated operator, who first causes faults and makes mistakes, and later repairs the
+//! cluster.
+//!
+//! The mistakes include wiping a machine, rolling it back to a snapshot, cloning it, and running
+//! `cluster init` on it although a cluster exists. A repair empties only the directories that
+//! cannot become part of one cluster.
 
 use easy_ext::ext;
 use strandline_replication::cluster::{DirectoryId, NodeEntry};

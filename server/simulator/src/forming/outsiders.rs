@@ -1,7 +1,10 @@
-//! The mistakes of an unrelated cluster with the same name and credential.
+//! Checks that no member is fenced by the misdirected calls of an unrelated cluster with the same
+//! name and credential.
 //!
-//! That cluster is larger and older than any simulated one, and claims a leader. It has no machines
-//! and no writes here, so the audit fails if a node yields to it.
+//! When two rival clusters meet, the members of the smaller or younger one fence themselves. The
+//! unrelated cluster is larger and older than any simulated one, and claims a leader, so it would
+//! win if it were taken for a rival. It exists only as forged calls and has no writes, so the audit
+//! fails if a node fences itself because of it.
 
 use easy_ext::ext;
 use strandline_replication::cluster::NodeEntry;
