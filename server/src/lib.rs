@@ -22,6 +22,25 @@
 //! | [`config`] | the settings |
 //!
 //! The command line and the tests start a server with [`runtime::start::start`].
+//!
+//! # Terms
+//!
+//! The modules use these terms, and `docs/glossary.md` has more.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | group | One log with its engine and state machine, either local or replicated with Raft. |
+//! | store | This node's replica of one group. |
+//! | executor | Runs a group's writes on its leader, and logs the rows that they have changed. |
+//! | round | The requests that an executor runs together and commits together. |
+//! | cluster map | The versioned list of a cluster's nodes, databases, slots and replicas. |
+//! | sharded | Said of a database that hashes all keys into slots, as Redis Cluster does. |
+//! | home | The group that holds the keys of a database that is not sharded. |
+//! | spread prefix | A key prefix whose keys were moved from the home to several groups. |
+//! | forward port | A port on which a node proxies commands instead of replying `MOVED`. |
+//! | lane | An internal connection over which the proxy runs one client's requests in one group. |
+//! | receipt | The ID under which an executor keeps a reply, so that a repeated request runs once. |
+//! | `UNKNOWN` | The error reply for a write that may or may not have been executed. |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 

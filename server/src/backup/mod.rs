@@ -1,9 +1,9 @@
 //! The server's backups: on a schedule, on demand, and restoring them.
 //!
-//! One node is responsible for each group: the live node with the oldest copy. The choice is
-//! stable, which keeps uploads small, and it needs no agreement, because two nodes that back up the
-//! same group at once do no harm. The next node stands in while the responsible one reports no
-//! progress, and stops only when that one has archived again.
+//! One node is responsible for the backups of each group: the live node with the oldest replica.
+//! That choice rarely changes, which keeps the incremental uploads small. It needs no consensus,
+//! because two nodes that back up the same group at once do no harm. If the responsible node
+//! reports no progress, the next one takes over until the first has archived again.
 //!
 //! | module | work |
 //! |---|---|

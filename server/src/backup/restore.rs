@@ -1,19 +1,23 @@
-//! Restores the groups of a store or a cluster into one directory, or a part of them into each of
-//! several.
+//! Restores the backups of a store or a cluster, either into one directory or divided among several
+//! nodes.
 //!
-//! The groups of a divided database are archived independently, so their latest states are a few
-//! seconds apart. If a slot moved in between, it is in two groups or in none. All groups are then
-//! restored again, to the last moment that every archive covers. The cluster may have had other
-//! groups then.
+//! Each group is archived independently, so the latest states of the groups are a few seconds
+//! apart. The restore makes them agree on who owns each hash slot:
 //!
-//! A move may be in progress at that moment. Its slots go to the target if that has opened them,
-//! and otherwise stay with the source. One more log entry in each group records the result. The
-//! rules for prefixes are those in the log of the home, because the map only had the wanted ones.
+//! 1. It restores each group to its latest state.
+//! 2. If a slot moved within those seconds, it is now in two groups or in none. All groups are then
+//!    restored again, to the last moment that every archive covers. The cluster may have had other
+//!    groups at that moment.
+//! 3. A slot move may have been in progress. Its slots go to the target group if that has begun to
+//!    serve them, and otherwise stay with the source. One more log entry in each group records the
+//!    result.
+//! 4. The rules for spread prefixes are taken from the log of the home group. The cluster map has
+//!    only the rules that the operator wanted, which may not have taken effect.
 //!
-//! Only the logs say who owns a slot, so the restore of a part replays all groups too. It deletes
-//! each group of another part before it begins the next. The parts thus reach the same result
-//! without talking to each other, and their nodes compare a checksum of it before they found a
-//! cluster.
+//! In a divided restore, each node keeps one *part*, which is a subset of the groups. Only the logs
+//! say who owns a slot, so each node still replays all groups. To save space, it deletes each group
+//! of another part before it begins the next. The nodes thus reach the same result without talking
+//! to each other, and compare a checksum of it before they found a cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The state of a server's backups. [`backup`](crate::backup) takes them.
+//! The state of a server's backups. The module [`backup`](crate::backup) describes how they are
+//! taken.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;

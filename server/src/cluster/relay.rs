@@ -1,26 +1,33 @@
 //! Carries the messages of `PUBLISH` in a sharded database to the subscribers on every node.
 //!
 //! No single log reaches all nodes, so a message is sent to each of them directly, as in Redis
-//! Cluster. It arrives at most once. A message from a transaction or script is sent by the group's
-//! leader when the entry is applied. Two successive leaders can both apply that entry, so it carries
-//! its position, and a node ignores positions that it has passed. That also keeps the late
+//! Cluster. It arrives at most once. A node that may have missed a message disconnects its
+//! subscribers, so that they know about the loss.
+//!
+//! # Duplicates
+//!
+//! A message from a transaction or script is in a log entry, and the group's leader sends it when
+//! that entry is applied. Two successive leaders can both do so. The message therefore carries its
+//! position in the log, and a node ignores positions that it has passed. That also keeps the late
 //! messages of a deposed leader from arriving out of order.
 //!
-//! A sender numbers its messages for each node, and repeats the last number regularly. A node that
-//! finds a gap disconnects its subscribers, so that they know that they have missed something. The
-//! end of a [stream](crate::peers::Stream) would not tell them apart from those who have missed
-//! nothing, and every node that stops would disconnect the subscribers of all others. No numbers arrive
-//! over a link that stays cut, so a sender that only other nodes hear counts as a gap too.
+//! # Detecting losses
 //!
-//! A leader can be replaced before it has sent the messages of a committed entry. The numbers do
-//! not show that, so its successor announces the position of the last message that it has skipped
-//! as a follower. A node that has not reached this position disconnects its subscribers too, unless
-//! it has started after that message. None of its subscribers can have missed it then.
+//! 1. **The network drops a message.** A sender numbers its messages for each node, and repeats the
+//!    last number regularly. The receiver finds a gap in the numbers.
+//! 2. **A link stays cut,** so no numbers arrive. If a node has not heard a peer for five seconds,
+//!    and the cluster does not consider that peer down, the node assumes a loss.
+//! 3. **A leader is replaced before it has sent the messages of a committed entry.** Its successor
+//!    announces the position of the last message that it applied as a follower. A node that has not
+//!    received that position has missed a message, unless it started after that message.
+//! 4. **The successor does not know those messages,** because it has restarted or installed a
+//!    snapshot. Each leader therefore sends a regular `Report` with two numbers of executor rounds:
+//!    it has accounted for all messages up to `sent_round`, and does not know those up to
+//!    `unseen_round`. A node assumes a loss if `unseen_round` exceeds every `sent_round` that it
+//!    has received before, unless it started after those messages.
 //!
-//! A successor that has restarted or installed a snapshot does not know the messages of the rounds
-//! before that. Each leader therefore *reports* regularly up to which round it has sent everything,
-//! and up to which round it does not know the messages. A node for which no earlier report has
-//! covered those rounds may have missed one, and disconnects its subscribers.
+//! A [stream](crate::peers::Stream) would detect gaps too, but it also ends when nothing was lost.
+//! Every node that stops would then disconnect the subscribers of all others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -1,10 +1,12 @@
-//! The users and settings of a cluster, which are in its map.
+//! The ACL users and the cluster-wide settings, which are stored in the cluster map.
 //!
-//! A cluster that is founded with a standalone store, or was written by an earlier version, has them
-//! in its first group. That group's leader imports them once, and no node serves clients before.
+//! A cluster that was founded with a standalone store, or written by an earlier version, has them
+//! in its first group instead. That group's leader imports them into the map once, and no node
+//! serves clients until then.
 //!
-//! Before a change, a node asks the others whether their own files would defeat it. See
-//! `docs/format/peer-protocol.md` for the message.
+//! A node's own configuration files can override what the map says. Before a change, the node that
+//! received it therefore asks all others whether their files would keep it from taking effect, and
+//! refuses it if so. See `docs/format/peer-protocol.md` for the message.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,8 +1,10 @@
-//! Lays the cluster's settings over those of this node.
+//! Applies the cluster-wide settings on top of this node's own.
 //!
-//! A value of the cluster replaces the node's own whenever it is stored, even if it is stored again
-//! without a change. `CONFIG SET` on the client port can replace it in turn, until the next such
-//! time or a restart. When the cluster's value is removed, the node's own returns.
+//! 1. Whenever the cluster stores a value for a setting, that value replaces the node's. This
+//!    happens even if the cluster stores the same value again.
+//! 2. `CONFIG SET` on the client port can override it on this node, until the cluster next stores
+//!    the setting or the node restarts.
+//! 3. When the cluster's value is removed, the node returns to the value that it had before.
 
 use strandline_redis::acl::{self, REQUIREPASS, StoredSetting, StoredSettings};
 

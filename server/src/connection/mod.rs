@@ -1,10 +1,10 @@
 //! One client connection: executes its requests and sends the replies in order.
 //!
 //! The loop reads the available input, executes every complete request and sends the replies
-//! together. `Connection::step` tells the life of a request. Reads use one view per pipeline.
-//! From the first write onwards, the data commands, transactions and scripts of a pipeline are
-//! collected in a batch for the group's executor, so they share one sync and see each other's
-//! effects.
+//! together. `Connection::step` has the stages that a request passes. Reads use one view per
+//! pipeline. From the first write onwards, the data commands, transactions and scripts of a
+//! pipeline are collected in a batch for the group's executor, so they share one sync and see each
+//! other's effects.
 //!
 //! Backpressure needs no queue. A connection reads no more while its replies are unsent or its
 //! writes are pending. A batch waits for in-flight permits before it is proposed, and is refused if
@@ -16,10 +16,15 @@
 //! Finished replies are sent before the connection waits for anything else. Otherwise a client
 //! could time out and repeat a write that has already succeeded.
 //!
-//! Every proposed write gets a reply: its result, or `UNKNOWN` after a timeout or a log failure.
-//! Only a lane, whose proxy then asks again, and a worker on a node that cannot serve are closed
-//! instead. When the node stops or leaves, the connection closes only between requests, or after it
-//! has withdrawn a blocked one; see `Connection::leave`.
+//! Every proposed write gets a reply: its result, or the error `UNKNOWN` after a timeout or a log
+//! failure. In two cases the connection is closed instead:
+//!
+//! - It is a *lane*, an internal connection of the proxy. The proxy then repeats the request.
+//! - The node cannot serve, and the client is a job-queue worker with a blocking command. Workers
+//!   reconnect after a closed connection, but fail a job after an error.
+//!
+//! When the node stops or leaves the cluster, the connection closes only between requests, or after
+//! it has withdrawn a blocked one; see `Connection::leave`.
 
 pub(crate) mod admission;
 mod batch;

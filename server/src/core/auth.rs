@@ -11,8 +11,9 @@
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
 //! In a cluster, `CONFIG SET requirepass` sets them too, in the same table.
 //!
-//! A cluster node may have missed a change. Its users are *confirmed* only while it has a
-//! [lease](Node::users_lease_end_us) on them, which ends before such a change is acknowledged.
+//! A cluster node that is cut off may have missed a change of the users. Its users therefore count
+//! as *confirmed* only while it has a [lease](Node::users_lease_end_us) on them. The lease of a
+//! node that has missed a change ends before that change is acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

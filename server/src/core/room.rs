@@ -1,4 +1,5 @@
-//! The disk space and the share of each commit that background work may use on this node.
+//! Limits background work on this node: how many bytes slot moves may write to the disk, and how
+//! many slices of background work share one commit.
 
 use std::time::Duration;
 

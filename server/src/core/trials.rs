@@ -1,7 +1,12 @@
-//! The requests that would be refused or slow if the prefixes on trial were apart.
+//! Counts the requests that spreading a key prefix would break or slow down.
 //!
-//! The node of a client counts the requests whose declared keys conflict, and the node that executes
-//! a request counts what it discovers meanwhile. The status adds up the findings of all nodes.
+//! Once a prefix is spread over several groups, one request can no longer combine keys of different
+//! slots. Before that happens, the prefix is *on trial*: such requests still succeed, but are
+//! counted.
+//!
+//! The client's node counts the requests whose declared keys conflict. The node that executes a
+//! request counts the conflicts that appear only while it runs, as in a script. The status report
+//! adds up the findings of all nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

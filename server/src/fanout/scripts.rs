@@ -4,10 +4,11 @@
 //! starts. A script therefore outlives any node. Those messages can be lost and caches evict, so a
 //! node also asks the others before it reports that a script is missing.
 //!
-//! Each script carries the time at which it was added, and `SCRIPT FLUSH` names a later time. A
-//! node refuses all scripts from before the last flush that it knows, so it cannot get one back
-//! from a node that has yet to hear of that flush. The times never run behind those that a node has
-//! seen, so the skew of the clocks matters only for a node that has missed messages.
+//! Each script carries the time at which it was added, and `SCRIPT FLUSH` gets a later time. A node
+//! refuses all scripts from before the last flush that it knows, so it cannot get one back from a
+//! node that has yet to hear of that flush. As with a hybrid logical clock, a node never assigns a
+//! time before one that it has seen. Clock skew therefore matters only for a node that has missed
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

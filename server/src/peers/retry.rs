@@ -1,8 +1,9 @@
 //! The policy for repeating a request to a group.
 //!
-//! A request is repeated only if it has had no effect, if a second effect does no harm, or with a
-//! receipt that prevents one. It is repeated for a limited time, and not a number of times. That
-//! time starts again after progress, and after a wait that was not spent on attempts.
+//! A request is repeated only in three cases: it has had no effect, executing it twice does no
+//! harm, or it has a *receipt*, an ID by which the group recognizes the repetition. Retries are
+//! limited by a deadline, not by a count. The deadline starts again after progress, and after a
+//! wait that was not spent on attempts, such as that of a blocking command.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Carries out the plans of one batch.
+//! Executes one batch of a client's commands, which the module `plan` has split into requests for
+//! single slots.
 
 use std::ops::Range;
 

@@ -5,8 +5,12 @@
 //! | has a usable replica of the group | that replica, which forwards writes | the replica's own log |
 //! | has none | the leader, over the peer link | the receipt that the group keeps |
 //!
-//! If the rules of the database change meanwhile, the requests that are left may have other slots.
-//! Each is then settled, planned again and executed, one after another.
+//! A *lane* is an internal connection to one group, and a *receipt* is the ID under which a group
+//! keeps the reply to a write.
+//!
+//! If the database's rules for spread prefixes change meanwhile, the remaining requests may belong
+//! to other slots. They are then handled one at a time: the proxy first finds out from the old
+//! group whether the request was executed, and if it was not, plans and sends it again.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

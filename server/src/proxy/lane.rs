@@ -3,9 +3,9 @@
 //! This is the proxy's end. It delimits the replies and does not decode them. The other end is an
 //! ordinary connection that begins with an [`Opening`] instead of a login.
 //!
-//! A lane never skips a request. If it must refuse one that another attempt may serve, it ends with
-//! a [`farewell`], which promises that it has executed none of the unanswered requests. Repeating
-//! them therefore keeps their order.
+//! A lane never skips a request. If it must refuse one that a retry may serve, it sends a last
+//! message, the [`farewell`], and closes. A farewell promises that none of the unanswered requests
+//! was executed, so the proxy can repeat them in their order.
 
 use std::io::ErrorKind;
 use std::pin::{Pin, pin};

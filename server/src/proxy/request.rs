@@ -9,9 +9,13 @@
 //!                   Unsettled
 //! ```
 //!
-//! A write to another node has a [`Stamp`]. If its lane breaks, the write is *unsettled*: it is sent
-//! again with the same stamp, and only to the same group, until an executor has answered it or has
-//! found its slot gone. The client gets `UNKNOWN` only if that takes too long.
+//! A lane can end in two ways. After a *farewell* message, its unanswered requests are known to be
+//! unexecuted. If it just breaks, a write in it may have been executed, and is *unsettled*.
+//!
+//! A write to another node therefore has a [`Stamp`], which lets the executor recognize a
+//! repetition. An unsettled write is sent again with the same stamp, and only to the same group,
+//! until an executor has answered it or has found that its slot has moved away. The client gets
+//! `UNKNOWN` only if that takes too long.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! Empties the caches of tracking clients while a replica cannot tell them what has changed.
+//! Tells the clients that use `CLIENT TRACKING` to drop their whole caches, while a replica cannot
+//! send them invalidations.
 //!
-//! Invalidations come from the entries that a replica installs. None come while it is cut off from
-//! its leader, or while nobody deletes the keys that have expired.
+//! Invalidations come from the log entries that a replica applies. They are missing while the
+//! replica is cut off from its leader, or while no leader deletes the keys that have expired.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,7 @@
-//! Chooses what the leader of a replicated group tells a write that a full disk has refused.
+//! Decides how the leader of a replicated group answers a write that a full disk has refused.
+//!
+//! The write either gets an error that explains the state of the group, or waits for a limited time
+//! because a node with free space is about to take over as the leader.
 
 use std::sync::Mutex;
 use std::time::Duration;

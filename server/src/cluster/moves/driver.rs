@@ -1,4 +1,5 @@
-//! Runs a [`SlotManager`] for each group that this node leads, if it has slots to move or rules.
+//! Runs a [`SlotManager`] for each group that this node leads, if that group has slots to move or
+//! rules for spread prefixes.
 //!
 //! The tasks run on the node's `services` thread, and read the store on its blocking pool.
 

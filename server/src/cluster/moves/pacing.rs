@@ -1,9 +1,10 @@
-//! Paces relocations and slot moves by the free space of the disks that they write to.
+//! Paces slot moves and relocations by the free space of the disks that they write to. A
+//! *relocation* moves the keys of a prefix to other slots within one group.
 //!
-//! Both write a row before they delete it, and compaction returns its space only later. At full
-//! speed they would fill a disk that has little room, and the writes of clients would fail. A
-//! leader therefore asks the nodes of the target for their [room](Core::room_beyond), and writes
-//! only a part of the least answer before it asks again.
+//! Both copy a row before they delete the original, and compaction frees its space only later. At
+//! full speed they would fill a disk that has little room, and the writes of clients would fail. A
+//! leader therefore asks each node of the target group for its [room](Core::room_beyond), and may
+//! then write `smallest answer / 4` bytes. It asks again when those are used up, or after 500 ms.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The way of a server into its cluster.
+//! The state that a server keeps while it founds or joins a cluster.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

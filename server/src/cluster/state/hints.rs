@@ -1,4 +1,5 @@
-//! The state of the `CLUSTER` command.
+//! The state that `redis-cli --cluster` expects a node to keep between its `CLUSTER` commands, such
+//! as the slots that were marked with `SETSLOT MIGRATING` or `IMPORTING`.
 
 use std::collections::VecDeque;
 

@@ -1,12 +1,16 @@
 //! Waits for the reply to a blocking command.
 //!
-//! A command that takes something waits in the leader's executor, and its reply arrives in a log
-//! entry. To end such a wait for any other reason, the connection first withdraws it from the
-//! executor and makes sure that no reply is on its way. A timeout therefore never loses an element,
-//! and neither does a node that stops or leaves. A node that is cut off cannot withdraw a wait. It
-//! lets the client go, and [puts back](super::put_back) an element that arrives later.
+//! A command that removes an element, such as `BLPOP`, waits in the leader's executor, and its
+//! reply arrives in a log entry. The wait can also end without a reply, for example by a timeout or
+//! because the node stops or leaves the cluster. The connection then first withdraws the command
+//! from the executor, and makes sure that no reply is on its way. Otherwise an element could be
+//! popped for a client that never receives it.
 //!
-//! `XREAD` takes nothing. It reads this node's state again whenever one of its keys has changed.
+//! A node that is cut off from the leader cannot withdraw a command. It lets the client go, and
+//! [puts back](super::put_back) an element that arrives later.
+//!
+//! `XREAD` removes nothing, so it needs no leader. It reads this node's state again whenever one of
+//! its keys has changed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `WAIT` and `WAITAOF`, which count the copies of the writes of a client.
+//! `WAIT` and `WAITAOF`, which wait until enough replicas have a client's writes.
 
 use strandline_node::Copies;
 

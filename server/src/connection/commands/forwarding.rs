@@ -1,11 +1,13 @@
 //! Hands the data commands of a connection to its [`Proxy`].
 //!
-//! A client of `forward-port` always has one. Any other client has one while prefixes are spread or
-//! on trial, and borrows one for a request that was on its way when the keys moved.
+//! A client of `forward-port` always has a proxy. Any other client has one while its database has
+//! prefixes that are spread over several groups, or on trial for that. It also gets one temporarily
+//! for a request that was in flight when its keys moved.
 //!
-//! A data command outside a transaction that does not block, and that a replica on this node can
-//! execute, takes the same path as on the client port. If that replica then refuses it, the proxy
-//! takes over the rest of the connection's batch. Only one of the two has a batch at any time.
+//! A command bypasses the proxy if it is outside a transaction, does not block, and can be executed
+//! by a replica on this node. It then joins the connection's own batch, as on the client port. If
+//! that replica refuses it, the proxy takes over the rest of the batch. The connection and its
+//! proxy never both have a batch at the same time.
 
 use std::cell::Cell;
 use std::future::poll_fn;

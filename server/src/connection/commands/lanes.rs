@@ -1,12 +1,13 @@
-//! The end of a lane at which its requests are executed.
+//! The receiving end of a lane, which executes the requests of a proxy.
 //!
-//! A lane is a connection that the proxy of this or another node has opened for one of its clients.
-//! It uses one group, starts with its client's user, and is not listed as a client. It differs from
-//! other connections in two more ways:
+//! A *lane* is a connection that the proxy of this or another node has opened for one of its
+//! clients. It uses one group, starts with its client's user, and is not listed as a client. It
+//! differs from other connections in two more ways:
 //!
-//! - A request can have a stamp, under which the executor runs it at most once.
-//! - Instead of an error that another attempt may avoid, it sends a farewell and closes. The proxy
-//!   then repeats all unanswered requests in their order.
+//! - A request can have a *stamp*, which identifies it so that the executor runs it at most once.
+//! - Instead of replying with an error that a retry may avoid, the lane sends a *farewell* and
+//!   closes. That last message promises that no unanswered request was executed, so the proxy can
+//!   repeat them all in their order.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

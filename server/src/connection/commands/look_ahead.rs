@@ -1,4 +1,5 @@
-//! Finds the reads that can wait for the disk together with one that needs it now.
+//! Looks ahead in a pipeline when a read misses the cache, so that the blocks of the following
+//! reads are fetched from the disk at the same time.
 //!
 //! The later requests of the pipeline are only parsed here. Each of them is still checked, routed
 //! and executed when its turn comes, and then finds its blocks in the cache.

@@ -1,11 +1,14 @@
-//! The subscriptions and the messages that must wait for other nodes.
+//! Orders changes of subscriptions against published messages, on a node of a cluster.
 //!
-//! On a node of a cluster, a command that adds or removes subscriptions takes four steps:
+//! On a single server, a subscriber gets exactly the messages that are published after its
+//! `SUBSCRIBE`. In a cluster, messages and subscriptions take time to reach other nodes. A command
+//! that adds or removes subscriptions therefore takes four steps:
 //!
-//! 1. It takes its [turns](Turn), so that later messages wait for it.
+//! 1. It takes its [turns](Turn). A turn is a place in a queue of this node, which holds back the
+//!    later commands that could publish.
 //! 2. It waits until the earlier messages have reached this node.
-//! 3. It changes the subscriptions, and the later messages go on.
-//! 4. Its confirmation is held back until the other nodes know of the change.
+//! 3. It changes the subscriptions, and lets the later commands continue.
+//! 4. Its reply is held back until the other nodes know of the change.
 //!
 //! Consecutive commands of a pipeline share the waits. No turn is held while the connection waits
 //! for its client.

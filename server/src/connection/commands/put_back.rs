@@ -1,10 +1,11 @@
-//! Returns an element that was popped for a client which had to leave without it.
+//! Puts an element back that a blocking command has popped for a client that is no longer there.
 //!
-//! A node that is cut off cannot withdraw its blocked clients, and the leader may have served one
-//! just before it noticed. The node learns that when it catches up, or without a replica from the
-//! command's receipt, and then undoes the pop.
+//! A node that is cut off from the leader cannot withdraw the commands of its blocked clients, and
+//! lets those clients go. The leader may serve such a command before it notices. The node learns of
+//! that when its replica catches up. If it has no replica, it asks the group for the reply that is
+//! kept under the command's receipt. It then undoes the pop with the inverse command.
 //!
-//! `BLMOVE` and `XREADGROUP` need no such help, because they keep the element.
+//! `BLMOVE` and `XREADGROUP` need no such help, because the element stays in the database.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The view, the clock and the confirmation that the reads of a pipeline share.
+//! The state that the reads of one pipeline share: the view of the store, the time by which keys
+//! expire, and the group's confirmation that the replica is up to date.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
-//! [`Division`]: the slots to which the requests of a database are routed.
+//! [`Division`]: how the keys of a database map to slots, according to one version of the cluster
+//! map.
+//!
+//! Either all keys are in one group, or the database is sharded and hashes every key, or only the
+//! keys with spread prefixes are hashed and all others count as slot 0.
 
 use std::sync::Arc;
 

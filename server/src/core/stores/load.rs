@@ -1,9 +1,11 @@
 //! Estimates the load of a replica, and how the prefixes of its keys share it.
 //!
-//! Every command adds its time to a counter anyway. A command is sampled if it takes that counter
-//! past a multiple of [`SAMPLE_NS`], and then stands for all the time since the last sample. The
-//! other commands pay for one comparison, and the cost of the samples is a fixed fraction of the
-//! execution time. Old samples fade, so the figures are averages over about [`WINDOW`].
+//! Commands are sampled by execution time. Every command adds its time to a counter anyway. If that
+//! takes the counter past `n` multiples of [`SAMPLE_NS`], the command is recorded with a weight of
+//! `n * SAMPLE_NS`. For example, of commands that take 1 µs each, about every 65th is recorded,
+//! with a weight of 65 µs. The others cost one comparison, so the overhead is a fixed fraction of
+//! the execution time. The weights decay exponentially, so the figures are averages over about
+//! [`WINDOW`].
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,15 +1,25 @@
-//! Limits the bytes of large batches that a node has proposed to a group and that are not committed.
+//! A congestion window for large batches: limits the bytes that a node has proposed to a group and
+//! that are not committed yet.
 //!
-//! The executor, the log and the links serve in order, so a small write waits behind all of these
-//! bytes. The window keeps the queue in front of the group instead, where small writes pass it and
-//! where a batch can still be refused without effect.
+//! The executor, the log and the network links all work in order, so a small write waits behind all
+//! proposed bytes. The window makes large batches queue before they are proposed instead. There,
+//! small writes can overtake them, and a batch can still be refused without having had any effect.
 //!
-//! Its size follows the delay, as in TCP Vegas. While the window is smallest, it shows the time
-//! of a commit without a queue. The window holds what the group commits in about twice that time,
-//! which is enough to keep the slowest stage busy, whichever that is.
+//! The size of the window follows the latency of commits, as in TCP Vegas. `base` is the latency
+//! without queueing, which is measured while the window is at its smallest. After each commit:
 //!
-//! A batch first takes a [`Turn`], which it keeps through the pause that a throttled store demands
-//! after the write. That bounds the bytes that are written before they are paid for.
+//! ```text
+//! target latency = 2 * base + 10 ms, at most the caller's limit
+//! window         = bytes in flight * target latency / measured latency, from 256 KiB to 8 MiB
+//! ```
+//!
+//! For example, if `base` is 5 ms and 4 MiB in flight took 40 ms, the window becomes 2 MiB. A
+//! commit that meets the target never shrinks the window. A window of this size is enough to keep
+//! the slowest stage busy, whichever that is.
+//!
+//! Before it enters the window, a batch takes a [`Turn`], which is a permit for its bytes. A store
+//! that throttles writers delays their replies after the write, and the batch keeps its turn during
+//! that delay. This bounds the bytes that can be written before the throttling takes effect.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -3,11 +3,21 @@
 //! Replication is asynchronous, so a replica may lag freely at first. As its lag nears half of
 //! `retention-bytes-max`, the store's writers are throttled to the replica's speed.
 //!
-//! A replica that lags by more than `retention-bytes-max` gets a full sync. From then until it has
-//! caught up, it has an *allowance* of twice that setting plus the size of the checkpoint, like a
-//! member of a cluster. Once the log has outgrown that, writers get at most half as many bytes as
-//! the replica receives, so one full sync is enough. They do not wait for a replica that has
-//! stalled, which loses its log at twice the allowance.
+//! A replica that lags by more than `retention-bytes-max` gets a full sync. The log keeps growing
+//! during that transfer, and trimming it would force another one. Until the replica has caught up,
+//! these limits therefore apply instead:
+//!
+//! ```text
+//! allowance = 2 * retention-bytes-max + size of the checkpoint
+//! ```
+//!
+//! - Once the log exceeds the allowance, writers may write only one byte for every two that the
+//!   replica receives, so that it catches up.
+//! - Writers do not wait for a replica that has received nothing for five seconds.
+//! - Once the log exceeds `2 * allowance`, it is trimmed, and the replica needs another full sync.
+//!
+//! For example, with a setting of 1 GiB and a checkpoint of 10 GiB, writers are slowed from 12 GiB
+//! of log, and the log is trimmed at 24 GiB.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
