@@ -19,6 +19,23 @@
 //! - [`memory`] shares one budget among the running requests of a node.
 //! - [`error`] has the errors of commands.
 //! - [`encoding`] defines the stored formats.
+//!
+//! # Terms
+//!
+//! The modules use these terms, and `docs/glossary.md` has more.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | group | One log with its engine and state machine, either local or replicated with Raft. |
+//! | row | One key-value pair in the engine. A Redis key is stored as one or more rows. |
+//! | head | The row under a Redis key. A large collection has further *element* rows. |
+//! | view | A consistent read of the engine, which RocksDB calls a snapshot. |
+//! | round | The requests that the leader's executor runs together and commits together. |
+//! | install | To apply the rows of a committed round on a replica. |
+//! | machine | The state machine, which installs rounds. |
+//! | slice | A bounded piece of background work, between which client requests run. |
+//! | home | The group that holds the keys of a database that is not sharded. |
+//! | rule, block | A rule gives the keys with one prefix a block of 1,024 hash slots of their own. |
 
 pub mod acl;
 pub mod clients;

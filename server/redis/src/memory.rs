@@ -4,13 +4,16 @@
 //! grows:
 //!
 //! 1. A small request reserves nothing, and touches no memory that the threads share.
-//! 2. A larger one reserves bytes from the *pool*, and must leave as many free as it takes.
-//! 3. If that fails, it takes the node's one *turn*, and may then grow to the limits of a request.
-//! 4. If that fails too, it is undone and gets a place in the queue for the turn. Its connection
-//!    sends it again until it may run.
+//! 2. A larger one reserves bytes from a shared *pool* of `maxmemory / 8` bytes. It must leave as
+//!    many bytes free as it takes.
+//! 3. If that fails, it takes the *turn*, a permit that only one request of the node can hold. It
+//!    may then grow to the limits of a single request.
+//! 4. If another request has the turn, this one is undone and gets a place in the queue for the
+//!    turn. Its connection sends it again until it may run.
 //!
-//! No executor waits, so small requests pass large ones and groups cannot deadlock. The request with
-//! the turn needs nothing from any other, so what fits alone also succeeds under load.
+//! No executor ever waits for memory, so small requests overtake large ones and groups cannot
+//! deadlock. The request with the turn does not depend on any other, so a request that succeeds on
+//! an idle node also succeeds under load.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};

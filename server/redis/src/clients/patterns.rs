@@ -1,16 +1,19 @@
 //! Matches messages against the patterns of `PSUBSCRIBE`, within a bound on the work.
 //!
-//! Messages are delivered while entries are installed, where no client can be given an error. The
-//! work is therefore limited earlier, for the client that causes it:
+//! Matching a glob pattern can be slow, and messages are delivered while log entries are applied,
+//! where no client can be given an error. The work is therefore limited earlier, by refusing the
+//! client that would cause it:
 //!
-//! - A subscription is refused if the patterns of its node could then be too expensive for a name
-//!   of [`ORDINARY_LEN`] bytes.
-//! - A publisher is refused if its longer name is too expensive, and otherwise has paid for the
-//!   delivery by matching the same patterns.
+//! - A subscription is refused if its node's patterns could then need too many comparisons for a
+//!   channel name of [`ORDINARY_LEN`] bytes.
+//! - A publisher's command matches its channel against the same patterns. It is refused if the name
+//!   is longer than that and needs too many comparisons. Otherwise the message counts as *paid*:
+//!   its delivery is known to be cheap enough.
 //!
-//! Nobody pays for some messages, such as the events of keys that expire. Those of one delivery
-//! share an allowance. Once that is used up, the patterns that have used more than an equal share
-//! are given up, and the broker disconnects their subscribers like those that read too slowly.
+//! Some messages have no publisher that could be refused, such as the events of keys that expire.
+//! The unpaid messages of one delivery share a budget of comparisons. Once that is used up, each
+//! pattern that has used more than `budget / number of patterns` is dropped. The broker disconnects
+//! its subscribers, like those that read too slowly.
 
 use crate::error::{CommandError, refuse_if};
 use crate::parse::pattern;

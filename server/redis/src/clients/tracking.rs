@@ -1,12 +1,16 @@
-//! The table of client tracking: the keys that this node's clients may have cached.
+//! The table for `CLIENT TRACKING`: the keys that this node's clients may have cached.
 //!
-//! A connection enters a key before it reads it. The state machine reports each change after it is
-//! visible, on every replica. A read therefore either sees a change or is invalidated by it. An
-//! invalidation waits in the client's [`Inbox`] until the connection has written the replies of all
-//! reads that it has entered, so it never overtakes one of them.
+//! Three rules keep a client from caching a stale value:
 //!
-//! An invalidation too many costs only a cache miss. Whenever the exact keys are unknown or too many,
-//! clients are therefore told to drop everything.
+//! 1. A connection adds a key to the table before it reads that key.
+//! 2. The state machine reports each change after it is visible, on every replica. A read therefore
+//!    either sees a change, or is followed by an invalidation.
+//! 3. An invalidation waits in the client's [`Inbox`] until the connection has written the replies
+//!    of all reads whose keys it has added. It therefore never overtakes the reply that it
+//!    invalidates.
+//!
+//! An unnecessary invalidation costs only a cache miss. Whenever the exact keys are unknown or too
+//! many, clients are therefore told to drop everything.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, Range};

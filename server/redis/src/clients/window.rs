@@ -1,4 +1,5 @@
-//! [`Window`]: the backpressure on publishers.
+//! [`Window`]: the backpressure on publishers. They wait while too many bytes of published messages
+//! are not yet known to have reached the other nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -15,8 +15,9 @@
 //! +---------+------------+---------+--------------+------------+-------+------+---------+
 //! ```
 //!
-//! The last three fields are repeated for each database. The counters of the receipts follow, and
-//! then the number of the ruled database and its keys in blocks. All numbers are little-endian.
+//! The last three fields are repeated for each database. The counters of the receipts follow. The
+//! state ends with the number of the database to which the rules for spread prefixes apply, and the
+//! count of its keys that those rules have taken out of slot 0. All numbers are little-endian.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

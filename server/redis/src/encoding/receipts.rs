@@ -1,6 +1,10 @@
 //! The rows and the counters of [receipts](crate::request::Receipt).
 //!
-//! The rows are in [`REPLIES`](super::REPLIES). No key has the 16 bytes of a cached reply's.
+//! A receipt identifies a request that may be repeated, and its *outcome* is the recorded reply.
+//! The module `executor::receipts` explains their use.
+//!
+//! The rows are in [`REPLIES`](super::REPLIES), together with the cached replies of sessions. The
+//! keys of those are 16 bytes long and the keys here are not, so the two cannot collide.
 //!
 //! ```text
 //! | r | sent_ms (8) | id (8) |  -->  an outcome

@@ -1,7 +1,8 @@
-//! Delivers the messages of rounds that have no entry, in order with those in the log.
+//! Delivers published messages that are not logged, in order with those that are.
 //!
-//! A broadcast has the format of a [round](crate::state::round) with only messages. Its number is
-//! that of the round before it. A replica that has not installed that round yet keeps the broadcast,
+//! A round that has only published messages gets no log entry. The leader sends it to the replicas
+//! as a *broadcast*, which has the format of a [round](crate::state::round) and the number of the
+//! preceding one. A replica that has not installed that round yet keeps the broadcast until it has,
 //! so a subscriber never hears of a state that its node does not have.
 
 use std::collections::VecDeque;

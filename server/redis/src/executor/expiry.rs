@@ -7,10 +7,16 @@
 //! proposal is therefore harmless. Keys are found in order of expiry and not by sampling, so none
 //! remains for long.
 //!
-//! A request has one slice, plus a share of what clients have written since the previous search.
-//! The share grows with the age of the backlog, until two rows are deleted for each one that was
-//! written. Writes wait in the executor meanwhile, so no number of writers can outrun deletion. A
-//! backlog that nobody adds to, such as that of one large flush, delays nobody but writers.
+//! A *slice* deletes up to 512 keys. The number of slices in a request grows with the rows that
+//! clients have written since the previous search, and with the age of the backlog:
+//!
+//! ```text
+//! slices = 1 + written rows * min(age, 4 s) / 2 s / 512, at most 256
+//! ```
+//!
+//! For example, 5,120 written rows give 11 slices at an age of 2 s, and 21 from 4 s on. In the end,
+//! two rows are thus deleted for each one that was written. Writes wait in the executor meanwhile,
+//! so no number of writers can outrun deletion. Reads are not delayed.
 //!
 //! Each slice starts where the previous one ended. Starting from the beginning would step over the
 //! tombstones of all earlier slices and take quadratic time.

@@ -8,9 +8,15 @@
 //! | [`OPCODE_RELEASE`] | | the wait or the watch |
 //! | [`OPCODE_MARK`] | | the token of a feed |
 //!
-//! The user has its rules if the request has a script, and none if the command is numbered or may
-//! block. Otherwise it is empty. In a transaction, a length is 4 bytes. A length of 0 is followed
-//! by a finished reply, for a command that the connection has answered itself.
+//! The *ticket* is a random ID in the request's header, which names a blocked command's wait or a
+//! `WATCH`. The argument `user` depends on the request:
+//!
+//! - If the request has a script, it is the ACL user with its rules.
+//! - If the command is numbered (`STRANDLINE SESSION`) or may block, it is the user without rules.
+//! - Otherwise it is empty.
+//!
+//! In a transaction, a length is 4 bytes. A length of 0 is followed by a finished reply, for a
+//! command that the connection has answered itself.
 
 use crate::resp::Args;
 use crate::slots::Closed;

@@ -1,11 +1,16 @@
-//! The relocation: one pass over slot 0 that moves the heads of a prefix into its block.
+//! The relocation: moves the keys with one prefix from slot 0 into the slots that their rule gives
+//! them. It is the first step of spreading the prefix over several groups.
 //!
-//! It runs in slices between the requests of clients. It reports no events and breaks no watches,
-//! because no value changes. A lookup meanwhile tries the block and then slot 0, and a new key goes
-//! into the block, so no matching key ever appears behind the pass.
+//! A database that is not sharded stores its keys in slot 0 of one group, its *home*. A *rule*
+//! gives a prefix a *block* of 1,024 slots. The slot is part of the key of each head row, so the
+//! existing keys must be rewritten. One pass over slot 0 does that, in slices between the requests
+//! of clients. It reports no events and breaks no watches, because no value changes.
 //!
-//! The id of a collection has the slot of its head, so the rows of a large one are copied. That
-//! pauses the home, and needs the operator's consent above a size.
+//! Meanwhile, a lookup tries the block and then slot 0. A new key goes into the block, so no
+//! matching key ever appears in the part of slot 0 that the pass has finished.
+//!
+//! The id of a collection contains the slot of its head, so the element rows of a large one must be
+//! copied too. That pauses all writes to the home, and needs the operator's consent above a size.
 
 use std::ops::Bound;
 

@@ -1,12 +1,19 @@
-//! The mover, which carries out one move from a replica of the source.
+//! The mover, which moves a set of hash slots to another group. It runs on a replica of the source
+//! group.
 //!
-//! It copies the rows like the live migration of a virtual machine (Clark et al., NSDI 2005): one
-//! pass over all rows, and then the rows that have changed meanwhile, until few enough remain to
-//! send while the slots are sealed. Each piece is read from a new view, so a slow move pins no old
-//! data, and a large collection is only a long run of rows.
+//! It copies the rows like the live migration of a virtual machine (Clark et al., NSDI 2005):
 //!
-//! The mover keeps nothing on disk. A successor that finds a move begun does not know which rows
-//! have changed. It cancels the move, or completes it if the target has already opened the slots.
+//! 1. One pass sends all rows of the slots, while clients keep using them.
+//! 2. The rows that have changed meanwhile are sent again, until few enough remain.
+//! 3. The source *seals* the slots, so that they execute no more commands. The remaining rows are
+//!    sent, and the target *opens* the slots.
+//!
+//! The rows travel in pieces. Each piece is read from a new view, so a slow move pins no old data,
+//! and a large collection is only a long run of rows.
+//!
+//! The mover keeps nothing on disk. After a restart or a change of leader, a new mover does not
+//! know which rows have changed. It cancels the move, or completes it if the target has already
+//! opened the slots.
 
 use std::collections::VecDeque;
 use std::ops::Bound;

@@ -1,11 +1,12 @@
 //! The slots that a group serves, and the check that every key lookup makes.
 //!
-//! A request may use the keys of one *unit*. In a sharded database, that is a slot. Elsewhere, each
-//! slot of a block that is apart is a unit, and all other keys together are the unit 0.
+//! All keys of a request must be in one *unit*, because different units can be in different groups.
+//! In a sharded database, a unit is a slot. In any other database, each slot of a spread prefix is
+//! a unit, and all other keys together are the unit 0.
 //!
-//! A request can break that rule in two ways. If the keys that it declares do, its sender has
-//! planned by older rules and must plan again. If it finds such a key while it runs, as a script
-//! can, it fails.
+//! A request can violate that in two ways. If the keys that it declares are in several units, its
+//! sender has routed it by outdated rules for prefixes, and must route it again. If it reaches a
+//! key of another unit while it runs, as a script can, it fails.
 
 use strandline_disk::canary;
 use strandline_engine::GroupId;

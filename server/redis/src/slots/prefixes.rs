@@ -1,14 +1,19 @@
-//! The rules that a group's log has, and the stages through which the home takes them.
+//! The rules for spread prefixes as a group's log records them, and the changes of their stages.
 //!
-//! The map holds the stage that the operator wants. The home enters it only when that is safe:
+//! A database that is not sharded keeps its keys in slot 0 of one group, its *home*. A *rule* gives
+//! the keys with one prefix a *block* of 1,024 slots, which can then move to other groups.
+//! `docs/internals/spreading.md` describes the stages of a rule.
+//!
+//! The cluster map holds the stage that the operator wants. The home enters it only when that is
+//! safe:
 //!
 //! | step | condition |
 //! |---|---|
-//! | release the block | the relocation has ended |
-//! | join it again | all its slots are open at home, and no move out of it has begun |
-//! | remove the rule | the block has no keys, because heads never return to slot 0 |
+//! | let the block's slots move to other groups | all keys of the prefix have left slot 0 |
+//! | treat the block as part of the home again | the home serves all its slots, and none is being moved |
+//! | remove the rule | the block has no keys, because keys never return to slot 0 |
 //!
-//! Another group has the rules of the slots that it holds, and no others.
+//! A group other than the home has only the rules of the slots that it holds.
 
 use serde::{Deserialize, Serialize};
 use strandline_disk::canary;

@@ -1,7 +1,8 @@
-//! The encoding of the rows that a piece carries.
+//! The encoding of the rows in a *piece*, which is one batch that a slot move sends to its target.
 //!
-//! Each row is a kind (1 byte), a sized key and, unless it is a deletion, a sized value. The key of
-//! a head lacks its epoch, because the target has its own.
+//! Each row is a kind (1 byte), a key and, unless it is a deletion, a value. The key and the value
+//! are each preceded by their length. The key of a head lacks the epoch of its database, because
+//! the target has its own.
 
 use strandline_engine::KeyspaceId;
 

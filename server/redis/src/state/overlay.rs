@@ -1,9 +1,13 @@
 //! The rows that the executor has changed and that are not installed yet.
 //!
-//! Reads see them on top of the committed state. A row stays until the round of its *last* change
-//! is installed. Each row has a stamp from a counter that increases with every round and savepoint.
-//! The stamp tells whether the row was already changed in this round, so that the entry holds it
-//! once, and whether it was changed since a savepoint, so that the undo list holds it once.
+//! The executor's reads see these rows on top of the committed state. A row stays until the round
+//! of its *last* change is installed.
+//!
+//! Each row has a stamp from a counter that increases with every round and savepoint. Comparing the
+//! stamp answers two questions when the row is written again:
+//!
+//! - Was it already changed in this round? The round's log entry then holds it only once.
+//! - Was it already changed since the savepoint? The undo list then holds it only once.
 //!
 //! A deleted range of element rows hides only committed rows. The overlay's own rows in it are
 //! deleted one by one, so a row that the overlay has is always newer than any range over it.

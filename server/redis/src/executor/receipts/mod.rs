@@ -1,21 +1,27 @@
 //! Executes a request with a [`Receipt`] at most once, however often it is sent.
 //!
-//! The round that executes such a request also writes its [`Outcome`] into a row, which any later
-//! copy finds. That holds even if the request has changed nothing: in a repeated pipeline it would
-//! otherwise run after the requests that followed it. A request that [stops](super::Stop) has no
-//! outcome, unless it has blocked.
+//! A receipt is a random ID together with the time of the first attempt. A sender that has lost a
+//! reply sends the request again with the same receipt, marked as a *repetition*.
 //!
-//! Outcomes are queued, and [active expiry](super::expiry) deletes them after a minute. These rules
-//! make that safe, whatever the clocks show:
+//! The round that executes such a request also stores its [`Outcome`] in a row, and any later copy
+//! of the request gets that outcome. This is done even if the request has changed nothing.
+//! Otherwise, in a repeated pipeline, it would run again after the requests that had followed it. A
+//! request that [stops](super::Stop) has no outcome, unless it has blocked.
 //!
-//! - The state remembers the sending times of the deleted outcomes. A repetition with such a time
-//!   and without a row is answered with `UNKNOWN`.
-//! - A first attempt is never judged by its time. It needs no such check unless a repetition has
-//!   overtaken it, so only the outcome of a repetition leaves a small row behind.
-//! - A wait can last for hours. Its outcome, which proves that it was not served, returns to the
-//!   end of the queue until a minute after the wait has ended.
+//! Outcomes are queued, and [active expiry](super::expiry) deletes them after a minute. Three cases
+//! need care, and none of them relies on accurate clocks:
 //!
-//! These rows count toward no budget and are no growth, so they never make a request fail.
+//! - **A repetition arrives after its outcome was deleted.** The state remembers a range that
+//!   covers the sending times of all deleted outcomes. A repetition from that range without a row
+//!   is answered with the error `UNKNOWN`.
+//! - **The first attempt arrives after its repetition.** First attempts are not checked against
+//!   that range. Instead, the outcome of a repetition is replaced by a small row when it expires,
+//!   and the late first attempt finds that row.
+//! - **A blocking command waits for hours.** Its outcome, which proves that it has not been served,
+//!   is queued again and again until a minute after the wait has ended.
+//!
+//! These rows count neither toward the budget of a request nor as new data on a full disk, so they
+//! never make a request fail.
 
 use strandline_disk::canary;
 use strandline_engine::{Error, Range, Read, Value};
