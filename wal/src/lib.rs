@@ -6,6 +6,26 @@
 //! A log owns no thread. Its background work runs on the [pool](strandline_disk::pool) of the
 //! process.
 //!
+//! # Terms
+//!
+//! | term | meaning |
+//! |---|---|
+//! | record | One appended payload. Its LSN is its number, counted from 1, and not a byte offset. |
+//! | group | The records of one group commit: one header, one checksum and one durable write. |
+//! | marker | A group without records. It only stores the durable LSN. |
+//! | segment | A preallocated file of groups. The newest is *active*, and the others are *sealed*. |
+//! | sequence number | The number of a segment in the log. A recycled file gets a new one. |
+//! | footer | The last block of a segment: a sparse index, and proof that a later segment exists. |
+//! | hash chain | A running hash over all earlier groups, stored in each group header. |
+//! | watermark | A copy of the durable LSN in a separate file, which reveals lost writes. |
+//! | suspect tail | Invalid data at the end of the log: either a torn write or corruption. |
+//! | fence | To discard a suspect tail by starting a segment whose first LSN is that of the tail. |
+//! | trim, truncate | To drop the oldest records, and to drop the newest ones. |
+//! | poisoned | Refusing all appends until reopened, because a write and its retry have failed. |
+//! | owner | The code that has opened the log, such as a storage engine. |
+//!
+//! A range of LSNs is either `first..=last` or `first..end`, so `end = last + 1`.
+//!
 //! # Source layout
 //!
 //! Each folder uses only those below it.

@@ -38,8 +38,9 @@ pub struct Options {
     /// How many bytes of records may wait for the disk before appends block. The default is 64 MiB.
     pub pending_size_max: usize,
     /// A limit on the log's buffers, in bytes, that its owner may change at any time. Half is for
-    /// records that wait for the disk, and half for recent records and unused buffers. The log may
-    /// always hold one append of each kind. The default is `None`.
+    /// records that wait for the disk. The other half is for the cache of recently written groups
+    /// and for unused buffers. Whatever the limit, one append may wait and one group stays cached.
+    /// The default is `None`, which adds no limit.
     pub memory_max: Option<Arc<AtomicUsize>>,
     /// Leave a [suspect tail](crate::Tail::Suspect) untouched until
     /// [`Wal::fence`](crate::Wal::fence) or the first append. A replica uses this to record first
@@ -50,8 +51,8 @@ pub struct Options {
     /// no valid group follows the corruption. A log that has [lost its
     /// end](crate::Recovery::proven_loss) opens with a suspect tail. The default is `false`.
     pub allow_corrupt_tail: bool,
-    /// The last record that the owner does not need, for example because it is in a snapshot.
-    /// Damage then keeps the log from opening only if it may affect a later record:
+    /// The owner needs no record up to and including this LSN, for example because a snapshot
+    /// contains them. Damage then keeps the log from opening only if it may affect a later record:
     ///
     /// - Corrupt groups up to this LSN and corrupt markers are skipped, if a valid group follows.
     ///   Reading their records fails.
@@ -63,8 +64,9 @@ pub struct Options {
     pub unneeded: Option<Lsn>,
     /// Fail instead of creating a new log if the directory holds none. The default is `false`.
     pub must_exist: bool,
-    /// Preallocate segments and mark an idle tail on the [pool](strandline_disk::pool). Without this, the
-    /// caller must call [`Wal::prepare`](crate::Wal::prepare). The default is `true`.
+    /// Run the background work on the [pool](strandline_disk::pool): preallocating segments, and
+    /// writing markers and the watermark. Without this, the caller must call
+    /// [`Wal::prepare`](crate::Wal::prepare). The default is `true`.
     pub background: bool,
     /// Perform all writes asynchronously and signal their completion on
     /// [`Wal::completion_fd`](crate::Wal::completion_fd). This is for an event loop that calls
@@ -123,7 +125,8 @@ impl Options {
         require(pending >= group, "pending_size_max", &pending, "at least group_size_max")
     }
 
-    /// Whether the log may open without the records in `lost`, which is empty for a marker.
+    /// Whether the log may open without the records in `lost`. The range is empty if only a marker
+    /// is lost.
     pub(crate) fn can_do_without(&self, lost: Range<Lsn>) -> bool {
         self.unneeded.is_some_and(|last| {
             lost.is_empty() || lost.end.0 - 1 <= last.0 || canary!("wal/needed-records-skipped")

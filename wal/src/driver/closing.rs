@@ -1,4 +1,12 @@
-//! Writes the marker that proves the tail durable, fences a suspect tail, and closes the log.
+//! Writes markers, starts a new segment on request, and closes the log.
+//!
+//! A clean close has these steps:
+//!
+//! 1. Refuse further appends, and make the accepted records durable.
+//! 2. If the caller has asked for it, trim the log and move to the smallest segments.
+//! 3. Save the watermark, and write a marker and a closing footer. Each of the three proves to
+//!    recovery that the last group was durable, so that damage to it is not taken for a torn write.
+//! 4. Wait until no thread writes to the directory, and release its lock.
 
 use strandline_disk::{DurableWrite, io_error};
 
@@ -22,6 +30,8 @@ impl Shared {
     /// Makes the marker of a clean close durable, in a new segment if the active one is full.
     fn write_closing_marker(&self) -> Result<()> {
         loop {
+            // A marker that needs a new segment takes a second round, which writes the footer of
+            // the old one here.
             while self.lock_idle()?.core.segments().is_footer_due() {
                 self.write_footers();
             }
@@ -107,6 +117,8 @@ impl Shared {
 
             let result = self.perform_and_leave(write);
             self.wait_for_writes()?;
+            // The result of a queued write goes to whichever thread reaps it, so the counter is the
+            // only reliable sign of a failure. The next round tries another file.
             let has_failed = self.lock().core.counters().rewrites > rewrites;
             failures = if has_failed { failures + 1 } else { 0 };
             if failures == HEADER_ATTEMPTS {

@@ -1,14 +1,22 @@
 //! Group commit without a dedicated thread: the threads that wait for a commit also perform it.
 //!
-//! A waiting thread first looks for work. If a group is due, the thread becomes the leader and
-//! submits it. If the disk completes writes asynchronously, the thread also reaps completions.
-//! Otherwise it parks. The thread that completes a write first wakes the next leader, and then
-//! exactly those threads whose records have become durable. Wake-ups are the most expensive part of
-//! a commit, so none is made without a reason, and a thread that is woken with its acknowledgement
-//! takes no lock.
+//! A thread that waits for an LSN repeats these steps until that LSN is *acknowledged*, which means
+//! that it is durable and the hook has been called for it:
 //!
-//! While one thread reaps, it also submits, until its own record is durable. The kernel interrupts
-//! the submitting thread when a write completes, so a second submitter would be woken for nothing.
+//! 1. If a group is due, submit it. The thread is then a *leader*, as in RocksDB's write groups.
+//!    Several leaders can have a write in flight at once.
+//! 2. If the disk completes writes asynchronously, as io_uring does, and no other thread collects
+//!    the completions, wait for them. The thread is then the *reaper*.
+//! 3. Otherwise park, until woken as acknowledged or as the next leader.
+//!
+//! The thread that sees a write complete first wakes the next leader, so that the disk stays busy.
+//! It then calls the hook, and wakes exactly those threads whose records have become durable.
+//! Wake-ups are the most expensive part of a commit, so none is made without a reason, and a thread
+//! that is woken with its acknowledgement takes no lock.
+//!
+//! While there is a reaper, other threads leave the submitting to it, unless a group is full. The
+//! kernel interrupts the submitting thread when a write completes, so a second submitter would be
+//! woken for nothing.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -92,7 +100,9 @@ impl Shared {
         let rewinds = state.waiters.rewinds;
         let dismissals = state.waiters.dismissals;
         loop {
-            // A truncation or reset happens only after everything has been acknowledged.
+            // A truncation or reset lowers `acknowledged`, possibly before this thread has seen it
+            // pass `lsn`. It happens only after everything has been acknowledged, so it counts as
+            // success. Otherwise the thread would wait for an LSN that no longer exists.
             let is_acknowledged =
                 |lsn| lsn <= state.waiters.acknowledged || state.waiters.rewinds > rewinds;
             if lsn.is_some_and(is_acknowledged) {
@@ -104,6 +114,7 @@ impl Shared {
                 return Err(error);
             }
 
+            // A write has failed, and the pool has no segment for its rewrite.
             if state.core.lacks_segment() {
                 drop(state);
                 self.supply_segment();
@@ -275,8 +286,8 @@ impl Shared {
             .map(|completion| (completion.id, self.or_retried(completion.result)))
             .collect();
         let mut state = self.lock_now();
-        // Clear the flag under the same lock as the count. Otherwise another thread could wait for
-        // a write that has already been reaped.
+        // Update `is_reaping` and `queued` without releasing the lock in between. Otherwise another
+        // thread could become the reaper and wait for ever for a write that is already reaped.
         state.waiters.is_reaping = false;
         for (id, result) in ended {
             state.waiters.queued -= 1;
@@ -318,6 +329,8 @@ impl Shared {
                 state = self.lock_now();
                 state.waiters.hooks -= 1;
             }
+            // This follows the hook, so that no waiter returns before the hook has seen its record.
+            // Another thread may have acknowledged more while the lock was released.
             state.waiters.acknowledged = state.waiters.acknowledged.max(durable);
         }
 

@@ -3,6 +3,16 @@
 //! [`Shared`] is the state behind every handle of a log. The threads that wait for a commit also
 //! perform it ([`commit`]). A [background worker](worker) does everything else, except
 //! saving the [`watermark`].
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `commit`, `waiters`, `watch` | group commit, and the threads and tasks that wait for it |
+//! | `preallocation`, `throttle` | creating segments before they are needed |
+//! | `truncation`, `closing` | dropping records, starting a segment on request, and closing |
+//! | `scrub_state` | the corruption that has been found in the open log |
+//!
+//! The main lock, `Shared::state`, is released before each write of a group and each call of the
+//! hook.
 
 mod closing;
 mod commit;
@@ -46,8 +56,9 @@ pub(crate) struct Shared {
     pub limits: AppendLimits,
     pub hook: OnceLock<DurableHook>,
     preallocator: Preallocator,
-    /// Held during a repair, a truncation or a reset, which must not overlap. It protects the
-    /// repaired segments whose new name may not be durable, which are never recycled.
+    /// Held during a repair, a truncation or a reset, which must not overlap. The list holds
+    /// repaired segments whose rename could not be synced. Its reference counts as a reader, which
+    /// keeps their files from being recycled.
     layout: Mutex<Vec<Arc<LiveSegment>>>,
     scrub_cursor: Mutex<ScrubCursor>,
     scrub_state: Mutex<ScrubState>,
@@ -127,7 +138,8 @@ impl Shared {
             let core = &self.lock().core;
             (core.fence(), core.options().background)
         };
-        // Fence a suspect tail before the caller or the worker can act on the log.
+        // Fence a suspect tail before the caller or the worker can act on the log. Otherwise a
+        // later recovery could find records there that a reader has already seen to be absent.
         if !fence.is_deferred {
             self.fence()?;
         }

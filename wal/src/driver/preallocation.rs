@@ -1,7 +1,8 @@
 //! Keeps the [segment pool](crate::segments::SegmentPool) filled, and makes appends wait for it.
 //!
-//! A full disk refuses appends before accepting them. The condition clears by itself when space is
-//! freed, the log is trimmed or a reader releases a segment.
+//! An append is accepted only if the segments for it exist. On a full disk it therefore fails
+//! without any effect. The condition clears by itself when space is freed, the log is trimmed or a
+//! reader releases a segment.
 
 use std::path::{Path, PathBuf};
 use std::sync::TryLockError;
@@ -145,8 +146,9 @@ impl Shared {
         false
     }
 
-    /// Calls the hook if a caller without a completion descriptor waits for a segment that has
-    /// arrived. This is separate from preallocation because the hook may append.
+    /// Calls the hook to tell a non-blocking caller that the segment it waits for is ready. This
+    /// applies without `Options::events`, where there is no descriptor to signal. It runs after
+    /// preallocation has released its lock, because the hook may append.
     pub(super) fn announce_segment(&self) {
         let mut state = self.lock();
         let pool = state.core.pool();
@@ -238,6 +240,8 @@ impl Shared {
             state.core.pool_mut().set_failing(is_failing);
         }
 
+        // A failed write waits for this segment. Its callers would block for as long as the disk
+        // stays full or broken, so the log is poisoned instead.
         if result.is_err() && state.core.lacks_segment() {
             state.core.abandon_rewrite();
             let waiters = state.waiters.take_all();
@@ -275,6 +279,7 @@ impl Shared {
             files.removable.extend(core.maintain_pool().into_iter().map(|segment| segment.path));
         }
 
+        // Removal comes first, because a full disk may need that space for the new segment.
         self.remove_files(&mut files.removable)?;
         let Some(len) = self.next_segment_size() else { return Ok(false) };
 

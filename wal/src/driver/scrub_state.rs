@@ -24,8 +24,10 @@ pub struct Corruption {
     pub found: String,
 }
 
-/// The sequence number of the segment being scrubbed, and the position in it. Its lock is held
-/// throughout a step, so the findings have their own, which nobody holds while reading the disk.
+/// The sequence number of the segment being scrubbed, and the position in it. `None` before a pass.
+///
+/// Its lock is held throughout a step of the scrub, including the disk reads. The findings are in
+/// `ScrubState` under a separate lock, so that looking at them never waits for the disk.
 pub(crate) type ScrubCursor = Option<(u64, Walk)>;
 
 #[derive(Default)]

@@ -2,17 +2,25 @@
 //!
 //! A durable write waits for any large write that the disk is working on. While a segment was
 //! filled at full speed, commits took up to 70 times as long. The worker therefore writes the zeros
-//! in slices. Each slice waits until the log has used a share of its remaining space, so that new
-//! segments are ready shortly before they are needed.
+//! in *slices* of 1 MiB, and spreads them over the time until the segment is needed. Between two
+//! slices, the log must write this many bytes:
 //!
-//! Every slice delays one commit, and a slice of 1 MiB takes the disk less time than four of
-//! 256 KiB. With the smaller ones, one commit of a lone writer in 64 was delayed, which tripled the
-//! 99th percentile until the log could recycle its segments.
+//! ```text
+//! share = 1 MiB * (usable space of the log - segment size / 4) / zeros left to write
+//! bytes = max(share, 128 KiB)
+//! ```
 //!
-//! Even when preallocation is behind, as it is after a bulk load, it writes at most
-//! [`ZEROS_PER_LOG_BYTE_MAX`] bytes for each byte of the log. Small commits then mostly find the
-//! disk free, and large ones still let preallocation catch up. There is no limit while the log is
-//! idle, an append is blocked or the reserve segment is missing.
+//! With segments of 16 MiB, 12 MiB of usable space and 16 MiB of zeros left, that is 512 KiB. The
+//! new segment is then ready while a quarter of a segment is still free.
+//!
+//! The minimum applies when preallocation is behind, as it is after a bulk load. It allows at most
+//! [`ZEROS_PER_LOG_BYTE_MAX`] bytes of zeros for each byte of the log. Small commits then mostly
+//! find the disk free, and large ones still let preallocation catch up. A slice does not wait while
+//! the log is idle, an append is blocked or the reserve segment is missing.
+//!
+//! Smaller slices are worse, because every slice delays one commit. With 256 KiB, one in 64 commits
+//! of a lone writer was delayed, which tripled the 99th percentile until the log could recycle its
+//! segments. One slice of 1 MiB also takes the disk less time than four of 256 KiB.
 
 use std::time::{Duration, Instant};
 
@@ -23,9 +31,10 @@ use crate::write::Core;
 
 /// With 4 KiB commits, at most one commit in 32 runs into a slice.
 const ZEROS_PER_LOG_BYTE_MAX: u64 = 8;
-/// The fewest bytes of the log that earn a slice.
+/// The fewest bytes that the log must write between two slices: 128 KiB.
 const PRICE_MIN: u64 = SLICE_LEN as u64 / ZEROS_PER_LOG_BYTE_MAX;
-/// How many recently written log bytes count towards that limit. This bounds a burst of slices.
+/// The most bytes of the log that can be saved up for later slices. This bounds a burst to
+/// `CREDIT_MAX / PRICE_MIN` = 16 slices.
 const CREDIT_MAX: u64 = 2 << 20;
 /// How often a waiting slice checks the log's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -49,8 +58,8 @@ impl Headroom {
         Self { room: core.room().min(segment_size), segments, segment_size }
     }
 
-    /// How many bytes the log may write per slice if `left` bytes of zeros are to be done while a
-    /// quarter of a segment is still free.
+    /// The `share` of the module comment, for `left` bytes of zeros. The reserve segment does not
+    /// count as usable space.
     fn share(self, left: u64) -> u64 {
         let usable = self.room + self.segment_size * self.segments.saturating_sub(1);
         let ahead = usable.saturating_sub(self.segment_size / 4);
@@ -61,7 +70,8 @@ impl Headroom {
 /// The pace for filling one segment.
 #[derive(Default)]
 pub(super) struct Throttle {
-    /// The log's byte count up to which slices have been issued. `None` before the first slice.
+    /// The part of the log's count of written bytes that earlier slices have used up. The rest is
+    /// the *credit* for the next slice. `None` before the first slice.
     spent: Option<u64>,
     /// The log's byte count at the last check.
     seen: u64,

@@ -1,4 +1,12 @@
 //! Drops the end of the log, or all of it.
+//!
+//! A Raft follower *truncates* its log to remove entries that conflict with the leader's, and
+//! *resets* it after installing a snapshot. Neither overwrites a record. Both take effect on disk
+//! through the header of a new segment, which names the LSN at which the log continues. A reset
+//! writes that header at once, and a truncation leaves it to the next append.
+//!
+//! Both first wait until every record is acknowledged, so that no write in flight and no running
+//! hook refers to an LSN that will be assigned again.
 
 use super::Shared;
 use super::closing::HEADER_ATTEMPTS;
@@ -25,7 +33,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Drops what the scrub has found in records that are gone, even in a step that is running.
+    /// Drops the scrub's findings after `last`. It first waits for a running step of the scrub,
+    /// which could otherwise add a finding for a dropped record afterwards.
     fn forget_findings_after(&self, last: Lsn) {
         let _cursor = self.scrub_cursor();
         self.scrub_state().forget_after(last);
@@ -56,7 +65,8 @@ impl Shared {
                     continue;
                 }
 
-                // A first attempt has already dropped the records.
+                // After a failed attempt the records are already dropped in memory, so the error
+                // must not be one that suggests an unchanged log.
                 preallocated.map_err(|error| {
                     if attempts > 0 { failed() } else { self.space_error(error) }
                 })?;
@@ -81,6 +91,8 @@ impl Shared {
             }
         };
 
+        // Only now may the old files be recycled. Before the new header was durable, a crash would
+        // have recovered the old log from them.
         state.core.finish_reset(old);
         state.notify_worker();
         Ok(())

@@ -1,13 +1,14 @@
 //! The threads and tasks that wait for records to become durable.
 //!
-//! A thread is woken either because its record is acknowledged, in which case it returns without
-//! taking the lock, or because it must check the state again. The second happens when the log has
-//! stopped or the thread is to become the leader. Only one leader is woken at a time.
+//! A thread is woken for one of two reasons. If its record is acknowledged, it returns without
+//! taking the lock. If the log has stopped, or the thread is to become the next leader and submit a
+//! write, it checks the state again. Only one leader is woken at a time.
 //!
 //! The first thread that waits for a group has its own [`Waiter`] and can be woken alone to lead.
 //! The other threads of the group park on one [`SharedWaiter`] and are woken by one system call.
-//! With separate calls, the kernel preempts the waking thread in between, which cost half a context
-//! switch per acknowledgement.
+//! With separate calls, the kernel preempts the waking thread in between, which costs half a
+//! context switch per acknowledgement. In this example, 31, 13 and 22 threads wait for three
+//! groups:
 //!
 //! ```text
 //! group 7 (durable)        group 8 (in flight)      group 9 (filling)
@@ -192,7 +193,8 @@ pub(crate) struct Waiters {
     pub(crate) hooks: u32,
     /// How often a truncation or a reset has moved `acknowledged`.
     pub(crate) rewinds: u64,
-    /// Writes that the disk is performing asynchronously.
+    /// The number of writes that the disk is performing asynchronously. It is briefly negative if a
+    /// write is reaped before the submitting thread has counted it.
     pub(crate) queued: i64,
     /// Whether a thread is waiting for the disk's completions.
     pub(crate) is_reaping: bool,
@@ -206,12 +208,12 @@ impl Waiters {
         Self { acknowledged, ..Self::default() }
     }
 
-    /// Follows a truncation, and removes all tasks.
+    /// Lowers `acknowledged` after a truncation. Returns all waiting tasks, to be woken.
     pub(crate) fn rewind_to_at_most(&mut self, last: Lsn) -> WakeList {
         self.rewind_to(self.acknowledged.min(last))
     }
 
-    /// Follows a reset, and removes all tasks.
+    /// Sets `acknowledged` after a reset. Returns all waiting tasks, to be woken.
     pub(crate) fn rewind_to(&mut self, last: Lsn) -> WakeList {
         self.acknowledged = last;
         self.rewinds += 1;

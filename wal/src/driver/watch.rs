@@ -18,7 +18,7 @@ use crate::{Error, Lsn, Result};
 pub(crate) struct Watch {
     shared: Arc<Shared>,
     lsn: Lsn,
-    /// The truncations and resets that do not count, because they came earlier.
+    /// The log's count of truncations and resets when the wait began. A higher count ends the wait.
     rewinds: u64,
     /// Set while the log may hold a waker for this future.
     key: Option<TaskKey>,

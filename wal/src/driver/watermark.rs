@@ -1,7 +1,8 @@
 //! Saves the [watermark](crate::format::watermark) in the background. No commit waits for it.
 //!
-//! A completed write starts a timer unless one is running, so an idle log has none. This is a job
-//! of its own, because the [worker](super::worker) can spend seconds on one segment.
+//! A completed write starts a timer unless one is running, and the watermark is saved when the
+//! timer expires. An idle log therefore has no timer. This is a separate job on the thread pool,
+//! because the [worker](super::worker) can spend seconds on preallocating one segment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,6 +87,8 @@ impl Shared {
     /// Writes the watermark if it has changed. A failure endangers no record. The call may be
     /// repeated then, because it writes the whole file again.
     pub(super) fn save_watermark(&self) -> Result<()> {
+        // The value is read under this lock, so that two callers cannot write theirs in the wrong
+        // order. Closing takes it too, so that no write follows the release of the directory.
         let _file = lock(&self.watermark_file);
         let Some(watermark) = self.lock().unsaved_watermark() else { return Ok(()) };
 

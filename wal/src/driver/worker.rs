@@ -1,6 +1,7 @@
-//! The background worker of a log, which is a job on the [pool](strandline_disk::pool). It preallocates
-//! segments, writes footers, marks idle tails and shrinks idle logs. It creates at
-//! most one segment per turn.
+//! The background worker of a log, which is a job on the [pool](strandline_disk::pool). It
+//! preallocates segments, writes footers, writes a marker when the log becomes idle, and frees the
+//! memory and disk space of an idle log. The pool calls it for one *turn* at a time. A turn creates
+//! at most one segment, so that other logs get their turns.
 //!
 //! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
 //! or has memory or disk space to give back.
@@ -23,14 +24,15 @@ const MARKER_DELAY: Duration = Duration::from_millis(20);
 const SHRINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a log must receive no appends before it frees its buffers.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
-/// The largest segment that gives up its descriptor. Larger ones are few, and worth recycling.
+/// The largest sealed segment that is reopened read-only when the process is short of file
+/// descriptors. Its file can then no longer be recycled. Larger ones are few, and worth recycling.
 const SHARED_DESCRIPTOR_LEN_MAX: u64 = 8 << 20;
 
 /// A log's connection to its worker. It is kept under the log's lock.
 #[derive(Default)]
 pub(super) struct WorkerLink {
     job: Option<Job>,
-    /// Whether the worker will check the tail soon without being woken.
+    /// Whether the worker has set a timer to check if a marker is due, and so need not be woken.
     is_watching: bool,
 }
 
@@ -168,7 +170,8 @@ impl Shared {
         }
         self.lock().core.pool_mut().lower_goal();
 
-        // A repair gives the name of a segment to another file.
+        // A running repair renames a new file over a segment, so the path could lead to the wrong
+        // one.
         let Ok(_layout) = self.layout.try_lock() else { return };
         let next =
             || self.lock().core.segments().writable_sealed(SHARED_DESCRIPTOR_LEN_MAX).cloned();

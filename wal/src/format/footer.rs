@@ -1,23 +1,24 @@
 //! The last block of a segment, which holds a footer.
 //!
-//! A **footer** is a sparse index of a finished segment. A crash or a failed write can leave it
-//! missing, torn or left over from an earlier use of the file. As an index it is only advisory:
+//! A **final footer** is a sparse index of a finished segment. A crash or a failed write can leave
+//! it missing, torn or left over from an earlier use of the file. As an index it is only advisory:
 //!
 //! - It is used only if its checksum is valid, it names the current use of the file, and it matches
 //!   the next segment.
 //! - Without a usable footer, or if a group is not where the footer says, readers start at the
 //!   first group.
 //!
-//! A footer does prove that a later segment existed. If the newest segment has one, a file has been
-//! lost. It is therefore written durably between the next segment's header and its first record.
+//! A final footer also proves that a later segment existed. If the newest segment has one, a file
+//! has been lost. It is therefore written durably between the next segment's header and its first
+//! record.
 //!
 //! A **closing footer** is written into the active segment on a clean close. It has no index and
 //! implies no later segment. It proves that the records before its `end` were durable, which stays
 //! true when the log is opened again and grows.
 //!
-//! A footer may extend beyond the end of its segment after a truncation, because only the next
-//! header defines that end. Its entries stay correct, since a durable block is never rewritten
-//! during one use of a file. See `docs/format/log.md`.
+//! After a truncation, a footer may list LSNs that no longer belong to its segment, because only
+//! the next header defines where the segment ends. Its other entries stay correct, since a durable
+//! block is never rewritten during one use of a file. See `docs/format/log.md`.
 
 use strandline_disk::{ALIGNMENT_MAX, Buffer};
 
@@ -156,7 +157,8 @@ impl Footer {
 
     /// Whether this is the final footer of the segment with `header`, which `next` continues.
     pub(crate) fn is_of(&self, header: &SegmentHeader, next: &SegmentHeader) -> bool {
-        // A footer extends further if the segment was truncated.
+        // The footer ends after the start of `next` if the segment was truncated later. Its chain
+        // is then that of a successor which has left the log, and cannot be compared.
         let is_continued =
             self.end > next.first || (self.end, self.chain) == (next.first, next.chain);
         self.matches_header(header) && is_continued && !self.is_closing

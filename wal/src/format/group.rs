@@ -1,4 +1,11 @@
 //! Builds groups from records, and decodes the records of a group.
+//!
+//! ```text
+//! payload -> FramedRecord -> PendingGroup --seal--> Group
+//!            with checksum   still growing          with a header and an offset, padded to blocks
+//! ```
+//!
+//! The checksum of the body is computed as records are added, so sealing does not read them again.
 
 use std::sync::Arc;
 use std::time::Duration;

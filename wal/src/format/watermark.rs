@@ -3,10 +3,14 @@
 //! If a disk loses the last writes to a segment, the rest is a valid log that is only shorter.
 //! Nothing in that segment can reveal this, so the evidence is kept outside it.
 //!
-//! A watermark says that a segment was started, and that the log reaches a certain LSN *for as long
-//! as that segment is the newest*. Truncation, reset, fencing and salvage all take effect by
-//! starting another segment. A watermark therefore stays true for ever. It never has to be lowered,
-//! it may be written at any later time, and one that is outdated or lost causes no false alarm.
+//! A watermark `(sequence, durable)` makes two statements:
+//!
+//! 1. The segment with this sequence number was started.
+//! 2. *For as long as that segment is the newest*, the log reaches the LSN `durable`.
+//!
+//! Truncation, reset, fencing and salvage all take effect by starting another segment, so both
+//! statements stay true for ever. A watermark therefore never has to be lowered, it may be written
+//! at any later time, and one that is outdated or lost causes no false alarm.
 
 use std::path::Path;
 

@@ -1,17 +1,20 @@
 //! Reads what another process appends to a log, from its files and without a lock.
 //!
+//! A read-only store uses this to catch up. It has nothing to do with a Raft follower.
+//!
 //! A follower handles only the ordinary course of a log: groups are added, and segments follow each
-//! other. It does not judge anything else, such as a truncation, a recycled segment or corruption.
-//! It gives up instead, and its owner runs a [recovery](crate::recovery).
+//! other. On anything else, such as a truncation, a recycled segment or corruption, it returns
+//! `None`, and its owner runs a [recovery](crate::recovery) to find out what has happened.
 //!
 //! The first invalid group is the end of the log only if nothing proves that it was durable. The
 //! proof can be the watermark, a footer or a later group. A lost header hides the length of its
-//! group, so the later one can be anywhere in the segment, which is too much to read in each call:
+//! group, so the later group can be anywhere in the segment. That is too much to read in each call:
 //!
 //! 1. Once per segment, the follower searches all blocks after the end, and keeps their checksums.
 //! 2. Each call searches the nearest [`PROOF_DISTANCE`] bytes.
-//! 3. If those have changed, they may be the body of a large group, and it searches all blocks
-//!    again. So it does if there is no watermark.
+//! 3. If those differ from step 1, they may be the body of a large group that has lost its header.
+//!    The follower then searches all blocks again. It also does that if there is no watermark,
+//!    which would otherwise reveal the loss a little later.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -29,8 +32,8 @@ use crate::recovery::window::{Groups, Window};
 /// The size of a read, in bytes.
 const READ_LEN: usize = 64 << 10;
 
-/// How far beyond the last valid group every call looks for proof that there was another one. This
-/// passes a group of the default size that is lost as a whole.
+/// How far beyond the last valid group every call searches, in bytes. It reaches the successor of a
+/// group of the default maximum size (1 MiB), even if that group has left no trace.
 const PROOF_DISTANCE: u64 = (1 << 20) + 2 * BLOCK_LEN;
 
 /// A position in a log that another process writes.
@@ -42,9 +45,11 @@ pub struct Follower {
     walk: Walk,
     /// The offset of the group before `walk`, if the segment has one.
     previous: Option<u64>,
-    /// The rest of the segment before the writer reached it, once that has been searched.
+    /// The checksums of the blocks after the end, as the first complete search found them. A block
+    /// that differs from them has been written since.
     unwritten: Option<Blocks>,
-    /// The files that had no valid header at the start. The owner's recovery has judged them.
+    /// The files that had no valid header when the follower started, and have had none since. The
+    /// owner's recovery has accepted those. Any other such file may be a damaged new segment.
     headerless: Vec<SegmentId>,
 }
 
@@ -93,6 +98,8 @@ impl Follower {
             follower.advance(groups, Lsn::MAX, &mut |_, _| Some(()))?;
             let rest = follower.rest(groups);
             match follower.search(groups, rest) {
+                // Either the walk has stopped at corruption, or the writer has overtaken it.
+                // Continue at the later group.
                 Search::Proof(GroupHeader { offset, first, chain, .. }) => {
                     follower.walk = Walk { offset, next: first, chain };
                     follower.previous = None;
@@ -144,6 +151,8 @@ impl Follower {
                 self.read_segment(disk, Some(next.first), watermark, &mut visit)?;
             }
 
+            // The next segment must continue exactly where the follower is. Otherwise the log was
+            // truncated or reset, or a segment in between has been recycled.
             let previous = if is_empty { self.header.previous } else { self.header.sequence };
             let continued = (self.header.log_id, previous, self.walk.next);
             if (next.log_id, next.previous, next.first) != continued {
@@ -220,6 +229,8 @@ impl Follower {
         if groups.window.unreadable > 0 {
             return false;
         }
+        // A proof means corruption, unless the writer has added both the group and its proof since
+        // the walk stopped.
         let Search::Nothing(near) = near else { return self.has_grown(groups) };
 
         let is_untouched = self.unwritten.as_ref().is_some_and(|blocks| blocks.contains(&near));
@@ -250,8 +261,8 @@ impl Follower {
         }) || footer.is_some_and(|footer| !footer.is_closing || footer.end > walk.next)
     }
 
-    /// Returns whether the writer has completed the next group since the walk stopped. Neither that
-    /// group nor a later one was durable before the call then.
+    /// Returns whether the next group is valid by now. It was then still being written when the
+    /// walk stopped, so neither it nor a later group was durable before the call.
     fn has_grown(&self, groups: &mut Groups<'_>) -> bool {
         groups.window.forget();
         let mut again = self.walk;
@@ -282,8 +293,9 @@ impl Follower {
         Search::Nothing(blocks)
     }
 
-    /// Keeps the result of the first complete search, unless the writer began a group during it.
-    /// A later search may have seen the body of a damaged group, which must remain a change.
+    /// Keeps `blocks` as the `unwritten` state of the segment, unless a group header has appeared
+    /// at the end during the search. Only the first result is kept. A later one may include the
+    /// body of a group without a header, which must go on counting as a change.
     fn note_unwritten(&mut self, groups: &mut Groups<'_>, blocks: Blocks) {
         groups.window.forget();
         if self.unwritten.is_none() && self.rest(groups).start == blocks.start {

@@ -2,6 +2,10 @@
 //!
 //! Recent groups are read from the buffers that they were written from. Older groups are read from
 //! their files with [read-ahead](super::read_ahead), and verified each time.
+//!
+//! To find an LSN in a file, a reader starts at the nearest entry of the segment's sparse index and
+//! steps from group to group. If it meets corruption on the way, it searches for the next valid
+//! group, so that only reads of the damaged records fail.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -157,6 +161,7 @@ impl Reader {
             }
         };
 
+        // The group is valid but starts too late. Returning it would silently skip records.
         if records.first > self.next && !canary!("wal/position-not-covered") {
             return Err(Error::Corruption {
                 path: self.shared.dir.clone(),
@@ -166,6 +171,7 @@ impl Reader {
             });
         }
 
+        // After a truncation, the last group may still contain dropped records.
         records.end = records.end.min(durable.next());
         self.next = records.end;
         Ok(Some(records))
@@ -277,6 +283,8 @@ impl Cursor {
         self.offset = group.offset + group.len_on_disk();
 
         let mut records = Records::new(loaded.bytes, loaded.body, &group, next);
+        // If the segment was truncated within this group, the remaining LSNs belong to the next
+        // one.
         records.end = records.end.min(end.unwrap_or(records.end));
         if records.end <= next {
             let expected = format!("a group with position {next}");
@@ -286,8 +294,9 @@ impl Cursor {
         Ok(records)
     }
 
-    /// Like [`read`](Self::read), but tries a second place if that does not find `next`. Unless it
-    /// `was_entered` by an earlier read, the cursor starts at the nearest index entry.
+    /// Like [`read`](Self::read), but tries a second offset if that does not find `next`. If
+    /// `was_entered` is set, the cursor is where an earlier read left it. Otherwise it is at the
+    /// nearest index entry.
     fn read_or_seek(&mut self, next: Lsn, was_entered: bool) -> Result<Records> {
         let found = self.read(next);
         if found.as_ref().is_ok_and(|records| records.first <= next) {

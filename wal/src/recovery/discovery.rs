@@ -5,9 +5,10 @@
 //! group that is newer than all headers, because a segment's header and length are durable before
 //! its first group is written.
 //!
-//! A misdirected write can leave an old but valid header in place, or put a group where the header
-//! belongs. The first group of every file is therefore checked too. It must not be newer than the
-//! newest header, and it must not belong to that header if the header is in another file.
+//! A lost or misdirected write can leave an old but valid header in a file that has since been
+//! reused, or put a group where the header belongs. The sequence number in the first group of every
+//! file is therefore checked too. It must not be higher than that of the newest header, and may
+//! equal it only in the file that has that header.
 //!
 //! One read returns the segment header and the header of the first group. Apart from the footer,
 //! recovery reads nothing else of a sealed segment. Files are read in parallel if the disk benefits
@@ -43,9 +44,11 @@ pub(crate) struct Discovery {
     pub in_use: Vec<(Segment, SegmentHeader)>,
     /// The remaining segments.
     pub free: Vec<Segment>,
-    /// The files outside the log whose header block cannot be read, so that they cannot be reused.
+    /// Files that are not part of the log and whose header block cannot be read. Recovery removes
+    /// them, because it cannot rewrite their headers.
     pub unreadable: Vec<Segment>,
-    /// The last [unneeded](Options::unneeded) LSN that was left out because its segment is damaged.
+    /// Set if an older segment is missing or damaged and has only [unneeded](Options::unneeded)
+    /// records. It is that segment's last LSN. The log begins right after it.
     pub cut_through: Option<Lsn>,
     /// The bytes read so far.
     pub bytes_read: u64,
@@ -125,6 +128,8 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path, options: &Options) -> Result
         free.push(segment);
     }
 
+    // A file with an unreadable header may be dropped if none of its groups shows that it is the
+    // newest segment. If it is an older one that the log needs, `arrange` misses it and fails.
     let mut unreadable = Vec::new();
     for (segment, error) in failed {
         // Without any other header, this file may be the whole log.
@@ -245,6 +250,9 @@ pub(crate) fn arrange(
 
     let needs_earlier = |next: &SegmentHeader| !options.can_do_without(Lsn(1)..next.first);
     for (segment, header) in found.in_use.iter().rev().skip(1) {
+        // A file can say "in use" without being part of the log. It is free if all its records are
+        // trimmed, or if the links skip it, as they do after a truncation or a failed write. A file
+        // of the wrong length is left out too if neither it nor an older one has needed records.
         let is_trimmed = next.first.0 <= newest.trimmed.0 + 1;
         let is_continued = header.sequence == next.previous && header.first < next.first;
         let is_left_out = segment.len != header.len && !needs_earlier(&next);
@@ -257,6 +265,7 @@ pub(crate) fn arrange(
         next = *header;
     }
 
+    // The oldest segment must begin no later than `trimmed + 1`, or a file is missing.
     if next.first.0 > newest.trimmed.0 + 1 {
         if needs_earlier(&next) {
             return Err(missing_predecessor(active, &next, newest.trimmed));

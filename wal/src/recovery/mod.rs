@@ -1,11 +1,29 @@
 //! Opens a log after a crash or a clean shutdown.
 //!
-//! Only the newest segment is scanned. A segment is started only when the previous one is durable
-//! to its end, so everything in older segments was durable. The scan stops at the first invalid
-//! group, and then searches the rest of the segment.
+//! # Steps
 //!
-//! Every group stores the LSN that was durable when it was written. This distinguishes corruption
-//! from a write that the crash interrupted:
+//! 1. Read the [watermark](crate::format::watermark) and the header of every file ([`discovery`]).
+//!    The highest sequence number identifies the newest segment.
+//! 2. Scan the newest segment up to its first invalid group, and search the rest of the file for
+//!    signs of later writes (`scan`). Older segments are not scanned: a segment is started only
+//!    when the previous one is durable to its end, so only the newest can have a torn write.
+//! 3. Follow the link from each header to its predecessor, which reveals a missing file.
+//! 4. Compare the end of the log with the watermark.
+//! 5. [Rewrite](tail_rewrite) the data that these steps relied on. It may exist only in the page
+//!    cache, and a failed write may exist only on the disk. This needs no free space.
+//!
+//! Steps 1 to 4 change no segment, so a log that they refuse is left as it was for a repair.
+//!
+//! # Torn write or corruption
+//!
+//! Every group stores the LSN that was durable when it was written. A later group therefore
+//! *proves* an earlier one durable, and damage to a proven group cannot be a torn write:
+//!
+//! ```text
+//! LSNs 1-4     LSNs 5-6    LSNs 7-9
+//! durable: 0   (invalid)   durable: 4   5-6 were still in flight: suspect tail
+//! durable: 0   (invalid)   durable: 6   5-6 had been synced: corruption
+//! ```
 //!
 //! | case | at the end of the valid groups | further on | result |
 //! |---|---|---|---|
@@ -17,28 +35,30 @@
 //! | 6 | the end of the segment | | clean end |
 //! | 7 | anything | a footer, which implies a later segment | corruption (missing file) |
 //!
+//! "Nothing of this segment" means zeros, or groups from before the file was recycled.
+//!
 //! Case 5 is a misdirected write within the file. If such a write lands on earlier data, the loss
-//! of that data shows up as case 4 or 2, or as a bad segment header in [`discovery`]. A write that
-//! lands in another file or nowhere leaves no trace here. The result is therefore compared with the
-//! [watermark](crate::format::watermark), and a log that ends before it is corrupt too.
+//! of that data shows up as case 4 or 2, or as a bad segment header in step 1. A write that lands
+//! in another file or nowhere leaves no trace in the segment. Step 4 detects that.
 //!
 //! A suspect tail is *fenced*: the log starts a new segment whose header names the first lost LSN,
 //! so the torn bytes become invalid without being overwritten. One disk alone cannot distinguish a
 //! torn write from later corruption of the last group. The marker that an idle log writes after its
 //! last group keeps that window short.
 //!
-//! With [`Options::allow_corrupt_tail`], case 4 keeps the segment up to its last valid group and
-//! continues in a new one. The corruption is then like that in any sealed segment, and no durable
-//! LSN is discarded. A newest segment that ends before the watermark has a suspect tail.
+//! # Opening a damaged log
 //!
-//! The same applies to corruption among the records that are [`Options::unneeded`]. If the chain of
-//! older segments breaks among those, the log begins after the break, and a new segment records
-//! that as a trim. A log that has lost its end is refused even so, because nothing says how far it
-//! went.
+//! Two options let case 4 open, provided that a valid group follows the damage. The segment is kept
+//! up to its last valid group, and the log continues in a new one. No durable LSN is discarded, and
+//! only reads of the damaged records fail.
 //!
-//! Data that recovery reads may exist only in the page cache, and a failed write may exist only on
-//! the disk. Recovery therefore [rewrites](tail_rewrite) what it relied on. This needs no free
-//! space.
+//! - [`Options::allow_corrupt_tail`] accepts damage to any records, because the owner can fetch
+//!   them from a peer. A newest segment that ends before the watermark then counts as a suspect
+//!   tail.
+//! - [`Options::unneeded`] accepts damage only to records that the owner does not need. If an older
+//!   segment with only such records is missing, the log begins after it, and the header of a new
+//!   segment records that as a trim. A log that has lost its end is still refused, because nothing
+//!   says how far it went.
 
 pub(crate) mod discovery;
 pub(crate) mod scan;
@@ -118,10 +138,12 @@ pub enum Tail {
     },
 }
 
-/// Whether the log must continue in a new segment, and when.
+/// Whether the log must continue in a new segment (see *fenced* in the module comment), and which
+/// calls may start it. By default, opening starts it at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Fence {
-    /// The active segment has a suspect tail or corruption, and accepts no more groups.
+    /// The active segment accepts no more groups: it has a suspect tail or corruption, or recovery
+    /// has dropped older segments, which only a new header can record.
     pub is_needed: bool,
     /// Only [`Wal::fence`](crate::Wal::fence) or an append may fence the tail.
     pub is_deferred: bool,
@@ -140,7 +162,8 @@ pub(crate) struct Recovered {
     pub next_offset: u64,
     pub chain: u64,
     pub last: Lsn,
-    /// The highest LSN that the disk proves durable.
+    /// The highest durable LSN that a group header stores. A marker is due while it is below
+    /// `last`.
     pub recorded: Lsn,
     pub fence: Fence,
     /// The watermark that recovery has found.
@@ -157,6 +180,8 @@ pub(crate) fn recover(
     // Removing a large unfinished segment takes longer than the rest of recovery, so the background
     // worker does that.
     remove_temporary_files(disk, dir, |name| unfinished(name).is_none())?;
+    // A read-only store runs this while another process appends. A watermark that was read after
+    // the segments could name records that the scan has not seen, and so report a false loss.
     let watermark = Watermark::read(disk, dir)?;
     let mut found = discover(disk, dir, options)?;
     let Some((active, header)) = found.in_use.last().cloned() else {
@@ -168,6 +193,7 @@ pub(crate) fn recover(
     let is_cut = found.cut_through.is_some();
 
     let lost_through = check_watermark(watermark, (&active, &header), &scan, options)?;
+    // Writes that vanished without a trace are reported and fenced like a suspect tail.
     scan.has_residue |= lost_through.is_some();
     let is_suspect = scan.has_residue;
     let tail = if is_suspect {
@@ -175,8 +201,11 @@ pub(crate) fn recover(
     } else {
         Tail::Clean
     };
-    // Nothing is appended to a corrupt segment either, and only a new header can record a trim.
+    // From here on, `has_residue` means that a new segment is needed. Nothing is appended to a
+    // corrupt segment, and only a new header can record that older segments were dropped.
     scan.has_residue |= is_corrupt || is_cut;
+    // An unreadable block may hold acknowledged records and be readable at the next opening. A
+    // fence would discard them for good, so it waits until an append needs their LSNs.
     let is_unreadable = is_suspect && window.unreadable > 0;
     let is_deferred = is_unreadable || (is_suspect && options.keep_suspect_tail);
 
@@ -193,6 +222,8 @@ pub(crate) fn recover(
         tail_rewrite::write(disk, queue, dir, (&active, &header), &scan, &sealed, &free)?
     };
 
+    // Free files are removed only after the rewrite has made the newest header durable. An older
+    // header may still count them as part of the log.
     let (size_min, size_max) = options.segment_size_bounds();
     let segment_size = active.len.clamp(size_min, size_max);
     let free = keep_free(disk, dir, free, segment_size, options.preallocated_segments + 1)?;
@@ -246,6 +277,7 @@ fn scan_newest(groups: &mut Groups<'_>, options: &Options) -> Result<(Scan, bool
         }
         let may_skip = |lost| options.allow_corrupt_tail || options.can_do_without(lost);
         scan = supported(scan_over_corruption(scan, groups, may_skip).ok_or(error)?)?;
+        // The scan has stopped again if a later damaged range has needed records.
         scan.corruption(active).map_or(Ok(()), Err)?;
     }
     scan.missing_successor(active).map_or(Ok((scan, is_corrupt)), Err)
@@ -264,14 +296,16 @@ fn check_watermark(
 
     // A lost segment may have truncated the remaining records, so not even a replica may use them.
     if watermark.proves_lost_segment(header) || (lacks_records && !options.allow_corrupt_tail) {
-        // The scan takes a failed read for the end. The disk's own error then says more.
+        // The scan treats an unreadable block like the end of the log. If that is the cause, report
+        // the I/O error, which is more useful than "lost writes".
         newest.file.read_at(&mut [0], scan.end.offset)?;
         return Err(lost_tail(&newest.path, scan.end.offset, scan.end.next, watermark.durable));
     }
     Ok(lacks_records.then_some(watermark.durable))
 }
 
-/// The footers that a crash may have prevented from being written.
+/// The footers that must be written now, because a crash may have come between the newest segment's
+/// header and the footer of its predecessor.
 fn missing_footers(
     found: &Discovery,
     sealed: &VecDeque<Arc<LiveSegment>>,
@@ -334,7 +368,8 @@ fn create(
         disk.remove(&segment.path)?;
     }
 
-    // The disk may be full later. This also replaces the watermark of an earlier log with this id.
+    // Create the watermark now, because the disk may be full when it is first saved. This also
+    // replaces one that an earlier log with the same id has left, which would prove a false loss.
     let log_id = options.new_log_id;
     Watermark { log_id, sequence: 0, durable: Lsn(0) }.write(disk, dir)?;
 

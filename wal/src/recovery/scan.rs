@@ -1,4 +1,14 @@
 //! Scans a segment up to its last valid group and examines what follows.
+//!
+//! ```text
+//! | header | proven groups | unproven groups | invalid data, searched for evidence | footer |
+//!                          ^                 ^
+//!                          unproven_offset   end
+//! ```
+//!
+//! A group is *proven* if a later valid group stores a durable LSN that covers it. *Evidence* is
+//! such a group, or a footer, that lies beyond `end` and covers the first missing LSN. The parent
+//! module turns these findings into a clean end, a suspect tail or corruption.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,13 +36,15 @@ pub(crate) struct Scan {
     pub recorded: Lsn,
     /// The offset of the first group that nothing proves durable.
     pub unproven_offset: u64,
-    /// The bytes from there to `end`, if they are few and were all readable.
+    /// The bytes from there to `end`, so that recovery can rewrite them without another read.
+    /// `None` if they are no longer buffered, or if a block was unreadable.
     pub unproven: Option<Buffer>,
     /// Whether the last group is the marker of a clean close.
     pub closed: bool,
     /// The reason why there is no valid group at `end`. `None` at the end of the segment.
     pub error: Option<GroupDecodeError>,
-    /// Whether data from this use of the file exists at or after `end`.
+    /// Whether something was written at or after `end` since the file was last recycled, as a torn
+    /// write leaves it.
     pub has_residue: bool,
     /// A later group or a footer that proves the missing records durable: its offset and its
     /// durable LSN.
@@ -124,7 +136,8 @@ pub(crate) fn scan_over_corruption(
         rest.recorded = scan.recorded.max(proven);
         rest.misdirected = scan.misdirected;
         rest.is_rest = true;
-        // Only unreadable blocks after the last corrupt range make the tail uncertain.
+        // Reset the count of unreadable blocks. Only those after the last corrupt range could hide
+        // the end of the log.
         groups.window.forget();
         rest.follow(groups, None);
         rest.scan_after_end(groups);
@@ -201,15 +214,16 @@ fn scan_remainder(scan: &mut Scan, groups: &mut Groups<'_>) {
     scan.has_residue = match &scan.error {
         None | Some(GroupDecodeError::Stale(_)) => false,
         Some(GroupDecodeError::NotAGroup) => {
-            // A header was here if its sequence number and offset survive. An unreadable block may
-            // hide one.
+            // The magic bytes are missing, but they may be all that is damaged. A group header was
+            // here if its sequence number and offset (bytes 8 to 23) are intact.
             let bytes = window.bytes(segment, scan.end.offset, GROUP_HEADER_LEN);
             let mut place = [0; 16];
             place[..8].copy_from_slice(&header.sequence.to_le_bytes());
             place[8..].copy_from_slice(&scan.end.offset.to_le_bytes());
             let is_headed = bytes.get(8..24) == Some(&place);
             let is_ones = bytes.iter().all(|byte| *byte == u8::MAX);
-            // A block of ones that was readable is only old data.
+            // An unreadable block may hide a header too. The window fills such a block with ones.
+            // If every read has succeeded, the ones are only old data.
             let was_headed = is_headed || (is_ones && window.unreadable > 0);
             // A footer or the segment header at this offset is a misdirected write, which may have
             // destroyed a group.
@@ -223,6 +237,9 @@ fn scan_remainder(scan: &mut Scan, groups: &mut Groups<'_>) {
         Some(_) => true,
     };
 
+    // Writes in flight complete in any order, and a damaged header hides the length of its group,
+    // so a later group can start at any block. A resumed scan stops at its first evidence, because
+    // the first scan has already examined the whole file.
     let mut offset = scan.end.offset;
     while offset + BLOCK_LEN <= segment.len && !(scan.is_rest && scan.evidence.is_some()) {
         let bytes = window.bytes(segment, offset, GROUP_HEADER_LEN);

@@ -1,36 +1,32 @@
 //! Rewrites the headers and the tail that recovery relied on, before the log accepts appends.
 //!
-//! After a failed fsync, data may exist only in the page cache, even if a later fsync succeeded.
-//! The reverse is also possible: a failed write may have reached the disk while the cache shows the
-//! old content. Such a *hidden write* appears after the next power cut. Recovery therefore writes
-//! what it has read back in place. The bytes are identical, so a torn write is harmless and no free
-//! space is needed.
+//! After a failed fsync, the page cache and the disk can differ in both directions:
 //!
-//! - The header of the newest segment, through which everything else is interpreted.
-//! - Its groups that no later group proves durable, because they may be only in the cache.
-//! - The headers of free segments and of the oldest sealed ones, because a hidden header may be
-//!   newer than the newest one.
-//! - A marker at the end. It overwrites a hidden group and changes the hash chain, so that no later
-//!   hidden group fits.
-//! - A second marker, unless the log was closed cleanly. The hidden group may be an identical
-//!   marker, which would leave the chain unchanged.
+//! - Data may exist only in the page cache, even if a later fsync succeeded. Recovery sees it, and
+//!   the next power cut loses it.
+//! - A failed write may have reached the disk while the cache shows the old content. Recovery does
+//!   not see this *hidden write*, and the next power cut makes it appear.
 //!
-//! The lengths and names of free segments are synced too, because they may be only in the cache.
+//! Recovery therefore writes what it has read back in place. The bytes are identical, so a torn
+//! write is harmless and no free space is needed. Each step is durable before the next starts:
+//!
+//! 1. Sync the free segments and the directory, whose lengths and names may be only in the cache.
+//! 2. Rewrite the header of the newest segment, which determines the meaning of all other files.
+//! 3. Rewrite the groups that no later group proves durable, and the headers of the free and the
+//!    oldest sealed segments. The previous process may have failed to start a segment in such a
+//!    file, and left a hidden header that is newer than the newest one. These writes run
+//!    [concurrently](write_all): each header affects only its own file, and a crash among the
+//!    groups leaves at worst a torn tail, as was possible before.
+//! 4. Write two markers at the end, one at a time. They prove the groups durable. The first also
+//!    overwrites any hidden group and changes the hash chain, so that no later hidden group fits.
+//!    The second is needed because the hidden group may be an identical marker, which would leave
+//!    the chain unchanged. After a clean close, one marker is enough.
 //!
 //! Groups in sealed segments need no rewrite, because a segment is started only when its
 //! predecessor is durable. Their headers may: a trimmed segment that was being recycled still looks
 //! sealed if no durable header records the trim. Only the [oldest segments](REUSED_EARLY_MAX) are
 //! recycled that early. A header is re-encoded from the value that discovery decoded, since the
 //! rest of its block has no meaning.
-//!
-//! There are three steps, and each is durable before the next starts:
-//!
-//! 1. The newest header.
-//! 2. All other headers and the groups, [concurrently](write_all). They need no order.
-//!    Nothing proves these groups durable, so a crash leaves at worst a torn tail, as before. Each
-//!    header affects only its own file, and both its old and its new value were possible when
-//!    recovery began.
-//! 3. The markers, one at a time. They prove the groups durable.
 
 use std::collections::VecDeque;
 use std::path::Path;

@@ -97,7 +97,8 @@ impl Walk {
         let Walk { offset, next: first, chain } = *self;
         let mut gap = Gap { offset, first, end, group: None, chain, chain_after: None, error };
 
-        // An intact header says how long the corrupt body is.
+        // If only the body is corrupt, the header gives the length, LSNs and checksum of the group,
+        // so the walk can continue directly behind it.
         if let Some(group) = self.intact_header(groups) {
             self.pass(&group);
             gap.end = self.next.min(end);
@@ -106,6 +107,8 @@ impl Walk {
             return gap;
         }
 
+        // The length of the group is unknown, so try every block. The hash chain cannot be checked
+        // across the gap, and is taken from the group that is found.
         let mut offset = offset + BLOCK_LEN;
         while groups.has_block(offset) {
             if let Ok(group) = groups.read_unchained(offset)
@@ -119,6 +122,7 @@ impl Walk {
             offset += BLOCK_LEN;
         }
 
+        // No valid group follows, so all records before `end` are missing.
         *self = Self { offset: groups.segment.len, next: end, chain };
         gap
     }

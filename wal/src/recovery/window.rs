@@ -1,4 +1,8 @@
 //! A read-ahead buffer for scanning a segment sequentially, and a reader of groups on top of it.
+//!
+//! A read through a window never fails. An unreadable block is filled with ones and counted in
+//! `Window::unreadable`, so that one bad sector does not end a scan. A caller that must tell an I/O
+//! error from corruption checks that count.
 
 use std::ops::Range;
 
@@ -24,7 +28,7 @@ pub(crate) struct Window {
     of: Option<crate::format::segment::SegmentId>,
     /// The size of a read, in bytes.
     len: usize,
-    /// The offset from which data is retained when the window advances.
+    /// The offset from which data is retained when the window advances. `u64::MAX` retains nothing.
     keep: u64,
     /// The total number of bytes read.
     pub bytes_read: u64,

@@ -63,7 +63,10 @@ pub(super) fn verify_gap(gap: &Gap, supplied: &Supplied<'_>, log_id: u64) -> Res
     let place = GroupLocation { flags: 0, sequence: 0, offset, durable: Lsn(0), chain };
     let built = supplied.group(gap.first, gap.end, log_id, place).header;
     let Some(group) = &gap.group else {
-        // The chain can confirm a single group, possibly with a marker before or after it.
+        // The header is lost, so compare the hash chain of the next valid group with the one that
+        // the supplied records would give. The gap may have held one group, a group and then a
+        // marker, or a marker and then a group. Any other layout gives another chain, so a
+        // difference proves nothing.
         let marker = |chain| GroupHeader { first: gap.end, count: 0, body_crc: 0, chain, ..built };
         let before = GroupHeader { first: gap.first, count: 0, body_crc: 0, ..built };
         let after = [

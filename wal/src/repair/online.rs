@@ -1,9 +1,12 @@
 //! Repairs a corrupt segment of an open log with records from a peer or a backup.
 //!
-//! The supplied records are [verified](super::judge) against whatever survives. An intact group
-//! header has the checksum of its body. If the header is lost too, the hash chain of the next group
-//! covers a single missing group. If several groups are lost with their headers, the caller is
-//! trusted, provided that its records match the valid groups around them.
+//! The supplied records are [verified](super::judge) against whatever survives:
+//!
+//! | damage | verified against |
+//! |---|---|
+//! | the body of a group | the checksum in its header |
+//! | one group with its header | the hash chain in the next group |
+//! | several groups with their headers | only the valid groups that the supplied records overlap |
 //!
 //! Nothing is overwritten. A new file is written beside the old one, synced and renamed over it, so
 //! a crash leaves one or the other. Existing readers finish with the old file.
@@ -96,6 +99,8 @@ pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Res
         };
         state.core.segments().sealed().iter().filter(touches).cloned().collect()
     };
+    // Verify the records against every segment before replacing any, so that a mismatch changes
+    // nothing.
     let mut plans = Vec::new();
     for in_use in &sealed {
         let is_missing = !shared.disk.exists(&in_use.segment.path)?;
@@ -140,8 +145,9 @@ fn replace(
     let old = &in_use.segment;
     let write = |path: &Path| write_replacement(shared, path, in_use, pieces, supplied);
     let (new, offsets) = write_and_rename(&*shared.disk, &old.path, write)?;
-    // A power cut may still bring the old file back under this name. Neither file may be
-    // recycled until the rename is durable.
+    // Until the directory is synced, a power cut may bring the old file back under this name, and
+    // lose whatever was written to the new one. If the sync fails, the segment must therefore never
+    // be recycled.
     if let Err(error) = shared.disk.sync_dir(old.path.parent().unwrap_or(&shared.dir)) {
         pinned.push(in_use.clone());
         return Err(error);
@@ -199,6 +205,8 @@ fn write_replacement(
         offset += group.len_on_disk();
     }
 
+    // The caller renames the file next. Without the sync, a power cut could keep the rename and
+    // lose the content, including the records that were intact.
     new.file.write_at(&header.encode(), 0)?;
     new.file.sync()?;
     Ok((new, offsets))
@@ -217,7 +225,8 @@ fn plan(
     let mut window = Window::new();
     let mut walk = Walk::new(header);
     let mut pieces = Vec::new();
-    // A file that was deleted can still be read, because it is open.
+    // A deleted file can still be read through its descriptor, but must be written again so that
+    // the next recovery finds it.
     let mut is_corrupt = is_missing;
     let mut left = None;
 

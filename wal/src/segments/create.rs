@@ -62,10 +62,14 @@ pub(crate) fn create_segment(
             None => write()?,
         }
 
+        // The content is synced by now, so a crash cannot leave a partial file under the final
+        // name.
         disk.rename(&unfinished, &path)?;
         name = &path;
         // Reopen the file so that later errors report its final name.
         let file = disk.open(&path, OpenMode::Log)?;
+        // Commits sync only the file. Without this, a power cut could undo the rename, and recovery
+        // would remove the acknowledged records together with the unfinished file.
         if !canary!("wal/no-directory-sync-after-create") {
             disk.sync_dir(dir)?;
         }

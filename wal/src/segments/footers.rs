@@ -1,8 +1,12 @@
 //! Tracks which finished segments still need a footer.
 //!
-//! A footer proves that a later segment exists, so it may be written only after the header of that
-//! later segment is durable. It must be written before that segment gets a record, whose loss
-//! together with the file would otherwise go unnoticed.
+//! A footer proves that a later segment exists, so it is written between two other writes:
+//!
+//! 1. The header of the later segment. If the footer came first, a crash in between would look like
+//!    the loss of a file.
+//! 2. The footer.
+//! 3. The first group of the later segment. If it came before the footer, a crash and the loss of
+//!    that file would drop acknowledged records unnoticed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,10 +29,12 @@ pub(crate) struct FooterWrite {
 pub(crate) struct FooterQueue {
     /// Their sequence numbers, oldest first.
     sequences: VecDeque<u64>,
-    /// How many of the oldest entries are followed by a durable header.
+    /// How many entries at the front of `sequences` may be written, because a later header is
+    /// durable.
     due: usize,
-    /// The most recently finished segment and any later ones in which a write failed, with their
-    /// headers as stored on disk.
+    /// The segments that recovery would take for the newest if the active one were lost, with their
+    /// headers as stored on disk: the last one that finished without a failed write, and all later
+    /// ones. They need a footer even if they have left the log.
     latest: Vec<(Segment, SegmentHeader)>,
 }
 

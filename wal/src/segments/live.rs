@@ -22,7 +22,8 @@ pub(crate) struct LiveSegment {
     /// The first LSN and the offset of some groups, in ascending order. A reader starts at the
     /// nearest entry. For segments sealed before the log was opened, it comes from the footer.
     index: Vec<(Lsn, u64)>,
-    /// Shared by all values that describe this use of the file, so that readers can be counted.
+    /// Shared with the copies that `ending_at` and `in_file` make. Its reference count shows
+    /// whether a reader still holds an earlier copy.
     readers: Arc<()>,
 }
 
@@ -72,7 +73,8 @@ impl LiveSegment {
         after.checked_sub(1).map_or(GROUPS_START, |at| self.index[at].1)
     }
 
-    /// Adds a group to the index if it is far enough from the previous entry.
+    /// Adds a group to the index if it is far enough from the previous entry. The distance is
+    /// `segment length / INDEX_LEN`, but at least 4 KiB and at most 64 KiB.
     pub(crate) fn index_group(&mut self, first: Lsn, offset: u64) {
         let step = (self.segment.len / INDEX_LEN).clamp(BLOCK_LEN, INDEX_STEP_MAX);
         if self.index.last().is_none_or(|(_, last)| offset >= last + step) {

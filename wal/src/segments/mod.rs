@@ -6,8 +6,15 @@
 //!              └──────────── recycled ───────────┘
 //! ```
 //!
-//! [`SegmentPool`] holds the free, preallocated segments and decides their size. [`SegmentSet`]
-//! holds the segments that contain records. Neither performs I/O; [`create`] and [`removal`] do.
+//! | state | meaning |
+//! |---|---|
+//! | free | preallocated or recycled, and ready for use |
+//! | active | the one segment that groups are written to |
+//! | sealed | finished, and still part of the log |
+//! | released | trimmed or truncated away, but a reader or recovery may still need the file |
+//!
+//! [`SegmentPool`] holds the free segments and decides their size. [`SegmentSet`] holds the others.
+//! Neither performs I/O; [`create`] and [`removal`] do.
 
 pub(crate) mod create;
 mod footers;

@@ -6,8 +6,11 @@
 //! failed write.
 //!
 //! All usable segments have the same size. The log can then plan without knowing which file comes
-//! next, and everything in flight always fits into the reserve. To change the size, the pool
-//! *stages* two segments of the new size, swaps them in at once, and *retires* the old ones.
+//! next, and everything in flight always fits into the reserve. The size changes in three steps:
+//!
+//! 1. The driver creates two segments of the new size. They are *staged*, and not usable yet.
+//! 2. Once no accepted record depends on the old size, they replace all usable segments at once.
+//! 3. The old segments are *retired*: they wait until their files can be removed.
 
 use std::time::Duration;
 
@@ -24,10 +27,12 @@ const BUSY_POOL_LEN_MAX: u64 = 256 << 20;
 
 struct FreeSegment {
     segment: Segment,
-    /// The file may be removed once a header with a higher sequence number is durable. Until then
-    /// recovery expects the records that it held before it was recycled.
+    /// A sequence number. The file may be removed once a header with a higher one is durable. Until
+    /// then recovery expects the records that the file held before it was recycled. 0 if recovery
+    /// does not expect it.
     needed_until: u64,
-    /// Whether it is kept only because the log is busy and the disk has space to spare.
+    /// Whether it exceeds the usual limit of `2 * goal` segments, and is kept only because the log
+    /// is busy and the disk has space to spare.
     is_surplus: bool,
 }
 
@@ -50,7 +55,8 @@ pub(crate) struct SegmentPool {
     is_full: bool,
     /// Whether it failed for another reason.
     is_failing: bool,
-    /// Whether the disk is full or nearly so, by the measure of its reserve.
+    /// Whether the disk is full or nearly so, according to the disk reserve of `strandline_disk`.
+    /// That is unrelated to the reserve segment.
     is_low_on_space: bool,
 }
 
@@ -137,7 +143,8 @@ impl SegmentPool {
         segment.len == self.sizer.size() && has_room
     }
 
-    /// Keeping twice the goal absorbs a burst without creating and removing files in turn.
+    /// Whether one more segment would exceed `2 * goal`. Keeping that many absorbs a burst without
+    /// creating and removing files in turn.
     fn is_next_surplus(&self) -> bool {
         self.ready.len() >= 2 * self.goal
     }
@@ -157,8 +164,8 @@ impl SegmentPool {
         self.ready.push(FreeSegment { segment, needed_until, is_surplus });
     }
 
-    /// Retires the surplus segments for which the disk no longer has space to spare. Pending groups
-    /// have been promised `planned` segments.
+    /// Retires the surplus segments for which the disk no longer has space to spare. It keeps at
+    /// least `goal` segments besides the `planned` ones, which pending groups need.
     pub(crate) fn retire_surplus(&mut self, planned: usize) {
         while self.ready.len() > planned + self.goal
             && !self.may_keep_surplus(self.ready.len())
@@ -237,9 +244,9 @@ impl SegmentPool {
         if self.is_awaited {
             self.sizer.mark_busy(now);
         }
-        // A full disk keeps a log from writing. That must not be taken for idleness: shrinking
-        // would let the log fill the last free blocks, which the layer above needs in order to trim
-        // it.
+        // A full disk keeps a log from writing. That must not be taken for idleness: smaller
+        // segments would let the log fill the last free blocks, which its owner needs for the flush
+        // after which it can trim.
         if self.is_full {
             self.sizer.mark_busy(now);
         } else {
@@ -254,8 +261,8 @@ impl SegmentPool {
         self.retire_stale_staged();
     }
 
-    /// The bytes of the pool and one active segment after the resize that `len` bytes of records
-    /// would start, or 0 if they fit the current size.
+    /// The disk space that a resize for `len` bytes of records would take: `new size * (goal + 1)`,
+    /// for the pool and one active segment. 0 if the records fit the current size.
     pub(crate) fn growth_for(&self, len: u64) -> u64 {
         let size = self.sizer.size_for(len);
         if size > self.sizer.size() { size * (self.goal as u64 + 1) } else { 0 }

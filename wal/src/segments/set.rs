@@ -3,10 +3,10 @@
 //! A trim is recorded in the header of the next segment. Until that header is durable, recovery
 //! still expects the trimmed segment, so its file must not be removed.
 //!
-//! The file may be recycled earlier, because its own new header records the trim. This is how a log
-//! on a full disk makes progress. However, if that header write fails, it may still have reached
-//! the disk, and [recovery must overwrite it](crate::recovery::tail_rewrite). To bound that work,
-//! only the [`REUSED_EARLY_MAX`] oldest segments are recycled early.
+//! The file may be recycled earlier, because the header that starts its next use records the trim.
+//! This is how a log on a full disk makes progress. However, if that header write fails, it may
+//! still have reached the disk, and [recovery must overwrite it](crate::recovery::tail_rewrite). To
+//! bound that work, only the [`REUSED_EARLY_MAX`] oldest segments are recycled early.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,8 @@ struct HeaderSummary {
     sequence: u64,
     /// The last trimmed LSN.
     trimmed: Lsn,
-    /// Segments with a lower sequence number are among the [`REUSED_EARLY_MAX`] oldest.
+    /// A segment with a lower sequence number is among the [`REUSED_EARLY_MAX`] oldest ones that
+    /// recovery would find through this header.
     oldest_below: u64,
 }
 
@@ -58,7 +59,8 @@ pub(crate) struct SegmentSet {
     /// The header written most recently, which may still be in flight.
     newest_header: HeaderSummary,
     durable_header: HeaderSummary,
-    /// The newest header on disk, if the log has since been truncated and no header records that.
+    /// Set from a truncation until the next header is durable. It is the active segment's header as
+    /// stored on disk, whereas the truncation may have lowered `first` in the copy in memory.
     truncated: Option<SegmentHeader>,
     footers: FooterQueue,
 }
@@ -177,8 +179,9 @@ impl SegmentSet {
         let on_disk = self.truncated.filter(|header| header.sequence == old.sequence);
         self.footers.push_finished(finished.segment.clone(), on_disk.unwrap_or(old), has_failed);
 
-        // An empty segment is not part of the log. If a write to it failed, its file is left alone
-        // until the log is reopened.
+        // An empty segment is not part of the log. If a write to it failed, the disk and the page
+        // cache may disagree about its header, so the file is not reused until recovery has
+        // rewritten that.
         if has_records {
             self.sealed.push_back(Arc::new(finished));
         } else if !has_failed {
@@ -231,6 +234,7 @@ impl SegmentSet {
     pub(crate) fn finish_reset(&mut self, old: Vec<Arc<LiveSegment>>) {
         let first = self.active.header.first;
         // A reset may move the log backwards, past the end of segments that were trimmed earlier.
+        // Their ends are lowered, or `is_forgotten_on_disk` would take them for untrimmed.
         for earlier in self.released.iter_mut().filter(|one| one.sealed_end() > first) {
             *earlier = Arc::new(earlier.ending_at(first));
         }
@@ -315,7 +319,10 @@ impl SegmentSet {
             if LiveSegment::has_readers(&live) {
                 self.released.push(live);
             } else if is_usable && pool.has_room_for(&live.segment) && !self.awaits_header(&live) {
-                // Only a header that has not been encoded yet is certain to record the trim.
+                // The pool may later remove this file instead of reusing it, which is safe only
+                // once a durable header records the trim. The active header may predate the trim,
+                // so a later one is required. 0 means that a durable header has recorded it
+                // already.
                 let needed_until = if is_forgotten { 0 } else { self.active.header.sequence };
                 pool.recycle(live.segment.clone(), needed_until);
             } else if is_forgotten {
@@ -356,13 +363,15 @@ impl SegmentSet {
         self.freed_by_header().map(|file| file.len).sum()
     }
 
-    /// Whether a log that is out of space should spend its reserve segment, because the header
-    /// written to it will give a segment back.
+    /// Whether a log on a full disk may start a segment in the pool's reserve, which is normally
+    /// kept for a failed write. It may if the new header lets it recycle or remove another file,
+    /// which then replaces the reserve. Otherwise such a log could never record a trim.
     pub(crate) fn may_spend_reserve(&self, pool: &SegmentPool) -> bool {
         !self.dropped.is_empty() || (pool.len() == 1 && self.header_frees_segment(pool))
     }
 
-    /// Whether a full pool gains a segment when another header is durable, and none before.
+    /// Whether a log on a full disk would regain a segment by writing another header, and cannot
+    /// regain one without that.
     fn header_frees_segment(&self, pool: &SegmentPool) -> bool {
         let fits = |live: &&Arc<LiveSegment>| {
             live.segment.len == pool.segment_size() && !self.unusable.contains(&live.segment.path)
@@ -372,15 +381,17 @@ impl SegmentSet {
             return recyclable.all(|live| self.awaits_header(live));
         }
 
-        // Another program may take the space that removed files free. If a later trim will yield a
-        // recyclable segment, it is safer to wait for that, unless the trim may need this space.
+        // No released file can be recycled, so a header would only allow files to be removed, and
+        // another program may take the freed space first. Accept that risk if it frees two
+        // segments' worth, or if it frees one and no later trim will yield a recyclable file.
         self.header_frees_spare_space(pool)
             || self.bytes_freed_by_header() >= pool.segment_size()
                 && !self.sealed.iter().any(|live| fits(&live))
     }
 
-    /// Whether another header frees more than it takes to replace the segment that it uses. The
-    /// layer above may need that space for the flush after which it can trim.
+    /// Whether another header would free at least `2 * segment size` bytes: one segment to replace
+    /// the one that it uses, and as much again. The log's owner may need that space for the flush
+    /// after which it can trim.
     pub(crate) fn header_frees_spare_space(&self, pool: &SegmentPool) -> bool {
         let retired = pool.bytes_retired_since(self.durable_header.sequence);
         self.bytes_freed_by_header() + retired >= 2 * pool.segment_size()

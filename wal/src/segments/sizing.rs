@@ -11,6 +11,9 @@
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
 //! | a segment takes more than a sixteenth of the spare disk space | the largest that takes half as much |
 //!
+//! The *steps* are the possible sizes. Each is four times the previous one, and the largest is the
+//! configured maximum. By default they are 256 KiB, 1 MiB, 4 MiB, 16 MiB, 64 MiB and 144 MiB.
+//!
 //! The caller passes the time in. See `docs/internals/decisions/storage.md`.
 
 use std::time::Duration;
@@ -20,15 +23,18 @@ use crate::format::segment::segment_capacity;
 
 /// The ratio between consecutive sizes.
 const GROWTH: u64 = 4;
-/// The write rate alone leads to no larger size. A busy log holds about six segments besides its
-/// records, and starting one every 16 MiB costs little. Each step fills them all with zeros again.
+/// The largest size that a high write rate leads to. Starting a segment every 16 MiB costs little,
+/// whereas each further step would make a busy log fill its six or so extra segments with zeros
+/// again.
 const BUSY_SIZE_MAX: u64 = 16 << 20;
-/// Only an append that does not fit leads to a larger size.
+/// The largest size that a high number of sealed segments leads to. Only an append that does not
+/// fit leads to a larger one.
 const LONG_LOG_SIZE_MAX: u64 = 64 << 20;
 /// The period over which written bytes are counted.
 const WINDOW: Duration = Duration::from_secs(5);
-/// The log counts as idle while it writes at most this fraction of a segment per window. The
-/// threshold is far below the one for growth, so that a steady rate settles on one size.
+/// The log counts as idle while it writes at most `segment size / IDLE_DIVISOR` bytes per window,
+/// such as 1 MiB in 5 s with segments of 16 MiB. Growth needs 32 times as much, so a steady rate
+/// settles on one size.
 const IDLE_DIVISOR: u64 = 16;
 /// How long the log must be idle before it shrinks.
 const SHRINK_AFTER: Duration = Duration::from_secs(10);
@@ -37,10 +43,11 @@ const SHRINK_AFTER: Duration = Duration::from_secs(10);
 const FILES_PER_STEP: usize = 8;
 /// How long the size stays as it is after the disk has refused a resize.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
-/// Segments grow to at most this fraction of the spare disk space, and shrink at twice as much. The
-/// log holds about eight of them that no trim gives back, and flushes need the space more.
+/// Segments grow only up to `spare disk space / SPARE_DIVISOR`, and shrink once they are twice as
+/// large as that. With 1 GiB to spare, the limit is 32 MiB. The log holds about eight segments that
+/// no trim gives back, and the owner's flushes need the space more.
 const SPARE_DIVISOR: u64 = 32;
-/// The free segments of a busy log may take this fraction of the spare disk space.
+/// The free segments of a busy log may take `spare disk space / BUSY_POOL_DIVISOR` bytes.
 const BUSY_POOL_DIVISOR: u64 = 8;
 
 /// The current segment size, and the size that the log is moving to.
@@ -61,7 +68,8 @@ pub(super) struct SegmentSizer {
     paused_until: Duration,
     /// The spare disk space, in bytes.
     spare: u64,
-    /// Whether the size was raised for an append that has not been written yet.
+    /// Whether the size was raised for an append that has not been written yet. Low disk space does
+    /// not shrink the segments meanwhile, or that append would never fit.
     is_promised: bool,
 }
 
@@ -99,8 +107,8 @@ impl SegmentSizer {
         now.saturating_sub(self.busy_at) >= SHRINK_AFTER
     }
 
-    /// Whether the write rate has led to the largest size, and `len` bytes of free segments are
-    /// little beside the spare disk space.
+    /// Whether the segments have grown to at least `BUSY_SIZE_MAX`, and the disk can spare `len`
+    /// bytes for free segments.
     pub(super) fn is_busy_with_space_for(&self, len: u64) -> bool {
         let has_grown = self.size >= BUSY_SIZE_MAX && self.size > self.min;
         has_grown && len <= self.spare / BUSY_POOL_DIVISOR
@@ -113,6 +121,8 @@ impl SegmentSizer {
             self.window_bytes = 0;
         }
         self.window_bytes += bytes;
+        // A write of at least an eighth of a segment is taken to be the append that needed this
+        // size.
         self.is_promised &= bytes < self.size / GROWTH / 2;
         if self.window_bytes > self.size / IDLE_DIVISOR {
             self.mark_busy(now);
@@ -127,7 +137,9 @@ impl SegmentSizer {
         self.busy_at = now;
     }
 
-    /// The smallest size allowed for a log with this many sealed segments.
+    /// The smallest size allowed for a log with this many sealed segments:
+    /// `min * GROWTH^(sealed / FILES_PER_STEP)`, up to `LONG_LOG_SIZE_MAX`. By default that is 256
+    /// KiB for up to 7 segments, and 1 MiB for 8 to 15.
     pub(super) fn floor(&self, sealed: usize) -> u64 {
         let steps = self.steps(self.min).take_while(|size| *size <= LONG_LOG_SIZE_MAX);
         steps.take(sealed / FILES_PER_STEP + 1).last().unwrap_or(self.min)

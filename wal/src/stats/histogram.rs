@@ -1,6 +1,7 @@
 //! A histogram with fixed logarithmic buckets.
 
-/// The buckets per power of two. The middle of a bucket is within an eighth of its values.
+/// The buckets per power of two. For example, 64 to 127 is divided at 80, 96 and 112, so a value
+/// differs from the middle of its bucket by at most an eighth.
 const PARTS: usize = 4;
 const PARTS_LOG2: u32 = 2;
 

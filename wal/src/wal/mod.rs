@@ -1,4 +1,8 @@
 //! The public API of a log.
+//!
+//! `Wal` is a thin handle that forwards most calls to the `driver`. A commit has two steps:
+//! `append` copies the records into memory and assigns their LSNs, and `wait` makes them durable.
+//! Records that are appended while the disk is busy are written together (group commit).
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -140,6 +144,7 @@ impl Wal {
             return Err(Error::TooLarge { size: len, size_max: record::len(size_max) });
         }
 
+        // A group is recovered completely or not at all, so a batch is atomic if it stays in one.
         let is_kept_together = is_batch && !canary!("wal/batch-spans-groups");
         let together = if is_kept_together { payloads.len() } else { 1 };
         if !limits.is_whole(len, together < payloads.len()) {
@@ -147,6 +152,8 @@ impl Wal {
             return Ok(Append::Shared { records: framed.collect(), together });
         }
 
+        // A large append gets a group of its own. It is built here, so that other threads do not
+        // wait for the lock while the payloads are copied.
         let len = (GROUP_HEADER_LEN + len).next_multiple_of(ALIGNMENT_MAX);
         let buffer = self.shared.lock().core.pooled_buffer(len);
         let buffer = buffer.unwrap_or_else(|| Buffer::with_capacity(len));
@@ -270,7 +277,8 @@ impl Wal {
     }
 
     /// Like [`close`](Wal::close), but also [trims](Wal::trim) the log through `unneeded` and gives
-    /// its preallocated space back. If no record is needed, two of the smallest segments remain.
+    /// its preallocated space back. If that trims every record, only two segments of the smallest
+    /// size remain: the active one and one spare.
     ///
     /// # Errors
     ///
@@ -339,7 +347,8 @@ impl Wal {
         self.shared.request(lsn);
     }
 
-    /// Commits on behalf of other threads until the log is closed, or until
+    /// Makes the calling thread a dedicated commit thread, which performs the writes that others
+    /// wait for or have requested. It returns when the log is closed, or when
     /// [`dismiss_leaders`](Wal::dismiss_leaders) is called.
     ///
     /// # Errors
@@ -496,6 +505,7 @@ impl Wal {
             return Ok(None);
         }
 
+        // Only a sealed segment can be trimmed.
         self.shared.seal_while(|core| {
             corruptions.iter().any(|found| found.path == core.segments().active().segment.path)
         })?;

@@ -76,8 +76,9 @@ impl AppendLimits {
         }
     }
 
-    /// Whether records of `len` bytes in total get a group of their own, because two such appends
-    /// could not share one.
+    /// Whether records of `len` bytes in total get a group of their own:
+    /// `len > group_size_max / 2`, so that two such appends could not share one. Records that
+    /// `may_split` and exceed one group are spread over several instead.
     pub(crate) fn is_whole(&self, len: usize, may_split: bool) -> bool {
         len > self.group_size_max / 2
             && (!may_split || GROUP_HEADER_LEN + len <= self.group_len_max)

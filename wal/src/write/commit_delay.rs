@@ -15,7 +15,8 @@
 
 use std::time::Duration;
 
-/// The delay is at most `1 / PART` of the last write's latency, and at most `WAIT_MAX`.
+/// `delay = min(latency of the last write / PART, WAIT_MAX)`. That is 50 µs after a write of 100
+/// µs, and 250 µs after one of 2 ms.
 const PART: u32 = 2;
 const WAIT_MAX: Duration = Duration::from_micros(250);
 
@@ -74,7 +75,8 @@ impl CommitDelay {
         if awaited == 0 || !has_waited {
             return;
         }
-        // The delay paid off even if a few writers were late.
+        // The delay has paid off if the group has at least 3/4 of the expected records. Otherwise
+        // the next 1, 2, 4, ... groups skip it.
         if records >= awaited - awaited / 4 {
             self.pause_next = 0;
         } else {

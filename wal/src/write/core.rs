@@ -1,8 +1,8 @@
 //! The state machine of the log: which records are pending, in flight and durable.
 //!
 //! A driver takes writes from [`Core::next_write`], performs them in any order, possibly several at
-//! once, and reports each with [`Core::completed`]. The core decides when a group is sealed and
-//! where it goes.
+//! once, and reports each with [`Core::completed`]. Each is a *durable write*: it includes its own
+//! sync. The core decides when a group is *sealed*, which gives it its header and its offset.
 //!
 //! ```text
 //! append -> PendingGroups -> InFlightWrites -> durable prefix -> RecentGroups (for readers)
@@ -10,15 +10,23 @@
 //!
 //! A record is durable only when all groups up to its own are durable.
 //!
-//! A segment gets its first group only after two other writes, one after the other: its header, and
-//! the footer of the previous segment. That footer reveals the loss of the new file.
+//! The log moves to a new segment in four steps, each durable before the next starts:
+//!
+//! 1. All groups of the old segment. Only the newest segment can then have a torn write.
+//! 2. The header of the new segment. A crash then cannot leave groups in a file without its header.
+//! 3. The footer of the old segment. It tells recovery that a newer file must exist.
+//! 4. The first group of the new segment.
 //!
 //! **A failed write is never retried in place**, because a later fsync can succeed without writing
-//! the data. The core stops submitting and waits for the other writes in flight. It then writes
-//! every group from the failed one on into a new segment, from memory. The new header names the
-//! first of these groups, which invalidates whatever the failed writes left in the old segment. If
-//! the pool has no segment left, the groups wait for the driver to create one. If that fails, or a
-//! rewritten group fails too, the log is poisoned.
+//! the data. Instead, the core *rewrites* the groups from memory:
+//!
+//! 1. It stops submitting, and waits for the other writes in flight.
+//! 2. It starts a new segment, whose header names the first LSN of the failed group. That
+//!    invalidates whatever the failed write and its successors left in the old segment.
+//! 3. It writes every group from the failed one on into the new segment.
+//!
+//! If the pool has no segment left, the groups wait for the driver to create one. If that fails, or
+//! a rewritten group fails too, the log is *poisoned*: it accepts no more appends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,14 +59,17 @@ enum Status {
     Closed,
 }
 
-/// How far the log has progressed. Each LSN is inclusive and at most `last`.
+/// How far the log has progressed. Each LSN is inclusive and at most `last`. These are kept in
+/// memory, and are not the watermark file.
 struct Watermarks {
     /// The last accepted record.
     last: Lsn,
     /// The highest LSN that a caller waits for.
     wanted: Lsn,
     durable: Lsn,
-    /// The highest `durable` LSN stored in a group or implied by a header, written or in flight.
+    /// The highest `durable` LSN stored in a group or implied by a segment header, written or in
+    /// flight. Recovery can prove only these records durable, so a marker is due while
+    /// `recorded < durable`.
     recorded: Lsn,
 }
 
@@ -101,6 +112,7 @@ impl Core {
     /// Continues the log `found` on a disk that supports `depth_max` concurrent writes.
     pub(crate) fn new(options: Options, depth_max: usize, found: Recovered, now: Duration) -> Self {
         let mut room = found.segments.active().groups_end().saturating_sub(found.next_offset);
+        // Planning without room makes the first append start a new segment, which is the fence.
         if found.fence.is_needed {
             room = 0;
         }
@@ -280,6 +292,7 @@ impl Core {
         }
         let waiting = self.pending.size();
         let waiting_max = self.options.pending_size_max.min(self.options.half_of_memory());
+        // An append that exceeds the limit by itself is accepted once nothing else waits.
         if waiting > 0 && waiting + append.len() > waiting_max {
             return Err(Refused::Backpressure);
         }
@@ -287,6 +300,8 @@ impl Core {
         self.try_finish_resize();
         let is_unchecked =
             canary!("wal/half-batch-visible") && matches!(append, Append::Shared { .. });
+        // Check the space for the whole append before any record gets an LSN. A full disk then
+        // refuses the append, and can never fail one that was accepted.
         match self.pending.segments_needed(append) {
             Some(count) if count == 0 || count <= self.segments_available() || is_unchecked => {}
             needed => return Err(self.refuse(append.len(), needed)),
@@ -315,8 +330,8 @@ impl Core {
         Ok(self.lsns.last)
     }
 
-    /// Whether an append of `len` bytes would be answered without waiting for a segment. If not,
-    /// asks the pool for one.
+    /// Whether an append of `len` bytes would succeed or fail at once, without waiting for a
+    /// segment. If not, asks the pool for one.
     pub(crate) fn reserve(&mut self, len: usize) -> bool {
         if !self.is_running() || self.pool.is_full() || self.pool.is_failing() {
             return true;
@@ -338,7 +353,8 @@ impl Core {
         if needed.is_none() || !self.pool.is_full() {
             self.pool.require_capacity(u64::try_from(len).expect("it is in memory"));
         }
-        // The pool is complete, but its segments are promised to pending groups.
+        // The pool will create no more segments, because it has enough. Pending groups are planned
+        // into them, so the caller must write those groups first.
         if !self.pending.is_empty() && self.pool.next_size().is_none() {
             return Refused::Backpressure;
         }
@@ -346,7 +362,9 @@ impl Core {
         Refused::NoSegment
     }
 
-    /// How many segments of the pool a new append may use.
+    /// How many segments of the pool a new append may use: all except those planned for pending
+    /// groups and the reserve for a rewrite. On a full disk it may use the reserve too, if the
+    /// header written there lets the log free another segment.
     fn segments_available(&self) -> usize {
         let spends_reserve = self.pool.is_full() && self.segments.may_spend_reserve(&self.pool);
         let reserved = self.pending.segments_planned() + usize::from(!spends_reserve);
@@ -380,6 +398,8 @@ impl Core {
             }
             return None;
         };
+        // The previous segment's footer precedes the first group of this one. Otherwise a crash and
+        // the loss of the new file would drop acknowledged records without a trace.
         if let Some(footer) = self.footer() {
             return Some(footer);
         }
@@ -407,6 +427,7 @@ impl Core {
             return None;
         }
         let next = self.pending.front()?;
+        // A group that can still grow stays in memory until a caller waits for one of its records.
         if !self.has_full_group() && next.first > self.lsns.wanted {
             return None;
         }
@@ -490,6 +511,8 @@ impl Core {
 
     fn submit_header(&mut self, header: SegmentHeader) -> DurableWrite {
         self.cursor.offset = GROUPS_START;
+        // This header is the fence, so it can no longer be deferred. It stays needed until the
+        // write is durable.
         self.fence = Fence { is_needed: self.fence.is_needed, ..Fence::default() };
         // A segment header implies that everything before it was durable.
         self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
@@ -517,8 +540,8 @@ impl Core {
         }
 
         if write.is_footer() {
-            // A failed footer is left out. No record follows it in its file, and only a second
-            // fault would make it matter.
+            // A failed footer is not retried, and does not stop the log. It holds no record, and is
+            // missed only if the next segment is lost too.
             write.complete(true);
             self.counters.footers += u64::from(result.is_ok());
             self.in_flight.pop_durable().expect("a footer is written alone");
@@ -543,12 +566,18 @@ impl Core {
         if self.in_flight.is_empty() {
             self.commit_delay.completed(self.now, took, records, self.pending.record_count());
         }
+        // The rewrite waits for the result of every write. An earlier group that is still in flight
+        // may fail too, and the new header must name the first one that did.
         if matches!(self.status, Status::Draining(_)) && !self.in_flight.has_outstanding() {
             self.rewrite_failed();
         }
     }
 
-    /// Retires the durable prefix of the writes in flight. Returns its bytes and its record count.
+    /// Removes completed writes from the front of the queue, and advances the durable LSN over
+    /// them. Returns their bytes and their record count.
+    ///
+    /// It stops at the first write that is outstanding or has failed. Recovery stops at a missing
+    /// group, so a crash would lose the completed groups behind it.
     fn advance_durable(&mut self) -> (u64, u32) {
         let mut bytes = 0;
         let mut records = 0_u32;
@@ -577,14 +606,16 @@ impl Core {
         };
         let failed = self.in_flight.drain_groups();
         self.segments.write_failed(failed.first().map(|group| group.header.first));
-        // Continuing in another segment would leave a gap where the vanished one was.
+        // The file was removed or replaced, together with its acknowledged records. Continuing in
+        // another segment would leave a gap in the log.
         let has_vanished = matches!(error, Error::Vanished { .. });
         if has_vanished || !self.retries.try_again(&failed) {
             self.status = Status::Poisoned(error);
             return;
         }
         self.counters.rewrites += 1;
-        // The write that recorded the durable LSN may be among those that failed.
+        // The write that recorded the durable LSN may be among those that failed. 0 makes a marker
+        // due unless a later write records it again.
         self.lsns.recorded = Lsn(0);
         self.pending.requeue(failed);
         self.write_error = Some(error);
@@ -610,8 +641,13 @@ impl Core {
 
 /// Markers, the closing footer and the watermark tell recovery how much of the log was durable.
 impl Core {
-    /// The watermark that may be saved now. There is none until the active segment's header is
-    /// durable, nor before a suspect tail is fenced, because the old one is the evidence of a loss.
+    /// The watermark that may be saved now. There is none in these cases:
+    ///
+    /// - The active segment's header is not known to be durable. After a crash, its sequence number
+    ///   would prove the loss of a segment that never existed.
+    /// - A truncation or a fence is pending. The saved watermark may be the only evidence that
+    ///   records were lost, and must not be lowered before a new header supersedes it.
+    /// - The log has no records, has stopped, or is handling a failed write.
     pub(crate) fn watermark(&self) -> Option<Watermark> {
         let SegmentHeader { log_id, sequence, .. } = self.segments.active().header;
         let durable = self.lsns.durable;
@@ -652,8 +688,10 @@ impl Core {
 
     /// The write of the closing footer, if the active segment of an idle log has records.
     ///
-    /// A log that can be repaired from another copy gets none. It must open with a suspect tail if
-    /// its end is destroyed, so that its owner can fetch the records again.
+    /// A log with `allow_corrupt_tail`, which is a replica's, gets none. If its last groups were
+    /// destroyed, the footer would prove corruption that no valid group follows, and the log would
+    /// not open. Without it, the log opens with a suspect tail and its owner fetches the records
+    /// again.
     pub(crate) fn closing_footer(&mut self) -> Option<DurableWrite> {
         let active = self.segments.active();
         let is_due = active.header.first <= self.lsns.durable && !self.options.allow_corrupt_tail;
@@ -696,6 +734,7 @@ impl Core {
         self.segments.truncate(last);
         self.recent.truncate(last);
         self.retries.truncate(last);
+        // Durable bytes are never overwritten, so the LSNs are reused in a new segment.
         self.pending.plan_mut().end_segment();
         let Watermarks { last: old_last, wanted, durable, recorded } = &mut self.lsns;
         for lsn in [old_last, wanted, durable, recorded] {
@@ -828,12 +867,14 @@ impl Core {
             return None;
         }
 
-        // The pool of a full log is never complete, and no append may come to spend its reserve.
+        // On a full disk the pool cannot be filled, and the check below would never pass. Use the
+        // reserve segment here, because no append may arrive to do so.
         if self.pool.is_full() && self.segments.header_frees_spare_space(&self.pool) {
             return (self.is_running() && self.pool.len() > 0).then(|| self.begin_next_segment());
         }
 
-        // A pending resize would retire the new segment.
+        // Wait until the pool has all its segments. During a resize, the new active segment would
+        // have the old size and need to be replaced again.
         self.pool.next_size().is_none().then(|| self.seal_active())?
     }
 }

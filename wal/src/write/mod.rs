@@ -1,6 +1,16 @@
 //! The write path as a state machine. It performs no I/O, reads no clock and starts no threads.
 //!
 //! [`Core`] combines the parts in this folder. The [driver](crate::driver) performs its writes.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `append` | the records of one call, before they are accepted |
+//! | `plan` | the group and the segment that each record will go to |
+//! | `pending` | accepted groups that have not been submitted |
+//! | `in_flight` | submitted writes |
+//! | `retry` | the limit on repeating failed writes |
+//! | `cache` | durable groups that stay in memory for readers |
+//! | `depth_tuner`, `commit_delay` | when to submit the next group |
 
 mod append;
 mod cache;

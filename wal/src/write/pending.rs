@@ -1,7 +1,8 @@
 //! Groups that have been accepted but not submitted yet, and their planned place on disk.
 //!
-//! Records are planned when they are appended. After a failed write, everything is planned again
-//! from a new segment. Whatever was in flight in one segment fits into the reserve segment.
+//! The `Plan` assigns each record to a group and a segment when it is appended. After a failed
+//! write, the failed and the pending groups are planned again, starting in a new segment. Whatever
+//! was in flight in one segment fits into the pool's reserve segment.
 
 use std::collections::VecDeque;
 use std::time::Duration;

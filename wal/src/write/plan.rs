@@ -1,11 +1,12 @@
 //! Decides whether a record joins the current group, starts a group or starts a segment.
 //!
-//! The plan runs ahead of the disk, so that lack of space is detected before an append is accepted.
-//! It consists of a few numbers, and a batch is first tried on a copy.
+//! The plan tracks the space that will be left once all accepted records are written, so that lack
+//! of space is detected before an append is accepted. It is cheap to clone: an append is first
+//! placed on a clone, to count the segments that it needs.
 //!
 //! The plan never uses more of the active segment than an empty segment of the pool can hold. The
-//! active segment may be larger than that, but after a failed write its groups must fit the
-//! reserve.
+//! active segment may be larger than that after a resize, but after a failed write its groups must
+//! fit into one segment of the pool.
 
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN};
 

@@ -1,4 +1,7 @@
 //! Classifies the segment files of a closed log, and rebuilds lost segment headers.
+//!
+//! A lost header can be rebuilt because the first group repeats the segment's sequence number,
+//! first LSN and hash chain. Rebuilt headers exist only in memory until a salvage writes them.
 
 use std::path::Path;
 
@@ -203,9 +206,10 @@ impl Files {
             return None;
         }
 
-        // Segments differ in size, so an older file's length is trusted unless it is impossible.
-        // Records that were cut off from it still show as a hole. For the newest file nothing would
-        // show that.
+        // Segments differ in size, so the length of an older file is trusted unless it is
+        // impossible. If it was cut off, the missing records still show as a hole before the next
+        // segment. The newest file has no next segment, so it is assumed to have been at least as
+        // long as the newest one with a header.
         let is_plausible = segment.len >= SEGMENT_LEN_MIN && segment.len.is_multiple_of(BLOCK_LEN);
         let is_len_trusted = is_plausible && sequence < newest.sequence;
         let len = if is_len_trusted { segment.len } else { segment.len.max(newest.len) };

@@ -42,7 +42,7 @@ pub(crate) struct Check {
     /// Files that hold an unknown part of the log because their header and first group are lost,
     /// with the sequence number of their groups.
     pub unplaced: Vec<(u64, Segment)>,
-    /// Files that are not needed and that keep the log from opening.
+    /// Files that are not needed and that keep the log from opening. A salvage renames them.
     pub away: Vec<Segment>,
     /// All corruption that was found.
     pub corruptions: Vec<Error>,
@@ -60,12 +60,12 @@ pub(crate) struct Check {
     pub sequence: u64,
     /// The highest file id.
     pub id_max: u64,
-    /// The LSN after the last record in any valid group. It is beyond [`Lsn::MAX`] if the newest
-    /// segment is missing or cut off, because the end is then unknown.
+    /// The LSN after the last record that is known to have existed. It is `Lsn::MAX + 1` if the
+    /// newest segment is missing or cut off, because the end is then unknown.
     pub seen: Lsn,
 }
 
-/// One segment of the log.
+/// One segment of the log. It is unrelated to the parts of a large payload.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub segment: Segment,
@@ -214,6 +214,7 @@ impl Check {
                 break;
             }
 
+            // A segment that begins at or after this one's first LSN was truncated away.
             rest.retain(|one| one.1.first < header.first);
             is_continued = rest.iter().any(|one| one.1.sequence == header.previous);
             if is_continued {
@@ -221,6 +222,8 @@ impl Check {
                 continue;
             }
 
+            // If an older segment remains, the missing records show up as a hole at its end when it
+            // is read. Otherwise the hole is added here.
             self.corruptions.push(missing_predecessor(segment, header, self.trimmed));
             if rest.is_empty() {
                 self.holes.push(Hole::new(0, self.trimmed.next(), header.first, 0));
@@ -257,8 +260,8 @@ impl Check {
                 format!("the group of position {next}, because the log continues in {newer}");
             found.missing_group(&segment, expected)
         });
-        // The amount of data in a missing file is unknown. A file that was cut off may or may not
-        // have held more.
+        // If a newer file exists without a header, its groups have told how far the log went
+        // (`is_counted`). If the file is missing or this one was cut off, the end is unknown.
         let is_counted = newer.is_some();
         let newer = newer.or_else(|| found.missing_successor(&segment));
         let is_cut_off = found.ends_at_truncation(&segment, &header);
@@ -298,7 +301,8 @@ impl Check {
             return;
         }
 
-        // The segment that cuts the log must supersede the watermark.
+        // A salvage starts a segment with the number `sequence + 1`. It must be higher than the
+        // watermark's, or recovery would report the same loss again.
         self.sequence = self.sequence.max(watermark.sequence);
         self.seen = self.seen.max(watermark.durable.next());
         self.tail = Tail::Clean;

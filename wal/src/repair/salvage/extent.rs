@@ -1,4 +1,16 @@
 //! Computes which LSNs and segments of a corrupt log survive a salvage.
+//!
+//! A *hole* is a range of missing records, and `needed` is the first LSN that the caller needs.
+//!
+//! ```text
+//! LSN   1 ....... 20 ... 25 ....... 30 ....... 60 ... 70 ....... 90
+//!                 [ hole ]        needed       [ hole ]
+//!       |--- trimmed ----|------ survives -----|------- cut -------|
+//! ```
+//!
+//! The log is cut at the first hole with a needed record. A hole before `needed` is trimmed away
+//! with everything before it, unless it is harmless: in an older segment that has no needed record
+//! and does not keep the log from opening. If nothing survives, the log restarts empty.
 
 use crate::Lsn;
 use crate::format::segment::SegmentHeader;
@@ -28,9 +40,9 @@ impl<'a> Extent<'a> {
         let newest = &found.parts[found.parts.len() - 1];
         let real = || found.holes.iter().filter(|hole| has_records(hole));
         let hole = real().find(|hole| hole.end > needed);
-        // Corruption before the needed records is trimmed away if it is in their segment, because
-        // every reader would have to skip it. The same applies in the newest segment, where it
-        // prevents opening.
+        // A hole before `needed` is trimmed away in three cases: it keeps the log from opening, it
+        // is in the newest segment, or its segment also has needed records, whose readers would
+        // have to skip it.
         let blocking = real().filter(|hole| {
             let is_before =
                 found.parts[hole.part].end > needed || hole.part + 1 == found.parts.len();
@@ -41,6 +53,8 @@ impl<'a> Extent<'a> {
         let is_short = newest.end < needed;
         let end = hole.map_or(newest.end.max(needed), |hole| hole.first.max(needed));
         let mut extent = Self { found, hole, end, trimmed, base: None };
+        // If `needed` itself is missing together with its predecessor, no surviving segment can
+        // lead up to `end`.
         let is_straddled = hole.is_some_and(|hole| hole.first < needed);
         if !is_straddled && !is_short {
             extent.base = (0..found.parts.len()).rfind(|part| extent.reaches(*part));
@@ -56,6 +70,7 @@ impl<'a> Extent<'a> {
         self.hole.is_some() || self.trimmed > self.found.trimmed
     }
 
+    /// Whether this segment has records after `trimmed` and before `end`.
     fn reaches(&self, part: usize) -> bool {
         let part = &self.found.parts[part];
         part.header.first < self.end && part.end.0 > self.trimmed.0 + 1

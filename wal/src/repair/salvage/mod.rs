@@ -6,15 +6,17 @@
 //! that commits the cut.
 //!
 //! 1. Copy every file that will lose content to a backup name, and sync the copy.
-//! 2. Rewrite the files with a wrong header or length, sync them, and rename them over the old
+//! 2. Rename the files that are not part of the log but keep it from opening.
+//! 3. Rewrite the files with a wrong header or length, sync them, and rename them over the old
 //!    ones.
-//! 3. Write the segment that cuts the log, sync it, and rename it into place.
+//! 4. Write the segment that cuts the log, sync it, and rename it into place.
 //!
 //! A crash leaves the log no more corrupt than before, and running the salvage again completes it.
 //! Only temporary files of an earlier attempt are ever removed.
 //!
-//! Records that the state above the log already contains are not needed. Corruption among them
-//! loses nothing. If it keeps the log from opening, those records are trimmed.
+//! The caller names the first record that it needs. An engine does not need those that are already
+//! in its tables, so corruption among them loses nothing. If it keeps the log from opening, those
+//! records are trimmed.
 
 mod extent;
 mod rewrite;
@@ -72,9 +74,9 @@ pub struct Salvage {
     /// Unreadable records that are not needed and are left in place. Another copy could still
     /// repair them.
     pub unreadable: Vec<Positions>,
-    /// The surviving records just before a missing segment. If the log was ever truncated there, as
-    /// a replica's log can be, they may be truncated records. Only the missing segment recorded
-    /// that.
+    /// The surviving records just before a missing segment. A truncation is recorded only in the
+    /// header of the next segment. If the log was truncated here, as a replica's log can be, these
+    /// may therefore be records that had been dropped.
     pub uncertain: Option<Positions>,
     /// The records that the log will hold afterwards, if any.
     pub remains: Option<Positions>,
@@ -95,7 +97,8 @@ struct Steps {
     /// The files that are moved out of the log, with their old and new names.
     away: Vec<(PathBuf, PathBuf)>,
     rewrites: Vec<Rewrite>,
-    /// The segment that cuts the log, and whether it takes its hash chain from the last rewrite.
+    /// The segment that cuts the log. The flag is set if its predecessor is repacked, which changes
+    /// the hash chain, so that the header must take its chain from the last rewrite.
     cut: Option<(SegmentId, SegmentHeader, bool)>,
 }
 
@@ -142,7 +145,8 @@ impl Salvage {
         lose_from: Option<Lsn>,
     ) -> Result<Salvage> {
         let _lock = disk.lock(&dir.join(LOCK_FILE))?;
-        // The renames of an interrupted attempt may be only in the page cache.
+        // The renames of an interrupted attempt may be only in the page cache. The plan would treat
+        // them as done, and a power cut could then undo them.
         disk.sync_dir(dir)?;
 
         let mut salvage = Salvage::plan(disk, dir, needed)?;
@@ -152,6 +156,8 @@ impl Salvage {
             return Ok(salvage);
         }
 
+        // Every copy is durable before any original changes, so a crash cannot destroy data that an
+        // operator might still recover by hand.
         for (from, to) in &salvage.backups {
             rewrite::copy(disk, dir, from, to)?;
         }
@@ -164,6 +170,9 @@ impl Salvage {
         for rewrite in &salvage.steps.rewrites {
             chain = rewrite.perform(disk, dir)?;
         }
+        // The cut comes last, because its header names a surviving segment as its predecessor, and
+        // may continue that segment's new hash chain. The segment must be durable in its final form
+        // first.
         if let Some((id, header, is_behind_rewrite)) = salvage.steps.cut {
             let header = if is_behind_rewrite { SegmentHeader { chain, ..header } } else { header };
             begin_segment(disk, dir, id, &header)?;
@@ -268,7 +277,8 @@ impl Salvage {
             } else {
                 self.suspect.extend(positions)
             }
-            // A reader cannot pass the hole, so the rest of this segment counts as unreadable.
+            // A reader that starts before the hole stops there, so the rest of this segment is
+            // reported as unreadable too.
             let first = hole.first.max(trimmed.next());
             let behind = found.parts[hole.part].end.max(hole.end);
             if hole.end <= needed && hole.end > trimmed.next() {

@@ -104,8 +104,8 @@ impl Rewrite {
         Ok(chain)
     }
 
-    /// Fails if `gap` is not in the plan. Data that was readable during planning may become
-    /// readable again.
+    /// Fails if `gap` is not in the plan. A sector that was readable during planning may have
+    /// failed since, and the new file would then lose records without the operator's consent.
     fn check_known(&self, gap: &Gap) -> Result<()> {
         let end = gap.end.min(self.end);
         if self.holes.iter().any(|hole| hole.0 <= gap.first && end <= hole.1) {

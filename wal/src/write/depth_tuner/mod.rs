@@ -1,29 +1,51 @@
-//! Tunes the I/O depth, the group size and the way threads wait, while the log runs.
+//! Tunes the I/O depth, the group size and the way threads wait, while the log runs. The caller
+//! passes the time in.
 //!
-//! More writes in flight keep the disk busier. Fewer writes let groups grow, which costs less
-//! processor time per record. The best depth depends on the disk, the number of writers and the
-//! rest of the machine, so it is found by experiment.
+//! # Depth
 //!
-//! From time to time a neighbouring depth (half or double) alternates with the current one, for one
-//! window of completions each. The candidate wins or loses each window by acknowledged bytes per
-//! second. It replaces the current depth once it leads by [`LEAD`] wins, and the trial ends as soon
-//! as it falls behind. This is a sequential sign test (Wald, "Sequential Analysis", 1947, chapter
-//! 5). On a shared machine two windows differ more than two depths do, so no single window may
-//! decide. A worse candidate usually costs only one window.
+//! The *depth* is the limit on writes in flight. More of them keep the disk busier. Fewer let
+//! groups grow, which costs less processor time per record. The best depth depends on the disk, the
+//! number of writers and the rest of the machine, so it is found by experiment.
+//!
+//! Throughput is measured in acknowledged bytes per second, over *windows* of at least 48 completed
+//! writes and 8 ms. A *trial* compares the current depth with a *candidate*, which is half or
+//! double that depth:
+//!
+//! 1. Run one window with the candidate, and compare it with the last window of the current depth.
+//! 2. Add 1 to the candidate's *lead* if it was faster, and otherwise subtract 1.
+//! 3. At a lead of [`LEAD`], adopt the candidate. Below 0, reject it. Otherwise run one window with
+//!    the current depth, and repeat.
+//! 4. Pause for some windows before the next trial. Each rejection lengthens the pause.
 //!
 //! ```text
 //! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (longer pause)
 //! ```
 //!
-//! The same test decides whether waiting threads yield before they park. With many writers and
-//! otherwise idle processors, the write completes while they yield, which saves the expensive
-//! wake-ups. If other programs are computing, a yielding thread waits for them. The result applies
-//! only under contention, and is remembered in between. The first contention restarts the search at
-//! depth 1 and tries yielding first.
+//! This is a sequential sign test (Wald, "Sequential Analysis", 1947, chapter 5). On a shared
+//! machine two windows differ more than two depths do, so one good window must not decide. A worse
+//! candidate usually costs only one window.
 //!
-//! The target group size follows from the depth: the bytes in flight and pending are divided among
-//! the groups in flight and the one being filled. With nothing in flight, a group is submitted at
-//! once, apart from the [commit delay](super::commit_delay). The caller passes the time in.
+//! # Yielding
+//!
+//! The same test decides whether waiting threads yield the processor before they park. With many
+//! writers and otherwise idle processors, the write completes while they yield, which saves the
+//! expensive wake-ups. If other programs are computing, a yielding thread waits for them. The
+//! result applies only under *contention*, which is an average of 12 or more records per write, and
+//! is remembered in between. The first contention restarts the search at depth 1 and tries yielding
+//! first.
+//!
+//! # Group size
+//!
+//! With nothing in flight, a group is submitted at once, apart from the [commit
+//! delay](super::commit_delay). Otherwise it waits until it reaches either of these:
+//!
+//! ```text
+//! size = (bytes in flight + bytes pending) / (depth + 1)
+//! age  = latency of a write / depth
+//! ```
+//!
+//! The bytes and the latency are moving averages. With depth 2, 96 KiB outstanding and writes of
+//! 200 µs, a group is submitted at 32 KiB or after 100 µs.
 
 use std::time::Duration;
 
@@ -35,14 +57,14 @@ const WINDOW_TIME: Duration = Duration::from_millis(8);
 /// one trial of 22, and one that wins 80% in three trials of four.
 const LEAD: u32 = 3;
 
-/// The bounds on the windows between two trials of the same kind. The pause doubles whenever the
-/// current setting wins.
+/// The shortest and the longest pause between two trials of the depth, or two of yielding, in
+/// windows. The pause doubles whenever the candidate is rejected.
 const PAUSE_MIN: u32 = 3;
 const PAUSE_MAX: u32 = 192;
 
-/// A candidate with less than `1 / FAR_PART` of the current throughput has lost by far, and the
-/// pause grows by `FAR_FACTOR`. On a busy machine, one trial of yielding costs as much as four
-/// windows.
+/// If `candidate's throughput < current throughput /
+/// FAR_PART`, the pause is multiplied by `FAR_FACTOR` instead of 2, because such a trial is
+/// expensive. On a busy machine, one trial of yielding costs as much as four windows.
 const FAR_PART: u64 = 3;
 const FAR_FACTOR: u32 = 8;
 
@@ -115,8 +137,9 @@ pub(crate) struct IoDepthTuner {
     up: bool,
     /// The throughput of the current setting's last window, in bytes per second.
     rate: u64,
-    /// Whether the last window's throughput was very different. Either the load has changed or the
-    /// disk stalled briefly.
+    /// Whether the last window's throughput was more than twice `rate`, or less than half of it.
+    /// One such window is ignored as a brief stall of the disk. Two in a row mean that the load has
+    /// changed.
     was_other: bool,
     /// Whether threads have ever contended for the log.
     has_seen_contention: bool,
@@ -137,7 +160,9 @@ struct Window {
 
 #[derive(Debug)]
 struct Trial {
+    /// The setting from before the trial.
     present: Setting,
+    /// The candidate.
     other: Setting,
     /// The candidate's wins minus its losses.
     lead: u32,
@@ -334,6 +359,8 @@ impl IoDepthTuner {
         let present = self.depth();
         let greater = (present * 2).min(self.depth_max);
         let smaller = present / 2;
+        // A greater depth can matter only if a group had to wait for the limit, and a smaller one
+        // only if more writes than that were in flight.
         let up = seen.is_saturated && greater > present;
         let down = smaller > 0 && seen.in_flight_max > smaller;
         match (up, down) {
