@@ -74,7 +74,8 @@ impl Db {
     }
 }
 
-/// A program that uses only named stores would take backups that cannot be restored.
+/// Fails if this node should have a replica of the store `default`, but has never opened it. A
+/// restore needs a backup of that store, so the backups of the named stores alone would be useless.
 #[cfg(feature = "replicated")]
 fn check_default_store(node: &strandline_node::Node) -> Result<()> {
     let is_member = node.map().is_some_and(|map| map.hosts(GroupId::FIRST, node.id()));

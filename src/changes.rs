@@ -1,4 +1,11 @@
 //! The change feed, which decodes commits from the WAL.
+//!
+//! A feed stores nothing on disk. A `Position` is a log index, and the feed reads the entries after
+//! it, as far as they are committed and applied. It leaves out the entries that changed nothing for
+//! the program: internal rows, the entries of Raft itself, and refused or repeated requests.
+//!
+//! A replicated store logs a large commit as several `FRAGMENT` entries and a final `JOIN` entry.
+//! The feed collects the fragments, and reports the commit at the position of the `JOIN`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -130,6 +137,15 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// assert_eq!(feed.position(), db.position());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Limitations
+///
+/// In a replicated store:
+///
+/// - While its node knows a leader, a feed can lag without an error, as on a full disk. To detect
+///   that, compare its position with that of a snapshot.
+/// - A feed that is about a million entries behind can get `ChangesTrimmed` although the WAL still
+///   has them. The store remembers only that far back which requests were refused or repeated.
 pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// The position of the last entry that was returned or skipped.
     position: Position,
@@ -145,8 +161,9 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     only: Option<KeyspaceId>,
     /// A position at which that keyspace is known to have been dropped.
     end: Option<Position>,
-    /// The read that waits for a leader while this node knows none. It outlasts a call, so that
-    /// short calls add up to the request timeout. The mutex only keeps the feed `Sync`.
+    /// A linearizable read that runs while this node knows no leader. Its timeout gives the feed
+    /// its `Unavailable` error. It is kept between calls, so that short calls add up to the request
+    /// timeout. The mutex only keeps the feed `Sync`.
     probe: Mutex<Option<Probe>>,
     types: PhantomData<fn() -> (K, V)>,
 }
@@ -251,7 +268,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         Ok(commit)
     }
 
-    /// Stays pending while this node knows a leader. Otherwise it has the outcome of a read.
+    /// Checks whether this node is cut off from its cluster. The result is pending in a local
+    /// store, and while a leader is known. Otherwise it is that of a read, which fails after the
+    /// request timeout.
     fn poll_contact(&self, context: &mut Context<'_>) -> Poll<Result<()>> {
         let mut probe = lock(&self.probe);
         let writer = self.store.writer()?;
@@ -297,9 +316,10 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                     self.fragments.clear();
                     changes
                 }
-                // Only the first entry of a later term ends a commit that is in progress.
+                // A `NOOP` in the term of the fragments does not interrupt their commit.
                 EntryKind::NOOP if entry.header.term <= self.fragments_term => Vec::new(),
-                // A leader has given the commit up, or has been deposed.
+                // The fragments will never be joined: their leader has given up, or a new term has
+                // begun.
                 EntryKind::DISCARD | EntryKind::NOOP => {
                     self.fragments.clear();
                     Vec::new()
@@ -342,6 +362,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let store = Arc::clone(&self.store);
         loop {
             let writer = store.writer()?;
+
+            // Listen before looking, so that a commit or an election in between is not missed.
             let mut committed = writer.listen();
             let mut role_changed = writer.listen_to_leadership();
             if let Some(commit) = self.next_on_this_node()? {
@@ -369,8 +391,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             return Err(trimmed(wal.first().0));
         }
 
-        // The bound is taken before the reader is created. A reader that was kept could hold
-        // uncommitted records, which a new leader may replace.
+        // The committed index is taken first, and each call creates a new reader. An older reader
+        // could have buffered uncommitted records, which a new leader may have replaced since.
         let last = writer.committed()?;
         let mut reader = wal.reader(Lsn(after.0 + 1));
         let mut entries = VecDeque::new();
@@ -401,7 +423,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             return Ok(join.concatenate(self.fragments.range(join.first..).map(|kept| Ok(kept.1)))?);
         }
 
-        // The feed has started between the fragments.
+        // The feed was started after the first fragment, so it has to read them from the WAL.
         let mut fragments = Vec::new();
         let mut last = Position(join.first.0.saturating_sub(1));
         while last.0 < index.0 && fragments.len() < join.count as usize {
@@ -483,7 +505,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let to = Layout::decode(renaming.first.to).name().to_owned();
         match renaming.second {
             _ if is_internal(&to) => Vec::new(),
-            // A copy is made under a hidden name.
+            // `copy_keyspace` fills a hidden keyspace, and then gives it its name.
             _ if is_internal(&from) => vec![
                 Change::CreateKeyspace(to.clone()),
                 Change::Ingest { keyspace: to, start: Vec::new(), end: None },

@@ -1,4 +1,5 @@
-//! The handle of a store.
+//! `Db`, the handle through which a program opens keyspaces and starts batches, snapshots and
+//! transactions.
 
 use std::ops::Deref;
 use std::path::Path;
@@ -127,6 +128,15 @@ impl Db {
     /// # Errors
     ///
     /// The same as [`keyspace`](Db::keyspace).
+    ///
+    /// # Limitations
+    ///
+    /// Rust has no stable description of a type, so only the names are compared. To rename a type,
+    /// copy the data to a new keyspace.
+    ///
+    /// If a key type keeps its name but its fields change, old keys give `WrongType` only if they
+    /// no longer decode. A `u32` that becomes an `i32` is misread. Preventing that would need tags,
+    /// which would enlarge every key. So give a changed key type a new name.
     pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
         self.open_keyspace(&Layout::new::<K, V>(name, false))
     }
@@ -153,6 +163,17 @@ impl Db {
     ///
     /// The same as [`keyspace`](Db::keyspace). [`Error::WrongType`] also means that the keyspace
     /// was created without expiry.
+    ///
+    /// # Limitations
+    ///
+    /// - If the clock is set back, an expired key that is not deleted yet becomes visible again.
+    ///   `Statistics::clock_set_back` shows the step, unless it happened while the store was
+    ///   closed. To notice that, every read would have to save its time on disk.
+    /// - Listing the keys of such a keyspace also reads their values, which hold the deadlines.
+    /// - Deleting a key leaves small rows in the index of deadlines, because a deletion reads
+    ///   nothing. Some of them stay until the key would have expired, or until `compact_range(..)`.
+    /// - The search for expired keys covers about 2,000 keyspaces a second. With more keyspaces,
+    ///   the deletion can take a few seconds.
     pub fn expiring_keyspace<K: KeyType, V: ValueType>(
         &self,
         name: &str,
@@ -195,8 +216,9 @@ impl Db {
         }
     }
 
-    /// A replicated store keeps its own rows in the first keyspace after the default one. A local store
-    /// leaves that place empty, so that it can become a replicated one.
+    /// A replicated store keeps its own rows in the first keyspace after the default one. A local
+    /// store creates that keyspace too and leaves it empty, so that it can later become a
+    /// replicated store.
     fn reserve_internal_keyspace(&self) -> Result<()> {
         let is_missing = self.store().engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
         if is_missing && self.store().writer()?.is_local() {
@@ -229,6 +251,11 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] for the `default` keyspace, or an error of the disk.
+    ///
+    /// # Limitations
+    ///
+    /// The name of a dropped keyspace stays in memory and in the manifest, at about 100 bytes each.
+    /// The log refers to keyspaces by number, and the change feed needs their names.
     pub fn drop_keyspace<K, V>(&self, keyspace: &Keyspace<K, V>) -> Result<()> {
         match keyspace.id_in(self.store())? {
             KeyspaceId::DEFAULT => {
@@ -304,6 +331,16 @@ impl Db {
     /// it keeps changing what it has read outside of the transaction, or waits for a thread that
     /// does. So do not take a lock in `body` that a writer of those keys holds: that writer stalls
     /// in each attempt, for 100 ms or about twice the time that `body` needs otherwise.
+    ///
+    /// # Limitations
+    ///
+    /// - While `body` runs again, writes to the keys that it has read wait for it. If it reads
+    ///   other keys in each attempt, writes to the whole keyspace wait. If its node dies, the wait
+    ///   lasts for up to about a second plus twice its run time.
+    /// - An async write that waits in this way also delays the later writes of its process, to keep
+    ///   their order.
+    /// - The call fails with `Conflict` after 32 attempts during which a key that `body` had read
+    ///   expired. To scan many short-lived keys, use a snapshot instead.
     pub fn transact<T, E: From<Error>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -382,6 +419,19 @@ impl Db {
     ///
     /// Those of [`Options::open`], and [`Error::Incompatible`] if the directory now holds
     /// another store, or one that was restored from a backup. The store then keeps its old state.
+    ///
+    /// # Limitations
+    ///
+    /// - A stale replica replays its unflushed writes in every call.
+    /// - If the writer replaces its files faster than the reader can recover, the call fails with
+    ///   `Unavailable`. So it does while an ingestion of more than 16 MiB is in the log but not yet
+    ///   in tables, because the reader would have to build those in memory. Both apply to opening
+    ///   too.
+    /// - Corruption at the end of the WAL looks like a write in progress. It is reported only once
+    ///   a later write or the WAL's watermark proves that the missing writes were durable.
+    /// - The call does not notice that the directory was replaced by a copy of its files, if that
+    ///   copy has the same keyspaces and at least as many commits as the reader has seen. Such a
+    ///   copy has the identity of the original.
     pub fn catch_up(&self) -> Result<Position> {
         self.store().catch_up_with_files(read_only::recover)?;
         Ok(self.position())
@@ -461,11 +511,11 @@ impl Db {
             }
         };
 
-        // A table that a reader has flushed exists only in memory, so a hard link would get the
-        // writer's table of the same name.
+        // Only a writer may use hard links. A table that a reader has flushed exists only in
+        // memory, so a link would get the writer's table of the same name.
         let index = engine.checkpoint_to(Arc::clone(&disk), &path, wal, is_writer)?;
 
-        // Without the state of replication, the copy is an ordinary store.
+        // The copy of a replica has the state of replication. Removing that makes it a local store.
         if !engine.machine_state().is_empty() {
             let options = engine::EngineOptions { background: false, ..Default::default() };
             engine::Engine::open_on_disk(disk, &path, options)?

@@ -90,6 +90,15 @@ pub trait Machine: Send + Sync + 'static {
     /// # Errors
     ///
     /// An error or a panic discards the command's writes. The caller gets a [`CommandError`].
+    ///
+    /// # Limitations
+    ///
+    /// - Behind a slow command, other writes fail after the request timeout, or a minute later on
+    ///   the node that has sent the command.
+    /// - A command that hangs or aborts the process does the same to the next leader, because it is
+    ///   repeated there.
+    /// - A command sees the keys as of its start, so it can renew a key that a reader has meanwhile
+    ///   found expired. Preventing that would make readers wait for commands.
     fn apply(
         &self,
         tx: &mut Transaction,
@@ -208,7 +217,8 @@ fn run<M: Machine>(
     let result = catch_unwind(AssertUnwindSafe(|| apply(machine, store, command, context)))
         .unwrap_or_else(|panic| Err(CommandError::Panicked(message(panic_message(&*panic)))));
 
-    // Closing makes the command's reads fail. That is not its outcome: the next leader runs it.
+    // Closing the store makes the command's reads fail. That failure must not be logged as its
+    // outcome, because the next leader can still run it.
     store.lifecycle().check().ok()?;
     Some(Run { result, took_ms: store.now_ms().saturating_sub(began_ms) })
 }
@@ -243,8 +253,8 @@ fn apply<M: Machine>(
     Ok(Effect { write: batch.into_write(), reply })
 }
 
-/// A command must not lose a field that a newer version has added. The caller would be told that
-/// something was done which was not.
+/// Decodes a command, and refuses one with a field that this version of the type lacks. Otherwise
+/// the caller would be told that the command succeeded, although a part of it was ignored.
 fn decode_command<C: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<C, CommandError> {
     let unrecognized = |reason: &dyn Display| CommandError::Unrecognized(message(reason));
 

@@ -107,10 +107,12 @@ impl Options {
     }
 
     /// Keeps at least the latest `count` commits in the WAL, so that a [change feed](Db::changes)
-    /// can fall that far behind. They take their own size on disk, and each fsync adds up to 4 KiB.
-    /// With the default of 0, commits can be trimmed as soon as they are flushed. In a replicated
-    /// store, a commit of more than 2 MiB counts once for each MiB, and begins at the first of them.
-    /// A replica that is short of disk space keeps fewer.
+    /// can fall that far behind. With the default of 0, commits can be trimmed as soon as they are
+    /// flushed. Retained commits take their own size on disk, and each fsync adds up to 4 KiB.
+    ///
+    /// A replicated store logs a commit of more than 2 MiB as one entry for each MiB. Each entry
+    /// counts, and a feed needs all of them. A replica also keeps no more than its
+    /// `retention_bytes`, and less on a nearly full disk. Its archiver may then need a new backup.
     pub fn retain_commits(mut self, count: u64) -> Self {
         self.engine.retained_entries = count;
         self
@@ -137,6 +139,11 @@ impl Options {
     /// sees every write that was acknowledged before it was opened, and later ones after
     /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk. Its
     /// keys still expire by the system clock, even if the writer has renewed them meanwhile.
+    ///
+    /// A reader holds its tables open, so that it can read them after the writer has removed them.
+    /// It uses up to a quarter of the process's file descriptors for that, and at most 8,192. After
+    /// catching up it can hold twice as many. A read of any further table fails once the writer has
+    /// removed it.
     pub fn read_only(mut self, is_read_only: bool) -> Self {
         self.is_read_only = is_read_only;
         self
@@ -144,6 +151,9 @@ impl Options {
 
     /// Makes the store one replica of a [replicated store](crate::replicated). Needs the feature
     /// `replicated`.
+    ///
+    /// The store keeps the last 128 replies to each process, to answer retries. They stay until
+    /// 4,096 later processes have written.
     #[cfg(feature = "replicated")]
     pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
         self.node = Some(node);

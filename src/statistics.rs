@@ -23,16 +23,19 @@ use crate::{Position, ThrottleCause};
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Statistics {
-    /// The last position that opening has recovered, if the store had not been closed. Later writes
-    /// at [`Durability::Memory`](crate::Durability::Memory) may be lost. It is `None` for a reader,
-    /// and for a replica, which logs its recovery and gets what it lacks from its peers.
+    /// The last position that was recovered when the store was opened, if it had not been closed
+    /// cleanly. Later writes at [`Durability::Memory`](crate::Durability::Memory) may be lost. It
+    /// is `None` for a read-only store. It is also `None` for a replica, which logs its recovery
+    /// and gets any missing writes from its peers.
     pub recovered_position: Option<Position>,
     /// Whether that recovery has discarded invalid data at the end of the WAL. Usually the crash
     /// had interrupted a write, but the last acknowledged writes look the same if they are corrupt.
     pub has_suspect_tail: bool,
-    /// The most by which the clock for expiry has been behind a time that the store had already
-    /// used. Keys that had expired within that span, and were not deleted yet, were visible again.
-    /// In a replicated store, this includes the difference between the clocks of two leaders.
+    /// The largest step back of the clock by which keys expire. Keys that had expired within that
+    /// span, and were not deleted yet, were visible again.
+    ///
+    /// In a replicated store, this includes the difference between the clocks of two nodes. A
+    /// follower only estimates its leader's clock, so small values are normal there.
     pub clock_set_back: Duration,
     /// The size of all tables and value files.
     pub table_bytes: u64,

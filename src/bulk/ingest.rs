@@ -1,12 +1,14 @@
 //! Writes any amount of data to any keyspaces, atomically.
 //!
-//! The operations are collected in a batch. One that stays small is committed like any other.
-//! Otherwise each full batch goes to a *sink*, and one small entry then commits them all:
+//! The operations are collected in a batch. If they all fit, that is committed like any other.
+//! Otherwise each full batch goes to a *sink*, and one small log entry then commits them all. There
+//! are two kinds of sink:
 //!
-//! - A local store writes them straight into tables, which the entry names.
-//! - Replicas and a log archive get only what is in the log. With either, the batches are logged as
-//!   rows of a [temporary](crate::bulk::temporary) keyspace. Each store turns those into tables
-//!   before the entry is proposed, or else when it applies the entry.
+//! - A local store writes the batches straight into tables, which the entry names.
+//! - Replicas and a log archive receive only what is in the log. If the store has either, the
+//!   batches are *staged*: logged as rows of a [temporary](crate::bulk::temporary) keyspace. Each
+//!   replica turns those rows into tables before the entry is proposed, or else when it applies the
+//!   entry.
 //!
 //! The entry also states the range of keys that it changes in each keyspace. Transactions are
 //! validated against these ranges, and the change feed reports them.
@@ -29,7 +31,8 @@ use crate::{
     AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result, ValueType,
 };
 
-/// A batch is full at this many bytes, or at this fraction of a memtable if that is less.
+/// A batch is full at `min(BATCH_SIZE_MAX, memtable size / BATCHES_PER_MEMTABLE)` bytes. That is 1
+/// MiB for any memtable of at least 8 MiB.
 const BATCH_SIZE_MAX: usize = 1 << 20;
 const BATCHES_PER_MEMTABLE: usize = 8;
 
@@ -44,9 +47,9 @@ const RANGE_DELETIONS_MAX: usize = 16 << 10;
 ///
 /// # Errors
 ///
-/// An operation that fails with [`Error::InvalidArgument`], as in a [`Batch`], has no effect. Any
-/// operation can also fail like a write to a [`Keyspace`](Keyspace#errors). Nothing is then
-/// ingested, and all later calls return that error.
+/// An operation that fails with [`Error::InvalidArgument`] or `Error::UnknownField`, as in a
+/// [`Batch`], has no effect. Any operation can also fail like a write to a
+/// [`Keyspace`](Keyspace#errors). Nothing is then ingested, and all later calls return that error.
 #[must_use = "an ingestion does nothing until it is committed"]
 pub struct Ingestion {
     db: Db,
@@ -54,7 +57,7 @@ pub struct Ingestion {
     batch_size: usize,
     targets: BTreeMap<KeyspaceId, Target>,
     range_deletions: usize,
-    /// `None` until the first batch is full.
+    /// `None` until the first batch is full. After an error, all later calls return that error.
     sink: Result<Option<Sink>>,
 }
 
@@ -67,7 +70,8 @@ struct Target {
     has_orphans: bool,
     /// The range of the rows that the full batches change, apart from the index of deadlines.
     changed: Option<Bounds>,
-    /// The range of the index rows that they put. The purge must not delete one for its old value.
+    /// The range of the index rows that they put. It makes a concurrent purge conflict, which could
+    /// otherwise delete a new row because of the value that it read before the ingestion.
     indexed: Option<Bounds>,
 }
 
@@ -203,7 +207,8 @@ impl Ingestion {
             return Ok(());
         }
 
-        // The placeholder keeps an ingestion from being committed in part after a panic.
+        // If `drain_into` panics, the error stays in `sink`, so that an incomplete ingestion cannot
+        // be committed.
         let sink = std::mem::replace(&mut self.sink, Err(given_up()))?;
         self.sink = self.drain_into(sink).map(Some);
         self.sink.as_ref().map(drop).map_err(Error::clone)
@@ -223,7 +228,8 @@ impl Ingestion {
         let sink = sink.map_or_else(|| Sink::new(&self.db), Ok);
         let filled = sink.and_then(|mut sink| sink.add(&self.db, &batch).map(|()| sink));
 
-        // Whatever has become of a staged batch, nothing is going to commit it.
+        // A staged batch with an unknown outcome is harmless, because the final entry is never
+        // proposed. The ingestion as a whole is therefore known to have failed.
         filled.map_err(|error| if matches!(error, Error::Unknown) { given_up() } else { error })
     }
 
@@ -238,6 +244,16 @@ impl Ingestion {
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors). [`Error::DiskFull`] also means that
     /// another replica has no room for the data.
+    ///
+    /// # Limitations
+    ///
+    /// - An ingestion that passes through the log needs disk space for its data twice, or three
+    ///   times if its keys do not ascend in each keyspace.
+    /// - A replica that is down cannot be asked for that space. It builds the tables when it
+    ///   reaches the commit, and its own reads and writes wait meanwhile.
+    /// - If the disk fills up during the commit, a local store stops, and completes the ingestion
+    ///   when it is opened with enough space. A replica retries by itself. Until it has the space,
+    ///   it gives up leadership and its own requests fail.
     pub fn commit(mut self) -> Result<Position> {
         self.db.store().lifecycle().check()?;
         let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
@@ -354,6 +370,9 @@ fn commit_staged(
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
     let writer = db.store().writer()?;
+
+    // A committed entry cannot be refused, so the space is claimed and the tables are written
+    // before it is proposed.
     writer.room().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
@@ -370,8 +389,8 @@ fn commit_staged(
     outcome.inspect(|_| staging.hand_over())
 }
 
-/// Finds out whether a commit that has timed out takes effect. It has either happened or never will
-/// once the staging keyspace is gone.
+/// Finds out whether a commit that has timed out takes effect. It discards the staging keyspace,
+/// after which the entry has either been applied or can no longer succeed.
 fn resolve(db: &Db, staging: &Temporary) -> Result<Position> {
     let engine = staging.discard().and_then(|()| db.store().current());
     let index = engine.map_err(|_| Error::Unknown)?.ingested_at(staging.id());

@@ -1,8 +1,9 @@
 //! The operations with which a program changes how its data is arranged in keyspaces.
 //!
-//! Rows and handles know a keyspace only by its number, so a renaming changes just the catalogue.
-//! Its entry states the names that the keyspaces must have. If another thread or node has changed
-//! those first, the entry has no effect, and the names are looked up again.
+//! Rows and handles know a keyspace only by its number, so a renaming changes just the engine's
+//! list of names. Its log entry works like a compare-and-swap: it states the names that the
+//! keyspaces must have. If another thread or node has changed those first, the entry has no effect,
+//! and the names are looked up again.
 
 use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_create_entry};
 
@@ -12,7 +13,7 @@ use crate::store::cleaning::abandoned;
 use crate::store::mutation::{Action, Write};
 use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
 
-/// A renaming gives up after this many attempts, each of which another one has overtaken.
+/// A renaming gives up after this many conflicts with other changes of the same names.
 const ATTEMPTS_MAX: usize = 1000;
 
 impl Db {
@@ -111,6 +112,9 @@ impl Db {
         let writer = self.store().writer()?;
         writer.check_writable()?;
         abandoned::discard(&writer)?;
+
+        // The copy is filled under a hidden name and renamed at the end, so a crash never leaves an
+        // incomplete keyspace under the name `to`.
         let copy = Temporary::create(self, &layout.renamed(to))?;
         self.copy_rows(source, copy.id())?;
 

@@ -10,7 +10,8 @@ use crate::store::cleaning::abandoned::{self, PREFIX};
 use crate::store::mutation::{Action, Write};
 use crate::{Db, Error, Result};
 
-/// The most bytes of the future name that it includes.
+/// The hidden name includes up to this many bytes of the keyspace's future name, so that the
+/// options for that name already apply to its tables.
 const FUTURE_NAME_LEN_MAX: usize = 128;
 
 /// A hidden keyspace, which is discarded when this is dropped, unless it was
@@ -35,6 +36,8 @@ impl Temporary {
             future.unwrap_or_default()
         );
 
+        // The name is registered before the keyspace exists. Otherwise the background job could
+        // find the new keyspace unused, and drop it.
         writer.temporaries().hold(&name);
         let created = db.find_or_create(&layout.renamed(&name));
         let (id, _) = created.inspect_err(|_| writer.temporaries().release(&name))?;
@@ -54,7 +57,9 @@ impl Temporary {
         let (marked, write) = abandoned::mark(self.id, &self.name)?;
         match self.db.store().commit(write) {
             Ok(_) => {}
+            // The keyspace was already marked, by an earlier attempt or by the background job.
             Err(Error::Conflict) if self.db.find(&marked)?.is_some() => {}
+            // It is gone, or has its final name.
             Err(Error::Conflict) => return Ok(()),
             Err(error) => return Err(error),
         }

@@ -1,4 +1,7 @@
 //! Atomic batches.
+//!
+//! A batch encodes the program's writes as operations on the engine's rows. Transactions,
+//! ingestions and single writes all collect their writes in one.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -30,9 +33,10 @@ pub(super) enum Edit<'a> {
 pub struct Batch {
     store: Arc<Store>,
     ops: engine::Batch,
-    /// The expiring keyspaces in which it deletes keys.
+    /// The expiring keyspaces in which it deletes keys, and so may leave their index rows behind.
     orphans_in: Vec<KeyspaceId>,
-    /// Whether its index rows come due at different times. Otherwise they sort like their keys.
+    /// Whether the time of an index row depends on its key, so that keys with the same time to live
+    /// do not all become due at once. Without that, their index rows sort like the keys.
     spreads_index: bool,
     durability: Durability,
 }
@@ -86,7 +90,9 @@ impl Batch {
             let size = ops.encoded().len();
             let added = || rows.iter().map(|&(key, kind)| Op { keyspace, key, kind });
 
-            // An index row without its data row would replace that of the key's current deadline.
+            // A put must add both of its rows or neither. A new index row could overwrite that of
+            // the key's current deadline, and without the new data row the key would never be
+            // purged.
             for op in added() {
                 ops.push(op).inspect_err(|_| ops.truncate(len, size))?;
             }
@@ -167,7 +173,8 @@ impl Batch {
         value: &[u8],
         deadline: Option<Deadline>,
     ) -> Result<()> {
-        // This node has applied all that was read through it, so the others need not be asked.
+        // The local state is enough for this check, without a round trip: a value that was read
+        // through this node has been applied here.
         if self.store.losses().has_any() {
             keyspace.check_put(&self.store, &self.store.engine()?.view(), &key, value)?;
         }

@@ -1,8 +1,8 @@
 //! The cursor, which seeks and changes direction.
 //!
-//! It is a scan that is started again after each seek and each turn, on the state that it began
-//! with. Steps in one direction thus cost as much as those of an iterator, and a transaction
-//! records each stretch as a range of its own.
+//! It wraps a scan, which it restarts on the same snapshot after each seek and each change of
+//! direction. Steps in one direction thus cost as much as those of an iterator. A transaction
+//! records the keys between two restarts as one range that it has read.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! The double-ended iterator.
+//!
+//! A `Merge` yields the rows. `Scan` hides those that have expired and reports the reads to a
+//! transaction, and `Iter` decodes the keys and values.
 
 use std::iter::FusedIterator;
 use std::marker::PhantomData;

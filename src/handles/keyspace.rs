@@ -100,8 +100,8 @@ impl<K, V> Keyspace<K, V> {
 }
 
 impl<K, V: ValueType> Keyspace<K, V> {
-    /// Fails if a put on top of `state` could erase a field that a read has
-    /// [lost](crate::keys::losses).
+    /// Fails if a put on top of `state` could erase a stored field that this version of `V` does
+    /// not know. The module [`losses`](crate::keys::losses) has the rules.
     pub(super) fn check_put(
         &self,
         store: &Arc<Store>,
@@ -373,7 +373,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         self.store.writer()?.check_writable()?;
         self.check_exists()?;
 
-        // Each attempt needs the key, and an argument cannot be copied. Its bytes can.
+        // Each attempt of the transaction needs the key, but `impl AsKey` cannot be copied. The key
+        // is therefore encoded once, and used through a handle that takes bytes as keys.
         let key = key.to_key()?;
         let Self { store, id, layout, .. } = self.clone();
         let by_bytes = Keyspace::<Bytes, V> { store, id, layout, types: PhantomData };

@@ -1,8 +1,13 @@
 //! Runs a transaction until it commits.
 //!
-//! The first attempt is optimistic. Each later one has a [turn](crate::store::writer) and claims
-//! what the earlier ones have read and written. If that is not enough, the claim *escalates*: it is
-//! announced to the other nodes, and covers the whole of a keyspace in which the reads keep moving.
+//! Each stage holds up more writers than the one before:
+//!
+//! 1. The first attempt is optimistic, and blocks nobody.
+//! 2. Each later attempt runs in a [turn](crate::store::writer). It claims the keys that the
+//!    earlier attempts have read and written, so that conflicting writes of this process wait.
+//! 3. If it still conflicts, the claim *escalates*. It is announced to the other nodes, so that
+//!    their writes wait too. If the attempts keep reading new keys, it also grows to their whole
+//!    keyspaces.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -16,23 +21,25 @@ use crate::store::mutation::{Write, closure, waiting};
 use crate::store::writer::{Appended, Turn, Writer};
 use crate::{Error, Result, StorageError};
 
-/// A conflict is reported after this many attempts, or after this many turns that ran out although
-/// each was longer than the last. Only a closure that writes what it has read outside of its
-/// transaction, or waits for such a write, gets that far.
+/// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
+/// exceeded the time limit of their turn. Only a closure that changes what it has read outside of
+/// its transaction, or waits for such a write, gets that far.
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 16;
 
-/// A turn cannot keep keys from expiring, so a conflict is also reported after this many attempts
-/// that a key did not outlive.
+/// A turn cannot keep keys from expiring. A conflict is therefore also reported after this many
+/// attempts during which a key that they had read expired.
 const EXPIRIES_MAX: usize = 32;
 
-/// A claim escalates after this many attempts, or after two and this much time. One of the rivals
-/// commits in every round anyway, so escalation is needed only against starvation.
+/// A claim escalates after `ESCALATE_AFTER_ATTEMPTS` attempts, or after two attempts and
+/// `ESCALATE_AFTER`. Of several conflicting transactions, one commits in any case, so escalation is
+/// needed only to keep a single one from starving.
 const ESCALATE_AFTER_ATTEMPTS: usize = 16;
 const ESCALATE_AFTER: Duration = Duration::from_millis(250);
 
-/// A transaction that has lost to another node pauses for two round trips, but at most this long.
-/// Each of its attempts costs all nodes a log entry, which competes with unrelated writes.
+/// After losing to a write of another node, a transaction pauses for
+/// `min(2 * time of the failed commit, PAUSE_MAX)`. Each of its attempts costs all nodes a log
+/// entry, which competes with unrelated writes.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// The history of a transaction's attempts.
@@ -46,16 +53,25 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// Adapts the next turn to a closure that `took` this long in a turn of `granted`. That turn
-    /// began a little earlier, so `is_kept` tells whether it still lasts. Returns whether it ran out.
+    /// Sets the time limit of the next turn, after a closure that `took` this long in a turn of
+    /// `granted`. Returns whether that turn ran out. The turn began a little before the closure, so
+    /// `is_kept` says whether the thread still has it.
+    ///
+    /// ```text
+    /// finished in time:  limit = max(limit, 2 * took)
+    /// ran out:           limit = limit + 2 * (took - granted)
+    /// ```
+    ///
+    /// For example, a closure that took 130 ms in a turn of 100 ms gets 160 ms next time.
     fn adapt_turn(&mut self, took: Duration, granted: Duration, is_kept: bool) -> bool {
         if is_kept && took < granted {
             self.turn_length = self.turn_length.max(2 * took);
             return false;
         }
 
-        // A closure that waits for a writer in the line ends just after its turn, however long that
-        // is. A longer turn would only stall the writer, so just the time after the turn counts.
+        // Only the excess counts. A closure that waits for a blocked writer always ends just after
+        // its turn, however long that is. Doubling the limit would only stall that writer for
+        // longer.
         self.turn_length += 2 * took.saturating_sub(granted);
         true
     }
@@ -109,7 +125,8 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
         return retry(store, attempts, write, body);
     }
 
-    // Other writers wait for a turn to end, so it must not depend on when a future is polled.
+    // The retries run on a thread of their own. Other writers wait for a turn to end, so that must
+    // not depend on when the caller polls this future.
     let permit = store.retry_permit().await;
     let (reply, outcome) = async_channel::bounded(1);
     let own = Arc::clone(store);
@@ -139,7 +156,8 @@ pub(crate) fn refuse_nesting() -> Result<()> {
     if closure::is_running() { Err(Error::NestedTransaction) } else { Ok(()) }
 }
 
-/// Runs `body`, and returns its output, the write to commit and the snapshot that this needs.
+/// Runs `body`. Returns its output, its snapshot, the write to commit, and the state for further
+/// attempts. The snapshot must stay open until the write has been validated.
 fn first_attempt<T, E: From<Error>>(
     mut transaction: Transaction,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
@@ -181,15 +199,16 @@ fn retry<T, E: From<Error>>(
         overruns +=
             usize::from(attempts.adapt_turn(waiting::since(began), granted, writer.has_turn()));
 
-        // The next turn may share this one's fsync. A shared turn stays, because a write of another
-        // node can still come first.
+        // The turn normally ends before the wait for the disk, so that the next turn can share this
+        // fsync. It is kept after a conflict, for the next attempt. A shared turn is kept too,
+        // because the replicas may still reject the write.
         kept = Some(turn).filter(|_| is_shared || matches!(appended, Appended::Conflict(_)));
         let proposed = waiting::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,
             Err(error) => return Err(error.into()),
             Ok(_) => {
-                // Other writers wait for a turn, so the pause follows its end.
+                // Throttling sleeps, so the turn must end first. Other writers are waiting for it.
                 drop(kept);
                 if !write.is_empty() {
                     writer.engine().throttle(write.size());
@@ -198,7 +217,7 @@ fn retry<T, E: From<Error>>(
             }
         }
 
-        // Other writers wait for a turn that was kept, so that one goes on at once.
+        // Pause only without a turn, because other writers would have to wait meanwhile.
         if kept.is_none() {
             waiting::sleep(PAUSE_MAX.min(2 * waiting::since(proposed)));
         }
@@ -221,7 +240,8 @@ fn attempt<T, E>(
     transaction.open()?;
     let output = closure::run(|| body(&mut transaction));
     if output.is_err() {
-        // The error may stem from a pending write, so the reads still have to be confirmed.
+        // The error may stem from a pending write that never commits. The reads must therefore be
+        // confirmed before the caller sees it.
         transaction.discard_writes();
     }
 

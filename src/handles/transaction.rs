@@ -1,4 +1,9 @@
-//! Transactions. The [`writer`](crate::store::writer) explains why they are serializable and finish.
+//! Transactions.
+//!
+//! A transaction keeps its writes twice: in a batch for the commit, and in an overlay through which
+//! it reads them. It also records the keys and ranges that it reads. The
+//! [`writer`](crate::store::writer) validates those, and explains why transactions are serializable
+//! and do not starve.
 
 use std::any::TypeId;
 use std::borrow::Cow;
@@ -58,6 +63,22 @@ use crate::{
 /// assert!(matches!(tx.commit(), Err(strandline::Error::Conflict)));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Limitations
+///
+/// - A transaction that you retry yourself can starve, because it takes no locks. `Db::transact`
+///   prevents that.
+/// - If a commit has to repeat its reads, other writes normally continue. But if an async commit
+///   reaches the 8 MiB only while it is queued, the later writes of its process wait for those
+///   reads.
+/// - A transaction that commits just before a key expires becomes visible only after its fsync. A
+///   reader can therefore find the key expired, and then see it renewed.
+/// - In a replicated store, the keys that were read must fit into a log entry. If they exceed 8
+///   MiB, they count as one range in each keyspace, so writes between them conflict too.
+/// - A replica remembers the keys of its last 16 MiB of writes, counting 256 bytes more for each
+///   commit. If a transaction is older than that, or than the replica's start, the replica reads
+///   all of the transaction's ranges again, to reach the same decision as the others. It applies no
+///   later write meanwhile.
 #[must_use = "a transaction does nothing until it is committed"]
 pub struct Transaction {
     open: Result<OpenSnapshot>,
@@ -69,7 +90,8 @@ pub struct Transaction {
     term: Option<u64>,
 }
 
-/// The writes of a transaction at one moment. The large parts are persistent, so a copy is cheap.
+/// The writes of a transaction at one moment. The large parts are persistent data structures, which
+/// share their nodes with a copy.
 struct Savepoint {
     batch_len: usize,
     batch_size: usize,
@@ -104,9 +126,11 @@ struct Workspace {
     ranges_read: Vec<(KeyspaceId, Bounds)>,
     /// The earliest deadline of the live rows that were read.
     deadline: Option<Deadline>,
-    /// The expiring rows that the transaction has put itself. Reading them depends on nobody.
+    /// The expiring rows that the transaction has put itself. No other transaction can see them
+    /// expire, so reading them does not set `deadline`.
     own_deadlines: OwnDeadlines,
-    /// The types of which a read has lost a field, each with the error for a put.
+    /// The value types for which a read has dropped an unknown field, each with the error that a
+    /// put of that type gets.
     losses: BTreeMap<TypeId, Error>,
     /// How often `writes` has returned to a savepoint.
     rollbacks: u64,
@@ -168,7 +192,8 @@ impl Transaction {
         }
     }
 
-    /// Nothing can be written while a command runs, so it is not validated and keeps no history.
+    /// Returns the transaction of a command. No other write can come between its reads and its
+    /// writes, so it is never validated, and is not registered with the history.
     #[cfg(feature = "typed")]
     pub(crate) fn of_command(store: &Arc<Store>, Context { state, now_ms, term }: Context) -> Self {
         Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, u64::MAX)), false) }
@@ -413,6 +438,9 @@ impl Transaction {
 
         let workspace = lock(&self.workspace);
         let set = workspace.reads();
+
+        // A transaction that only reads is serialized at its snapshot, so later expiry does not
+        // matter.
         let deadline = workspace.deadline.filter(|_| has_writes).unwrap_or(Deadline::NEVER);
         drop(workspace);
 
@@ -461,7 +489,8 @@ impl Transaction {
         lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
     }
 
-    /// Records a read of `key`, and returns its new value if it was written.
+    /// Looks `key` up in the overlay. Returns `None` if it was not written, and `Some(None)` if it
+    /// was deleted. Records the read, unless it can only have found the transaction's own write.
     fn written(
         &self,
         open: &OpenSnapshot,
@@ -470,7 +499,7 @@ impl Transaction {
     ) -> Option<Option<Value>> {
         let mut workspace = lock(&self.workspace);
         let written = workspace.writes.get(keyspace, key);
-        // In a speculative transaction, the write may be somebody else's.
+        // The overlay of a speculative transaction also has the pending writes of others.
         if written.is_none() || open.is_speculative {
             workspace.keys_read.insert((keyspace, key.to_vec()));
         }

@@ -1,8 +1,19 @@
 //! The properties of a keyspace, and the rows of one whose keys expire. See
 //! `docs/format/library.md`.
 //!
-//! The properties are attributes of the keyspace's name in the engine's catalogue. They are thus
+//! The properties are the names of its types, and whether its keys expire. They are appended to the
+//! keyspace's name in the engine's *catalogue*, which is its list of keyspaces. They are thus
 //! created atomically with it, and every replica, checkpoint and backup has them.
+//!
+//! An ordinary keyspace stores each pair as it is. An expiring keyspace has two kinds of row:
+//!
+//! ```text
+//! data row:   'd' key       ->  deadline value
+//! index row:  'i' time key  ->  deadline
+//! ```
+//!
+//! The *deadline* is the time at which the key expires. Reads use only the data row. The index rows
+//! sort by time, and let the background job find expired keys without scanning the data.
 
 use std::any::type_name;
 use std::borrow::Cow;
@@ -24,7 +35,8 @@ const INDEX: u8 = b'i';
 /// The names of the store's own keyspaces start with this.
 pub(crate) const RESERVED_PREFIX: &str = "strandline.";
 
-/// The bytes that are set aside between a name and its types.
+/// The bytes of a stored name that are reserved for the separator and the flags, between the
+/// keyspace's own name and its types.
 const FLAGS_LEN_MAX: usize = 19;
 
 /// The types of a keyspace that was created without any.
@@ -50,11 +62,19 @@ impl Deadline {
         time.filter(|_| self != Self::NEVER)
     }
 
-    /// Returns the time of the index row for a put of `key`, which is in the second half of its
-    /// time to live.
+    /// Returns the time under which a put of `key` with this deadline is indexed.
     ///
-    /// The time is rounded down, so that a renewal usually overwrites the row of the previous put
-    /// without reading it. A key that is always renewed for the same time has at most five rows.
+    /// The deadline is rounded down, so that a renewal usually overwrites the index row of the
+    /// previous put without reading it:
+    ///
+    /// ```text
+    /// step = the largest power of two that is at most (time to live / 2), in ms, but at least 1
+    /// time = deadline - (deadline + hash of key) % step
+    /// ```
+    ///
+    /// For a time to live of one hour, the step is about 17 minutes, so the row is due 43 to 60
+    /// minutes after the put. A key that is always renewed for the same time has at most five index
+    /// rows.
     pub(crate) fn index_time(self, key: &[u8], now_ms: u64) -> Self {
         let step = 1 << (self.0.saturating_sub(now_ms) / 2).max(1).ilog2();
 
@@ -203,7 +223,8 @@ impl Layout {
         Bounds { start: tagged(bounds.start), end: Some(bounds.end.map_or(vec![DATA + 1], tagged)) }
     }
 
-    /// Returns the rows to delete for the keys in `bounds`. All keys take the index with them.
+    /// Returns the range of rows to delete for the keys in `bounds`. If those are all keys, it
+    /// includes the index rows.
     pub(crate) fn rows_to_delete(&self, bounds: Bounds) -> Bounds {
         let is_all = bounds == Bounds::default();
         let rows = self.row_bounds(bounds);

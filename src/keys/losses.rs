@@ -1,15 +1,18 @@
 //! Keeps a program from erasing stored fields that its version of a type does not know.
 //!
-//! A read of such a value succeeds, so that an old program can serve reads during an upgrade. It
-//! returns an *incomplete* value, and the store remembers that loss until it is closed. A value
-//! carries no mark of its origin, so a later put of the same type is refused on these signs:
+//! For example, during an upgrade a new program stores `{balance, deposits}`. An old one reads that
+//! as `{balance}`, and would erase `deposits` by writing it back.
+//!
+//! The read succeeds, so that the old program can still serve reads. It returns an *incomplete*
+//! value, and the store remembers this *loss* until it is closed. A Rust value does not show where
+//! it came from, so the store refuses a later put of the same type on any of these signs:
 //!
 //! 1. Its transaction has read an incomplete value. The transaction checks that itself.
 //! 2. It replaces a value with an unknown field.
 //! 3. It equals an incomplete value that was read recently.
 //! 4. It adds a key to another keyspace than that of an incomplete value, as a migration does.
 //!
-//! Until a read has lost a field, a put costs one atomic load more, and reads nothing.
+//! Until the first loss, the check costs a put one atomic load, and reads nothing.
 
 use std::any::TypeId;
 use std::collections::{BTreeMap, VecDeque};
@@ -47,7 +50,8 @@ pub(crate) struct Losses {
 struct LossesOfType {
     /// The hashes of the latest incomplete values.
     recent: VecDeque<(u64, Error)>,
-    /// The first two keyspaces with a loss. One of them differs from any given keyspace.
+    /// The first two keyspaces with a loss. Two are enough for sign 4, because at least one of them
+    /// differs from the keyspace of any put.
     sources: Vec<(KeyspaceId, Error)>,
 }
 

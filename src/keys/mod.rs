@@ -1,4 +1,13 @@
-//! Ranges of keys, and the overlay of writes that are not committed yet.
+//! How a program's keys and values become the engine's rows.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `types` | the traits for the types of keys and values |
+//! | `typed` | their encodings through `serde` |
+//! | `losses` | keeps an older program from erasing the fields of a newer one |
+//! | `layout` | the properties of a keyspace, and the rows of keys that expire |
+//! | `range` | ranges of keys |
+//! | `overlay` | uncommitted writes, and reads that include them |
 
 pub(crate) mod layout;
 pub(crate) mod losses;

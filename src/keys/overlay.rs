@@ -1,6 +1,7 @@
 //! Writes that are not in the engine yet, and reads that see them on top of a view.
 //!
-//! The maps are persistent, so an iterator takes its own copy of an overlay in constant time.
+//! The maps are persistent data structures, so an iterator takes its own copy of an overlay in
+//! constant time.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -63,8 +64,9 @@ pub(crate) struct Overlay {
     /// These take precedence over the deletions.
     puts: Map<Key, Value>,
     deleted: RangeSet,
-    /// `deleted`, and the gaps between its ranges in which scans found that the view has no key.
-    /// Without the gaps, taking the first key n times would step over n² deleted ones.
+    /// The ranges that a scan can jump over: `deleted`, and the gaps between its ranges in which an
+    /// earlier scan found no key. A transaction that reads and deletes the first key n times would
+    /// otherwise step over about n² / 2 deleted keys.
     skipped: RangeSet,
 }
 

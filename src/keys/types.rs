@@ -110,6 +110,30 @@ pub trait KeyType: 'static {
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Limitations
+///
+/// A Rust value does not show where it came from, so the store cannot always tell one that has lost
+/// a field from a new one. Move values within one transaction to be safe.
+///
+/// - The store accepts a value that was read through another process or another opening of the
+///   store, or that was converted to another type.
+/// - Outside of the transaction that has read it, the store also accepts a changed value under
+///   another key of its keyspace, or under its own key after a committed deletion.
+/// - Conversely, the store can refuse a new value of a type that has lost a field. A deletion in
+///   the same batch or transaction does not prevent that.
+/// - A type that discards data in its own code, or with `#[serde(other)]` or `skip_serializing`, is
+///   assumed to do so on purpose.
+/// - If a type writes a stored field under another name or not at all, only 64 variants or parts of
+///   that field are searched for unknown fields, because each costs a decoding.
+///
+/// Reading a value with `tag`, `untagged`, `flatten` or JSON also encodes it again, because `serde`
+/// does not report the fields that it ignores there.
+///
+/// A put refuses a value that would not be read back as itself, but can miss one. It decodes only
+/// values that have a field or variant which it has not seen before, or that use `untagged`,
+/// `flatten` or JSON. It then compares encodings, so it also misses untagged variants that are
+/// encoded alike, and fields that are not serialised.
 pub trait ValueType: 'static {
     /// The type that a read returns.
     type Owned;

@@ -1,4 +1,8 @@
-//! The disks of a read-only store and of its checkpoints.
+//! The disk on which a read-only store runs.
+//!
+//! It reads the real files, but never changes them. A file that is created or opened for writing
+//! becomes a `Shadow`, which keeps the written pages in memory. Removals and renamings are only
+//! recorded, and syncs and locks do nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -52,8 +56,9 @@ impl CopyOnWrite {
         Ok(file)
     }
 
-    /// Copies a file that is being appended to into memory. It is read from its end, so that the
-    /// copy has everything that was written before any part of it.
+    /// Copies a file that the writer may be appending to into memory, so that it no longer changes.
+    /// The file is read backwards. If the copy has some record, it then also has all that were
+    /// written before it.
     pub(super) fn freeze(&self, path: &Path) -> DiskResult<()> {
         let file = self.real.open(path, OpenMode::Read)?;
         let copy = match Shadow::copy_of(&*file) {
@@ -204,7 +209,8 @@ impl Shadow {
         Ok(copy)
     }
 
-    /// Leaves the other pages in the file, so that recovery meets their errors and judges them.
+    /// Copies the pages that can be read. The others are still read from the file, so that recovery
+    /// gets their errors and decides whether they matter.
     fn copy_of_readable_pages(file: Arc<dyn File>) -> DiskResult<Self> {
         let mut pages = Pages { len: file.len()?, written: BTreeMap::new() };
         for number in (0..pages.len.div_ceil(PAGE_LEN as u64)).rev() {

@@ -1,15 +1,17 @@
-//! Opens a store without changing its files, also while another process is writing them.
+//! Opens a store without changing its files, also while another process is writing them. Such a
+//! store is called a *reader*.
 //!
-//! Recovery rewrites the end of the WAL and the manifest. Instead of a second kind of recovery that
-//! does not, a read-only store runs the usual one on a [`disk`] that keeps all changes in memory.
+//! Recovery rewrites the end of the WAL and the manifest. A reader runs that same recovery, but on
+//! a [`disk`] that keeps all changes in memory.
 //!
-//! The reader takes no lock, and the writer does not know of it. To recovery, a file that changes
-//! under it looks corrupt or missing: every record has a checksum and a position, and recovery
-//! accepts no gap. It is then repeated. Once it has succeeded, the reader needs only its memtable
-//! and the tables, which never change and stay readable through its descriptors.
+//! The reader takes no lock, and the writer does not know of it, so files can change during the
+//! recovery. That cannot produce a wrong state, because every record has a checksum and a position,
+//! and recovery accepts no gap. It only makes a file look corrupt or missing, and the recovery is
+//! then repeated. Once it has succeeded, the reader needs only its memtable and the tables. Those
+//! never change, and stay readable through its descriptors after the writer has removed them.
 //!
-//! To catch up, it applies the new entries at the [tail](crate::store::catch_up) of the files. After a
-//! flush or compaction it recovers again, but takes over the tables that it has open.
+//! To catch up, a reader applies the new entries at the [tail](crate::store::catch_up) of the
+//! files. After a flush or a compaction it recovers again, but reuses the tables that it has open.
 
 mod disk;
 #[cfg(feature = "replicated")]
@@ -28,7 +30,8 @@ use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};
 use disk::CopyOnWrite;
 
-/// The most attempts to recover, and how often the same error must recur to count as real.
+/// Recovery is tried up to `ATTEMPTS_MAX` times. An error that occurs `REPEATS_MIN` times in a row
+/// is taken to be real, and not the result of a race with the writer.
 const ATTEMPTS_MAX: usize = 100;
 const REPEATS_MIN: usize = 4;
 
@@ -60,7 +63,7 @@ pub(crate) fn recover(
     options: &Options,
     descriptors: &Descriptors,
 ) -> Result<(engine::Engine, Option<Tail>)> {
-    // The log of a replica is truncated in the ordinary course of things.
+    // Raft may truncate the log of a replica at any time, so only a local store's can be followed.
     let is_local = !crate::store::is_of_node(&**real, path)?;
     let tail = is_local.then(|| Tail::find(&**real, path)).flatten();
 
@@ -94,9 +97,11 @@ fn recover_once(
         return Err(Error::NotFound { path: path.into() });
     }
 
-    // Writers may be adding records, so only the state before the copies tells what they must have.
+    // The evidence of written entries is collected first. Collected later, it could prove an entry
+    // that was added after the files were copied, which would look like a loss.
     let written = journal::Written::read(&*disk, path, PageCache::of(path))?;
-    // The journal is reused once the WAL has its entries, so it must be the older of the two.
+    // The writer overwrites the journal once the WAL has its entries. The journal must therefore be
+    // copied before the WAL is read, or an entry could be missed in both.
     for file in journal::paths(&*disk, path)? {
         disk.freeze(&file)?;
     }
@@ -113,11 +118,16 @@ fn recover_once(
     Ok(engine)
 }
 
-/// A busy writer overtakes a scan of the WAL, which then finds valid groups behind a hole. The
-/// segment that it writes to is one of the last two that were modified; the other may be a spare.
+/// Copies the WAL's active segment into memory, after a failed attempt. A busy writer can overtake
+/// recovery's scan of that segment, which then finds a hole followed by valid groups, as if the log
+/// were corrupt.
+///
+/// The two most recently modified segments are copied, because one of them may be a preallocated
+/// spare.
 fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
-    // A watermark that is newer than the copies would prove that they have lost records. If it
-    // cannot be copied, recovery meets the same error and judges it.
+    // The watermark states how far the WAL is durable. It is copied first, because a newer one
+    // would prove that the copied segments have lost records. If it cannot be copied, recovery
+    // meets the same error and decides what that means.
     let _ = disk.freeze(&log_dir.join(strandline_wal::WATERMARK_FILE));
 
     let entries = log_dir.read_dir().into_iter().flatten().flatten();

@@ -1,7 +1,9 @@
-//! Turns the directory of a local store into that of a cluster's founder, in place.
+//! Converts the directory of a local store, in place, into that of a *founder*: one of the nodes
+//! that create a cluster together.
 //!
-//! Nothing is changed until the cluster is founded, so a node that keeps waiting leaves a local store
-//! behind. After a crash at any step of the conversion, the next start repeats or completes it.
+//! Nothing is changed until the cluster is founded, so if the node never finds its peers, the
+//! directory remains a local store. After a crash at any step of the conversion, the next start
+//! repeats or completes it.
 
 use std::path::Path;
 
@@ -59,7 +61,8 @@ fn convert(dir: &Path) -> Result<()> {
         engine::Engine::open(dir, EngineOptions { background: false, ..EngineOptions::default() })
     };
 
-    // Only the last step gives the store a machine's state.
+    // Saving the state machine's state is the last step of the conversion, so a store that has one
+    // is already converted.
     let engine = open()?;
     let is_converted = !engine.machine_state().is_empty();
     engine.close()?;

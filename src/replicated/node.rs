@@ -201,6 +201,12 @@ impl Node {
     ///
     /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidArgument`] if `lost` differs
     /// from the nodes that do not answer, or [`Error::Unknown`].
+    ///
+    /// # Limitations
+    ///
+    /// The positions of lost commits are used again, and a change feed cannot tell an old position
+    /// from a new one with the same number. A consumer that ran on a lost node must therefore start
+    /// again from a snapshot.
     pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
         let lost = lost.iter().copied().map(NodeId).collect();
         Recovery::wait_for(self.member()?.recover(&lost))

@@ -1,8 +1,11 @@
-//! Brings a reader up to date by applying only the entries that its writer has added.
+//! Brings a *reader*, which is a read-only store, up to date without repeating its recovery.
 //!
-//! The entries come from the ends of the writer's journal and WAL. The reader appends them to its
-//! own copy of the WAL, so they are applied and reach its change feed as in any other store.
-//! Whenever the files show more than that, the tail gives up, and the reader recovers again.
+//! The reader reads the entries that the writing process has added to its journal and its WAL. It
+//! appends them to its own copy of the WAL, which is in memory, so they are applied and reach its
+//! change feed as in any other store.
+//!
+//! If anything else has happened, `Tail::follow` returns `None`, and the reader recovers again.
+//! Examples are a flush, a compaction, an ingestion, a restart of the writer, and any error.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,13 +21,14 @@ use super::journal::tail::JournalTail;
 /// The most bytes that a reader adds to its WAL, which is in memory, before it recovers again.
 const APPENDED_LEN_MAX: usize = 64 << 20;
 
-/// The padding of one write to the WAL.
+/// The most padding that one write adds to the WAL. It counts against `APPENDED_LEN_MAX`.
 const PADDING_LEN: usize = 4 << 10;
 
-/// The descriptors that the successive states of a reader hold for their tables.
+/// The table files that a reader holds open. All its successive engines share this list, to limit
+/// the number of descriptors.
 pub(crate) type Descriptors = Arc<Mutex<Vec<Weak<dyn File>>>>;
 
-/// The state that a reader keeps from one catching up to the next.
+/// The state that a reader keeps between two calls of `catch_up`.
 #[derive(Default)]
 pub(crate) struct Progress {
     /// `None` if the reader has to recover again.
@@ -37,14 +41,16 @@ pub(crate) struct Tail {
     manifest: ManifestStamp,
     log: Follower,
     journal: JournalTail,
-    /// The entries of the journal that have overtaken an earlier one.
+    /// The entries that were read but cannot be applied yet, because an earlier one is missing.
+    /// Concurrent writers record their entries in the journal in any order.
     waiting: BTreeMap<Index, Vec<u8>>,
     /// The bytes that may still be appended.
     room: usize,
 }
 
 impl Tail {
-    /// Finds the ends of the files. Call this before the recovery, so that nothing falls between.
+    /// Notes the current ends of the files. Call this before the reader's recovery: an entry that
+    /// arrives in between is then read twice, instead of being missed.
     pub(crate) fn find(disk: &dyn Disk, dir: &Path) -> Option<Self> {
         Some(Self {
             manifest: ManifestStamp::read(disk, &engine::state_dir(dir)).ok()?,
@@ -64,14 +70,17 @@ impl Tail {
     ) -> Option<Self> {
         let Self { manifest, log, mut journal, mut waiting, mut room } = self;
 
-        // New tables replace memory and files that the reader would otherwise hold for ever.
+        // After a flush or a compaction, the reader must recover to get the new tables. Otherwise
+        // its memtable would grow without limit, and it would hold the deleted tables open.
         let has_same_tables =
             || ManifestStamp::read(disk, &engine::state_dir(dir)).is_ok_and(|now| now == manifest);
         if log.log_id() != engine.log().id() || !has_same_tables() {
             return None;
         }
 
-        // The journal is reused once the WAL has its entries, so it must be read first.
+        // The writer overwrites the journal once the WAL has its entries on disk. If the WAL were
+        // read first, an entry could move from the journal to the WAL between the two reads, and be
+        // missed.
         let last = engine.log().last().0;
         let journaled = journal.read(disk, dir, &mut |index, entry| {
             if index.0 > last {
@@ -86,10 +95,14 @@ impl Tail {
             }
             Some(())
         })?;
+
+        // If the writer has restarted or flushed during the reads, they may mix two states.
         if !journal.is_of_current_writer(disk, dir) || !has_same_tables() {
             return None;
         }
 
+        // Only the entries up to the first gap can be applied. The files prove that all entries up
+        // to `required` were written, so a gap before that index needs a recovery.
         let entries: Vec<_> = (last + 1..).map_while(|at| waiting.remove(&Index(at))).collect();
         let end = Index(last + entries.len() as u64);
         let required = journaled.max(Index(log.last().0));

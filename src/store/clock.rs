@@ -16,7 +16,8 @@ pub(super) struct ClockWatch {
 impl ClockWatch {
     /// Returns the time that `read` gives, in milliseconds.
     pub(super) fn observe(&self, read: impl FnOnce() -> u64) -> u64 {
-        // This comes first, so that a later reading of another thread is not taken for a step back.
+        // The latest time is loaded before the clock is read. In the other order, a later reading
+        // by another thread could come in between, and look like a step back.
         let latest_ms = self.latest_ms.load(Ordering::Acquire);
         let now_ms = read();
 

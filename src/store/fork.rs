@@ -19,10 +19,11 @@ use std::sync::{Mutex, Once};
 
 use crate::store::mutation::lock;
 
-/// The number of forks between the first store's process and this one.
+/// The number of forks that lie between the process that first opened a store and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
-/// The directory of each open WAL, whose files carry all locks, and the address of its node.
+/// For each open store, the directory of its WAL, which contains all locked files, and the address
+/// of its node.
 type Resources = BTreeMap<u64, (PathBuf, Option<SocketAddr>)>;
 static RESOURCES: Mutex<Resources> = Mutex::new(BTreeMap::new());
 
@@ -70,11 +71,13 @@ impl Drop for NotInherited {
     }
 }
 
+/// The data that the child's fork handler needs. The parent collects it just before the fork.
 struct Prepared {
     /// Keeps other threads from holding the lock at the moment of the fork.
     resources: std::sync::MutexGuard<'static, Resources>,
     /// The device and the inode of each file.
     files: BTreeSet<(u64, u64)>,
+    /// All open descriptors of the process.
     descriptors: Vec<RawFd>,
     null: Option<File>,
 }

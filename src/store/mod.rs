@@ -1,14 +1,23 @@
 //! The state that all handles of a store share, and whether they may still use it.
 //!
+//! Every `Db`, keyspace, snapshot, batch and transaction holds an `Arc<Store>`. Reads go straight
+//! to the engine. A write takes this path:
+//!
+//! ```text
+//! blocking call -----------------+            +--> local: the engine's WAL, and the journal
+//!                                +--> writer -+
+//! async call --> queue --> job --+            +--> replicated: proposer --> Raft --> applier
+//! ```
+//!
 //! | module | purpose |
 //! |---|---|
 //! | [`mutation`] | what a batch, transaction or command becomes, and how writes conflict |
-//! | [`queue`] | where async writes wait for the writer |
+//! | [`queue`] | holds async writes until a background job commits them |
 //! | [`writer`] | orders and validates all writes, and appends them to the local or the replicated log |
-//! | [`journal`] | repeats the writes that are not synced |
-//! | `replicated_log` | carries the writes of a replicated store through its group |
+//! | [`journal`] | copies unsynced writes to the page cache, so that they survive a killed process |
+//! | `replicated_log` | carries the writes of a replicated store through its Raft group |
 //! | [`cleaning`] | deletes expired and abandoned data |
-//! | [`catch_up`] | follows the writer of another process |
+//! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back |
 //! | [`fork`] | keeps a forked child away from the store |
 
@@ -49,7 +58,8 @@ use crate::{Durability, Error, Options, Position, Result, Value};
 /// waits for an fsync that they share.
 const RETRY_THREADS_MAX: usize = 32;
 
-/// The right to start a thread for an async transaction. Dropping it passes it on.
+/// A permit to start a thread that retries an async transaction. The channel `Store::retries` acts
+/// as a semaphore: taking a permit sends one item, and dropping the permit receives one.
 pub(crate) struct RetryPermit(async_channel::Receiver<()>);
 
 impl Drop for RetryPermit {
@@ -62,6 +72,7 @@ impl Drop for RetryPermit {
 pub(crate) struct Store {
     access: Access,
     lifecycle: Arc<Lifecycle>,
+    /// The reads that have dropped an unknown field of a typed value.
     losses: Arc<Losses>,
     durability: Durability,
     disk: Arc<dyn Disk>,
@@ -69,9 +80,9 @@ pub(crate) struct Store {
     /// A store under a crash test starts no threads, so that its I/O happens in the same order in
     /// every run.
     is_simulated: bool,
-    /// The number of tokens that such a store has made.
+    /// The number of calls of `new_token` under a crash test.
     tokens: AtomicU64,
-    /// Whether the job that deletes expired keys was woken. It then keeps itself running.
+    /// Whether the job that deletes expired keys has been woken once. It then reschedules itself.
     is_purging: AtomicBool,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
@@ -80,6 +91,7 @@ pub(crate) struct Store {
     recovered: Option<Position>,
 }
 
+/// The parts of a store that depend on whether it was opened read-only.
 enum Access {
     Writing {
         queue: Arc<Queue>,
@@ -88,7 +100,8 @@ enum Access {
         purger: Option<Arc<Job>>,
         _not_inherited: NotInherited,
     },
-    /// The state that a read-only store has recovered last, and the options that repeat that.
+    /// A read-only store. `writer` holds the engine of the latest recovery, and refuses all writes.
+    /// Catching up may recover again with `options`, and then replaces `writer`.
     Reading {
         writer: Arc<Mutex<Arc<Writer>>>,
         options: Box<Options>,
@@ -166,7 +179,8 @@ impl Store {
         }
     }
 
-    /// Such a store does on the caller's thread what others leave to the queue or to a new thread.
+    /// Returns whether the store runs in a simulated cluster. It must then do on the caller's
+    /// thread what a real store leaves to the queue or to a new thread.
     #[cfg(feature = "simulation")]
     pub(crate) fn is_in_cluster_test(&self) -> bool {
         self.replica().is_some_and(|replica| replica.host().real().is_none())
@@ -198,7 +212,7 @@ impl Store {
         }
     }
 
-    /// Tells a read-only store how far the recovery of its engine has read.
+    /// Tells a read-only store at which place in the writer's files it continues to catch up.
     pub(crate) fn with_progress(self, new: Progress) -> Self {
         if let Access::Reading { progress, .. } = &self.access {
             *lock(progress) = new;
@@ -206,8 +220,10 @@ impl Store {
         self
     }
 
-    /// Gives a read-only store every write that its writer has acknowledged before the call. If
-    /// the new entries are not enough, it gets the engine that `recover` opens.
+    /// Gives a read-only store every write that its writer has acknowledged before the call.
+    ///
+    /// It first tries to apply only the new log entries. If that is not possible, as after a flush
+    /// or a compaction, it replaces its engine by the one that `recover` opens.
     pub(crate) fn catch_up_with_files(
         &self,
         recover: impl FnOnce(
@@ -220,7 +236,8 @@ impl Store {
         self.lifecycle.check()?;
         let Access::Reading { writer, options, progress } = &self.access else { return Ok(()) };
 
-        // This stays locked, so that an older state cannot replace a newer one.
+        // The lock is held to the end. Otherwise, of two concurrent calls, the slower one could
+        // replace a newer engine by an older one.
         let mut progress = lock(progress);
         let current = self.writer_unchecked();
         let tail = progress.tail.take();
@@ -243,6 +260,8 @@ impl Store {
         let new = Arc::new(Writer::new(engine, Log::ReadOnly, &self.disk, &options)?);
         progress.tail = tail;
         let old = std::mem::replace(&mut *lock(writer), new);
+
+        // Change feeds are waiting on the old writer, and must move to the new one.
         old.notify_listeners();
         Ok(())
     }
@@ -264,6 +283,7 @@ impl Store {
 
     /// Returns the latest value of a row. This is cheaper than taking a view.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        // The engine treats a dropped keyspace as empty, so only a miss needs the check.
         match self.current()?.get(keyspace, key)? {
             None => self.check_keyspace(keyspace).map(|()| None),
             value => Ok(value),
@@ -293,7 +313,8 @@ impl Store {
         self.disk.now().as_nanos() as u64 + self.tokens.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns what the catalogue stores for a keyspace, even if the store is closed.
+    /// Returns the name of a keyspace as the engine stores it, including the encoded `Layout`. This
+    /// works on a closed store too.
     pub(crate) fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
         self.writer_unchecked().engine().keyspace_name(keyspace)
     }
@@ -333,7 +354,8 @@ impl Store {
         self.writer()?.check_keyspace(keyspace)
     }
 
-    /// Fails if `view` lacks a keyspace that has been dropped. One that was created later is empty.
+    /// Fails if the keyspace was dropped before `view` was taken. A keyspace that was created after
+    /// the view is missing from it too, but reads as empty.
     pub(crate) fn check_keyspace_in(&self, view: &View, keyspace: KeyspaceId) -> Result<()> {
         if view.has_keyspace(keyspace) { Ok(()) } else { self.check_keyspace(keyspace) }
     }
@@ -345,18 +367,21 @@ impl Store {
         writer.machine().check_outside_command()?;
 
         match &self.access {
-            // The queue may be waiting for this thread's turn to end.
+            // A blocking write must not overtake queued async writes, so it joins the queue. The
+            // exception is a thread that has a turn (see `turns`): the queue may be waiting for
+            // that turn to end.
             Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
                 queue.submit(write)?.wait()
             }
-            // The size of a command's writes is known only once it has run.
+            // The size of a command's writes is known only once it has run, so it is throttled
+            // afterwards.
             _ if matches!(write.action, Action::Command(_)) => {
                 let position = writer.finish(writer.append(Arc::clone(&write))?)?;
                 writer.engine().throttle(write.size());
                 Ok(position)
             }
             _ => {
-                // The pause comes before any lock, so that other writers do not wait for it.
+                // Throttling sleeps. It comes before any lock, so that it delays no other writer.
                 if !write.is_empty() {
                     writer.engine().throttle(write.size());
                 }
@@ -367,7 +392,8 @@ impl Store {
 
     pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
-        // A closure that blocks on this future may have the turn for which the queue would wait.
+        // The closure of a transaction may block on this future while it has a turn. The queue
+        // could be waiting for that turn to end, so such a write bypasses the queue.
         let has_turn = closure::is_running() && self.writer()?.has_turn();
         self.writer()?.machine().check_outside_command()?;
 
@@ -457,12 +483,13 @@ fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
     NotInherited::new(engine::log_dir(dir), None)
 }
 
-/// Returns whether `new` can be a later state of `old`. Handles know a keyspace only by its number.
+/// Returns whether `new` can be a later state of the same store as `old`. Handles know a keyspace
+/// only by its number, so in another store they would silently read other data.
 fn continues(new: &engine::Engine, old: &engine::Engine, options: &Options) -> bool {
     // A reader that finds no log creates one in memory, whose id says nothing about the store.
     let has_same_log = [new.log().id(), options.engine.wal.new_log_id].contains(&old.log().id());
 
-    // A copy of the directory has the same log, but may have gone another way.
+    // A copy of the directory has the same log id, but may have created other keyspaces since.
     let view = old.view();
     let has_same_keyspaces = view.keyspaces().into_iter().all(|(id, name)| {
         let then = new.keyspace_name_at(id, view.index());
@@ -490,14 +517,16 @@ pub(crate) fn recover_local(
         Err(strandline_wal::Error::Foreign { path: path.into(), expected, found }.into())
     };
 
-    // This comes first, because recovery would remove a replica's evidence of lost entries.
+    // This check precedes recovery, which would discard a suspect tail of the WAL. A replica needs
+    // that tail to know that it may have lost entries.
     if is_of_node(&*disk, path)? {
         return foreign();
     }
     engine::Engine::refuse_incomplete_restore(&*disk, path)?;
     let engine = engine::Engine::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
     if !engine.machine_state().is_empty() {
-        // The next flush would discard that state, and the keys may have the server's encoding.
+        // A server or a replica has saved the state of its state machine here. Our next flush would
+        // discard that state, and the keys may have the server's encoding.
         return foreign();
     }
 
@@ -524,6 +553,7 @@ pub(crate) fn is_of_node(disk: &dyn Disk, dir: &Path) -> Result<bool> {
 /// Whether a store was closed, and whether this is still the process that opened it.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
+    /// The value of `fork::count` when the store was opened.
     forks: u64,
     is_closed: AtomicBool,
 }

@@ -1,16 +1,19 @@
 //! The queue of async writes.
 //!
-//! Even an append can block, on backpressure or on a new WAL segment, so a job of the shared pool
-//! commits on behalf of futures.
+//! Even an append can block, on backpressure or on a new WAL segment. A future therefore only
+//! queues its write, and a job of the shared thread pool commits it. The job works in *rounds*: it
+//! takes some writes, appends them all, and then waits for each, so that they share one fsync.
 //!
-//! It takes the writes in the order of their submission, and a blocking write joins the queue if
-//! that is not empty. A write whose future was dropped therefore never lands after a later one.
+//! The job takes the writes in the order of their submission, and a blocking write joins the queue
+//! if that is not empty. A write whose future was dropped therefore never takes effect after a
+//! later one.
 //!
-//! While the store throttles writers, the job holds back the outcome of each write for that write's
-//! pause. It never sleeps itself, so a small write does not wait for the pause of a large one.
+//! When the engine throttles writers, each write owes a pause that depends on its size. The job
+//! delays the write's reply by that pause. It never sleeps itself, so a small write does not wait
+//! for the pause of a large one.
 //!
-//! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds
-//! only what the program's own futures would hold, plus one round, and needs no other limit.
+//! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds only
+//! the writes of live futures, plus one round, and needs no other limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,7 +50,7 @@ struct Throttled {
 struct Waiting {
     writes: BTreeMap<u64, Queued>,
     last_id: u64,
-    /// Created by the first write.
+    /// The job that commits the writes. The first write creates it.
     committer: Option<pool::Job>,
     is_stopped: bool,
 }
@@ -74,8 +77,9 @@ impl Queue {
     }
 
     pub(crate) fn submit(self: &Arc<Self>, write: Arc<Write>) -> Result<Submitted<'_>> {
-        // In the queue, repeating the reads would hold up all other writes. On any third thread, it
-        // would let the caller's later writes overtake this one.
+        // A long transaction may have to repeat its reads. That happens here, on the caller's
+        // thread. In the job it would delay all other writes, and on any other thread it would let
+        // the caller's later writes overtake this one.
         if !self.writer.validate_if_old(&write)? {
             return Err(Error::Conflict);
         }
@@ -118,6 +122,8 @@ impl Queue {
         if let Some(committer) = committer {
             committer.stop();
         }
+
+        // These writes are committed, so they succeed without the rest of their pause.
         for Throttled { position, reply, .. } in lock(&self.throttled).drain(..) {
             let _ = reply.try_send(Ok(position));
         }
@@ -136,7 +142,8 @@ impl Queue {
         Next::Now
     }
 
-    /// Resolves the futures whose pause is over. Returns when the next one may be.
+    /// Resolves the futures whose pause is over. Returns the time until the next one must be
+    /// checked.
     fn resolve_throttled(&self) -> Option<Duration> {
         let mut shortest = None;
         lock(&self.throttled).retain_mut(|Throttled { pause, position, reply }| {
@@ -168,6 +175,9 @@ impl Queue {
         // Append everything before waiting, so that it shares one fsync.
         let append = |queued: &Queued| self.writer.append(Arc::clone(&queued.write));
         let appended: Vec<_> = round.iter().map(append).collect();
+
+        // Only now may blocking writes bypass the queue, because these writes have their places in
+        // the log.
         self.unappended.fetch_sub(round.len(), Ordering::AcqRel);
 
         for (Queued { reply, write, _memory }, appended) in round.into_iter().zip(appended) {

@@ -1,40 +1,54 @@
 //! Orders writes, validates transactions and appends to the log.
 //!
-//! A transaction is valid if no write between its snapshot and its own place in the log changed
-//! anything that it read. It then behaves as if it had run entirely at that place, so the order of
-//! the log is a serial order. To keep other writes out between validation and the append, the
-//! transaction holds the `order` lock exclusively, while plain writes share it. The lock is released
-//! once the write has its index. Concurrent writers therefore write the journal and insert their
-//! rows in parallel, and share an fsync.
+//! A commit has two phases. `append` validates a write and gives it its place in the log, without
+//! waiting for the disk. `finish` then waits until the write is visible and durable. In between,
+//! the write is *pending*. Concurrent writers overlap their second phases, and so share an fsync.
 //!
-//! The [history](crate::store::mutation::history) may have forgotten some of those writes. The transaction is
-//! then valid if its reads give the same pairs in a later state, and no write has changed them
-//! since.
+//! A write is identified by its *sequence number*. In a local store that is its log index. In a
+//! replicated store it counts the writes of this process.
 //!
-//! Expiry changes a key without a write, so a transaction is also invalid once a key that it saw
-//! has expired.
+//! # Validation
+//!
+//! Transactions use optimistic concurrency control. A transaction is valid if no write between its
+//! snapshot and its own place in the log has changed anything that it read. It then behaves as if
+//! it had run entirely at that place, so the order of the log is a serial order. It commits in
+//! these steps:
+//!
+//! 1. It takes the `order` lock exclusively, which keeps other writes out until it has its place. A
+//!    plain write needs no validation, and takes the lock shared.
+//! 2. It compares its reads with the keys of all later writes, which the
+//!    [history](crate::store::mutation::history) keeps.
+//! 3. If the history has already forgotten some of those writes, it releases the lock, repeats its
+//!    reads on the current state, and starts again at step 1 if the results are the same.
+//! 4. It checks that no key that it saw has expired, because expiry changes a key without a write.
+//! 5. It appends its batch, and releases the lock. Copying the batch to the journal and inserting
+//!    its rows into the memtable need no lock, so writers do that in parallel.
 //!
 //! A local WAL gets only the writes of a valid transaction, as an ordinary batch. In a replicated
-//! store the writer knows only this process's writes, so the replicas check the reads once more.
+//! store the history has only this process's writes, so the replicas check the reads once more.
 //!
 //! # Turns
 //!
-//! A transaction that has conflicted runs again in a [`Turn`]:
+//! An optimistic transaction can starve. After a conflict it therefore runs again in a [`Turn`],
+//! which is a lock on some keys that is granted in order of arrival and has a time limit:
 //!
-//! - It *claims* what it read and wrote before. A write to a key that it read waits for a turn of
-//!   its own, so the transaction cannot starve, however slow it is. Other writes do not wait.
-//! - It reads the pending writes as well, and its turn ends when it has been appended. A series of
-//!   transactions on one key therefore shares an fsync. Each is acknowledged after its
-//!   predecessors, since they precede it in the log.
+//! - The transaction *claims* the keys that its earlier attempts have read and written. Any write
+//!   to a key that it read must wait, so the transaction finishes however slow it is. Writes to
+//!   other keys do not wait.
+//! - Its snapshot is *speculative*, which means that it includes the pending writes. The turn can
+//!   therefore end as soon as the transaction is appended, and a series of transactions on one key
+//!   shares an fsync. Each is acknowledged after those that it has read, since they precede it in
+//!   the log.
 //!
-//! Validation is the same with and without a turn, so a turn affects only progress.
+//! Validation is the same with and without a turn, so turns affect only progress, and never safety.
 //!
 //! # Commands
 //!
-//! A local store runs a command while it holds `order` exclusively, on top of the pending writes, and
-//! appends its batch. A replicated store proposes the command, and its leader does the same.
+//! A *command* is a call of the program's `Machine`. A local store runs it on top of the pending
+//! writes while it holds `order` exclusively, and appends its batch. It therefore needs no
+//! validation. A replicated store proposes the command, and the leader runs it.
 //!
-//! Lock order: `order`, the log's lock, `history`. The line of turns comes last.
+//! Lock order: `order`, the log's lock, `history`, the wait queue in `turns`.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -65,12 +79,14 @@ use crate::store::mutation::{Action, Reads, Write, command_of, lock};
 use crate::store::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::{Durability, Error, Leadership, Options, Position, Result};
 
-/// A turn on all nodes is longer by this many round trips, in which it begins and commits. Until one
-/// has been measured, it is assumed to take [`ROUND_TRIP_GUESS`].
+/// A turn that is announced to all nodes needs time to begin and to commit, so it is granted
+/// `length + TURN_ROUND_TRIPS * round trip`. For example, 100 ms become 108 ms at a round trip of 2
+/// ms. The first announcement has no measurement yet, and uses [`ROUND_TRIP_GUESS`].
 const TURN_ROUND_TRIPS: u32 = 4;
 const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 
-/// A command waits for the pending writes once it would have to keep this many bytes of them.
+/// A local command reads the pending writes from a copy. Once that copy has this many bytes, the
+/// command waits until they are visible instead.
 const PENDING_LEN_MAX: usize = 1 << 20;
 
 /// Where writes go.
@@ -85,33 +101,45 @@ pub(crate) enum Log {
 pub(crate) enum Appended {
     /// The write is in the local WAL at this index.
     Local(Index, Arc<Write>),
+    /// The write is queued for the Raft group.
     #[cfg(feature = "replicated")]
     Proposed(Ticket),
-    /// Nothing had to be appended, but the write with this sequence number must become visible.
+    /// Nothing had to be appended. The result still depends on the write with this sequence number,
+    /// so `finish` waits until that is visible. 0 means that there is nothing to wait for.
     Unneeded(u64),
-    /// Nothing was appended, because of the write with this sequence number.
+    /// The transaction is invalid, and nothing was appended. `finish` waits until the write with
+    /// this sequence number is visible, and then reports the conflict. 0 means that it does not
+    /// wait: either no single write is known to be the cause, or the retry will read the pending
+    /// writes anyway.
     Conflict(u64),
+    /// The write is already visible and durable.
     Finished(Position),
 }
 
 /// The only path by which the library writes.
 pub(crate) struct Writer {
+    /// `None` if the store runs without background threads.
     periodic_sync: Option<PeriodicSync>,
     log: Log,
     engine: engine::Engine,
+    /// Plain writes hold it shared. Transactions, commands and changes of keyspaces hold it
+    /// exclusively, from their checks until they have their place in the log.
     order: RwLock<()>,
     history: Mutex<History>,
     turns: Arc<Turns>,
     machine: Arc<MachineSlot>,
-    /// The pending writes that the last local command has read.
+    /// The copy of the pending writes that local commands read. It is kept between commands, so
+    /// that each adds only the writes since the previous one.
     pending: Mutex<PendingWrites>,
     orphans: Orphans,
     temporaries: Temporaries,
     room: Arc<Room>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
+    /// Notified when the store is closed.
     closed: Event,
-    /// Whether anyone has ever listened to `committed`. Notifying takes a lock.
+    /// Whether anyone has ever listened to `committed`. Notifying takes a lock, which a store
+    /// without change feeds avoids.
     has_listeners: AtomicBool,
     /// The disk whose clock a crash test uses, to be repeatable.
     clock: Option<Arc<dyn Disk>>,
@@ -209,7 +237,9 @@ impl Writer {
             return replica.host().role_change();
         }
 
-        // A reader replaces its writer when it catches up, and then notifies only these listeners.
+        // The leadership of a local or read-only store never changes, so only closing matters. But
+        // a read-only store replaces its writer when it catches up, and then notifies only
+        // `committed`.
         if self.is_local() { Box::pin(self.closed.listen()) } else { self.listen() }
     }
 
@@ -267,7 +297,9 @@ impl Writer {
             return self.append_command(&write, command);
         }
 
-        // A closure that writes outside of its transaction could end up waiting for its own turn.
+        // A write gives way if it respects the claims of others. A write that a transaction's
+        // closure makes outside of its transaction does not, because it could wait for a claim that
+        // in turn waits for this thread.
         let is_retried = write.reads.as_ref().is_some_and(|reads| reads.is_retried);
         let gives_way = is_retried || !self.has_turn();
 
@@ -276,10 +308,14 @@ impl Writer {
             if let Some(appended) = self.try_append(&write, gives_way)? {
                 return Ok(appended);
             }
+
+            // The write is blocked by a claim. `transact` takes a turn itself before its next
+            // attempt, and background jobs try again later.
             if is_retried {
                 return Ok(Appended::Conflict(0));
             }
 
+            // Any other write waits for a turn on the keys that it writes, and tries again.
             self.send_proposals();
             let mut claim = Claim::default();
             claim.extend(&ReadSet::default(), &Footprint::of(&write).to_set());
@@ -287,7 +323,9 @@ impl Writer {
         }
     }
 
-    /// Sends the earlier writes of an async round, which must not wait for the turn of a later one.
+    /// Proposes the writes that are queued for the Raft group. Call this before waiting for a turn:
+    /// the async queue appends many writes before it waits for any, and the earlier ones must not
+    /// be delayed.
     fn send_proposals(&self) {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
@@ -295,7 +333,8 @@ impl Writer {
         }
     }
 
-    /// Returns `None` if the write `gives_way` and somebody has claimed one of its keys.
+    /// Validates and appends a write. Returns `None` if the write `gives_way` and would change a
+    /// key that another transaction has claimed to read.
     fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
         let footprint = Footprint::of(write);
         let credits = orphans::credits_of(write);
@@ -310,19 +349,29 @@ impl Writer {
         if let Some(reads) = &write.reads
             && self.must_read_again(reads)
         {
-            // Reading takes long, so other writes must go on meanwhile.
+            // The history has forgotten writes that this transaction must be checked against.
+            // Repeating its reads can take long, so other writes must go on meanwhile.
             drop(order);
             if !self.read_again(reads)? {
                 return Ok(Some(Appended::Conflict(0)));
             }
+
+            // Writes may have arrived while the lock was released. The transaction now has a watch,
+            // so this recurses only once.
             return self.try_append(write, gives_way);
         }
+
+        // The history lacks the writes of other nodes. If this replica has already applied one that
+        // conflicts, proposing the transaction would only waste a round trip.
         #[cfg(feature = "replicated")]
         if let (Some(replica), Some(reads)) = (self.replica(), &write.reads)
             && replica.is_outdated(&reads.proof)?
         {
             return Ok(Some(Appended::Conflict(0)));
         }
+
+        // A key that the transaction read has expired. No write is the cause, so it may retry at
+        // once.
         if self.has_expired(write) {
             return Ok(Some(Appended::Conflict(0)));
         }
@@ -332,7 +381,8 @@ impl Writer {
         self.append_in_order(write, footprint, credits, order).map(Some)
     }
 
-    /// Appends a write whose reads are valid. `order` is the guard of that lock.
+    /// Appends a write whose reads are valid. `order` is the caller's guard of the `order` lock.
+    /// `credits` are for the removal of index rows that the write leaves behind; see `orphans`.
     fn append_in_order(
         &self,
         write: &Arc<Write>,
@@ -340,6 +390,8 @@ impl Writer {
         credits: BTreeMap<KeyspaceId, usize>,
         order: impl Sized,
     ) -> Result<Appended> {
+        // The engine ignores writes to a dropped keyspace, so they must be refused here. A drop
+        // holds `order` exclusively, so none can come between this check and the append.
         match &write.action {
             Action::Batch(batch) => {
                 for op in batch.ops() {
@@ -366,6 +418,8 @@ impl Writer {
         if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
             let pending =
                 self.engine.append_batch(batch, write.durability, |index| record(index.0))?;
+
+            // The batch has its index and is in the history, so later transactions will see it.
             drop(order);
             let index = self.prepare(journal, pending, batch.as_entry(), write.durability)?;
             return Ok(Appended::Local(index, Arc::clone(write)));
@@ -397,7 +451,8 @@ impl Writer {
         }
     }
 
-    /// Does the part of a local batch that needs no lock.
+    /// Does the part of a local batch that needs no lock: it records the entry in the journal if it
+    /// will not wait for a sync, and then lets the engine apply it.
     fn prepare(
         &self,
         journal: &Journal,
@@ -406,7 +461,9 @@ impl Writer {
         durability: Durability,
     ) -> Result<Index> {
         if durability == Durability::Memory {
-            // The entry cannot be taken back, so without the journal the WAL has to keep it.
+            // The journal comes before `finish`, so that a visible write survives the death of the
+            // process. If the journal fails, the entry is already in the WAL and cannot be
+            // withdrawn, so it must be synced before it becomes visible.
             if !journal.record(&self.engine, pending.index(), entry) {
                 pending.require_disk();
             }
@@ -439,12 +496,15 @@ impl Writer {
     }
 
     /// Handles a write without operations. A transaction that only reads is serialized at its
-    /// snapshot, once everything in that snapshot is committed.
+    /// snapshot, and needs no validation. If that snapshot was speculative, the transaction must
+    /// still wait until the pending writes that it has read are committed.
     fn confirm_reads(&self, write: Arc<Write>) -> Result<Appended> {
         let Some(reads) = write.reads.as_ref().filter(|reads| reads.is_speculative) else {
             return Ok(Appended::Unneeded(0));
         };
-        // A pending write of a replicated store can still fail.
+
+        // A pending write of a replicated store can still fail, so the replicas must check the
+        // reads.
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
             return replica.propose(write, |_| ()).map(Appended::Proposed);
@@ -551,6 +611,8 @@ impl Drop for Writer {
     }
 }
 
+/// Returns whether a write changes the *catalogue*, which is the engine's list of keyspaces. An
+/// ingestion counts too, because it is logged as the same kind of entry.
 fn is_catalogue(write: &Write) -> bool {
     matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_) | Action::Entry(_))
 }
@@ -562,7 +624,8 @@ impl Writer {
     }
 
     fn append_command(&self, write: &Arc<Write>, command: &Command) -> Result<Appended> {
-        // A command never conflicts, so a stream of them would starve a transaction on its keys.
+        // A command never conflicts, so a stream of commands could starve a transaction on the same
+        // keys. Once a command has hit a claim, later commands wait until that turn has ended.
         if let Some(claim) = self.turns.claim_of_command() {
             self.send_proposals();
             self.turn(false).take(&claim, TURN_MIN)?;
@@ -581,19 +644,22 @@ impl Writer {
             };
         command.answer(reply);
 
-        // Even an error may stem from a pending write, and so must not be reported before that.
+        // The command has written nothing. Its reply or error may still stem from a pending write,
+        // which a crash can lose, so it must not be returned before that write is visible.
         let Some(write) = write.filter(|write| !write.is_empty()).map(Arc::new) else {
             return Ok(Appended::Unneeded(last));
         };
 
         command.note_written(write.size());
         let footprint = Footprint::of(&write);
+
+        // If the command has changed a claimed key, later commands wait for that claim.
         self.turns.contest(&footprint);
         self.append_in_order(&write, footprint, orphans::credits_of(&write), order)
     }
 
-    /// Returns the state at the end of a local log, and its index. The caller holds `order`
-    /// exclusively.
+    /// Returns the state after all writes in a local log, including the pending ones, and the index
+    /// of the last write. The caller holds `order` exclusively.
     fn state_after_all_writes(&self) -> Result<(Layered, u64)> {
         let mut pending = lock(&self.pending);
         let (mut view, visible) = self.view();
@@ -610,6 +676,7 @@ impl Writer {
                     pending.push(last, batch.encoded());
                 }
             }
+            // The pending writes are too large to copy, or are not all batches.
             _ => {
                 self.wait_until_visible(last)?;
                 pending.forget_through(last);
@@ -622,7 +689,8 @@ impl Writer {
 
 /// Transactions.
 impl Writer {
-    /// Returns a snapshot and its sequence number, and keeps the history from there on.
+    /// Returns a snapshot and its sequence number. The history keeps the later writes until
+    /// `end_transaction` is called with that number, unless it runs out of memory.
     pub(crate) fn begin(&self) -> Result<(Layered, u64)> {
         self.catch_up()?;
         Ok(self.begin_visible())
@@ -630,6 +698,8 @@ impl Writer {
 
     /// Like [`begin`](Self::begin), for a caller that has caught up.
     pub(crate) fn begin_visible(&self) -> (Layered, u64) {
+        // The view is taken under the lock. Otherwise the history could forget a write that follows
+        // the view before it knows of this transaction.
         let mut history = lock(&self.history);
         let (view, sequence) = self.view();
         history.begin(sequence);
@@ -641,6 +711,8 @@ impl Writer {
         let mut history = lock(&self.history);
         let (view, visible) = self.view();
         let last = history.last().max(visible);
+
+        // If the pending writes cannot be copied, wait until an ordinary snapshot includes them.
         let Some(pending) = history.pending(visible) else {
             drop(history);
             self.wait_until_visible(last)?;
@@ -651,8 +723,9 @@ impl Writer {
 
         let mut snapshot = Layered { view, overlay: Overlay::default() };
         for write in pending {
-            // Another node's write may have doomed this one. Including it would show the
-            // transaction a state that no serial order produces.
+            // A write from another node may have invalidated this pending transaction, so that the
+            // replicas will reject it. Including it would show a state that no serial order
+            // produces.
             #[cfg(feature = "replicated")]
             if self.replica().is_some_and(|replica| !replica.is_valid(&write, &snapshot)) {
                 continue;
@@ -668,6 +741,9 @@ impl Writer {
 
     /// Returns a view, and the sequence number of the last write that it certainly includes.
     fn view(&self) -> (Arc<View>, u64) {
+        // In a replicated store, sequence numbers are not log indexes. The number is read before
+        // the view, so that it can only be too low. That may cause a needless conflict, but never
+        // hides one.
         let visible = self.visible();
         let view = self.engine.view();
         let sequence = if matches!(self.log, Log::Local(_)) { view.index().0 } else { visible };
@@ -680,7 +756,9 @@ impl Writer {
         history.conflict(reads.sequence, &reads.set).or_else(|| reads.watch.get()?.conflict())
     }
 
-    /// The replicas of a replicated store compare the pairs anyway.
+    /// Returns whether the history has forgotten writes that a transaction has not been checked
+    /// against yet. A replicated store never needs this, because its replicas compare the reads by
+    /// value.
     fn must_read_again(&self, reads: &Reads) -> bool {
         reads.watch.get().is_none()
             && self.is_local()
@@ -698,8 +776,9 @@ impl Writer {
         self.read_again(reads)
     }
 
-    /// Returns whether a transaction is valid against the writes that the history has forgotten. If
-    /// so, it gets a watch for those that will be forgotten next.
+    /// Validates a transaction against the writes that the history has forgotten, by comparing its
+    /// snapshot with the current state in the ranges that it has read. If they are equal, the
+    /// transaction gets a `Watch`, which checks the writes that are forgotten from now on.
     fn read_again(&self, reads: &Reads) -> Result<bool> {
         // The watch begins first, so that each write is either in the view or seen by the watch.
         let watch = Arc::new(Watch::new(reads.sequence, reads.set.clone()));
@@ -721,13 +800,13 @@ impl Writer {
         lock(&self.history).end(sequence);
     }
 
-    /// Returns a place that joins the line when it is first [taken](Turn::take). If it `is_shared`,
-    /// it also joins the lines of the other nodes.
+    /// Returns a turn that has not been requested yet. It joins the wait queue when it is first
+    /// [taken](Turn::take). If it `is_shared`, it also joins the wait queues of the other nodes.
     pub(crate) fn turn(&self, is_shared: bool) -> Turn<'_> {
         Turn { writer: self, id: self.turns.new_id(), is_shared }
     }
 
-    /// Returns whether it is the current thread's turn.
+    /// Returns whether the current thread has a turn, or is in the wait queue for one.
     pub(crate) fn has_turn(&self) -> bool {
         self.turns.has_turn()
     }
@@ -735,7 +814,8 @@ impl Writer {
 
 /// The change feed.
 impl Writer {
-    /// Returns the last index that is committed and applied, and that the WAL can be trusted for.
+    /// Returns the last index that is committed and applied, and whose entry in this node's WAL can
+    /// no longer be replaced.
     pub(crate) fn committed(&self) -> Result<Index> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
@@ -765,7 +845,7 @@ impl Writer {
     }
 }
 
-/// A thread's place in the line. Dropping it ends the turn and its claim.
+/// A thread's place in the wait queue of `Turns`. Dropping it ends the turn and releases its claim.
 pub(crate) struct Turn<'a> {
     writer: &'a Writer,
     id: PlaceId,
@@ -777,22 +857,27 @@ impl Turn<'_> {
         self.is_shared
     }
 
-    /// Waits for a turn of at most `length`. Taking it again keeps the place in the line.
-    /// Returns the length that was granted, which also allows for the network.
+    /// Waits for a turn that lasts for at most `length`. Calling this again keeps the place in the
+    /// queue. Returns the length that was granted, which includes time for the network.
     pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<Duration> {
-        // The first announcement gives the claim the same position on all nodes. The second restarts
-        // their timers, and lets the writes that were on their way get ahead of the snapshot.
+        // A shared turn is announced in the log twice. The first announcement gives the claim the
+        // same position in the queues of all nodes. The second follows the wait. It restarts the
+        // time limit on all nodes, and commits after the writes that were already in flight, so
+        // that the snapshot includes those.
         let round_trip = self.announce(claim, length + TURN_ROUND_TRIPS * ROUND_TRIP_GUESS)?;
         let length = length + TURN_ROUND_TRIPS * round_trip;
         self.writer.turns.take(self.id, claim, length);
         self.announce(claim, length)?;
 
-        // A write that has not seen the claim must be in the history before the turn reads it.
+        // A concurrent write may have passed its check of the claims just before this one was
+        // added. It holds `order` until it is in the history, where the speculative snapshot finds
+        // it.
         drop(self.writer.exclusive());
         Ok(length)
     }
 
-    /// Returns the time that the announcement took, if one was needed.
+    /// Announces a shared turn to all nodes, and returns the time that this took. For any other
+    /// turn, it does nothing and returns zero.
     #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
     fn announce(&self, claim: &Claim, length: Duration) -> Result<Duration> {
         #[cfg(feature = "replicated")]
@@ -811,7 +896,7 @@ impl Drop for Turn<'_> {
         if let Some(replica) = self.writer.replica()
             && self.is_shared
         {
-            // If this fails, the turn runs out by itself.
+            // A length of zero ends the turn. If this fails, the turn ends at its time limit.
             let _ = replica.announce(self.id, &Claim::default(), Duration::ZERO);
         }
         self.writer.turns.leave(self.id);

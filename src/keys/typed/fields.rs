@@ -18,11 +18,12 @@ use rmp::decode;
 
 use super::packing::next_token;
 
-/// `[true, {"\0": true}]`. A type that reads a field either refuses this, or gains a path from it.
+/// The MessagePack for `[true, {"\0": true}]`. A type that really reads a field either fails to
+/// decode this, or encodes a new path afterwards.
 const DECOY: &[u8] = b"\x92\xc3\x81\xa1\0\xc3";
 
-/// The most decoys for the suspects with one path, and for those within them. Each costs a
-/// decoding, and a sequence can repeat a path very often.
+/// The most decoys that are tried for the suspects with one path, including the suspects nested in
+/// them. Each costs a decoding, and a long sequence repeats the same path for every element.
 const DECOYS_MAX: usize = 64;
 
 const NIL: u8 = 0xc0;

@@ -1,4 +1,14 @@
 //! Encodes a key so that its bytes sort like the key. See `docs/format/library.md`.
+//!
+//! Fields are concatenated without names. Numbers are big-endian, and are adjusted so that negative
+//! ones sort first. A string, sequence or map ends with the byte 0, so that it sorts before any
+//! longer one that starts with it. Where the bytes 0 and 1 could be mistaken for that end or for an
+//! escape, they are preceded by a 1:
+//!
+//! ```text
+//! ("ab", 5_u16)  ->  61 62 00 00 05
+//! "a\0"          ->  61 01 00 00
+//! ```
 
 use std::any::type_name;
 

@@ -1,5 +1,15 @@
 //! Encodes Rust types through `serde`: keys so that they keep their order, and values as
 //! MessagePack.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `key_encoder`, `key_decoder` | the encoding of keys |
+//! | `value` | encodes a value, and checks that it can be read back |
+//! | `tracer`, `probe` | observe the encoding and the decoding of a value for that check |
+//! | `fields` | finds the stored fields that a type does not know |
+//! | `packing` | stores sequences of `u8` compactly |
+//!
+//! This module also lists the arguments that may stand for a type, such as `&str` for `String`.
 
 mod fields;
 mod key_decoder;
@@ -41,8 +51,8 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
     }
 }
 
-/// Lets a type and the pointers to it stand for that type. One implementation for all that `Borrow`
-/// it would rule out the arguments below.
+/// Lets a type, and the pointers to it, be passed for that type. A single implementation for every
+/// `Borrow<T>` would overlap with those for strings, slices and tuples below.
 macro_rules! pointers {
     ($($argument:ty),*) => {$(
         impl<T: Serialize + DeserializeOwned + PartialEq> AsKey<T> for $argument {

@@ -1,5 +1,5 @@
-//! A deserializer that passes everything on, and notices a type that may let the data decide what
-//! it decodes. Such a type calls `deserialize_any`, or ignores a part that was stored.
+//! A deserializer that wraps another one, and notices a type whose decoding may depend on the data.
+//! Such a type calls `deserialize_any`, or ignores a part that was stored.
 //!
 //! It also refuses a sequence of which the type reads only the start.
 

@@ -1,5 +1,6 @@
-//! A serializer that passes everything on, and reports the [paths](super::value) of the parts that
-//! one value of a type can have and another can lack.
+//! A serializer that wraps another one, and reports the [paths](super::value) of a value's parts.
+//! It reports only the parts that one value of a type can have and another can lack, such as a
+//! variant or the content of an `Option`.
 //!
 //! It also [packs](super::packing) vectors and arrays of `u8`.
 
@@ -27,7 +28,8 @@ pub(super) fn extend(path: u64, step: u64) -> u64 {
 pub(super) struct Place<'a> {
     /// A hash of the path.
     path: u64,
-    /// Whether the part is all that a `Some` has. MessagePack has no bytes for that `Some`.
+    /// Whether the part is directly inside a `Some`. MessagePack has no bytes for the `Some`, so a
+    /// `None` or a unit here would be read back as the outer `None`.
     is_in_some: bool,
     findings: &'a Findings,
 }
@@ -48,7 +50,8 @@ impl<'a> Place<'a> {
         self.step(name.as_ptr().addr() as u64).step(name.len() as u64).visited()
     }
 
-    /// Only the tag of a derived type is a bare `str`. Its fields have a size.
+    /// Returns whether a field of type `T` is the tag of an internally tagged enum. Derived code
+    /// passes the tag as an unsized `str`, which no real field can be.
     #[inline]
     fn is_internal_tag<T: ?Sized>(self) -> bool {
         type_name::<T>() == "str" && self.findings.expects_tags()

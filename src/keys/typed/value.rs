@@ -1,17 +1,23 @@
 //! Encodes a value as MessagePack, and refuses one that would not be read back as itself.
 //!
-//! Reading a value back costs several times as much as encoding it, so it is done only if the value
-//! has a part that has not been read back before. A part is identified by its *path*: the type of
-//! the value, and the fields and variants that lead to it. The [tracer](super::tracer) finds the
-//! paths while it encodes.
+//! For example, `Some(None)` is encoded like `None`, and a variant of an untagged enum may decode
+//! as an earlier one. Decoding each value to check that would cost several times as much as
+//! encoding it. The results are therefore cached:
 //!
-//! That assumes that the type alone decides how a part is decoded. It does not hold for an untagged
-//! enum, for example, which tries its variants on the data. No path of such a value is remembered.
+//! 1. A *part* of a value is a field, an element or the content of a variant. Its *path* is the
+//!    type of the value, and the fields and variants that lead to it. The [tracer](super::tracer)
+//!    collects the paths while it encodes.
+//! 2. If all paths are in the cache, the value is accepted without decoding it.
+//! 3. Otherwise it is decoded and compared. If that succeeds, its paths are cached.
 //!
-//! The [probe](super::probe) notices an *opaque* part, which serde copies before it decodes it. That
-//! applies to untagged enums, but also to tagged ones. A *trial* tells them apart. It replaces one
-//! part by a *decoy* of another type, and the part is *strict* if decoding reports the wrong type.
-//! Each put runs at most one trial, and the paths are remembered once all parts are known as strict.
+//! Step 2 assumes that the type alone decides how a part is decoded. That is false for an untagged
+//! enum, which tries its variants on the data, so the paths of such a value must never be cached.
+//!
+//! The [probe](super::probe) notices an *opaque* part, which serde buffers before it decodes it.
+//! Untagged enums are opaque, but so are internally tagged ones, which are safe to cache. A *trial*
+//! tells them apart: it replaces one part by a *decoy* of another type, and decodes the result. The
+//! part is *strict* if that fails with "invalid type", and *lenient* otherwise. Each put runs at
+//! most one trial, and the paths are cached once all parts are known to be strict.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -40,7 +46,8 @@ const NEW_PATHS_MAX: usize = 256;
 /// The first allocation for a value, in bytes.
 const CAPACITY: usize = 128;
 
-/// A path that is extended by one of these steps records a fact about its part.
+/// The cache holds only hashes of paths. To record a fact about a part, its path is extended by one
+/// of these steps, and the result is cached.
 const HAS_OPAQUE_PART: u64 = 1 << 62;
 const STRICT: u64 = HAS_OPAQUE_PART + 1;
 const LENIENT: u64 = HAS_OPAQUE_PART + 2;

@@ -1,10 +1,16 @@
 //! Drops the [temporary](crate::bulk::temporary) keyspaces whose owners are gone.
 //!
-//! A node drops those that have its id and that it is not using. The leader also drops those of
-//! nodes that have left the store. This adds no data, so it works on a full disk.
+//! The name of such a keyspace contains the id of the node that created it. A node drops those that
+//! have its own id and that it is not using. The leader also drops those of nodes that have left
+//! the store. This adds no data, so it works on a full disk.
 //!
-//! A drop has no condition, and the entry that gives a finished copy its name may be on its way. The
-//! keyspace is therefore *marked* first, by renaming it. Only one of the two renamings takes effect.
+//! A drop is unconditional, and so must not race with the entry that gives a finished copy its
+//! final name. That entry may still be in flight although its sender has crashed. A keyspace is
+//! therefore dropped in two steps:
+//!
+//! 1. It is *marked*, by a renaming that appends `~`. A renaming takes effect only if the keyspace
+//!    still has the expected name, so either the mark or the final name succeeds, but never both.
+//! 2. A keyspace that is seen to be marked is dropped.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +23,8 @@ use crate::store::mutation::{Action, Write, lock};
 use crate::store::writer::Writer;
 use crate::{Error, Result};
 
-/// A name is this prefix, the node, a token and the future name, each ended by a dot.
+/// The name of a temporary keyspace is `strandline.temporary.NODE.TOKEN.FUTURE_NAME.`, where the
+/// token makes it unique.
 pub(crate) const PREFIX: &str = "strandline.temporary.";
 
 /// Ends the name of a marked keyspace.
@@ -27,7 +34,8 @@ const MARK: char = '~';
 #[derive(Default)]
 pub(crate) struct Temporaries {
     in_use: Mutex<BTreeSet<String>>,
-    /// An index at which there were none. It spares an idle store the search.
+    /// An applied index at which there were no temporary keyspaces. An idle store stays at that
+    /// index, and so does not search again.
     none_at: AtomicU64,
     /// The sequence number of the last write that was proposed for them.
     #[cfg(feature = "replicated")]
@@ -126,7 +134,8 @@ pub(crate) fn own_node(writer: &Writer) -> u64 {
     0
 }
 
-/// Returns whether another node is known to have no replica. A follower may not know a new one yet.
+/// Returns whether another node is known to have no replica of this store. Only the leader decides
+/// that, because a follower may not know of a new member yet.
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn has_left(writer: &Writer, node: u64) -> bool {
     #[cfg(feature = "replicated")]

@@ -1,5 +1,15 @@
-//! Removes what no reader can see any more. One job, in [`purge`], deletes the expired keys that a
-//! [`sweep`] finds, the index rows of deleted keys ([`orphans`]), and [`abandoned`] keyspaces.
+//! Removes data that no read can return any more.
+//!
+//! One background job per store, which [`purge`] starts, does all of this work:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`sweep`] | finds the keyspaces that have expired keys |
+//! | [`purge`] | deletes those keys |
+//! | [`orphans`] | removes the rows that deleted keys have left in the index of deadlines |
+//! | [`abandoned`] | drops the temporary keyspaces of interrupted ingestions and copies |
+//!
+//! `keys::layout` describes the data rows and index rows of an expiring keyspace.
 
 pub(crate) mod abandoned;
 pub(crate) mod orphans;

@@ -1,13 +1,21 @@
 //! Removes the index rows of deleted keys from expiring keyspaces.
 //!
-//! A deletion reads nothing, so it leaves the index rows of its keys behind, which the [purge]
-//! would remove only when they are due. The node that has made the deletion therefore walks once
-//! through the index. That is a *lap*. It advances by one step in each run of the purge's job, and
-//! that job hurries only while the steps find enough to remove.
+//! A deletion reads nothing, so it cannot know the index rows of its key, and leaves them behind as
+//! *orphans*. The [purge] would remove them only when they are due, which may be years later. The
+//! node that has made the deletion therefore scans the keyspace's index once, and removes each row
+//! whose key does not exist. Such a scan is a *lap*. It advances by one step in each run of the
+//! purge's job, and the job runs again without its usual pause only while the steps find many
+//! orphans.
 //!
-//! Each deletion gives the lap *credit* to pass a few live keys, and without credit it is parked.
-//! The work thus follows the number of deletions. A range deletion pays for a whole lap. A lap that
-//! a restart interrupts leaves its rows to the purge.
+//! The cost must follow the number of deletions, and not the size of the keyspace. A lap therefore
+//! needs *credit* to pass over the rows of live keys:
+//!
+//! - Each deleted key earns `CREDIT_ROWS` rows. For example, deleting 100 keys lets the lap pass
+//!   1,600 rows of live keys. Removing an orphan costs nothing.
+//! - A range deletion pays for a whole lap.
+//! - A lap without credit is *parked*, and continues at the same row after the next deletion.
+//!
+//! Laps are kept only in memory. After a restart, the remaining orphans are left to the purge.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -24,7 +32,7 @@ use crate::store::mutation::{Action, Write, lock};
 use crate::store::writer::{Appended, Writer};
 use crate::{Error, Result};
 
-/// The job hurries after a step that has removed this many rows.
+/// The job continues without its usual pause after a step that has removed this many rows.
 const HURRY_ROWS: usize = STEP_ROWS / 4;
 
 /// The credit for deleting one key, in index rows.
@@ -49,7 +57,8 @@ struct State {
 struct Account {
     /// The sequence number of the last deletion.
     deleted_at: u64,
-    /// That of the last range deletion, until a whole lap has followed it.
+    /// The sequence number of the last range deletion, until a lap that began after it has
+    /// finished.
     unlimited_at: Option<u64>,
     /// The rows of live keys that the lap may still pass.
     credit: usize,
@@ -111,8 +120,8 @@ impl Orphans {
         Some((lap, allowance))
     }
 
-    /// Puts back a lap that has `passed` some live keys. A finished one begins again if it has
-    /// missed a deletion.
+    /// Puts back a lap after a step that has `passed` this many rows of live keys. A finished lap
+    /// starts again if there was a deletion after it began.
     fn give_back(&self, mut lap: Lap, passed: usize) {
         let mut state = lock(&self.0);
         let State { accounts, laps } = &mut *state;
@@ -200,6 +209,9 @@ impl Lap {
             let row_key = data_key(key);
             if snapshot.view.value_len(keyspace, &row_key)?.is_none() {
                 batch.delete(keyspace, &index_row)?;
+
+                // The missing key counts as read. If it is put again before the commit, the step
+                // conflicts, and does not delete an index row that the new key needs.
                 reads.push((keyspace, Bounds::of_key(&row_key)));
                 counts.removed += 1;
             }
@@ -216,8 +228,9 @@ pub(super) fn step(writer: &Writer) -> bool {
         let Some((mut lap, limit)) = writer.orphans().take() else { break };
         let passed_before = counts.visited - counts.removed;
 
-        // Reads and writes report the errors of the store, and the rows come due anyway. Closing
-        // the store waits for the job, which therefore never waits for other nodes.
+        // Errors are ignored: the program's own calls report those of the store, and the purge
+        // removes the rows eventually. Only a local write is awaited. Closing the store waits for
+        // this job, which therefore must not wait for other nodes.
         if let Ok(Some(appended @ Appended::Local(..))) = lap.advance(writer, limit, &mut counts) {
             let _ = writer.finish(appended);
         }

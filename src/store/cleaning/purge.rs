@@ -1,10 +1,18 @@
 //! Deletes expired keys in the background.
 //!
-//! A put writes an index row for a [time](Deadline::index_time) before its deadline, without
-//! reading or removing the row of an earlier put. The job visits the index rows that are due. If
-//! the key still has the deadline in such a row, it deletes the key or moves the row to that
-//! deadline. Each step is a transaction, so a key that is renewed meanwhile survives. In a
-//! replicated store only the leader does this, by its own clock.
+//! A put with a time to live also writes an index row, which sorts by a
+//! [time](Deadline::index_time) at or before the key's deadline. The put reads nothing, so the row
+//! of an earlier put may remain. The job visits the index rows that are *due*, which means that
+//! their time has passed. It deletes each, and then looks at the key:
+//!
+//! | the key | action |
+//! |---|---|
+//! | is missing, or has another deadline than the row | none, because the row was obsolete |
+//! | has the row's deadline, which has passed | delete the key |
+//! | has the row's deadline, which is in the future | write a new index row at exactly that deadline |
+//!
+//! Each step is a transaction, so a key that is renewed meanwhile survives. In a replicated store
+//! only the leader does this, by its own clock.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -36,8 +44,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 pub(super) const STEP_ROWS: usize = 1024;
 pub(super) const STEP_SIZE: usize = 4 << 20;
 
-/// Starts the job, which also drops [`abandoned`] keyspaces. Wake it when there is one of those, or
-/// the first expiring one.
+/// Starts the job, which also drops [`abandoned`] keyspaces. In a local store without work it
+/// sleeps. Wake it when a keyspace is abandoned, or when the first expiring keyspace is opened.
 pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
     let weak = Arc::downgrade(writer);
     let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer));
@@ -50,7 +58,8 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
     Ok(job)
 }
 
-/// Reads and writes report the errors of the store, so the job only tries again later.
+/// One run of the job. It ignores errors and tries again later, because the program's own calls
+/// report the errors of the store.
 fn run(writer: &Writer) -> Next {
     let _ = abandoned::discard(writer);
     let next = step(writer, writer.now_ms()).0;
@@ -106,7 +115,9 @@ fn prepare(
     let mut batch = engine::Batch::new();
     let mut size = 0;
 
-    // A full disk refuses to move a row, but must not keep the keys behind that row from expiring.
+    // Moving an index row is a put, which a full disk refuses. Such rows are then skipped, so that
+    // the keys behind them still expire. `resume_at` keeps each step from skipping the same rows
+    // again.
     let can_move = !writer.engine().reserve().is_some_and(|reserve| reserve.is_full());
     let mut due = due_bounds(now_ms);
     let resume_at = writer.sweep().resume_at.remove(&keyspace);
@@ -146,7 +157,8 @@ fn prepare(
         }
     }
 
-    // Only the changed rows count as read. A key that is renewed all the time causes no conflict.
+    // Only the rows that the step changes count as read. A key that was merely found renewed is not
+    // among them, so a key that is renewed all the time causes no conflict.
     let set = ReadSet::new(batch.ops().map(|op| (keyspace, Bounds::of_key(op.key))));
     transaction(writer, snapshot, sequence, set, batch, false)
 }

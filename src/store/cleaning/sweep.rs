@@ -1,9 +1,9 @@
-//! Finds the keyspaces that have expired keys, at a cost that follows what the program does.
+//! Finds the keyspaces that have expired keys, without any cost for an idle store.
 //!
-//! A *sweep* reads the earliest deadline of each expiring keyspace, a bounded number of them in
-//! each step. The next sweep begins only when the store has been written since the last one began,
-//! or when the earliest deadline that it found has passed. An idle store therefore reads nothing,
-//! however many keyspaces it has.
+//! A *sweep* reads the first index row of each expiring keyspace, which has its earliest time. Each
+//! step covers a bounded number of keyspaces. The next sweep begins only when the store has been
+//! written since the last one began, or when the earliest time that it found has passed. An idle
+//! store therefore reads nothing, however many keyspaces it has.
 
 use std::collections::BTreeMap;
 

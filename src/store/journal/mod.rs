@@ -1,22 +1,37 @@
-//! Lets writes without a sync survive the death of their process.
+//! Lets writes at `Durability::Memory` survive the death of their process.
 //!
-//! The WAL keeps such writes in its own memory until the next sync, because it writes only whole
-//! blocks. The journal hands a copy of each to the kernel's page cache. It is never synced, and
-//! matters only for the entries that directly follow the end of the WAL. See
-//! `docs/format/library.md`.
+//! The WAL writes only whole blocks, so it keeps such writes in the process's memory until the next
+//! sync. The *journal* copies each of them to a file with an ordinary `write`, which puts it into
+//! the kernel's page cache. These files are never synced. Recovery appends to the WAL those entries
+//! of the journal that directly follow its end. See `docs/format/library.md`.
 //!
-//! The kernel lets only one thread at a time write to a file, so the journal has several *lanes*,
-//! and a writer takes the first that is free. Each lane has two files that take turns. One is
-//! overwritten from its start once the WAL has all its entries on disk.
+//! # Writing
+//!
+//! The kernel lets only one thread at a time write to a file. The journal therefore has several
+//! *lanes*, and a writer uses the first one that is free. A lane alternates between two files, its
+//! *parts*. A part is overwritten from its start once all its entries are durable in the WAL.
+//!
+//! Each write adds the record of an entry and an empty *end record*, which the next write
+//! overwrites:
+//!
+//! ```text
+//! after entry 7:  | entry 5 | entry 7 | end |  stale bytes of an earlier use ...
+//! after entry 8:  | entry 5 | entry 7 | entry 8 | end |  ...
+//! ```
 //!
 //! An entry is recorded before the engine may apply it, and the engine applies entries in order.
-//! Every applied entry is therefore in the journal or durable in the WAL. A later one may be missing
-//! although its successors were recorded, but then none of them has been acknowledged.
+//! Every applied entry is therefore in the journal or durable in the WAL. There can still be a gap,
+//! because concurrent writers record their entries in any order. No entry after a gap has been
+//! applied or acknowledged, so recovery discards them.
 //!
-//! A power cut can leave any part of the files, but the death of a process leaves all that it has
-//! written. The names of the files therefore identify the page cache that held them. If that is
-//! still the same, and a record proves that a missing entry was written, opening fails. It also
-//! fails if an unreadable page may hold an entry that the WAL lacks.
+//! # Telling a gap from corruption
+//!
+//! A power cut can lose any part of the files, but the death of a process loses nothing that it has
+//! written. The name of each file therefore identifies the page cache that held it. Opening fails
+//! in two cases:
+//!
+//! - The page cache is still the same, and a record proves that a missing entry was written.
+//! - An unreadable page may hold an entry that the WAL lacks.
 
 pub(super) mod tail;
 
@@ -46,11 +61,13 @@ const PAGE_LEN: usize = 4096;
 /// The number of threads that can write at once. A lane creates its files when it is first used.
 const LANES: usize = 4;
 
-/// The files take turns no more often than after this many bytes.
+/// A lane switches to its other file once the current one has more than this many bytes, and the
+/// other can be reused.
 const TURN_LEN: u64 = 1 << 20;
 
-/// Once a file has this many bytes, and the other cannot be reused, a write syncs the WAL instead.
-/// The files never shrink, and would otherwise each grow to all that the WAL lets wait for the disk.
+/// Once a file has this many bytes, and the lane's other file cannot be reused yet, a write waits
+/// for a sync of the WAL instead. The files never shrink, so without this limit each could grow to
+/// the size of all unsynced data.
 const PART_LEN_MAX: u64 = 16 << 20;
 
 /// Identifies the page cache that holds a directory's unsynced data.
@@ -58,7 +75,8 @@ const PART_LEN_MAX: u64 = 16 << 20;
 pub(crate) struct PageCache(u32);
 
 impl PageCache {
-    /// Equals no cache, not even itself, as far as recovery is concerned.
+    /// The page cache could not be identified. Recovery then always assumes that there was a power
+    /// cut.
     pub(crate) const UNKNOWN: Self = Self(0);
 
     /// Hashes the ids of the boot and of the mount. The boot alone is not enough, because a volume
@@ -107,9 +125,11 @@ pub(crate) struct Journal {
 #[derive(Default)]
 struct Lane {
     parts: [Part; 2],
+    /// The position in `parts` of the file that is being written.
     current: usize,
-    /// The index of the last record, which need not be the highest.
+    /// The index in the lane's last record. An earlier record may have a higher one.
     previous: Index,
+    /// The buffer in which records are encoded.
     record: Vec<u8>,
     is_closed: bool,
 }
@@ -120,8 +140,10 @@ struct Part {
     file: Option<Arc<dyn File>>,
     /// The offset of the next record.
     len: u64,
+    /// The highest index in the file. The file can be reused once the WAL is durable up to it.
     highest: Index,
-    /// Whether the last write has failed. A [reader](tail) would not look beyond it.
+    /// Whether the last write has failed. The file then gets no more records until it is reused,
+    /// because a [reader](tail) stops at the first invalid one.
     has_failed: bool,
 }
 
@@ -136,7 +158,10 @@ impl Journal {
     ) -> Result<Self> {
         let found = paths(&*disk, dir)?;
 
-        // The indexes after a gap are about to be used again, so their records must never return.
+        // The old files are removed only once their entries are durable in the WAL, and nothing is
+        // known to be missing. The removal must be durable before any new write: the indexes after
+        // a gap are used again, and a later recovery must not find the discarded records under
+        // them.
         if !found.is_empty() {
             replay(&*disk, &found, engine)?;
             Written::read(&*disk, dir, cache)?.check(engine)?;
@@ -144,7 +169,8 @@ impl Journal {
                 disk.remove(path)?;
             }
         }
-        // This is needed without any files too: a recovery may have been killed after the removal.
+        // This is needed even if no files were found, because an earlier recovery may have been
+        // killed between the removal and this sync.
         disk.sync_dir(dir)?;
 
         // After a power cut, a new file can show the bytes of a deleted one, so each opening needs
@@ -163,8 +189,9 @@ impl Journal {
         self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{salt:08x}-{}", cache.0, 2 * lane + part))
     }
 
-    /// Records an entry that is in the WAL but cannot be applied yet, and returns whether that was
-    /// possible. It never waits for the WAL, which may be waiting for this entry.
+    /// Records an entry that has its index in the WAL, but is not applied yet. Returns `false` if
+    /// that was not possible, in which case the caller must wait for a sync. This never waits for
+    /// the WAL, which may be waiting for this entry.
     pub(super) fn record(&self, engine: &engine::Engine, index: Index, entry: &[u8]) -> bool {
         let (number, mut lane) = self.free_lane(index);
         let lane = &mut *lane;
@@ -216,8 +243,9 @@ impl Journal {
         lane.record.clear();
         lane.record.shrink_to(TURN_LEN as usize);
 
-        // A failed write may have arrived. If the next one replaced only its entry, the empty record
-        // would prove an entry that is missing.
+        // The offset advances even after an error, because a failed write may have reached the
+        // file. If the next write overwrote its entry but not its end record, that record would
+        // prove an entry that is missing.
         part.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
         part.has_failed = written.is_err();
         written?;
@@ -251,13 +279,15 @@ impl Journal {
 /// The entries that the records of a journal prove to have been written.
 pub(crate) struct Written {
     dir: PathBuf,
-    /// All entries up to this one.
+    /// Every entry up to this index was written.
     applied: Index,
+    /// Single entries that were written, as named by the `previous` fields of records.
     others: BTreeSet<Index>,
 }
 
 impl Written {
-    /// Reads the files that are still in the page cache `own`. A power cut may have touched others.
+    /// Collects the evidence from the files that were written through the page cache `own`. Other
+    /// files prove nothing, because a power cut may have lost parts of them.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path, own: PageCache) -> Result<Self> {
         let mut written = Self { dir: dir.into(), applied: Index(0), others: BTreeSet::new() };
         if own == PageCache::UNKNOWN {
@@ -277,8 +307,8 @@ impl Written {
         Ok(written)
     }
 
-    /// Fails if the entry after the recovered ones was written. Otherwise it was never acknowledged,
-    /// and neither were the later ones.
+    /// Fails if the entry that follows the recovered WAL is proven to have been written. Otherwise
+    /// that entry was never acknowledged, and neither were the later ones.
     pub(crate) fn check(self, engine: &engine::Engine) -> Result<()> {
         let first = engine.log().last().0 + 1;
         if first > self.applied.0 && !self.others.contains(&Index(first)) {
@@ -404,6 +434,8 @@ fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Engine) -> Result
         engine.log().append(&entry)?;
     }
     let last = Index(engine.log().last().0);
+
+    // The entries must be durable before the caller removes the journal.
     engine.wait(last)?;
 
     // A lane reuses its first file only after it has created its second, which has an odd number.
@@ -425,8 +457,10 @@ pub(super) struct Record<'a> {
     pub index: Index,
     /// Every entry up to this index was in the journal or durable before this record was written.
     pub applied: Index,
-    /// The entry that was written to the same lane just before this record, or 0.
+    /// The index of the entry that was written to the same lane just before this record, or 0 if
+    /// there was none.
     pub previous: Index,
+    /// It is empty in an end record.
     pub entry: &'a [u8],
 }
 

@@ -1,8 +1,9 @@
-//! Reads what another process adds to its [journal](super).
+//! Reads the records that another process adds to its [journal](super).
 //!
-//! A file holds an unbroken series of records from its start, each of which names the one before.
-//! An empty record ends the series, and the next write replaces it. A reader therefore continues at
-//! that record, or at the start if the first record has changed.
+//! From its start, a file holds a chain of records, each of which has the index of the one before.
+//! An empty end record ends the chain, and the writer's next record overwrites it. A reader
+//! therefore continues at the end record. If the file's first record has changed, the writer has
+//! begun to reuse the file, and the reader starts again from its beginning.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ const READ_LEN: usize = 64 << 10;
 /// A reader's positions in the files of a journal.
 pub(crate) struct JournalTail {
     places: BTreeMap<PathBuf, Place>,
-    /// Every entry up to this one was in the journal or the WAL before the last record read.
+    /// The highest `Record::applied` so far. Every entry up to it is in the journal or durable in
+    /// the WAL.
     applied: Index,
 }
 
@@ -47,8 +49,10 @@ impl JournalTail {
         dir: &Path,
         visit: &mut impl FnMut(Index, &[u8]),
     ) -> Option<Index> {
-        // A record can prove an entry that has arrived in another file after that one was read, so
-        // there are two passes. They also tell a write in progress from a corrupt record.
+        // There are two passes, for two reasons. A record can prove an entry that arrived in
+        // another file just after that file was read, so only the proof of the first pass is
+        // returned. And an invalid record may be a write in progress, so it counts as corrupt only
+        // if both passes stop at it.
         let invalid = self.pass(disk, dir, visit)?;
         let applied = self.applied;
         let is_stuck = self.pass(disk, dir, visit)?.iter().any(|place| invalid.contains(place));
@@ -61,7 +65,8 @@ impl JournalTail {
         paths(disk, dir).is_ok_and(|paths| self.places.keys().all(|path| paths.contains(path)))
     }
 
-    /// Reads each file to the end of its series. Returns the places at which one is broken.
+    /// Reads each file up to its end record. Returns the files and offsets at which it found an
+    /// invalid record instead.
     fn pass(
         &mut self,
         disk: &dyn Disk,
@@ -87,7 +92,8 @@ impl JournalTail {
 }
 
 impl Place {
-    /// Passes over the new records. Returns whether it has reached the end of their series.
+    /// Passes the new records to `visit`. Returns `true` if it has reached the end record, `false`
+    /// if it has stopped at an invalid record, and `None` after an I/O error.
     fn advance(
         &mut self,
         file: &dyn File,
@@ -108,7 +114,7 @@ impl Place {
             let mut rest = &bytes[..];
 
             // While a write is in progress, a valid record from an earlier use of the file can
-            // follow.
+            // follow. Its `previous` does not continue the chain.
             while let Some(record) = Record::decode(salt, rest)
                 && self.previous.is_none_or(|previous| previous == record.previous)
             {
@@ -122,7 +128,7 @@ impl Place {
                 visit(record);
             }
 
-            // Only a record that the read has cut off deserves another attempt.
+            // Read again only if the next record is in the file, but did not fit into the buffer.
             let needed = Record::stated_len(rest).unwrap_or(RECORD_HEADER_LEN);
             let is_in_file = self.offset + needed as u64 <= file.len().ok()?;
             if bytes.len() < len || needed <= rest.len() || !is_in_file {

@@ -1,4 +1,8 @@
-//! The commands of a program's machine, without their types, and the pending writes that they read.
+//! The commands of a program's `Machine` in their encoded form, and the state that they read.
+//!
+//! The store knows a machine only as a function from bytes to a batch and a reply. A command must
+//! see all earlier writes, including the *pending* ones, which are in the log but not visible yet.
+//! `PendingWrites` keeps those in an overlay on top of a view.
 
 #![cfg_attr(not(feature = "replicated"), allow(dead_code))]
 
@@ -48,7 +52,7 @@ impl Command {
         assert!(self.reply.set(reply).is_ok(), "a command is answered once");
     }
 
-    /// Returns the reply. It holds only if the commit of the command has succeeded.
+    /// Returns the reply. Call this only after the commit of the command has succeeded.
     pub(crate) fn reply(&self) -> Result<&[u8], CommandError> {
         let reply = self.reply.get().expect("a committed command has been answered");
         reply.as_deref().map_err(CommandError::clone)
@@ -83,8 +87,11 @@ thread_local! {
     static RUNNING: Cell<*const MachineSlot> = const { Cell::new(std::ptr::null()) };
 }
 
-/// Holds the machine of a store, if one is registered. It is locked while a command runs, so the
-/// thread that runs commands never drops the machine, and with it the last handle of the store.
+/// Holds the machine of a store, if one is registered.
+///
+/// The slot stays locked while a command runs, so `unregister` waits for that and drops the machine
+/// on its own thread. The machine may own the last handle of the store, and the thread that runs
+/// commands must not be the one to close the store.
 #[derive(Default)]
 pub(crate) struct MachineSlot(Mutex<Option<Apply>>);
 
@@ -129,10 +136,12 @@ impl MachineSlot {
 
 /// The last batches of the log, without a gap, which a view may not include yet.
 ///
-/// Repeating such a series changes nothing, so it fits on any view that has all writes before it.
+/// Applying such a series of batches to a state that already includes some of them gives the same
+/// result. The overlay is therefore correct on top of any view that includes all writes before the
+/// first batch, and none after the last.
 #[derive(Default)]
 pub(crate) struct PendingWrites {
-    /// Each encoded batch, with a number that says when it is visible.
+    /// Each encoded batch, with the number at which `forget_through` may forget it.
     batches: VecDeque<(u64, Vec<u8>)>,
     len: usize,
     overlay: Overlay,

@@ -8,7 +8,9 @@
 //! transaction does not survive a restart.
 //!
 //! Its memory is bounded, so it may have forgotten writes that a slow transaction needs. That
-//! transaction then starts a [`Watch`], and compares what it has read with a new view:
+//! transaction then starts a [`Watch`], which checks each further write just before the history
+//! forgets it. It also repeats its reads in a new view, which covers the writes that were forgotten
+//! earlier:
 //!
 //! ```text
 //! snapshot               new view                               commit
@@ -117,7 +119,8 @@ impl ReadSet {
         self.0.iter().map(|(_, bounds)| size_of::<Bounds>() + bounds.key_bytes()).sum()
     }
 
-    /// Returns one range for each keyspace, which includes all of its ranges.
+    /// Returns one range for each keyspace, from the start of its first range to the end of its
+    /// last.
     pub(crate) fn hull(&self) -> Self {
         let hull = |ranges: &[(KeyspaceId, Bounds)]| {
             let (keyspace, first) = &ranges[0];
@@ -127,7 +130,8 @@ impl ReadSet {
         Self(self.0.chunk_by(|a, b| a.0 == b.0).map(hull).collect())
     }
 
-    /// Returns the whole of each keyspace in which this set has a range that `other` lacks.
+    /// Finds the keyspaces in which this set has a range that no single range of `other` contains.
+    /// Returns a set that covers each of those keyspaces completely.
     pub(crate) fn keyspaces_beyond(&self, other: &ReadSet) -> Self {
         let is_beyond = |(keyspace, bounds): &&(KeyspaceId, Bounds)| {
             let Some((_, around)) = other.0[other.touched(*keyspace, &bounds.start, None)].first()
@@ -214,7 +218,8 @@ impl Watch {
         Self { snapshot, reads, conflict: OnceLock::new() }
     }
 
-    /// Returns a write to the reads that the history has forgotten since the watch began.
+    /// Returns the sequence number of a conflicting write, among those that the history has
+    /// forgotten since the watch began.
     pub(crate) fn conflict(&self) -> Option<u64> {
         self.conflict.get().copied()
     }
@@ -232,6 +237,7 @@ pub(crate) struct History {
     /// Every write after `forgotten`, in log order.
     writes: VecDeque<(u64, Footprint)>,
     size: usize,
+    /// The sequence number of the last write that was removed from `writes`.
     forgotten: u64,
     /// The number of open transactions with each snapshot.
     snapshots: BTreeMap<u64, usize>,
@@ -257,7 +263,8 @@ impl History {
         self.writes.back().map_or(self.forgotten, |(sequence, _)| *sequence)
     }
 
-    /// Adds a write, and forgets the visible ones that no transaction needs.
+    /// Adds a write. It then forgets the writes that are `visible` and that all open snapshots
+    /// include, and as many further ones as `SIZE_MAX` requires.
     pub(crate) fn record(&mut self, sequence: u64, footprint: Footprint, visible: u64) {
         assert!(sequence > self.last(), "writes are recorded in log order");
         self.size += footprint.size();
@@ -295,7 +302,9 @@ impl History {
         self.forgotten
     }
 
-    /// Returns all writes after `visible` in log order, if they are a few small batches.
+    /// Returns all writes after `visible`, in log order. Returns `None` if they exceed
+    /// `PENDING_MAX` or `PENDING_SIZE_MAX`, if one is not a batch, or if one is no longer in
+    /// memory.
     pub(crate) fn pending(&self, visible: u64) -> Option<Vec<Arc<Write>>> {
         if self.forgotten > visible {
             return None;

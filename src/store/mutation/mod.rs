@@ -1,6 +1,15 @@
-//! The [`Write`] that a batch, a transaction or a [`command`] becomes, the [`history`] of recent
-//! writes against which it is validated, the [`turns`] that it takes after a conflict, and the
-//! [`waiting`] for its outcome.
+//! The types that describe a write on its way to the log.
+//!
+//! Every batch, transaction, command and change of keyspaces becomes a [`Write`].
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`history`] | the keys of recent writes, against which transactions are validated |
+//! | [`turns`] | the wait queue that keeps a transaction from starving |
+//! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
+//! | `closure` | whether the current thread is inside the closure of a transaction |
+//! | `room` | reserves the disk space for an ingestion |
+//! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -37,9 +46,9 @@ pub(crate) fn command_of(entry: &[u8]) -> KeyspaceCommand<'_> {
 pub(crate) struct Write {
     pub action: Action,
     pub durability: Durability,
-    /// The condition of a transaction that has read something.
+    /// The reads that must still be valid at the commit. It is `None` for an unconditional write.
     pub reads: Option<Reads>,
-    /// The expiring keyspaces in which it may leave index rows without a key.
+    /// The expiring keyspaces in which it deletes keys, and so may leave their index rows behind.
     pub orphans_in: Vec<KeyspaceId>,
     /// Set when a write other than a batch enters the WAL of a local store.
     pub is_appended: AtomicBool,
@@ -64,13 +73,15 @@ pub(crate) struct Reads {
     pub set: ReadSet,
     /// The state that it has read.
     pub snapshot: Layered,
-    /// The last write of this process that the transaction could see.
+    /// The sequence number of the last write of this process that the snapshot certainly includes.
     pub sequence: u64,
     /// Whether it could see writes that were not committed yet.
     pub is_speculative: bool,
-    /// Whether it will run again in a turn after a conflict, and so need not wait for anything.
+    /// Whether the caller retries by itself. A conflict is then reported at once, without waiting
+    /// for a turn or for the conflicting write to become visible.
     pub is_retried: bool,
-    /// When the first key that it saw expires. Others may act on that, so it must commit before.
+    /// The earliest time at which a key that it has read expires. It must commit before then,
+    /// because other transactions may act on that key's absence.
     pub deadline: Deadline,
     /// Set once it has been validated against the writes that the history has forgotten.
     pub watch: OnceLock<Arc<Watch>>,

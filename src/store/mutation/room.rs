@@ -1,9 +1,15 @@
-//! The disk space that a store has for the tables of staged ingestions.
+//! Reserves the disk space for the tables of a staged ingestion.
 //!
-//! A committed entry cannot be refused, so a store without room for its tables would stop. An
-//! ingestion therefore claims that room first. The claim keeps other ingestions from counting on the
-//! same space, and ends when its staging keyspace is ingested or dropped. The tables are then written
-//! into that room before the entry is proposed.
+//! A *staged* ingestion first writes its batches through the log into a temporary keyspace, and
+//! each replica later turns them into tables. A committed entry cannot be refused, so a store
+//! without space for those tables would have to stop. The ingestion therefore proceeds in this
+//! order:
+//!
+//! 1. It *claims* the space, which keeps other ingestions from counting on the same bytes.
+//! 2. It writes the tables.
+//! 3. It proposes the entry that adds them to the store.
+//!
+//! A claim ends when its staging keyspace has been ingested or dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -46,7 +52,16 @@ impl Staged {
         self.size.peak()
     }
 
-    /// Returns the bytes that a store lacks. If it lags, it has yet to store some batches too.
+    /// Returns the bytes that a replica lacks for this ingestion. A replica that lags also needs
+    /// space for the staged batches that it has not applied yet:
+    ///
+    /// ```text
+    /// missing  = min(size of all batches, entries of lag * size of the largest batch)
+    /// shortage = max(0, size of the tables + missing - available)
+    /// ```
+    ///
+    /// For example, with 100 MiB of tables, a lag of 5 entries, batches of 1 MiB and 90 MiB
+    /// available, it lacks 15 MiB.
     pub(crate) fn shortage(&self, offer: Offer) -> u64 {
         let lag = self.last.0.saturating_sub(offer.applied.0);
         let missing = self.size.total().min(lag.saturating_mul(self.batch_len_max));
@@ -54,7 +69,8 @@ impl Staged {
     }
 }
 
-/// The bytes that a store has for one ingestion, after it has applied the log up to an index.
+/// A replica's answer to a claim: the bytes that are available for the ingestion, and the index
+/// that the replica had applied when it measured them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub available: u64,
@@ -77,7 +93,8 @@ impl Room {
         let engine = &self.engine;
         let mut claims = lock(&self.claims);
 
-        // A replica that lags may not have created the keyspace yet.
+        // Forget the claims of keyspaces that were dropped. A keyspace without a name has not been
+        // created yet, because this replica lags, so its claim stays.
         claims.retain(|id, _| engine.keyspace_name(*id).is_none() || engine.has_keyspace(*id));
         let applied = engine.applied();
         let surplus = engine.reserve().map_or(u64::MAX, |reserve| {

@@ -1,15 +1,25 @@
-//! The line in which writes wait for each other, so that a contended transaction finishes.
+//! The wait queue that keeps a contended transaction from starving.
 //!
-//! Each place in the line has a [`Claim`]: the keys that its owner expects to read and to write. Its
-//! *turn* begins when no earlier claim conflicts with it, so unrelated turns run side by side. In a
-//! replicated store, the line also has the claims that any node has announced in the log.
+//! The queue is called the *line*, and an entry in it a *place*. Each place has a [`Claim`]: the
+//! keys that its owner expects to read and to write. Two claims conflict if one reads what the
+//! other writes. The *turn* of a place begins when no earlier claim conflicts with it, so turns on
+//! unrelated keys run at the same time:
 //!
-//! The keys of a command are not known before it runs. Once a command has changed what a place has
-//! claimed to read, that place is *contested*, and all commands wait for it.
+//! ```text
+//! place 1: reads a, writes a    has its turn
+//! place 2: reads b, writes b    has its turn
+//! place 3: writes a             waits for place 1
+//! ```
 //!
-//! The owner of a turn runs a program's closure, which may wait for a thread that is in the line, or
-//! it may be on a node that has died. A turn therefore ends by itself, and safety must never depend
-//! on it.
+//! In a replicated store, the line also has the claims that any node has announced in the log.
+//!
+//! A command cannot claim its keys, because they are not known before it runs. Instead, once a
+//! command has changed a key that a place has claimed to read, that place is *contested*, and all
+//! later commands wait for it.
+//!
+//! The owner of a turn runs a program's closure, which may wait for a thread that is in the line.
+//! The owner may also be on a node that has died. Every turn therefore has a time limit, and safety
+//! must never depend on a turn.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -62,7 +72,7 @@ pub(crate) struct Turns {
     origin: u64,
     last_ticket: AtomicU64,
     line: Mutex<Vec<Place>>,
-    /// The length of `line`, which spares most writes its lock.
+    /// The length of `line`. It is usually 0, and writes then do not take the lock.
     len: AtomicUsize,
 }
 
@@ -72,7 +82,7 @@ struct Place {
     thread: Option<Thread>,
     claim: Claim,
     length: Duration,
-    /// The end of the turn, once it has begun.
+    /// The time limit of the turn, or `None` while the place is still waiting.
     until: Option<Instant>,
     is_contested: bool,
 }
@@ -102,7 +112,9 @@ impl Turns {
 
         let mut line = self.update(|line| put(line, place));
         while line.iter().any(is_waiting) {
-            // Nobody is woken when a turn runs out. One that begins later lasts at least `TURN_MIN`.
+            // No thread is woken when a turn reaches its time limit, so sleep only until the next
+            // limit. A turn that begins during the sleep lasts for at least `TURN_MIN`, so its end
+            // is not missed either.
             let ends = line.iter().filter_map(|place| place.until);
             let left = ends.map(|end| end.saturating_duration_since(waiting::now()));
             let pause = left.fold(TURN_MIN, Duration::min);
@@ -125,12 +137,13 @@ impl Turns {
         }));
     }
 
-    /// Removes a place, unless its turn has run out.
+    /// Removes a place. This does nothing if its turn has already reached its time limit.
     pub(crate) fn leave(&self, id: PlaceId) {
         drop(self.update(|line| line.retain(|place| place.id != id)));
     }
 
-    /// Returns whether a write of this thread would change what somebody before it is reading.
+    /// Returns whether a write would change a key that an earlier place has claimed to read. If
+    /// this thread has no place, all places count as earlier.
     pub(crate) fn blocks(&self, footprint: &Footprint) -> bool {
         if self.len.load(Ordering::Acquire) == 0 {
             return false;
@@ -140,7 +153,7 @@ impl Turns {
         earlier.any(|place| place.claim.reads.intersects(footprint))
     }
 
-    /// Notes the keys that a command has written.
+    /// Marks as contested the places that have claimed to read a key that a command has written.
     pub(crate) fn contest(&self, footprint: &Footprint) {
         if self.len.load(Ordering::Acquire) > 0 {
             for place in lock(&self.line).iter_mut() {
@@ -173,7 +186,9 @@ impl Turns {
         let mut line = lock(&self.line);
         let now = waiting::now();
         while let Some(late) = line.iter().find(|place| place.until.is_some_and(|end| end <= now)) {
-            // Another node has probably died. Its other places would run out one after another.
+            // If the late place belongs to another node, that node has probably died. All its
+            // places are removed, because each would otherwise block the line until its own time
+            // limit.
             let late = late.id;
             let is_foreign = late.origin != self.origin;
             line.retain(|place| {
@@ -200,6 +215,7 @@ impl Turns {
     }
 }
 
+/// Adds a place at the end of the line, or replaces the one with the same id in its position.
 fn put(line: &mut Vec<Place>, new: Place) {
     match line.iter_mut().find(|place| place.id == new.id) {
         Some(place) => *place = Place { is_contested: place.is_contested, ..new },

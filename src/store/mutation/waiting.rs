@@ -1,5 +1,7 @@
-//! The periodic sync, and the waits, the clock and the random numbers of the write path. In a cluster
-//! test, those come from the simulation.
+//! The periodic sync of the WAL, and the functions through which the write path waits, reads the
+//! clock and draws random numbers.
+//!
+//! In a cluster test those functions use the simulation's scheduler, so that a run is repeatable.
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::{Pin, pin};

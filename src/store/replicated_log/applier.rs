@@ -1,17 +1,21 @@
-//! Executes the requests of a replicated store, on every replica.
+//! The state machine that every replica of a replicated store runs on the committed requests.
 //!
-//! Every decision depends only on the entry and on the stored pairs, so all replicas agree on it:
+//! Every decision depends only on the entry and on the replicated state, so all replicas agree on
+//! it:
 //!
-//! 1. A request whose number was used before gets the cached reply of its first attempt.
-//! 2. A request that has arrived before the one that it follows is refused.
-//! 3. A transaction is applied only if its proof still holds, and no key that it saw has expired by
-//!    the time in the entry.
+//! 1. A request that has reached the log before its predecessor in the same session is refused, and
+//!    its sender proposes it again.
+//! 2. A request whose number was used before is a retry, and gets the cached reply of its first
+//!    attempt.
+//! 3. A transaction is applied only if its proof still holds, which means that its reads would give
+//!    the same results now. No key that it saw may have expired by the time in the entry.
 //!
 //! A command arrives as its writes and its reply. No code of the program runs here, so nothing that
-//! it does can make the replicas differ.
+//! the program does can make the replicas differ.
 //!
-//! The log holds every attempt, and the change feed must report only those that had an effect. The
-//! index of each other one is therefore stored.
+//! The log also holds the attempts that were refused or repeated, but the change feed must report
+//! only those that had an effect. The applier therefore stores the index of each *skipped* entry in
+//! an internal row.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,14 +48,15 @@ const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
 pub(crate) struct ApplierState {
     pub(super) replies: Mutex<ReplyCache>,
     pub(super) recent: Mutex<RecentWrites>,
-    /// The store's line, which learns of the claims in the log. They decide nothing here.
+    /// The store's wait queue, to which the applier adds the claims in the log. It has no influence
+    /// on the outcome of any entry.
     pub turns: Arc<Turns>,
     pub machine: Arc<MachineSlot>,
 }
 
 impl ApplierState {
-    /// Decides whether a batch is applied to `state`, in an entry with the time `time_ms`. `pending`
-    /// has the writes in `state` that this replica may not have applied yet.
+    /// Decides whether a batch may be applied to `state`, in an entry with the time `time_ms`.
+    /// `pending` has the writes in `state` that this replica may not have applied yet.
     pub(super) fn validate(
         &self,
         proof: &[u8],
@@ -85,6 +90,8 @@ impl ApplierState {
         state: &dyn Read,
         pending: Option<&Overlay>,
     ) -> engine::Result<bool> {
+        // Only the ranges that were written since the transaction's snapshot need to be hashed
+        // again. `recent` knows only the applied writes, so the pending ones are added.
         let mut written = lock(&self.recent).written(proof);
         if let (Some(written), Some(pending)) = (&mut written, pending) {
             for (is_written, (id, bounds)) in written.iter_mut().zip(proof.reads.ranges()) {
@@ -95,8 +102,8 @@ impl ApplierState {
     }
 }
 
-/// Whether a request has arrived before the one that it follows. The proposer does not wait for one
-/// request before it sends the next, and an election can lose the first but not the second.
+/// Returns whether a request has reached the log before its predecessor. The proposer does not wait
+/// for one request before it sends the next, and an election can lose the first but not the second.
 pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request) -> bool {
     kind == FOLLOWING_REQUEST
         && sessions.leaves_gap(request)
@@ -134,7 +141,8 @@ impl RequestApplier {
             return skip(changes, reply(Outcome::Early, Vec::new()));
         }
 
-        // A command that the leader has not run keeps its number for the next attempt.
+        // The leader has not run this command. No reply is cached for it, so that a retry with the
+        // same number is executed.
         if let Body::Result { outcome, .. } = body
             && !outcome.is_final()
             && replies.is_new(request)
@@ -194,6 +202,9 @@ impl RequestApplier {
         if command_reply.is_some() {
             self.0.turns.contest(&footprint);
         }
+
+        // Every change must be recorded here. A later proof would otherwise pass without being
+        // hashed, unlike on a replica that has just restarted.
         lock(&self.0.recent).record(footprint);
         Ok((Outcome::Done, command_reply.unwrap_or_default().into()))
     }
@@ -292,7 +303,8 @@ impl group::Application for RequestApplier {
     }
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
-        // A snapshot skips entries, whose writes are then unknown.
+        // A Raft snapshot skips entries whose writes `recent` has not seen. It must start again, or
+        // it would report ranges as unchanged that those entries have changed.
         if !canary!("library/recent-writes-outlive-snapshot") {
             *lock(&self.0.recent) = RecentWrites::default();
         }

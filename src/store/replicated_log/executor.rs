@@ -1,14 +1,21 @@
 //! Runs the commands of a program's machine on the leader, and replaces each by its result.
 //!
-//! From the first command of a term on, all requests pass through here, one proposal in each round.
-//! Every request stays one log entry, so it keeps its own position, and the [applier](super::applier)
-//! still decides its outcome. A command must read the state that the applier will have at its entry.
-//! The executor therefore *predicts* the requests that it hands on: it takes the applier's decisions
-//! in advance, with the same code, on a copy of the sessions and on top of the pending writes.
+//! From the first command of a term on, all requests pass through here before they are logged. A
+//! *round* handles the requests of one proposal. Every request stays one log entry, so it keeps its
+//! own position, and the [applier](super::applier) still decides its outcome.
 //!
-//! It does not predict the opening of a session, a change of keyspaces or a large batch. The next
-//! round then waits until everything is applied, and starts from the applier's state. A command
-//! that comes earlier is *postponed*: it is logged without using its number, and is proposed again.
+//! A command must read exactly the state that the applier will have at its entry, although the
+//! earlier entries are not committed yet. The executor therefore *predicts* their outcomes. It runs
+//! the applier's checks in advance, on a copy of the sessions, and adds the writes that pass to an
+//! overlay of pending writes.
+//!
+//! Some requests are not predicted: the opening of a session, a change of keyspaces, and a large
+//! batch. After one of those:
+//!
+//! 1. The remaining commands of the round are *postponed*. Each is logged with the outcome `Early`,
+//!    which does not use up its number, and its sender proposes it again.
+//! 2. The next round waits until all earlier entries are applied.
+//! 3. That round starts from the applier's state, and predicts again.
 
 use std::sync::Arc;
 
@@ -37,7 +44,8 @@ const ROUND_MS_MAX: u64 = 100;
 /// No round starts while this many bytes are uncommitted. The overlay needs several times as much.
 const PENDING_LEN_MAX: usize = 16 << 20;
 
-/// An idle executor keeps pending writes of up to this many bytes, which saves waking its thread.
+/// An idle executor may keep up to this many bytes of pending writes, so that its thread need not
+/// be woken only to free them.
 const IDLE_LEN_MAX: usize = 64 << 10;
 
 /// The thread that proposes a plain write of up to this many bytes may predict it itself.
@@ -49,15 +57,20 @@ pub(super) struct CommandExecutor {
     sessions: Option<ReplyCache>,
     pending: PendingWrites,
     term: u64,
+    /// The number of the current round. Its pending writes are forgotten once that round is
+    /// applied.
     serial: u64,
-    /// The committed state of the round that is starting. An idle executor must not hold its files.
+    /// The committed state, between `begin_round` and `execute`. It is `None` otherwise, because a
+    /// view keeps old files from being deleted.
     view: Option<View>,
 }
 
 /// The round that is running.
 struct Round {
     view: Arc<View>,
+    /// The time of the proposal.
     began_ms: u64,
+    /// The time of the next entry: `began_ms` plus the time that the round's commands have taken.
     time_ms: u64,
     len: usize,
     has_postponed: bool,
@@ -87,14 +100,16 @@ impl CommandExecutor {
             kind => return Err(malformed(format!("a request has the unknown kind {}", kind.0))),
         }
 
-        // The applier skips a request that is repeated or out of order, so it has no effect here.
+        // A request is due if the applier will execute it: it is neither a repetition nor ahead of
+        // its predecessor. Without predicted sessions, no request is known to be due.
         let (request, owner, body) = decode_request(command)?;
         let is_due = self.sessions.as_ref().is_some_and(|sessions| {
             let is_new = sessions.is_new(request) || canary!("library/repeated-request-followed");
             is_new && !is_early(sessions, header.kind, request)
         });
 
-        // Such a request, and one behind a postponed command, need not take space in the log.
+        // If the applier is certain to skip a request, its body need not be logged. That holds for
+        // one that is known not to be due, and for one that follows a postponed command.
         let is_skipped = !is_due && (self.sessions.is_some() || round.has_postponed);
         let mut entry = request_prefix(header, request, owner);
         let uses_number = match body {
@@ -118,7 +133,7 @@ impl CommandExecutor {
         };
 
         if uses_number && let Some(sessions) = &mut self.sessions {
-            // The index only chooses the session to evict, which the executor never does.
+            // The index serves only to choose a session for eviction, and the executor evicts none.
             sessions.replay(Index(0), Some(request));
         }
         Ok(entry)
@@ -212,7 +227,8 @@ impl Executor for CommandExecutor {
     }
 
     fn begin_round(&mut self, db: &Engine, serial: u64, _: u64) -> engine::Result<View> {
-        // All earlier rounds are applied then, because of `held_len_max`.
+        // Without predicted sessions, `held_len_max` has made this round wait until all earlier
+        // ones were applied. The applier's sessions are therefore current.
         if self.sessions.is_none() {
             self.sessions = Some(lock(&self.applier.replies).clone());
         }
@@ -255,6 +271,7 @@ impl Executor for CommandExecutor {
     }
 
     fn held_len_max(&self) -> usize {
+        // A limit of 1 byte makes the next round wait until nothing is pending.
         let may_continue =
             self.sessions.is_some() || canary!("library/unfollowed-request-not-awaited");
         if may_continue { PENDING_LEN_MAX } else { 1 }

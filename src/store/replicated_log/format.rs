@@ -19,8 +19,9 @@ pub(crate) const FOLLOWING_REQUEST: EntryKind = EntryKind(34);
 /// The keyspace of the cached replies and of the rows below. It is the first that a group creates.
 pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
 
-/// The index of a request without effect is stored in the slot `index % SKIPPED_SLOTS`. Reusing the
-/// slots bounds their space, and affects only a change feed that is this many entries behind.
+/// The index of a request without effect is stored in the internal row number
+/// `index % SKIPPED_SLOTS`. Reusing these slots bounds their space. It affects only a change feed
+/// that is at least this many entries behind, which then gets `ChangesTrimmed`.
 pub(crate) const SKIPPED_SLOTS: u64 = 1 << 20;
 
 /// The most bytes of a batch. The rest of the engine's limit is left for the internal rows.
@@ -114,8 +115,10 @@ impl<'a> Body<'a> {
     }
 }
 
-/// The start of a request entry, to which an encoded [`Body`] is appended. `owner` is a random
-/// number that tells apart two sessions with the same id, which a forced recovery can cause.
+/// Returns the start of a request entry, to which an encoded [`Body`] is appended.
+///
+/// `owner` is a random number of the proposing process. The id of a session is a log index, and a
+/// forced recovery can use an index again, so two processes can have sessions with the same id.
 pub(crate) fn request_prefix(header: EntryHeader, request: Request, owner: u32) -> Vec<u8> {
     let header = header.encode();
     let session = request.session.to_le_bytes();
@@ -140,7 +143,8 @@ pub(crate) enum Outcome {
     NoKeyspace = 2,
     /// A command has failed. The detail says why.
     Failed = 8,
-    /// The request was not executed now, and it is not known whether it was earlier.
+    /// The replicas no longer have the session, or the reply for this number. The request was not
+    /// executed now, but an earlier attempt may have been.
     Expired = 6,
     /// The request was not executed, because the one that it follows has not been, or because the
     /// leader has postponed it.

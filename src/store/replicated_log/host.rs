@@ -13,7 +13,8 @@ use crate::{Error, Leadership, Result};
 
 pub(crate) type Wait<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The methods without a comment are those of [`GroupHandle`].
+/// The Raft node below a store. A cluster test replaces it by a simulated one. The methods without
+/// a comment are those of [`GroupHandle`].
 pub(crate) trait Host: Send + Sync {
     /// Returns the node and its group, unless they are simulated.
     fn real(&self) -> Option<&RealHost>;
@@ -22,7 +23,8 @@ pub(crate) trait Host: Send + Sync {
     fn engine(&self) -> &engine::Engine;
     fn now_ms(&self) -> u64;
 
-    /// Proposes the writes from the sequence number `first` on, or else the opening of a session.
+    /// Proposes `entries`, and reports the outcome to `waiter`. They are either the opening of a
+    /// session, or consecutive writes of which the first has the sequence number `first`.
     fn submit(&self, first: u64, entries: Vec<Vec<u8>>, waiter: Waiter);
     fn flush(&self);
     fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>>;
@@ -34,13 +36,15 @@ pub(crate) trait Host: Send + Sync {
     /// Returns the leader, unless the replica has failed.
     fn leadership(&self) -> Result<Leadership>;
 
-    /// Returns how long ago a slow request or a full link last delayed a write that has `waited`.
+    /// Returns the time since a slow request or a saturated link last delayed a write that has
+    /// `waited` this long. Such a delay is a sign of progress, and extends the timeout.
     fn since_delayed(&self, waited: Duration) -> Option<Duration>;
     /// Returns whether an error has stopped the replica.
     fn has_stopped(&self) -> bool;
     fn is_removed(&self) -> bool;
     /// Returns the reason why this replica serves no more requests, if there is one.
     fn failure(&self) -> Option<Error>;
+    /// Returns the error that the caller of a refused request gets.
     fn explain(&self, refusal: Refusal) -> Error;
 
     /// Shows a cluster test the outcome that the caller of a write gets.

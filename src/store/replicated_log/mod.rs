@@ -1,6 +1,20 @@
-//! Carries the writes of a replicated store through its Raft group: their encoding, their proposal
-//! and their application. [`replicated`](crate::replicated) is the public interface.
-//! The [writer](crate::store::writer) and the change feed use it through [`ReplicatedLog`].
+//! Carries the writes of a replicated store through its Raft group.
+//!
+//! [`replicated`](crate::replicated) is the public interface. The [writer](crate::store::writer)
+//! and the change feed use this module through [`ReplicatedLog`]. Each write becomes one *request*,
+//! which takes this path:
+//!
+//! 1. The `proposer` of the writing process queues it. Its `session` gives it a number, so that it
+//!    can be proposed again after an election without being executed twice.
+//! 2. The `host`, which is the local Raft node, forwards it to the leader.
+//! 3. If it is a command of the program's state machine, the leader's `executor` runs it, and logs
+//!    its writes and its reply instead.
+//! 4. Once the entry is committed, the `applier` of every replica decides its outcome. A
+//!    transaction carries a `proof` of its reads, which the applier checks with the help of the
+//!    `recent` writes.
+//! 5. The reply returns to the proposer, which wakes the writer.
+//!
+//! `format` encodes requests and replies. `room` prepares the replicas for an ingestion.
 
 pub(crate) mod applier;
 mod executor;
@@ -108,7 +122,8 @@ impl ReplicatedLog {
         Ok(written.is_some_and(|written| proof.is_outdated(&written)))
     }
 
-    /// Puts a claim into the line of every node, or takes it out if `length` is zero.
+    /// Adds a claim to the wait queue of every node (see `Turns`), or removes it if `length` is
+    /// zero.
     pub(crate) fn announce(&self, id: PlaceId, claim: &Claim, length: Duration) -> Result<Ticket> {
         let length_ms = u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
         let request = Action::Request(Body::Claim { id, length_ms, claim: claim.clone() }.encode());
@@ -128,7 +143,8 @@ impl ReplicatedLog {
         self.host().catch_up(Duration::ZERO).await.map_err(|error| self.mention_full_disk(error))
     }
 
-    /// A replica that falls behind for lack of space times out like one that is cut off.
+    /// Adds the likely cause to a timeout. A replica that falls behind for lack of space gets the
+    /// same error as one that cannot reach its leader.
     fn mention_full_disk(&self, error: Error) -> Error {
         let db = self.host().engine();
         let is_full =
@@ -141,7 +157,8 @@ impl ReplicatedLog {
         }
     }
 
-    /// Returns the request in an applied entry that follows `position`, if it had an effect.
+    /// Returns the request in an applied entry, or `None` if the entry had no effect. `position` is
+    /// that of the change feed which asks, and appears in the error.
     pub(crate) fn executed<'a>(
         &self,
         entry: &Entry<'a>,
@@ -153,6 +170,8 @@ impl ReplicatedLog {
         let slot = self.host().engine().get(INTERNAL, &skipped_key(entry.index))?;
         let skipped =
             slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes);
+
+        // A later entry has reused the slot, so it is no longer known whether this one was skipped.
         if skipped > entry.index.0 {
             let oldest = Position(skipped - SKIPPED_SLOTS);
             return Err(Error::ChangesTrimmed { position, oldest });

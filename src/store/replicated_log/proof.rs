@@ -1,11 +1,12 @@
-//! The *proof* of what a transaction has read: its ranges, and hashes of the pairs in them. If a
-//! later state gives the same hashes, the transaction would read the same there.
+//! The *proof* of what a transaction has read: its key ranges, and hashes of the pairs in them. If
+//! a later state gives the same hashes, the transaction would read the same there, and may commit.
 //!
-//! Versions would be cheaper to compare, but a replica may have compacted a deletion away that
-//! another still has. The pairs are the same on all of them.
+//! Comparing version numbers would be cheaper, but the replicas could disagree: one may have
+//! compacted away a tombstone that another still has. The live pairs are the same on all of them.
 //!
-//! A replica applies nothing else while it computes a hash. A long scan is therefore cut into
-//! *parts*, and the replica reads only those that [may have changed](super::recent).
+//! A replica applies no other entry while it computes a hash. A long scan is therefore split into
+//! *parts* with a hash each, and the replica reads only the parts that [may have
+//! changed](super::recent).
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -25,14 +26,16 @@ use crate::store::mutation::history::ReadSet;
 /// the 12 MiB by which a record of the WAL can exceed a batch.
 const READS_LEN_MAX: usize = 8 << 20;
 
-/// A part ends once its pairs have this many bytes, with [`OVERHEAD`] for each.
+/// A part ends once it reaches this size. Each pair counts as
+/// `OVERHEAD + key length + value length`, so a part has 1,457 pairs of 116 bytes.
 const PART_SIZE: usize = 256 << 10;
-/// No further part begins once the cuts have added this many bytes to the proof.
+/// Each split adds `OVERHEAD + 2 * key length` bytes to the proof. Once the splits have added this
+/// many, the last part takes all remaining pairs.
 const CUTS_LEN_MAX: usize = 2 << 20;
-/// The bytes that a pair or a cut counts besides its keys and values.
+/// The bytes that a pair or a split counts besides its keys and values.
 const OVERHEAD: usize = 64;
 
-/// In place of the first byte of a part, this announces a deadline.
+/// A part starts with the byte 0 or 1, for `is_pending`. This value starts the deadline instead.
 const TAG_DEADLINE: u8 = 2;
 
 /// A decoded proof. An empty one has no parts, and always holds.
@@ -128,6 +131,8 @@ impl Proof {
     pub(crate) fn holds(&self, state: &dyn Read, written: Option<&[bool]>) -> engine::Result<bool> {
         if !canary!("library/proof-not-checked") {
             for part in &self.parts {
+                // A part that no entry has written since the snapshot still has its hash. That does
+                // not hold for a part with a pending write, which may never have been applied.
                 let is_committed = !part.is_pending || canary!("library/pending-reads-trusted");
                 if is_committed && written.is_some_and(|written| !part.is_among(written)) {
                     continue;

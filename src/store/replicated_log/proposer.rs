@@ -1,12 +1,18 @@
-//! Proposes one process's writes to its group, in order and exactly once.
+//! Proposes one process's writes to its Raft group, in order and exactly once.
 //!
-//! A write is queued, and the thread that then waits for it proposes all that is queued as one
-//! attempt of the [`Session`]. It does not wait for a few earlier writes. The group's thread that has
-//! the outcome wakes the writer directly.
+//! A write passes through these states:
 //!
-//! The proposer's own thread does what is left. It proposes writes for which the session had no room
-//! or nobody waits, wakes the writers of large attempts, and repeats attempts through elections until
-//! they succeed or the request timeout passes.
+//! 1. *Queued.* `push` gives it a sequence number, and returns a `Ticket`.
+//! 2. *Proposed.* The thread that waits for the ticket proposes all queued writes as one attempt of
+//!    the [`Session`]. If several earlier writes are still in flight, they stay queued for now.
+//! 3. *Finished.* The write has an outcome. The group's thread that learns of it wakes the writer
+//!    directly.
+//! 4. *Settled.* This node has applied the write too, so that it is visible here. The wait for that
+//!    ends after `APPLY_WAIT`.
+//!
+//! The proposer's own thread does the remaining work. It proposes the writes that had to stay
+//! queued or for which nobody waits, and it wakes the writers of large attempts. It also repeats
+//! failed attempts, as during an election, until they succeed or the request timeout passes.
 //!
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
@@ -32,10 +38,12 @@ use crate::{CommandError, Error, Position, Result};
 /// An attempt takes further writes only while it stays below this many bytes.
 const ATTEMPT_SIZE: usize = 4 << 20;
 
-/// Nothing shows progress while a write is on its way to the leader, so it gets the time for this rate.
+/// There is no sign of progress while a write is on its way to the leader. Its timeout is therefore
+/// extended by `size / this rate`, in whole seconds. A write of 100 MiB gets 25 s more.
 const FORWARDED_BYTES_PER_SECOND_MIN: usize = 4 << 20;
 
-/// A thread of the group wakes at most this many writers at a time.
+/// A thread of the group wakes at most this many writers itself. It leaves larger numbers to the
+/// proposer's thread.
 const DIRECT_REPLIES_MAX: usize = 4;
 
 /// The pause before a proposal that met an election is repeated.
@@ -51,13 +59,15 @@ pub(crate) struct Proposer {
     pub host: Arc<dyn Host>,
     timeout: Duration,
     queue: Arc<Queue>,
-    /// The token of the last attempt. Its lock makes attempts reach the group in order.
+    /// The number that identifies the last attempt. Its lock makes attempts reach the group in
+    /// order.
     last_token: Mutex<u64>,
     /// Every write up to this sequence number has an outcome, and is visible if it has succeeded.
     settled: AtomicU64,
 }
 
-/// The part that receives outcomes from the group, and so must not own it.
+/// The part of the proposer to which the group delivers outcomes. The group holds a reference to
+/// it, so it must not refer to the group, which would be a cycle.
 struct Queue {
     state: Mutex<State>,
     /// Wakes the proposer's thread.
@@ -72,12 +82,13 @@ struct State {
     finished: Vec<(Job, Result<Reply>)>,
     session: Session,
     last_sequence: u64,
-    /// The last write whose ticket was dropped.
+    /// The sequence number of the last write whose ticket was dropped before it had settled.
     last_unawaited: u64,
     /// The highest index in a final reply, and when the last such reply arrived.
     last_index: Index,
     last_reply: Instant,
-    /// How many of the first jobs are proposed alone, to find out which of them the group refuses.
+    /// The number of jobs at the front that are proposed one at a time. The group has refused them
+    /// together, and this finds out which of them it accepts alone.
     singles: usize,
     is_stopped: bool,
 }
@@ -89,12 +100,13 @@ struct Job {
     reply: async_channel::Sender<(Result<Reply>, Index)>,
 }
 
-/// A write that has its place in the order. It may not be proposed until this is waited for or dropped.
+/// A write that has its place in the order. It may stay queued until the ticket is waited for or
+/// dropped.
 pub(crate) struct Ticket {
     proposer: Arc<Proposer>,
     sequence: u64,
     outcome: async_channel::Receiver<(Result<Reply>, Index)>,
-    /// Transactions read the write until it has settled.
+    /// Keeps the write alive until it has settled, because speculative transactions read it.
     write: Arc<Write>,
 }
 
@@ -239,7 +251,8 @@ impl Proposer {
         }
     }
 
-    /// Settles the finished writes up to `sequence`, whose entries end at `index`.
+    /// Waits until this node has applied the log up to `index`, and then marks the writes up to
+    /// `sequence` as settled.
     fn settle(&self, sequence: u64, index: Index) {
         if self.settled() >= sequence {
             return;
@@ -295,7 +308,8 @@ impl Proposer {
                 let index = state.last_index;
                 drop(state);
 
-                // Otherwise each writer would wake up only to wait for the same entries.
+                // Settling comes before waking the writers. Otherwise each would wake up only to
+                // wait for the same entries.
                 self.settle(sequence, index);
                 self.queue.deliver(finished, index);
             } else if state.is_stopped && state.jobs.is_empty() {
@@ -307,11 +321,14 @@ impl Proposer {
                 drop(state);
                 let error = self.host.explain(Refusal::NoQuorum);
                 state = lock(&self.queue.state);
+
+                // A reply may have arrived while the state was unlocked.
                 if self.is_late(&state) {
                     self.give_up(state, &error);
                 }
             } else if state.next_attempt().is_empty() {
-                // A new write need not wake this thread, because its deadline is later than this.
+                // Sleep until the first job times out. A new write need not wake this thread,
+                // because it times out later than that.
                 let left = self.timeout.saturating_sub(self.waited(&state)).max(RETRY_PAUSE);
                 let has_work = self.queue.has_work.listen();
                 drop(state);
@@ -350,14 +367,17 @@ impl Proposer {
         let has_stopped = self.host.has_stopped();
         let refusal = if has_stopped { Refusal::Stopped } else { refusal };
 
-        // Replies to earlier writes do not restart this time, or the waits of a queue would add up.
+        // This time counts from the submission, and not from the last reply. Otherwise each queued
+        // write would wait for a whole timeout of its own, one after another.
         let submitted = lock(&self.queue.state).jobs.front().map(|job| job.submitted);
         let waited = submitted.map_or(Duration::ZERO, waiting::since);
         let lacks_machine = setback == Setback::NoMachine && !has_stopped;
+
+        // A setback is lasting if repeating the attempt is not expected to help.
         let is_lasting = match refusal {
             _ if self.host.is_removed() => true,
-            // A leader that has just started registers its machine soon. The writes behind the
-            // command keep the other half of their time.
+            // A leader that has just started registers its machine soon. The command waits for only
+            // half of the timeout, so that the writes behind it still have time to succeed.
             _ if lacks_machine => waited >= self.timeout / 2,
             Refusal::Busy => waited >= self.timeout,
             _ => !refusal.is_transient(),
@@ -373,6 +393,9 @@ impl Proposer {
         };
 
         let mut state = lock(&self.queue.state);
+
+        // Only a repetition in the same session can tell whether an uncertain request has taken
+        // effect. If there can be none, its caller gets `Error::Unknown`.
         let is_late = self.waited(&state) + RETRY_PAUSE >= self.timeout;
         let cannot_repeat = is_lasting || setback == Setback::Forgotten;
         if is_late || cannot_repeat && state.session.uncertain() > 0 {
@@ -388,7 +411,8 @@ impl Proposer {
         }
     }
 
-    /// Ends the writes whose outcome is unknown, and fails those that have waited for too long.
+    /// Fails the writes that may have taken effect with `Error::Unknown`, and the others with
+    /// `error` if they have timed out.
     fn give_up(&self, mut state: MutexGuard<'_, State>, error: &Error) {
         for _ in 0..state.session.give_up() {
             state.finish_first(Err(Error::Unknown));
@@ -440,7 +464,7 @@ impl Queue {
     fn deliver(&self, finished: Vec<(Job, Result<Reply>)>, last_index: Index) {
         self.has_finished.notify(usize::MAX);
         for (job, outcome) in finished {
-            // Nobody waits for the end of a turn.
+            // The ticket may have been dropped, like that of the request which ends a turn.
             let _ = job.reply.try_send((outcome, last_index));
         }
     }
@@ -453,6 +477,9 @@ impl CompletionSink for Queue {
         for reply in state.session.finish_attempt(completion) {
             state.finish_first(Ok(reply));
         }
+
+        // Returning `true` asks the group to call `wake`, which hands the work to the proposer's
+        // thread.
         if state.finished.len() > DIRECT_REPLIES_MAX {
             return true;
         }

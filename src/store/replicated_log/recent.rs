@@ -1,9 +1,11 @@
-//! The keys that the latest entries have written, on any node.
+//! The keys that the latest entries have written, whichever node has proposed them.
 //!
-//! A proof names the index of its snapshot. If no entry since then has touched one of its parts,
-//! that hash must still be the same, and the replica need not read it. That keeps a long scan
-//! from delaying the writes behind it. It is only a shortcut: a replica that has just restarted
-//! computes the hash, and reaches the same verdict.
+//! A proof has the index of its transaction's snapshot. If no later entry has written to the ranges
+//! of one of its parts, the hash of that part must still be the same, and the replica need not
+//! compute it. That keeps a long scan from delaying the writes behind it.
+//!
+//! This is only an optimisation. A replica that has just restarted knows no recent writes, computes
+//! all hashes, and reaches the same decision.
 
 use std::collections::VecDeque;
 

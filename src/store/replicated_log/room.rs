@@ -1,7 +1,13 @@
-//! Claims the [room](crate::store::mutation::room) for an ingestion on the other replicas, and has
-//! all of them write its tables before the commit.
+//! Prepares the other replicas for an ingestion, before its entry is proposed.
 //!
-//! A replica that does not answer is passed over, because a minority must not hold up writes.
+//! The ingesting node makes two kinds of request to each replica that holds data:
+//!
+//! 1. It claims the [disk space](crate::store::mutation::room) for the tables. If a replica lacks
+//!    that, the ingestion fails.
+//! 2. It asks the replica to write the tables, and polls until that is done. Applying the entry
+//!    then delays no other write.
+//!
+//! A replica that does not answer is skipped, because a minority must not hold up writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -22,7 +28,8 @@ use crate::{Error, Result, StorageError};
 /// The interval at which the replicas are asked whether they have their tables.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Another replica gets this many times as long for its tables as this one has needed, and a second.
+/// The other replicas get `SLOWEST_FACTOR * own time + GRACE` to write their tables. If this
+/// replica has needed 10 s, it stops waiting for them after 31 s.
 const SLOWEST_FACTOR: u32 = 3;
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -75,12 +82,15 @@ impl RoomService {
             return Ok(thread.is_finished() && threads.remove(&(group, staging)).is_some());
         }
 
-        // The node that has asked for one may be gone. If not, its next request finds the tables.
+        // A finished thread stays listed until its node polls again, but that node may have died.
+        // If it is alive, its next request starts another thread, which finds the tables already
+        // written.
         if threads.len() >= PREPARATIONS_MAX {
             threads.retain(|_, thread| !thread.is_finished());
         }
         if threads.len() < PREPARATIONS_MAX && room.has_applied(Index(last)) {
-            // After a failure, the entry of the ingestion makes another attempt and reports it.
+            // An error can be ignored here. Applying the ingestion's entry writes the tables again,
+            // and reports it.
             let prepare = move || drop(room.prepare(staging, Index(last)));
             let Ok(thread) = thread::Builder::new().name("ingestion".into()).spawn(prepare) else {
                 return Ok(true);
@@ -101,6 +111,8 @@ impl RoomService {
 pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<()> {
     let mut pending = require(host, staging, staged)?;
     let own = host.node().id();
+
+    // This replica can write its tables only once it has applied all staged batches.
     host.group().catch_up(Duration::ZERO)?;
     pending.push(own);
 

@@ -1,18 +1,20 @@
-//! Numbers one process's requests, so that each is executed at most once and none overtakes another.
+//! Numbers one process's requests, so that each is executed at most once and none overtakes
+//! another. This is the client's side of a session, as in section 6.3 of the Raft dissertation.
 //!
-//! Requests are proposed in *attempts*, of which several can be in flight. A request keeps its number
-//! until it has a final reply, and the [applier](super::applier) recognizes a repeated number. The
-//! applier also refuses a request that arrives before the one that it follows, so no order of
-//! delivery can change the order of execution.
+//! 1. The first proposal opens the session. The index of its entry is the session's id.
+//! 2. Requests get consecutive numbers, and are proposed in *attempts*, of which several can be in
+//!    flight. The [applier](super::applier) refuses a request that arrives before its predecessor,
+//!    so no order of delivery can change the order of execution.
+//! 3. After a [`Setback`], the session waits for all attempts in flight, and then starts again from
+//!    the first unfinished request. Each request keeps its number, so the applier recognizes one
+//!    that it has already executed, and returns the cached reply.
+//! 4. If requests are given up, their proposals may still be on their way. The applier accepts only
+//!    numbers within `SESSION_WINDOW` of the highest one that it has seen. The session therefore
+//!    skips `2 * SESSION_WINDOW` numbers. Once a later request has been executed, all abandoned
+//!    ones are too old to be accepted.
 //!
-//! After a [`Setback`], the session waits for the other attempts in flight, and then starts again
-//! from the first unfinished request.
-//!
-//! If requests are given up, their proposals may still be on their way. The session then skips a
-//! whole window of numbers, so that the first later request to be executed makes the old ones expire.
-//!
-//! This module does no I/O. The [proposer](super::proposer) drives it, and keeps the
-//! unfinished requests, whose *positions* count from 0.
+//! This module does no I/O. The [proposer](super::proposer) drives it, and keeps the unfinished
+//! requests. Both identify those by their *positions*, where 0 is the oldest.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,8 +26,8 @@ use strandline_replication::group::{Completion, Failure, SESSION_WINDOW};
 
 use super::format::{FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, Reply, request_prefix};
 
-/// An attempt starts beside others only while they have fewer requests than this. Under more load,
-/// requests wait and then share an attempt, which takes less processor time.
+/// A further attempt starts only while fewer than this many requests are in flight. Under more
+/// load, requests wait and then share one attempt, which takes less processor time.
 const OVERLAP_MAX: usize = 4;
 
 /// The numbering of one process's requests.
@@ -33,6 +35,7 @@ const OVERLAP_MAX: usize = 4;
 pub(crate) struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
+    /// A random number that tells this session from another one with the same id.
     owner: u32,
     /// The attempts in flight, oldest first.
     attempts: VecDeque<Attempt>,
@@ -71,15 +74,17 @@ impl Session {
         Self { next: None, owner, attempts: VecDeque::new(), sent: 0, uncertain: 0, setback: None }
     }
 
-    /// Returns the positions that the next attempt may cover, from their start.
+    /// Returns the positions that the next attempt may cover. An attempt takes a prefix of this
+    /// range.
     pub(crate) fn room(&self) -> Range<usize> {
         let is_opening = self.next.is_none() && !self.attempts.is_empty();
         if is_opening || self.setback.is_some() || self.sent >= OVERLAP_MAX {
             return 0..0;
         }
 
-        // New requests stay out of a retry, so that their outcome is known if it is given up.
-        // Otherwise the limit is the window within which the group recognizes a retry.
+        // While uncertain requests are retried, no new ones are sent. If the retry is given up, the
+        // new ones are then known to have had no effect. Otherwise the limit is the number of
+        // requests for which the replicas cache replies.
         self.sent..if self.uncertain > 0 { self.uncertain } else { SESSION_WINDOW as usize }
     }
 
@@ -150,9 +155,11 @@ impl Session {
                 Outcome::Expired => self.setback = Some(Setback::Forgotten),
                 Outcome::Early => _ = self.setback.get_or_insert(Setback::Overtaken),
                 Outcome::NoMachine => _ = self.setback.get_or_insert(Setback::NoMachine),
-                // Outcomes are reported in order, so this one is left to the retry. It can also
-                // follow an expired one: after a forced recovery, another session can have the same
-                // id. The numbers that it has used are then refused, but later ones are executed.
+                // This request was executed, but an earlier one has no outcome yet. Outcomes are
+                // reported in order, so it is retried too, and gets its cached reply then. The
+                // earlier one may also have expired: after a forced recovery, another session can
+                // have the same id. The numbers which that session has used are refused, but later
+                // ones are executed.
                 _ if self.setback.is_some() => is_uncertain = true,
                 _ => {
                     finished.push(reply);
@@ -198,8 +205,9 @@ impl Session {
         }
     }
 
-    /// Abandons all attempts. Returns how many of the first requests may take effect, which the
-    /// caller must remove. The others have had no effect, and can be removed or proposed again.
+    /// Abandons all attempts. Returns the number of requests at the front that may have taken
+    /// effect or still can. The caller must remove those. The others have had no effect, and can be
+    /// removed or proposed again.
     pub(crate) fn give_up(&mut self) -> usize {
         let in_flight = if self.attempts.is_empty() { 0 } else { self.sent };
         let unknown = std::mem::take(&mut self.uncertain).max(in_flight);

@@ -66,7 +66,8 @@ pub(super) struct Audit {
     entries: BTreeMap<Index, (usize, Reply)>,
     /// The sequence number of each process's last decided write.
     last_decided: BTreeMap<ProcessId, u64>,
-    /// How many further outcomes of each process are notable.
+    /// For each process, how many of its next outcomes appear in the summary of the history,
+    /// because they follow an `Unknown`.
     follow_ups: BTreeMap<ProcessId, usize>,
     violation: Option<Violation>,
 }

@@ -1,4 +1,5 @@
-//! The events of a run, in the words of the program's author.
+//! The events of a run, as a failed cluster test prints them. They show the program's own commands
+//! and replies.
 
 use std::fmt::Display;
 
