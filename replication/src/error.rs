@@ -44,7 +44,8 @@ pub enum Error {
         /// The expected identity and what was found instead.
         reason: String,
     },
-    /// A peer has another history than this replica, which has stopped and has changed nothing.
+    /// A peer's log conflicts with this replica's in a way that Raft rules out, usually because a
+    /// node's directory was rolled back. The replica has stopped and has changed nothing.
     #[error("{0}")]
     Diverged(crate::Conflict),
     /// The cluster has been upgraded beyond this program.

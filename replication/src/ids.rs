@@ -8,7 +8,8 @@ use crate::Index;
 
 pub use strandline_engine::GroupId;
 
-/// Identifies a cluster. Its founder draws the id at random. Nodes of different clusters refuse to talk to each other.
+/// Identifies a cluster. The node that creates the cluster draws the id at random. Nodes of
+/// different clusters refuse to talk to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
@@ -36,7 +37,8 @@ impl NodeId {
 /// Identifies a replica within its group. It is never 0.
 ///
 /// The low 32 bits are the id of its node, and the high 32 bits are a generation that the cluster
-/// map allocates. A group can therefore return to a node under a new id.
+/// map allocates: `id = generation << 32 | node`. A node whose replica was removed or lost can
+/// therefore host a new replica of the same group, which Raft treats as another member.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -76,8 +78,10 @@ impl LogId {
     }
 }
 
-/// A random number that is drawn when a directory is created. It tells a node or replica that has
-/// lost its disk from the one that made promises under the same name.
+/// A random number that is drawn when a data directory is created.
+///
+/// A node keeps its name when its disk is replaced, but forgets its votes and its acknowledged
+/// entries. The new directory has another id, which reveals that loss.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -1,9 +1,9 @@
 //! Raft replication for a Strandline store.
 //!
-//! A [`RaftReplica`] is a state machine: [`RaftReplica::step`] takes one [`Event`] and adds its effects to
-//! an [`Output`]. It has no clock, thread or socket, and its only randomness comes from a seed. A
-//! simulator can therefore run a whole cluster in one thread. The [`group`] module adds request
-//! forwarding and reply matching on top of it.
+//! A [`RaftReplica`] is a state machine: [`RaftReplica::step`] takes one [`Event`] and adds its
+//! effects to an [`Output`]. It has no clock, thread or socket, and its only randomness comes from
+//! a seed. A simulator can therefore run a whole cluster in one thread. The [`group`] module adds
+//! request forwarding and reply matching on top of it.
 //!
 //! ```text
 //!   Propose  Read  Received  Tick  LogMoved  Applied
@@ -22,13 +22,26 @@
 //! The `raft` crate (raft-rs) makes the protocol decisions. This crate adds storage, the wire
 //! format, snapshots, leases, witnesses and recovery from disk faults.
 //!
-//! The indexes satisfy `trimmed <= flushed <= applied <= committed <= last` and `durable <= last`.
-//! A replica asserts that as it steps, and counts itself toward a quorum only up to its own
+//! The replica's store is a storage engine whose write-ahead log is also the Raft log. Six indexes
+//! describe its progress:
+//!
+//! | index | the last entry that is |
+//! |---|---|
+//! | `trimmed` | removed from the start of the log |
+//! | `flushed` | written to the engine's tables |
+//! | `applied` | visible to readers |
+//! | `committed` | known to be committed |
+//! | `durable` | synced to this replica's log |
+//! | `last` | appended to this replica's log |
+//!
+//! They satisfy `trimmed <= flushed <= applied <= committed <= last` and `durable <= last`. A
+//! replica asserts that as it steps, and counts itself toward a quorum only up to its own
 //! `durable`. While its log cannot take entries, it may know of committed ones beyond `last`.
 //!
 //! # Driving a replica
 //!
-//! The driver must:
+//! The *driver* is the code that owns a replica and provides its threads, clock and network. It
+//! must:
 //!
 //! - step [`Event::Tick`] at regular intervals, and [`Event::Received`] for each message from a
 //!   peer;

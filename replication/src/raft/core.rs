@@ -23,6 +23,7 @@ pub(crate) struct Core {
     pub(crate) applier: Applier,
     /// The driver's monotonic clock, in microseconds.
     now_us: u64,
+    /// The ticks since a leader was last known.
     leaderless_ticks: u64,
 }
 
@@ -51,6 +52,9 @@ impl Core {
     /// The applier must be idle.
     pub(crate) fn restart_raft(&mut self) -> Result<()> {
         self.applier.reload();
+
+        // The restarted Raft may know a lower commit index, because that index is not saved. The
+        // engine must not go on applying entries up to the old one.
         self.engine().forget_committed();
         let log = Log::open(self.engine().clone(), self.applier.terms(), &self.options.db)?;
         let hard_state = self.hard_state.get();

@@ -7,10 +7,14 @@ use strandline_engine::Index;
 
 use crate::{HardState, RecoveryStatus, Term};
 
-/// Rule 1: whether a granted vote counts by itself.
+/// Rule 1: whether a granted vote counts by itself, without the votes of all other voters.
 ///
-/// `elected_in` is the last term in which the candidate was elected during this run, or 0.
-/// `lost_in` is the voter's [`HardState::lost_in`].
+/// `elected_in` is the last term in which the candidate was elected since its Raft last started, or
+/// 0. `lost_in` is the voter's [`HardState::lost_in`], which is 0 if the voter has lost nothing.
+///
+/// For example, a voter may have lost entries that it acknowledged up to term 5. Its vote counts
+/// for a candidate that led term 5 or 6, because that candidate has all entries that were committed
+/// up to term 5. It does not count for one that last led term 4.
 pub fn vote_counts(candidate: &HardState, elected_in: Term, lost_in: Term) -> bool {
     candidate.recovery_status == RecoveryStatus::Normal && lost_in <= elected_in
 }
@@ -18,9 +22,13 @@ pub fn vote_counts(candidate: &HardState, elected_in: Term, lost_in: Term) -> bo
 /// Rule 1: whether the votes for `term` count together, including those that do not count by
 /// themselves.
 ///
-/// `loss_known_in` returns the term in which the candidate learned that a voter has lost its disk.
-/// That must be before the election. A voter whose disk is lost later can have passed committed
-/// entries to a replica that had already voted, and which is then the only one to hold them.
+/// Every voter must have granted its vote or have lost its disk. `loss_known_in` returns the term
+/// in which the candidate learned that a voter has lost its disk. That must be before `term`,
+/// because of this race:
+///
+/// 1. Voter A grants its vote.
+/// 2. Voter B passes committed entries to A, which the candidate lacks.
+/// 3. B loses its disk. A now has the only copy, but its vote did not take that copy into account.
 pub fn is_unanimous<Id: Copy + PartialEq>(
     candidate: Id,
     term: Term,
@@ -34,8 +42,10 @@ pub fn is_unanimous<Id: Copy + PartialEq>(
 
 /// Rule 2: whether a recovering replica has caught up.
 ///
-/// Each argument has the term of a leader. The index is the last one in that leader's first answer
-/// to a probe, and the last one that was durably acknowledged to it.
+/// Each argument is the term of a leader and an index:
+///
+/// - `target` has that leader's last index when it first answered a probe.
+/// - `acknowledged` has the last index that this replica has durably acknowledged to that leader.
 pub fn has_caught_up(target: (Term, Index), acknowledged: (Term, Index)) -> bool {
     acknowledged.0 == target.0 && acknowledged.1 >= target.1
 }
@@ -68,9 +78,14 @@ pub enum Admission {
     Inform,
 }
 
-/// Rule 3: decides about a vote request to a recovering `voter`. `has_change` is whether the
-/// voter's log still has the entry at [`HardState::committed`].
+/// Rule 3: decides how a recovering `voter` handles a vote request.
+///
+/// The voter knows that a membership change at or before [`HardState::committed`] is committed.
+/// `has_change` is whether its log still has the entry at that index.
 pub fn admit_candidate(voter: &HardState, has_change: bool, candidate: CandidateLog) -> Admission {
+    // There are four cases, in this order: the candidate knows that the change is committed; it
+    // seems to have the change without knowing that; it lacks the change; or both replicas lack it.
+    // In the last case, Raft might grant the vote, because it compares only the logs.
     if candidate.committed >= voter.committed {
         Admission::Pass
     } else if candidate.last >= voter.committed && candidate.last_term >= voter.committed_in {
@@ -83,8 +98,11 @@ pub fn admit_candidate(voter: &HardState, has_change: bool, candidate: Candidate
     }
 }
 
-/// Rule 4: the part of the commit index in a heartbeat of `term` that a recovering replica believes.
-/// `acknowledged` is its last acknowledgement in this run, as for [`has_caught_up`].
+/// Rule 4: caps the commit index in a heartbeat of `term` for a recovering replica.
+///
+/// The leader may rely on acknowledgements of entries that the replica has since lost. The result
+/// is therefore `min(committed, last index acknowledged to this leader)`, or 0 if the replica has
+/// acknowledged nothing to it since Raft started. `acknowledged` is as for [`has_caught_up`].
 pub fn trusted_commit(term: Term, committed: Index, acknowledged: Option<(Term, Index)>) -> Index {
     match acknowledged {
         Some((acknowledged_in, last)) if acknowledged_in == term => last.min(committed),

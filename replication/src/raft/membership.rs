@@ -27,10 +27,14 @@
 //!
 //! # Removed voters
 //!
-//! A removed voter may not know of its removal, and the other voters may not know that the joint
-//! phase has ended. They could then need the removed voter to elect a leader. That ends once an
-//! entry proposed after the change is committed, because a quorum has then learned of the change.
-//! The leader proposes such an entry at once, and the change counts as in progress until then.
+//! The other voters may not know yet that the joint phase has ended. If the leader fails then, they
+//! can still need the vote of the removed replica, which must therefore keep running:
+//!
+//! 1. The entry that ends the joint phase is committed, and the leader applies it.
+//! 2. The leader proposes an empty entry at once. The append carries the new commit index.
+//! 3. When that entry is committed, a quorum of the new voters knows of the change.
+//!
+//! The change counts as in progress until step 3.
 
 use crate::ids::NodeId;
 use crate::{Error, ReplicaId, Result};
@@ -74,6 +78,7 @@ pub struct Membership {
     pub outgoing: Vec<ReplicaId>,
 }
 
+/// The tags of the two kinds of encoded change.
 const SET: u8 = 1;
 const REMOVE: u8 = 2;
 /// The length of one encoded change: tag, role and id.
@@ -117,6 +122,8 @@ pub(crate) enum MembershipEntry {
     Forced(Vec<Member>),
 }
 
+/// The first byte of an `Initial` or a `Forced` entry. A `Change` has no tag of its own, and starts
+/// with that of its first change.
 const INITIAL: u8 = 0xf0;
 const FORCED: u8 = 0xf1;
 

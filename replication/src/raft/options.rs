@@ -9,7 +9,8 @@ use crate::{Error, Member, MemberRole, ReplicaId, Result};
 pub struct Options {
     /// The replica's id. It is saved when the directory is created and must match on every open. An
     /// id must never be used with a second directory, even if the first is lost, because the
-    /// replica would break its earlier promises. See [`starts_dormant`](Self::starts_dormant).
+    /// replica could vote twice in a term or lack entries that it has acknowledged. See
+    /// [`starts_dormant`](Self::starts_dormant).
     pub id: ReplicaId,
     /// The cluster's id. It is saved when the directory is created and must match on every open.
     /// Messages from other clusters are rejected. Default: 1.
@@ -29,8 +30,9 @@ pub struct Options {
     /// may have granted a lease before it stopped. If any replica uses leases, this must be at
     /// least `election_ticks` on all of them. Default: 0.
     pub quiet_ticks: u32,
-    /// Seeds the election timeouts and the id that distinguishes this run from earlier ones, even
-    /// across a disk replacement. It should differ between replicas and on every open.
+    /// Seeds the election timeouts, and the run id by which a replica recognizes answers to
+    /// requests from before a restart or a disk replacement. It should differ between replicas and
+    /// on every open.
     pub seed: u64,
     /// Options of the store, including the id of the replica's group. The replica overrides the
     /// commit mode and the recovery options.
@@ -116,6 +118,13 @@ const MEMBERS_MAX: usize = 32;
 
 impl Options {
     /// The duration of a lease in microseconds, or 0 if leases are disabled.
+    ///
+    /// ```text
+    /// lease = tick_us * (election_ticks - 1) * (1000 - drift_per_mille) / 1000
+    /// ```
+    ///
+    /// For example, 10 ticks of 10 ms and a drift of 100 per mille give 81 ms. One tick is
+    /// subtracted because a follower's first tick can come directly after the heartbeat.
     pub(crate) fn lease_len_us(&self) -> u64 {
         let Some(LeaseOptions { tick_us, drift_per_mille }) = self.lease else { return 0 };
         let quiet_us = tick_us.saturating_mul(u64::from(self.election_ticks.saturating_sub(1)));

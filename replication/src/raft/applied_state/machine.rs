@@ -1,8 +1,8 @@
 //! Wraps the user's state machine to maintain the state that replication needs.
 //!
-//! That state consists of the terms of the log and the membership, as of the
-//! last applied entry. Only entries change it, so it is identical on all replicas at the same
-//! index. It is saved with every flush and sent with every snapshot.
+//! That state consists of the terms of the log and the membership, as of the last applied entry.
+//! Only entries change it, so it is identical on all replicas at the same index. It is saved in the
+//! manifest with every flush, in front of the user's state, and is sent with every snapshot.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,8 +15,8 @@ use crate::raft::membership::{MembershipEntry, decode_entry};
 use crate::{Membership, Term};
 
 /// The replicated state, shared between the state machine and the
-/// [`Applier`](crate::raft::driver_interface::applier::Applier). The lock is never held while the user's state machine
-/// runs.
+/// [`Applier`](crate::raft::driver_interface::applier::Applier). The lock is never held while the
+/// user's state machine runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shared(Arc<Mutex<Replicated>>);
 
@@ -127,10 +127,12 @@ impl Replicated {
         self.applied_changes.push(entry);
     }
 
-    /// Records the term of an entry that is about to be applied, and retires the former voters.
+    /// Records the term of an entry that is about to be applied, and clears `former` if the entry
+    /// proves that the removed voters are no longer needed.
     ///
-    /// The only entry that a leader proposes after an unapplied change is the first of its term. An
-    /// entry with the same term as its predecessor was therefore committed by the new membership.
+    /// While a change is unapplied, a leader proposes nothing except the first entry of its term.
+    /// An entry with the same term as its predecessor is not such a first entry. Its leader had
+    /// thus applied the change, and a quorum of the new membership has committed the entry.
     fn observe(&mut self, index: Index, header: &EntryHeader) {
         if self.terms.get(index.0 - 1) == Some(header.term) && !self.former.members.is_empty() {
             self.former = Membership::default();

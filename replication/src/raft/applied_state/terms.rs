@@ -1,4 +1,9 @@
 //! A run-length encoding of the terms of log entries.
+//!
+//! A *run* here is a range of consecutive entries with the same term. Only its start is stored. For
+//! example, entries 1 to 6 with the terms 1, 1, 1, 4, 4, 5 are stored as `(1, term 1)`,
+//! `(4, term 4)` and `(6, term 5)`. Each run also has the *mark* of its term: a random number by
+//! which `recovery/history.rs` tells two elections of the same term apart.
 
 use strandline_engine::{EntryHeader, EntryKind, Index};
 
@@ -6,9 +11,9 @@ use crate::raft::message::TermStart;
 use crate::raft::message::fields::{Field, Reader, put_len};
 use crate::{Result, Term};
 
-/// The number of newest runs that are saved with the state. After a restart, the log is treated as
-/// starting within these runs. In memory all runs are kept, because every unflushed entry needs a
-/// term.
+/// The number of newest runs that are saved with the state. After a restart, older entries have no
+/// known term and count as trimmed. In memory all runs are kept, because every unflushed entry
+/// needs a term.
 pub(crate) const RUNS_MAX: usize = 1024;
 
 /// The terms of consecutive entries.
@@ -19,7 +24,8 @@ pub(crate) struct Terms {
 }
 
 impl Terms {
-    /// Records the term of the next entry, whose header is unknown.
+    /// Records the term of the next entry, whose header is unknown. If the entry starts a term,
+    /// that term gets the mark 0, which means unknown.
     pub(crate) fn push(&mut self, index: u64, term: u64) {
         self.push_marked(index, term, 0);
     }
@@ -70,6 +76,8 @@ impl Terms {
     /// Whether any two adjacent entries in `first..=last` have the same term. `last` must be the
     /// last entry of the log.
     pub(crate) fn has_pair_from(&self, first: u64, last: u64) -> bool {
+        // Each of the `last - first` entries after `first` either starts a term, or has the same
+        // term as its predecessor.
         let begun = self.runs.iter().rev().take_while(|start| start.first.0 > first).count();
         last - first > u64::try_from(begun).expect("a length fits 64 bits")
     }

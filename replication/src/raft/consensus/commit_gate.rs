@@ -1,9 +1,12 @@
 //! Holds a leader's commit index back until certain members have the entries.
 //!
+//! The commit rule `all` uses this to wait for every member of the in-sync set.
+//!
 //! raft-rs commits an entry as soon as a majority has it, and has no hook to change that. The
 //! commit index is therefore lowered again after each call into raft-rs, before any message or
-//! `Ready` reveals it. To Raft this looks like late acknowledgements, which are always safe. Flow
-//! control still sees the real ones.
+//! `Ready` reveals it. For example, if a majority has entry 9 but a member of the gate has only
+//! entry 7, the index goes back to 7. To Raft this looks like late acknowledgements, which are
+//! always safe. Flow control still sees the real ones.
 
 use std::collections::BTreeSet;
 
@@ -26,6 +29,7 @@ pub struct CommitGate {
 #[derive(Debug, Default)]
 pub(super) struct GateState {
     gate: Option<CommitGate>,
+    /// The commit index after the last call into raft-rs. It may have been revealed.
     passed: u64,
     /// Whether the gate has changed since the commit index was last computed.
     has_changed: bool,

@@ -15,8 +15,9 @@
 //! # A longer election timeout
 //!
 //! The election timeout of raft-rs is fixed, but ours grows with the round trip to the voters. The
-//! election timer therefore skips a share of the ticks. That lengthens campaigns, quorum checks and
-//! transfers alike. Heartbeats and leases count every tick, so replicas need not agree on the share.
+//! election timer therefore skips some ticks. For example, to stretch a timeout of 10 ticks to 25,
+//! it counts 10 of every 25 ticks. That lengthens campaigns, quorum checks and leadership transfers
+//! alike. Heartbeats and leases count every tick, so replicas need not agree on the timeout.
 //!
 //! # A next index at or below the match index
 //!
@@ -84,9 +85,11 @@ pub(crate) struct Consensus {
     base_ticks: u64,
     /// The election timeout in effect. The timer counts `base_ticks` out of this many ticks.
     stretched_ticks: u64,
-    /// Whether a round trip takes so long that campaigns would often overlap.
+    /// Whether the voters are *distant*: a round trip takes so long that campaigns with random
+    /// timeouts would often overlap.
     is_distant: bool,
-    /// Grows by `base_ticks` with each tick, and pays `stretched_ticks` for one that counts.
+    /// Decides which ticks the election timer counts. Each tick adds `base_ticks`. When the sum
+    /// reaches `stretched_ticks`, that amount is subtracted and the tick counts.
     tick_credit: u64,
     /// A witness has the longest election timeout, so that other voters campaign first.
     is_witness: bool,
@@ -108,10 +111,10 @@ pub(crate) struct Consensus {
 /// The ticks between the campaigns of replicas that suspect their leader. This lets one save its
 /// vote and request others before the next starts.
 const STAGGER_TICKS: u64 = 2;
-/// Replicas are distant if they need this fraction of the configured election timeout. By default,
-/// that is a round trip of about 12 ms.
+/// Voters are distant if `timeout that their round trip needs >= configured timeout / 3`. By
+/// default, that is a round trip of about 12 ms.
 const DISTANT_DIVISOR: u64 = 3;
-/// They campaign this fraction of their election timeout apart, which is at least a round trip.
+/// Distant voters campaign `election timeout / 4` apart, which is at least a round trip.
 const DISTANT_STAGGER_DIVISOR: u64 = 4;
 /// A replica that is stalled for this many election timeouts assumes that another one leads.
 const STALL_TIMEOUTS: u64 = 5;
@@ -160,7 +163,8 @@ impl Consensus {
             ..Config::default()
         };
 
-        // The commit index is not saved in general. A leader supplies what cannot be proved here.
+        // The hard state has a commit index only for membership changes. Raft starts from the
+        // highest index that is known to be committed, and learns the rest from a leader.
         let term = hard.term.0;
         let vote = hard.vote.0;
         let commit = log.proven_committed(hard).unwrap_or(applied).max(applied);
@@ -200,6 +204,15 @@ impl Consensus {
 
     /// Replaces the election timeout that raft-rs has drawn from its own random source, and
     /// enforces the commit gate. This must follow every call into raft-rs.
+    ///
+    /// ```text
+    /// timeout   = (base_ticks + more) * 2^doublings
+    /// doublings = min(term - last term with a leader - 1, 4), or 0 during a pre-vote
+    /// ```
+    ///
+    /// `more` is below `base_ticks`, and is normally random. For example, with 10 base ticks and
+    /// `more` = 3, the first campaign after a leader is lost times out after 13 ticks, and the
+    /// second after 26.
     fn reset_election_timeout(&mut self) {
         self.run_canaries();
         self.enforce_commit_gate();
@@ -227,7 +240,10 @@ impl Consensus {
         self.node.raft.set_randomized_election_timeout(ticks);
     }
 
-    /// The wait that makes the followers of a lost leader campaign in the order of their ids.
+    /// The extra ticks that make the followers of a lost leader campaign in the order of their ids.
+    ///
+    /// The result is `2 + interval * voters with a lower id`, not counting the leader, and is below
+    /// `base_ticks`. With the usual interval of 2, the followers wait 2, 4, 6 and 8 ticks.
     fn stagger_ticks(&self) -> u64 {
         let raft = &self.node.raft;
         let voters = raft.prs().conf().voters().ids();
@@ -321,7 +337,8 @@ impl Consensus {
         mix(mix(self.seed ^ mix(self.id)) ^ term).max(1)
     }
 
-    /// The start of the current term, if this process was elected in it. It may have stepped down.
+    /// The first entry of the current term, if this process was elected in that term. It may have
+    /// stepped down since. If the log has not taken that entry yet, this is where it will be.
     pub(crate) fn start_as_leader(&self) -> Option<TermStart> {
         let term = self.term();
         let mark = self.mark(term.0);
@@ -362,7 +379,8 @@ impl Consensus {
         let is_skipped = self.tick_credit < self.stretched_ticks;
         self.tick_credit %= self.stretched_ticks;
 
-        // No timeout ends on its first tick, so a skipped tick only advances the heartbeats.
+        // On a skipped tick, raft-rs must still count toward its next heartbeat. Its election timer
+        // is set to 0 for the call, so that it cannot expire, and is restored afterwards.
         let kept = is_skipped.then(|| std::mem::take(&mut raft.election_elapsed));
         self.update_peers();
         self.node.tick();
@@ -408,6 +426,8 @@ impl Consensus {
     /// Replicas campaign in the order of their ids, to avoid split votes. If a majority still hears
     /// the leader, the pre-vote fails and nothing changes.
     pub(crate) fn suspect_leader(&mut self) {
+        // raft-rs ignores vote requests until `base_ticks` have passed since it heard from its
+        // leader. Advancing its timer to that point ends the wait.
         self.suspicion = Some((self.node.raft.term, self.stagger_ticks()));
         self.node.raft.election_elapsed =
             usize::try_from(self.base_ticks).expect("ticks are bounded");
@@ -457,8 +477,10 @@ impl Consensus {
             raw.log_term = self.log().term(raw.index).unwrap_or(raw.log_term);
         }
 
-        // A pre-vote raises no term, but can bring a commit index from the candidate's term. The
-        // comparison of histories relies on that term being at most this replica's.
+        // A pre-vote request does not raise this replica's term, but raft-rs adopts the commit
+        // index in it. That index may have been committed in the candidate's term, which can be
+        // higher than ours. `recovery/history.rs` assumes that every entry known to be committed
+        // was committed in our term or earlier, so the term is raised along with the index.
         let is_pre_vote = raw.get_msg_type() == MessageType::MsgRequestPreVote;
         let candidate_term = is_pre_vote.then(|| Term(raw.term.saturating_sub(1)));
         let committed = self.committed();
@@ -510,6 +532,9 @@ impl Consensus {
         }
 
         let mut inner = self.node.ready();
+
+        // A leader appends proposals to the log before it gives them to Raft. Skip the entries that
+        // the log already has with the same term.
         let log = &self.node.store().log;
         let new =
             |entry: &&Entry| entry.index > log.last() || log.term(entry.index) != Some(entry.term);
@@ -527,6 +552,8 @@ impl Consensus {
         let reads = inner.take_read_states().into_iter().map(read).collect();
         let sends_now = inner.persisted_messages().is_empty();
         let number = inner.number();
+
+        // raft-rs represents "no snapshot" as one at index 0.
         let snapshot = inner.snapshot().get_metadata().index;
         let snapshot = (snapshot > 0).then_some(Index(snapshot));
 

@@ -11,7 +11,9 @@ use crate::{Index, Options, PeerState, ReplicaId, Result};
 const CATCHING_UP_MAX: usize = 16;
 const CATCHING_UP_LEN_MAX: usize = 4 << 20;
 
-/// Returns the number of appends that may be in flight to a peer that is catching up.
+/// Returns the number of appends that may be in flight to a peer that is catching up:
+/// `4 MiB / message_len_max`, between 1 and 16, and at most `in_flight_messages_max`. That is 4
+/// with the default options.
 pub(super) fn catching_up_window(options: &Options) -> usize {
     let fitting = CATCHING_UP_LEN_MAX / options.message_len_max.max(1) as usize;
     fitting.clamp(1, CATCHING_UP_MAX).min(options.in_flight_messages_max as usize)

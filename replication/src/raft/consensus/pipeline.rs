@@ -63,8 +63,10 @@ impl Pipeline {
             let kept = usize::try_from(log.last() + 1 - ready.first).expect("it is in memory");
             ready.entries.drain(..kept.min(ready.entries.len()));
         } else if ready.first <= log.last() {
-            // Every earlier `Ready` must be reported first. One that waited for a truncated entry
-            // would block all later messages.
+            // The new entries conflict with the end of the log. The truncation needs a log without
+            // writes in flight, and the lock that an apply task holds. Every earlier `Ready` must
+            // also be reported first: one that waited for a truncated entry would block all later
+            // messages.
             if !log.is_idle() || !self.is_empty() || !is_applier_idle {
                 return Ok(false);
             }
@@ -95,6 +97,7 @@ impl Pipeline {
     /// Records that a snapshot replaced the log. The entries that were in flight are gone, so they
     /// are neither waited for nor acknowledged.
     pub(crate) fn snapshot_installed(&mut self, index: Index) {
+        // The emptied log is durable up to `index`, so each `Ready` is reported on the next check.
         for ready in &mut self.unpersisted {
             ready.last = index.0;
             ready.messages.clear();

@@ -1,4 +1,7 @@
 //! Implements the `Storage` trait of raft-rs on top of the log.
+//!
+//! raft-rs only reads through this trait. The replica writes the log itself. The error `Compacted`
+//! makes raft-rs send a snapshot, so it is also returned whenever a snapshot is the better choice.
 
 use std::cell::Cell;
 
@@ -16,6 +19,7 @@ pub(super) struct Store {
     /// The last entry that raft-rs has handed over. The log can be ahead, because a proposal is
     /// appended before raft-rs learns of it.
     pub(super) last: u64,
+    /// The term, vote, commit index and membership with which raft-rs starts.
     pub(super) start: RaftState,
     /// The snapshot to offer to a peer that is too far behind.
     pub(super) snapshot_meta: Option<SnapshotMeta>,
@@ -51,7 +55,9 @@ impl Storage for Store {
             return Err(StorageError::Compacted.into());
         }
         if !context.can_async() {
-            // raft-rs needs only the terms and types here. The store applies entries from the log.
+            // raft-rs allows an asynchronous read only for entries that it will send to a peer. Of
+            // all others it needs just the terms and types, because the engine reads the entries
+            // that it applies directly from the log.
             return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
         }
         if low == 1 && self.prefers_snapshots && self.log.engine().flushed().0 > 0 {
@@ -82,6 +88,9 @@ impl Storage for Store {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft_rs::Result<Snapshot> {
         let to = ReplicaId(to);
+
+        // The log must continue directly after the snapshot. raft-rs also ignores a snapshot whose
+        // membership does not list the recipient.
         let is_enough = |snapshot_meta: &&SnapshotMeta| {
             let leads_on = snapshot_meta.index.0 + 1 >= self.log.first();
             leads_on

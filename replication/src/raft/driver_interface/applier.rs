@@ -50,9 +50,12 @@ pub struct ApplyTask {
 }
 
 impl ApplyTask {
-    /// The bytes of all entries that are not applied, if they were appended recently, join no
-    /// fragments, and the engine has room for them. Running the task then involves no disk, unless
-    /// the state machine reads.
+    /// The total size in bytes of the unapplied entries, if that predicts how long the task takes.
+    /// A driver can use it to decide whether to run the task on its own thread.
+    ///
+    /// It is `None` if the task may wait for the disk: an entry is no longer cached, an entry reads
+    /// stored data (such as the fragments of a large command), or the engine stalls writes.
+    /// Otherwise the task uses the disk only if the state machine reads.
     pub fn unapplied_len(&self) -> Option<u64> {
         self.unapplied_len
     }
@@ -82,8 +85,8 @@ pub struct Applied {
 
 enum TaskState {
     Idle,
-    /// The task and then its result hold the only strong reference. This identifies the result and
-    /// reveals a task that was dropped.
+    /// The task, and then its result, holds the only strong reference to this *ticket*. The
+    /// ticket's address identifies the result, and a count of 0 reveals a task that was dropped.
     Running(Weak<()>),
     Finished(Option<strandline_engine::Error>),
 }
@@ -110,6 +113,7 @@ pub(crate) struct Applier {
     applied: Index,
     membership: Membership,
     former: Membership,
+    /// Whether the entry that records the initial members has been applied.
     has_initial_members: bool,
     /// A description of the corruption, from its detection until a snapshot replaces the state.
     corruption: Option<String>,
@@ -119,7 +123,9 @@ pub(crate) struct Applier {
     is_blocked: bool,
     /// Whether a tick has passed since a task could last have started.
     has_ticked: bool,
+    /// Whether `request_flush` was called while a task was running.
     wants_flush: bool,
+    /// Whether `request_room` was called while a task was running.
     wants_room: bool,
 }
 
@@ -150,7 +156,7 @@ impl Applier {
         self.applied
     }
 
-    /// The last entry that is applied, or that may be.
+    /// The last entry that is applied, or that is committed and durable and may thus be applied.
     pub(crate) fn committed(&self) -> Index {
         self.limit.max(self.applied)
     }
@@ -269,7 +275,8 @@ impl Applier {
         Some(ApplyTask { db: self.db.clone(), last: self.task_end(log), unapplied_len, ticket })
     }
 
-    /// The last entry of the next task. A task has at least one entry, however large.
+    /// The last entry of the next task. The number of entries is halved until they fit into
+    /// `TASK_BYTES_MAX`, but a single entry is taken however large it is.
     fn task_end(&self, log: &Log) -> Index {
         let applied = self.applied.0;
         let unapplied = log.bytes_after(applied);

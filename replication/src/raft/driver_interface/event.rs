@@ -25,8 +25,8 @@ pub enum Event {
         /// Identifies the read in its outcome.
         token: u64,
     },
-    /// Asks the replica to keep [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us) recent for the next
-    /// 100 ticks, so that bounded-stale reads need not contact the leader.
+    /// Asks the replica to keep [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us) recent for
+    /// the next 100 ticks, so that reads with bounded staleness need not contact the leader.
     KeepFresh {
         /// The largest acceptable age of the state, in microseconds.
         age_us_max: u64,

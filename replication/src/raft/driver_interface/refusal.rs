@@ -24,7 +24,8 @@ pub enum Refusal {
     /// Too many requests are in progress.
     #[error("too many requests are in progress")]
     Overloaded,
-    /// The executor has run only the earlier requests of the proposal. Propose the rest at once.
+    /// The executor, which runs requests on the leader, has run only the earlier requests of the
+    /// proposal. Propose the rest at once.
     #[error("the executor stopped before this request")]
     Deferred,
     /// The executor has been occupied by one request for several seconds.

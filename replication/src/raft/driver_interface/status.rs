@@ -63,8 +63,8 @@ pub struct Status {
     pub states_replaced: u64,
     /// The membership at the applied index.
     pub membership: Membership,
-    /// Whether a membership change is in progress: it is unapplied, the membership is joint, or a
-    /// removed voter must not be shut down for good yet.
+    /// Whether a membership change is in progress: it is unapplied, the membership is joint, or the
+    /// group could still need the vote of a removed voter.
     pub is_changing: bool,
     /// Whether the replica is the leader and holds a lease.
     pub has_lease: bool,
@@ -79,8 +79,8 @@ pub struct Status {
     pub lacks_room: bool,
     /// Whether this leader refuses to add data because too many followers have a full disk.
     pub is_quorum_full: bool,
-    /// Why the last snapshot could not be installed, unless the replica has made progress since. It
-    /// may be corrupt, unreadable, or in a newer format. The transfer is retried.
+    /// Why the last snapshot could not be installed, unless the replica has applied entries since.
+    /// The snapshot may be corrupt, unreadable, or in a newer format. The transfer is retried.
     pub unusable_snapshot: Option<String>,
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! 0       4         6      7          8          12         16     24   32      40     48
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
-//! | magic | version | kind | history  | body len | checksum | from | to | group | term | body |
+//! | magic | version | kind | history  | body len | checksum | from | to |cluster| term | body |
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
 //! ```
 //!

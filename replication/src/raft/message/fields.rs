@@ -1,5 +1,5 @@
-//! The encoding of the fields of messages. Integers are little-endian, and a sequence of bytes
-//! follows its length (4).
+//! The encoding of the fields of messages. Integers are little-endian. A sequence of bytes is
+//! preceded by its length as a `u32`.
 
 use bytes::Bytes;
 
@@ -36,7 +36,8 @@ impl<'a> Reader<'a> {
         T::take(self)
     }
 
-    /// Reads this many fields. A false count allocates nothing, because the bytes end first.
+    /// Reads `count` fields. Memory is allocated only for fields that are present, so a huge count
+    /// in a corrupt message just gives an error.
     pub(crate) fn take_many<T: Field>(&mut self, count: u64) -> Result<Vec<T>> {
         (0..count).map(|_| self.take()).collect()
     }
@@ -74,7 +75,7 @@ pub(crate) fn put_words(out: &mut Vec<u8>, words: impl IntoIterator<Item = u64>)
     }
 }
 
-/// Appends a length or a count (4).
+/// Appends a length or a count as a `u32`.
 pub(crate) fn put_len(out: &mut Vec<u8>, len: usize) {
     // Anything this long exceeds the limit on a message, and is never sent.
     u32::try_from(len).unwrap_or(u32::MAX).put(out);

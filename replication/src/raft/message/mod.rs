@@ -1,4 +1,8 @@
 //! The messages that replicas exchange.
+//!
+//! Besides Raft's own messages, there are messages for snapshot transfers, for recovery from lost
+//! or corrupt entries, and for full disks. Any message may be lost, duplicated or reordered.
+//! `codec` has the wire format.
 
 pub(crate) mod batching;
 pub(crate) mod codec;
@@ -37,7 +41,8 @@ pub struct History {
 }
 
 impl History {
-    /// The start of the term that the log has at `index`, or will have when its leader gets there.
+    /// The start of the term of the entry at `index`. Beyond the end of the log this is the last
+    /// term, in which its leader will append that entry.
     pub(crate) fn at(&self, index: Index) -> Option<TermStart> {
         TermStart::find(&self.terms, index)
     }
@@ -50,7 +55,8 @@ pub struct TermStart {
     pub first: Index,
     /// The term.
     pub term: Term,
-    /// A random number that the leader of the term has drawn, or 0 if it is unknown.
+    /// A random number that the leader of the term has drawn, or 0 if it is unknown. Two different
+    /// marks for one term prove that the term has had two leaders.
     pub mark: u64,
 }
 
@@ -133,7 +139,8 @@ pub enum Body {
         committed_term: Term,
         /// Whether the election results from a leadership transfer.
         is_transfer: bool,
-        /// Identifies the candidate's current run. The answer repeats it.
+        /// Identifies the candidate's current run, which lasts until its Raft restarts. The answer
+        /// repeats it.
         run_id: u64,
     },
     /// Answers a vote request.

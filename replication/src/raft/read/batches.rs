@@ -2,13 +2,19 @@
 //!
 //! One batch is in flight at a time. Reads that arrive meanwhile wait for the next one.
 //!
-//! A batch also bounds staleness. Once the state is applied up to the batch's index, it contains
-//! everything that was committed when the batch started, by the local clock. No clocks are
-//! compared. [`Event::KeepFresh`](crate::Event::KeepFresh) starts batches for that purpose alone.
+//! A batch also bounds staleness. Suppose that it starts at time T on the local clock and gets the
+//! read index 100. Once entry 100 is applied, the state contains everything that was committed at
+//! T, and `fresh_us` becomes T. No clocks are compared.
+//! [`Event::KeepFresh`](crate::Event::KeepFresh) starts *refresh batches*, which have no reads, for
+//! that purpose alone.
 //!
-//! The context of a batch is unique across replicas and restarts, so an old answer cannot confirm a
-//! new batch. A leader also adds a unique suffix to each request from a follower. If the request is
-//! duplicated, heartbeat answers for the first copy then cannot confirm later batches.
+//! The *context* of a batch is the id that Raft carries in its requests and answers. It consists of
+//! the replica id, the run id and the number of the batch. It is thus unique across replicas and
+//! restarts, so an old answer cannot confirm a new batch.
+//!
+//! A leader also adds a unique suffix to each request from a follower. In raft-rs, the heartbeat
+//! answers for one request confirm all requests that were queued before it. If the network
+//! duplicated a request, late answers for the first copy would otherwise confirm newer requests.
 
 use std::collections::VecDeque;
 
@@ -92,8 +98,9 @@ impl Batches {
         self.fresh_us
     }
 
-    /// Whether a batch is needed to keep the state fresh. It starts at a quarter of the age limit,
-    /// which leaves time for retries. More batches do not help while the state is not advancing.
+    /// Whether a refresh batch is needed. It starts when the last confirmed batch is a quarter of
+    /// the age limit old, for example after 250 ms with a limit of 1 s. That leaves time for
+    /// retries. More batches do not help while the state is not advancing.
     pub(super) fn needs_refresh(&self, now_us: u64) -> bool {
         let asked_us = self.confirmed.back().map(|(_, _, started_us)| *started_us);
         let is_old = |(age_us_max, _)| {
@@ -116,7 +123,8 @@ impl Batches {
 
     /// Starts a batch for the waiting reads and returns its context, unless one is in flight.
     pub(super) fn start(&mut self, start: BatchStart) -> Option<Vec<u8>> {
-        // A batch without reads gives way, so that a refresh costs no read a further round trip.
+        // A refresh batch in flight is abandoned if reads are waiting. They would otherwise wait
+        // for its round trip as well as their own.
         if self.batch.as_ref().is_some_and(|batch| !batch.tokens.is_empty() || !self.has_waiting())
         {
             return None;

@@ -71,7 +71,8 @@ impl Lease {
         self.quiet_ticks = self.quiet_ticks.saturating_sub(1);
     }
 
-    /// Inspects a message on its way to Raft. Returns `false` if it must be dropped.
+    /// Starts a quiet period if a heartbeat requests one. Returns `false` for a vote request that
+    /// must be dropped because this replica is quiet.
     pub(crate) fn admit(&mut self, message: &Message, current_term: Term) -> bool {
         match message.body {
             // The quiet period starts before the heartbeat is answered.
@@ -102,6 +103,9 @@ impl Lease {
         let term = core.consensus.term();
         let is_same_leadership = core.consensus.is_leader() && start.led_in == Some(term);
         let is_allowed = self.len_us > 0 && self.given_up_in != term;
+
+        // The lease counts from the start of the batch, not from its confirmation. A follower's
+        // quiet period may have begun at any time in between.
         if is_same_leadership && is_allowed && start.at_us >= self.not_before_us {
             self.until = self.until.max(Some((term, start.at_us.saturating_add(self.len_us))));
         }

@@ -1,9 +1,15 @@
-//! Finds out that a group has two histories, before a replica gives up or serves the wrong one.
+//! Detects that a group has *two histories*: logs that conflict in a way that Raft rules out. The
+//! replica then stops, before it overwrites its own history or serves the other one.
 //!
-//! A directory that is rolled back forgets its votes and its entries, and does not know that. With
-//! replicas that lag, it can elect a leader that lacks committed entries. Raft cannot survive that,
-//! and does not notice it either: a follower acknowledges any append below its commit index, and
-//! after a restart it truncates entries that it had applied.
+//! A directory that is rolled back, for example to an old disk image, forgets its votes and its
+//! entries, and does not know that. For example:
+//!
+//! 1. Leader A commits entry 10 with B. C lags and has only entry 9.
+//! 2. B is rolled back to entry 9, and A is cut off.
+//! 3. B and C elect C, which writes another entry 10.
+//!
+//! Raft cannot survive that, and does not notice it either when A returns. A follower acknowledges
+//! any append below its commit index, and after a restart it truncates entries that it had applied.
 //!
 //! Every message by which a leader can change a follower's log or answer its read therefore
 //! carries a [`History`]: the newest terms of the leader's log. The follower compares it with its
@@ -38,12 +44,14 @@ use crate::raft::core::Core;
 use crate::raft::message::{Body, Envelope, History, Message, SnapshotBody, TermStart};
 use crate::{ReplicaId, Result, Term};
 
-/// A seed skips this many terms. Clients and other nodes prefer the leader with the highest term,
-/// and the lost members may have held elections that the seed never heard of.
+/// The *seed*, which is the survivor from which a group is rebuilt, skips this many terms. Clients
+/// and other nodes prefer the leader with the highest term, and the lost members may have held
+/// elections that the seed never heard of.
 pub(crate) const SEED_TERM_GAP: u64 = 1_000_000;
 
-/// The most terms in a heartbeat, which a peer that is down is sent again and again. A replica that
-/// lags further makes its comparison with the append that follows its answer.
+/// The most terms in the history of a heartbeat. It is small because heartbeats are sent again and
+/// again to a peer that is down. A peer that lags by more terms compares histories when the next
+/// append arrives, which has more of them.
 const HEARTBEAT_TERMS_MAX: usize = 16;
 
 /// The name of the file in the group's directory. `docs/format/hard-state.md` has its format.
@@ -202,7 +210,7 @@ impl HistoryGuard {
         }
     }
 
-    /// The recorded entry, unless the log has lost it.
+    /// The commit point in the file, if the log still has that entry with the same term.
     fn held(&self, core: &Core) -> Option<CommitPoint> {
         self.recorded.filter(|point| core.log().term(point.index) == Some(point.term.0))
     }
@@ -215,12 +223,15 @@ impl HistoryGuard {
         }
 
         let own = core.log().terms();
+
+        // After a restart, the file can know of a later committed entry than Raft does.
         let points = [committed_up_to(core, Index(u64::MAX)), self.held(core)];
         let committed = points.into_iter().flatten().max_by_key(|point| point.index);
         let is_missing = |point: CommitPoint| {
             history.at(Index(point.index)).is_some_and(|start| start.term != point.term)
         };
 
+        // These are cases 1 and 2 of the module's documentation.
         let lacks_committed = history.is_leader
             && message.term >= core.consensus.term()
             && committed.is_some_and(is_missing)
@@ -254,13 +265,14 @@ fn committed_up_to(core: &Core, limit: Index) -> Option<CommitPoint> {
         // The terms of unreadable entries are guesses.
         core.applier.flushed()
     } else if core.pipeline.is_stalled() {
-        // Raft counts entries that have not yet replaced those in the log.
+        // Raft's commit index may cover stalled entries, while the log still has the conflicting
+        // entries that those will replace.
         core.applier.committed()
     } else {
         core.consensus.committed()
     };
 
-    // So is the term of the flushed entry, if the manifest is lost.
+    // If the manifest is lost, the term of the flushed entry is only a guess.
     let index = committed.min(limit);
     let is_guess = core.applier.lacks_membership() && index <= core.engine().flushed();
     if is_guess || index.0 > core.log().last() {
@@ -271,7 +283,8 @@ fn committed_up_to(core: &Core, limit: Index) -> Option<CommitPoint> {
     Some(CommitPoint { index: index.0, term, mark })
 }
 
-/// Whether two starts have the same term, and belong to different elections.
+/// Whether two logs have the same term from different elections. A mark of 0 is unknown, and proves
+/// nothing.
 fn is_other_election(one: TermStart, other: TermStart) -> bool {
     let are_marked = one.mark != 0 && other.mark != 0 && !canary!("raft/second-leader-unnoticed");
     one.term == other.term && are_marked && one.mark != other.mark
@@ -323,7 +336,9 @@ pub(crate) fn for_message(core: &Core, to: ReplicaId, message: &Message) -> Hist
         return History::default();
     }
 
-    // A peer that has acknowledged an entry of this term has already compared the earlier terms.
+    // A peer that has acknowledged an entry of this term has already compared the earlier terms. It
+    // gets only the current term, or for a heartbeat the terms from its commit index on. Any other
+    // peer gets all terms, up to `count_max`.
     let all = core.log().terms().starts();
     let needed_from = own_start
         .filter(|start| !is_repair && core.consensus.matched(to) >= start.first)
@@ -338,7 +353,8 @@ pub(crate) fn for_message(core: &Core, to: ReplicaId, message: &Message) -> Hist
 
 /// Compares this replica's committed entries with the commit point of a replica that has left.
 pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
-    // A recovery of the group shows as a gap in the terms. It loses entries on purpose.
+    // A gap this large means that the group was rebuilt from a seed, which gives up entries on
+    // purpose. If the other replica is the one with the higher term, this one is out of date.
     let term = core.consensus.term();
     if term.0.abs_diff(other.term.0) > SEED_TERM_GAP / 2 {
         return if term > other.term { Comparison::Covered } else { Comparison::Unknown };
@@ -349,9 +365,12 @@ pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
         return Comparison::Differs(other.term);
     }
 
-    // Only so many terms are kept, and nothing will ever be known about an older entry.
+    // Only the newest `RUNS_MAX` terms are saved. An older entry can never be compared, so it
+    // counts as covered.
     let is_forgotten = core.log().terms().first().is_some_and(|first| first > other.index);
     match committed_up_to(core, start.first) {
+        // Terms never decrease along a log, so the entry at `other.index` cannot have the lower
+        // term here, even if it is not committed yet.
         Some(own) if own.term > other.term => Comparison::Differs(own.term),
         Some(own) if own.index < other.index => Comparison::Unknown,
         Some(own) if own.term < other.term => Comparison::Differs(own.term),

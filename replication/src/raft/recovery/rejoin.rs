@@ -2,14 +2,23 @@
 //!
 //! Raft assumes that a replica keeps its term, its vote and every entry that it has acknowledged.
 //! The term and the vote need no extra rule. They are stored twice, and a directory that has lost
-//! both copies gets a new replica id (see [`identity`](crate::raft::replica::identity)), so that to Raft
-//! the old replica has merely crashed for good.
+//! both copies gets a new replica id (see [`identity`](crate::raft::replica::identity)), so that to
+//! Raft the old replica has merely crashed for good.
 //!
 //! Entries can be lost while the identity survives. A corrupt last write looks like a torn one, a
 //! disk can lose synced writes, and a log can be deleted or beyond repair. The replica is then
-//! [`RecoveryStatus::RecoveringTail`], and saves its current term as `lost_in`. It cannot have
-//! acknowledged a lost entry in any later term. It appends and acknowledges as usual, but its vote
-//! proves less than Raft assumes.
+//! *recovering* ([`RecoveryStatus::RecoveringTail`]), and saves its current term as `lost_in`. It
+//! cannot have acknowledged a lost entry in any later term. It appends and acknowledges as usual,
+//! but its vote proves less than Raft assumes. For example:
+//!
+//! 1. Leader A commits entry 10 with B. C has only entry 9.
+//! 2. B loses entry 10.
+//! 3. In plain Raft, B and C could now elect C, which would overwrite entry 10 on A.
+//!
+//! Under the rules below, C also needs the vote of A, which refuses because its log is longer.
+//!
+//! A recovering replica regularly sends each peer a *probe* with the last index of its log, and the
+//! peer answers with its own. This is unrelated to the `Probe` state of raft-rs.
 //!
 //! ```text
 //!            entries may be lost
@@ -47,8 +56,9 @@
 //! 5. **A sole voter that has certainly lost entries does not campaign,** because it would silently
 //!    continue from an older state.
 //!
-//! A *run* ends when the replica is reopened or Raft is restarted. Probes and vote requests carry
-//! the run's id, and answers for another run are ignored, because they concern another log.
+//! A *run* lasts until the replica is reopened or Raft is restarted. Probes and vote requests carry
+//! the run's id. Answers for an earlier run are ignored, because the log may have lost entries
+//! since the request described it.
 //!
 //! Under these rules a leader has every committed entry that at least one voter still holds.
 //! `election.rs` and `reconfiguration.rs` in `fuzz/models` check that exhaustively for small
@@ -88,6 +98,7 @@ pub(crate) struct Rejoin {
     probed_by: BTreeMap<ReplicaId, (u64, u64)>,
     /// The members whose disks are known to be lost, and this replica's term when it learned that.
     lost_disks: BTreeMap<ReplicaId, Term>,
+    /// The ticks since this run began.
     ticks: u64,
 }
 
@@ -116,8 +127,10 @@ fn finish_recovery(core: &mut Core) -> Result<()> {
     }
 }
 
-/// Whether rule 5 allows this replica to campaign. One that has applied nothing has only crashed
-/// between its first election and its first entry.
+/// Whether rule 5 allows this replica to campaign.
+///
+/// A sole voter that has applied nothing is exempt. It is taken to have crashed between saving its
+/// first term and writing its first entry, which looks the same as a deleted log.
 pub(crate) fn may_campaign(core: &Core) -> bool {
     let has_lost_log = core.hard_state.get().has_lost_log && core.applier.applied() > Index(0);
     !(has_lost_log && core.consensus.is_sole_voter())
@@ -139,7 +152,8 @@ fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut
         Admission::Inform => {}
     }
 
-    // The candidate would drop an answer from before its own term. A pre-vote asks for the next.
+    // The candidate would drop an answer with a term below its own. The term in a pre-vote request
+    // is one more than the candidate's own.
     let its_term = Term(request.term.0.saturating_sub(u64::from(kind == VoteKind::Pre)));
     let body = Body::VoteAnswer {
         kind,
@@ -206,7 +220,8 @@ impl Rejoin {
     ) {
         let is_leader = core.consensus.is_leader();
         if is_leader {
-            // Rule 4.
+            // Rule 4. The match index may count entries that the peer has lost. The leader would
+            // then never send them again, and would count the peer toward their quorum.
             let previous = self.probed_by.insert(from, (run_id, self.ticks));
             let is_same_run = previous.is_some_and(|(known, _)| known == run_id);
             let is_overstated = |peer: &Progress| peer.id == from && peer.matched > last.0;
@@ -316,6 +331,8 @@ impl Rejoin {
         vote: Message,
     ) -> Vec<(ReplicaId, Message)> {
         let Body::VoteAnswer { kind, lost_in, run_id, .. } = vote.body else { return Vec::new() };
+
+        // The vote was granted to an earlier run, whose log may have had more entries.
         if run_id != self.run_id {
             return Vec::new();
         }
@@ -336,7 +353,9 @@ impl Rejoin {
         let voters = core.consensus.progress().into_iter().filter(|peer| peer.votes);
         let voters = voters.map(|peer| peer.id);
         let has_granted = |id| self.votes.granted.contains(&id);
-        // A restart of Raft takes back a term that was not saved. A pre-vote must succeed even then.
+        // A restart of Raft can lower the term, if it was not saved yet. The term in which a loss
+        // became known is therefore capped at the current one. Otherwise no pre-vote could count
+        // that loss, and the term would never rise again.
         let loss_known_in = |id| Some(core.consensus.term().min(*self.lost_disks.get(&id)?));
         if rules::is_unanimous(core.id(), term, voters, has_granted, loss_known_in) {
             counted.extend(std::mem::take(&mut self.votes.held));

@@ -7,9 +7,13 @@
 //! and identical to the leader's are not transferred.
 //!
 //! Raft's own snapshot request is not used, because a follower that makes one acknowledges nothing
-//! until the snapshot arrives. If the log contains the snapshot's last entry, the log is kept, the
-//! state is replaced and Raft is restarted. Otherwise the snapshot is installed like any other. A
-//! state is never replaced by one with a lower applied index.
+//! until the snapshot arrives. The snapshot is installed in one of two ways:
+//!
+//! - If the log contains the snapshot's last entry, only the state is replaced. The log is kept,
+//!   and Raft is restarted.
+//! - Otherwise the snapshot replaces both the state and the log, like any other snapshot.
+//!
+//! A state is never replaced by one with a lower applied index.
 //!
 //! If all other voters are recovering and only this replica has the end of the log, nobody else can
 //! be elected. After a long time without a leader it therefore campaigns, provided that it knows
@@ -35,7 +39,8 @@ const WAIT_TIMEOUTS: u64 = 20;
 pub(crate) struct StateRepair {
     /// Ticks since the corruption was found, or since this replica last stepped down over it.
     corrupt_ticks: u64,
-    /// The number of scrub passes still to run ahead of the store's own.
+    /// The number of urgent scrub passes that remain. The replica runs them on its own ticks,
+    /// without waiting for the store's background scrub.
     urgent_passes: u8,
     replaced: u64,
 }
@@ -78,7 +83,8 @@ pub(crate) fn check_opened(
     if flushed > 0 && shared.terms.get(flushed).is_none() {
         // The term of the flushed entry was lost with the manifest. The entry is committed, so
         // every future leader has it, and its term only decides which candidates get this replica's
-        // vote. A guess that is too high is safe.
+        // vote. A guess that is too high is safe, because it only refuses more of them. Two upper
+        // bounds are at hand: the term of the next entry, or else the current term.
         let first = db.log().first();
         let mut reader = db.log().reader(first);
         let records = if first.0 == flushed + 1 { reader.next_records()? } else { None };
@@ -142,8 +148,12 @@ impl StateRepair {
         true
     }
 
-    /// Scrubs a suspect state. With a corrupt one, a follower asks its leader for a snapshot unless
-    /// `sender` is that leader, and a leader is told to resign.
+    /// Does the work of one tick:
+    ///
+    /// - With an intact state, it continues an urgent scrub, if there is one.
+    /// - With a corrupt state, a leader is told to resign.
+    /// - With a corrupt state, a follower asks its leader for a snapshot, unless it is already
+    ///   receiving one from that leader. `sender` is the source of the current transfer.
     pub(crate) fn tick(
         &mut self,
         core: &Core,

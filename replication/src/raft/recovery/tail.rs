@@ -1,11 +1,16 @@
 //! Fetches the end of the log from a peer when no leader can be elected without it.
 //!
 //! A recovering replica needs the vote of every voter, and no voter grants its vote to a shorter
-//! log. Normally the replica with the longest log campaigns. It does not if it knows that it was
-//! removed while the others still count it as a voter, and then nobody can win. So after a long
-//! time without a leader, a replica that is `RecoveringTail` or has lost a committed membership
-//! change asks its peers for the entries after its own. The requests go through
-//! [`log`](super::log) repair.
+//! log. Normally the replica with the longest log campaigns. But that replica may know that it was
+//! removed, while the others still count it as a voter. It then does not campaign, and nobody else
+//! can win.
+//!
+//! The remedy is for a replica that is `RecoveringTail`, or has lost a committed membership change:
+//!
+//! 1. It learns from the answers to its probes that a peer has a longer log.
+//! 2. After a long time without a leader, it asks its peers for the entries after its own. The
+//!    requests go through [`log`](super::log) repair.
+//! 3. It appends the entries, waits until they are durable, and restarts Raft.
 //!
 //! The answer starts with the last entry of the local log. If that entry has the same term, the log
 //! matching property (Raft paper, section 5.3) makes the result a log that leaders could have sent.
@@ -50,6 +55,9 @@ impl TailRepair {
         if !self.has_new_entries || !log.is_idle() || !core.applier.is_idle() {
             return Ok(Next::Continue);
         }
+
+        // The fetched entries can have a term that this replica has never seen. Raft must not start
+        // with a term below that of its last entry. The saved vote belongs to the older term.
         let term = log.term(log.last()).map_or(Term(0), Term);
         let state = core.hard_state.get();
         if state.term < term {
@@ -93,6 +101,8 @@ impl TailRepair {
             }
             term = header.term;
         }
+
+        // The first entry is the overlap, which the log already has. An empty log has no overlap.
         if first == last {
             entries.drain(..1);
         }

@@ -12,7 +12,9 @@ use super::RaftReplica;
 use crate::{Body, Envelope, RecoveryStatus};
 
 impl RaftReplica {
-    /// Whether a proposal, a read, a durable write or an applied task needs only a brief step now.
+    /// Whether the replica is *steady*: it has a leader, and no repair, stall or membership change
+    /// is in progress. It then handles a proposal, a read, `Event::LogMoved` or `Event::Applied` in
+    /// a brief step.
     pub(crate) fn is_steady(&self) -> bool {
         let core = &self.core;
         self.failure.is_none()
@@ -35,7 +37,8 @@ impl RaftReplica {
         }
 
         match &envelope.message.body {
-            // Any other append may truncate the log.
+            // An append that does not start at the end of the log may truncate it. A membership
+            // change leads to a sync of the hard state.
             Body::Append { previous, entries, .. } => {
                 previous.0 == core.log().last() && !entries.iter().any(changes_membership)
             }

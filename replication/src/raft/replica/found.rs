@@ -1,4 +1,8 @@
 //! Turns a restored standalone store into the only replica of a new group.
+//!
+//! A store that is restored from a backup has tables, but no Raft metadata. This module adds a hard
+//! state, and puts a membership and a term in front of the machine state in the manifest. Other
+//! replicas then join as usual and get a snapshot.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -44,7 +48,8 @@ pub fn found_group(
         ..Replicated::default()
     };
     replicated.terms.push(db.flushed().0, RESTORED_TERM);
-    // An earlier attempt may have added its own prefix.
+    // An earlier call may already have put the terms and the membership in front of the user's
+    // state. They must not be added twice.
     let saved = db.machine_state();
     let inner = &saved[replication_state_len(&saved).unwrap_or(0)..];
     db.close_with_machine_state([&replicated.encode(), inner].concat())?;

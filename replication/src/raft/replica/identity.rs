@@ -1,9 +1,11 @@
 //! Gives a directory its replica id, and takes a replica out of Raft.
 //!
-//! A replica id stands for one directory's promises: its votes and its acknowledged entries. An id
-//! is therefore never used with another directory. A new directory starts dormant, with a random
-//! [`DirectoryId`](crate::ids::DirectoryId), until it is told an id that is its alone. The
-//! [`group`](crate::group) module takes that decision from the cluster map.
+//! Raft relies on a replica to remember its votes and its acknowledged entries, and those are
+//! stored in its directory. An id is therefore never used with another directory. A new directory
+//! has only a random [`DirectoryId`](crate::ids::DirectoryId). It is *dormant*, and ignores all
+//! messages, until it is given an id that no other directory has had. A replica that has been
+//! removed is *fenced*, and ignores them too. The [`group`](crate::group) module takes both
+//! decisions from the cluster map.
 //!
 //! ```text
 //!              given an id              removed
@@ -65,8 +67,11 @@ impl Identity {
         }
     }
 
-    /// Takes the next step of a change, once nothing else is in progress.
+    /// Takes the next step toward a new id. For a seed, these are the three steps in the module's
+    /// documentation.
     pub(super) fn advance(&mut self, core: &mut Core) -> Result<Next> {
+        // Raft can restart only from a durable log and with an idle applier. This wait also makes
+        // the seed's entry durable before step 3 declares it committed.
         if !core.log().is_idle() || !core.applier.is_idle() || core.pipeline.is_stalled() {
             return Ok(Next::Continue);
         }
@@ -93,7 +98,10 @@ impl Identity {
     }
 }
 
-/// The new replica has promised nothing, so it has lost nothing.
+/// Saves a new id in the hard state.
+///
+/// The vote and the recovery status are reset. Under its new id the replica has neither voted nor
+/// acknowledged entries, so it cannot have lost any.
 fn take_id(core: &mut Core, Assignment { id, is_seed }: Assignment) -> Result<()> {
     let HardState { cluster, directory, term, open_count, .. } = core.hard_state.get();
     let term = Term(term.0 + if is_seed { SEED_TERM_GAP } else { 0 });

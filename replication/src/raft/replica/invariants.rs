@@ -36,7 +36,7 @@ impl Invariants {
         self.committed = Index(0);
     }
 
-    /// Asserts what the replica knows without asking its store.
+    /// Asserts the invariants that can be checked without taking the store's locks.
     pub(super) fn assert_raft(&mut self, core: &Core, is_log_corrupt: bool) {
         let saved_term = core.hard_state.get().term;
         let term = core.consensus.term();

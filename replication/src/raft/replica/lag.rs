@@ -16,6 +16,8 @@
 //!
 //! Without a limit, no proposal is rejected for a voter's lag. A [group](crate::group) still slows
 //! its writers for a slow voter, and one that falls behind the retained log gets a snapshot.
+//!
+//! "In sync" here is unrelated to the in-sync set of the commit rule `all`.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +47,9 @@ impl LagLimit {
         self.in_sync.retain(|id, _| voters.iter().any(|peer| peer.id == *id));
         for Progress { id, matched, state, .. } in voters {
             let is_near = consensus.log().bytes_after(matched) <= bound / 2;
+
+            // Count the ticks without progress. A voter enters the set only when it lags by at most
+            // half the limit, so that it does not block writes as soon as it has entered.
             let ticks = match self.in_sync.get(&id) {
                 _ if is_near => 0,
                 Some((before, ticks)) if *before == matched => ticks + 1,

@@ -7,6 +7,15 @@
 //!          entries committed:  hand the driver an apply task
 //!          entries applied:    change the membership, report outcomes, release reads
 //! ```
+//!
+//! `RaftReplica::step` has two phases:
+//!
+//! 1. `handle_event` passes the event to Raft or to another part, such as reads or log repair.
+//! 2. `advance` does the work in the diagram until none is left, and reports what has changed.
+//!
+//! A message passes three filters on its way to Raft. `receive` compares the sender's history with
+//! this replica's and validates the message. It then diverts or drops the message if the log is
+//! corrupt or stalled. Finally, `dispatch` applies the rules for leases and for lost entries.
 
 mod brief;
 mod election;
@@ -54,6 +63,7 @@ use crate::{
 pub struct RaftReplica {
     core: Core,
     identity: Identity,
+    /// The unusable directory that was replaced when the replica was opened.
     set_aside: Option<SetAside>,
     lag_limit: LagLimit,
     full_disks: FullDisks,
@@ -207,7 +217,8 @@ impl RaftReplica {
         proposal::check_capacity(&self.core, &self.lag_limit) == Some(Refusal::Overloaded)
     }
 
-    /// Whether proposals of `len` bytes that wait outside the log are as much as may be uncommitted.
+    /// Whether `len` bytes of proposals, queued outside the log, reach the limit on uncommitted
+    /// bytes.
     pub(crate) fn is_too_much_waiting(&self, len: usize) -> bool {
         len as u64 >= self.core.options.uncommitted_len_max
     }
@@ -225,7 +236,7 @@ impl RaftReplica {
         Index(self.core.log().last_fragmented())
     }
 
-    /// The bytes of an incomplete large entry that the log has so far.
+    /// The bytes of the fragments that the log holds of a large command that is not complete yet.
     pub(crate) fn fragments_len(&self) -> usize {
         self.core.log().fragments_len()
     }
@@ -290,7 +301,7 @@ impl RaftReplica {
         self.identity.participation(&self.core) == Participation::Active
     }
 
-    /// Leaves Raft, and returns under another id. This may take several ticks.
+    /// Stops taking part in Raft, and rejoins under another id. This may take several ticks.
     pub(crate) fn take_id(&mut self, assignment: Assignment) -> Result<()> {
         self.leave_raft();
         self.identity.assignment = Some(assignment);
@@ -337,7 +348,8 @@ impl RaftReplica {
         self.core.options.retention_bytes_max = bytes;
     }
 
-    /// Raises the election timeout to the most ticks that any voter needs, and returns it.
+    /// Sets the election timeout to the longest one that any voter needs, but at least the
+    /// configured one. `needed_by` returns that need in ticks. Returns the new timeout.
     pub(crate) fn adapt_election_timeout(&mut self, needed_by: impl Fn(ReplicaId) -> u64) -> u64 {
         let ticks = self.core.applier.membership().all_voters().map(needed_by).max();
         self.core.consensus.stretch_election_timeout(ticks.unwrap_or(0));
@@ -377,8 +389,9 @@ impl RaftReplica {
         self.retention.is_throttling(&self.core)
     }
 
-    /// Whether an entry that Raft has added by itself has just begun to wait for room in the log.
-    /// Proposals are rejected meanwhile, so a driver should hold them back.
+    /// Whether the log has been stalled for less than an election timeout. On a leader, that
+    /// happens when an entry that Raft has generated waits for room in the log. Proposals are
+    /// rejected meanwhile, so a driver should hold them back.
     pub(crate) fn is_briefly_stalled(&self) -> bool {
         self.core.pipeline.is_stalled() && !self.core.consensus.has_stalled_long()
     }
@@ -524,7 +537,8 @@ impl RaftReplica {
     fn tick(&mut self, output: &mut Output) -> Result<()> {
         self.history.record(&self.core, &*self.disk);
 
-        // A log-corrupt replica does nothing except repair its log.
+        // A replica with unreadable entries in its unflushed log does not know what it has
+        // acknowledged. It does nothing except repair its log.
         if !self.log_repair.is_log_corrupt() {
             self.tick_raft();
             self.reads.expire(&self.core, output);
@@ -545,7 +559,8 @@ impl RaftReplica {
 
     /// Scrubs the hard state whenever the store has scrubbed its own files.
     fn scrub_hard_state(&mut self) -> Result<()> {
-        /// The file is read on the replica's thread, so a high scrub rate must not apply to it.
+        /// The hard state is read on the replica's thread, so it is scrubbed at most once a second,
+        /// however fast the store scrubs.
         const INTERVAL_MIN_US: u64 = 1_000_000;
 
         let passes = self.engine().scrub_passes();
@@ -573,6 +588,9 @@ impl RaftReplica {
             return core.consensus.tick_stalled();
         }
         let is_leader = core.consensus.is_leader();
+
+        // A tick could start an election. That must wait while Raft does not know the fetched end
+        // of the log, or while a sole voter would win with entries that are not durable.
         if self.tail_repair.has_new_entries()
             || !is_leader && election::is_unsynced_sole_voter(core)
         {
@@ -601,7 +619,8 @@ impl RaftReplica {
         self.full_disks.tick(core, &self.receiver, output);
 
         for (peer, matched) in self.full_disks.awaiting_snapshot(core) {
-            // The peer's log may reach beyond `matched`, and then needs a later snapshot.
+            // The peer's log may reach beyond `matched`, so a snapshot just after `matched` may be
+            // of no use to it. A flush provides a later one.
             let flushed = core.engine().flushed();
             let is_sending = self.sender.progress(peer).is_some();
             if !is_sending && flushed < core.applier.applied() && !core.lacks_state() {
@@ -624,7 +643,8 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// Ends the stall of a follower that has a snapshot ready.
+    /// Ends the stall of a follower that has a verified snapshot. Raft must accept the snapshot
+    /// before it is installed, and takes no input during a stall.
     fn end_stall_for_snapshot(&mut self) -> Result<()> {
         if self.core.pipeline.is_stalled()
             && self.receiver.is_verified()
@@ -696,16 +716,21 @@ impl RaftReplica {
         self.receiver.finish(&self.core, installed, output)
     }
 
-    /// Validates a message, and handles it if it concerns log repair.
+    /// Checks a message, and then handles it, drops it or passes it to `dispatch`.
+    ///
+    /// Repair messages and reports of full disks are always handled. Most others are dropped while
+    /// the log is corrupt or stalled, which to Raft is the same as a loss in the network.
     fn receive(&mut self, mut envelope: Envelope, output: &mut Output) -> Result<()> {
         let core = &mut self.core;
-        // A recovering replica may have been chosen as the successor before it lost its log.
+        // `TimeoutNow` makes raft-rs campaign without the checks in `election`. The leader may have
+        // chosen this replica as its successor before the replica lost its log or its state.
         let can_lead = !core.lacks_state() && core.recovery_status() == RecoveryStatus::Normal;
         if !can_lead && matches!(envelope.message.body, Body::TimeoutNow) {
             return Ok(());
         }
 
-        // This comes first, because a message from another history may also look invalid.
+        // Compare the histories before validating. A message from a conflicting history may also
+        // look invalid, and would then be dropped without stopping the replica.
         let is_own = (envelope.cluster, envelope.to) == (core.options.cluster, core.id());
         if is_own && let Some(conflict) = self.history.find_conflict(core, &envelope) {
             return Err(Error::Diverged(conflict));
@@ -713,12 +738,16 @@ impl RaftReplica {
 
         if let Err(error) = validate(&envelope, &core.consensus, core.options.cluster) {
             if is_own && matches!(envelope.message.body, Body::Heartbeat { .. }) {
-                // The leader overestimates this log. A probe tells it where the log ends.
+                // The heartbeat may commit entries beyond the end of this log, because the leader
+                // relies on acknowledgements of lost entries. A probe resets its match index.
                 self.rejoin.probe(core, envelope.from, output);
             }
             return Err(error);
         }
 
+        // raft-rs accepts the commit index of a heartbeat without comparing terms, and would commit
+        // the wrong entry. Remove that index (0 commits nothing), and reset the leader's match
+        // index with a probe.
         if history::commits_other_entry(core, &envelope)
             && let Body::Heartbeat { committed, .. } = &mut envelope.message.body
         {
@@ -729,7 +758,9 @@ impl RaftReplica {
         let Envelope { from, message, .. } = envelope;
         match message.body {
             Body::RepairRequest { .. } => {
-                // A log-corrupt peer has no other way to depose a leader with an older term.
+                // A peer with a corrupt log sends no Raft messages, and does not discard its log
+                // for a leader of an older term. This request is its only way to depose such a
+                // leader.
                 if core.consensus.is_leader() {
                     core.consensus.raise_term(message.term);
                 }
@@ -746,7 +777,9 @@ impl RaftReplica {
             _ if self.log_repair.is_log_corrupt() => {
                 self.log_repair.note_leader(from, &message.body)
             }
-            // Raft takes no input during a stall, so it would never learn of this leader.
+            // The disk is full, and this heartbeat is from a leader that Raft does not know. Raft
+            // takes no input during a stall, so the stalled entries are dropped to let it learn of
+            // the leader (R23a in `docs/internals/invariants.md`).
             Body::Heartbeat { .. }
                 if (message.term > core.consensus.term() || core.consensus.leader().is_none())
                     && space::is_log_stuck(core) =>
@@ -835,6 +868,8 @@ impl RaftReplica {
                     }
                 }
             }
+            // A vote may have to be held back until all voters agree (rule 1 in `rejoin`), so one
+            // answer can release several votes or none.
             Body::VoteAnswer { granted: true, .. } => {
                 for (from, vote) in self.rejoin.receive_vote(core, from, message) {
                     core.consensus.receive(from, vote)?;
@@ -909,6 +944,9 @@ impl RaftReplica {
     fn advance_once(&mut self, output: &mut Output) -> Result<bool> {
         self.core.log().start_sync()?;
         self.report_durable(output)?;
+
+        // A stalled `Ready` is retried before Raft is asked for another, because entries must reach
+        // the log in order.
         if let Some(ready) =
             self.core.pipeline.take_stalled().or_else(|| self.core.consensus.next_ready())
         {
@@ -917,6 +955,9 @@ impl RaftReplica {
                 return Ok(true);
             }
         }
+
+        // This also runs while a follower is stalled. A truncation waits for an idle applier, so
+        // the stall could otherwise never end.
         if self.handle_apply_result(output)? {
             return Ok(true);
         }
@@ -954,6 +995,8 @@ impl RaftReplica {
 
     /// Persists and sends what Raft asks for, or stalls if the log cannot take the entries yet.
     fn handle_ready(&mut self, mut ready: Ready, output: &mut Output) -> Result<()> {
+        // The term and vote are synced before any message of this `Ready` leaves. Otherwise a
+        // replica that crashed after answering could vote again in the same term.
         if let Some((term, vote)) = ready.term_and_vote {
             self.save_term_and_vote(term, vote)?;
         }
@@ -963,13 +1006,19 @@ impl RaftReplica {
             core.pipeline.stall(ready);
             return Ok(());
         }
+
+        // If the disk is too full to install the snapshot, Raft has already adopted it. Only a
+        // restart makes Raft forget it.
         if let Some(index) = ready.snapshot {
             match self.receiver.install(core, index)? {
                 Some(installed) => self.snapshot_installed(&installed, output)?,
                 None => return self.restart_raft(),
             }
         }
-        // The commit index describes the log only after the append and the snapshot above.
+        // The commit index may refer to entries that the append or the snapshot above has only just
+        // put in place. Earlier, the log could have had other entries at those indexes.
+        //
+        // A committed membership change is saved before the messages below reveal it.
         let core = &mut self.core;
         reconfigure::save_committed_change(core)?;
         core.applier.commit(ready.committed.unwrap_or_default());
@@ -1010,10 +1059,13 @@ impl RaftReplica {
         } else {
             canary!("raft/follower-acknowledges-unsynced")
         };
+
+        // `last` must be durable before this `Ready` is reported to Raft and its held messages are
+        // sent. Otherwise a power failure could lose entries that were counted toward a quorum.
         let last = if skips_sync { 0 } else { self.core.log().last() };
         let mut held = Vec::new();
         if !sends_now {
-            // The answer to a heartbeat promises nothing about entries.
+            // The answer to a heartbeat acknowledges no entries, so it need not wait for the disk.
             let is_answer =
                 |(_, message): &(_, Message)| matches!(message.body, Body::HeartbeatAnswer { .. });
             (messages, held) = messages.into_iter().partition(is_answer);
@@ -1033,10 +1085,12 @@ impl RaftReplica {
                 continue;
             }
             match &mut message.body {
+                // Raft's offer is only a placeholder. The sender makes one that lists the files.
                 Body::Snapshot(SnapshotBody::Offer { .. }) => {
                     self.sender.offer(core, &self.rejoin, to, output);
                     continue;
                 }
+                // The entries are durable by now, so this acknowledgement may end a recovery.
                 Body::Appended { last, .. } => {
                     self.rejoin.acknowledge(core, message.term, *last)?
                 }
@@ -1066,6 +1120,8 @@ impl RaftReplica {
             return Ok(true);
         }
         let core = &mut self.core;
+
+        // The lease was granted by a quorum of the old members, and need not bind the new ones.
         if !result.changes.is_empty() {
             self.reads.lease.invalidate(core.now_us());
         }

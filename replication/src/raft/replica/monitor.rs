@@ -26,7 +26,11 @@ impl Monitor {
         self.min_match_index
     }
 
-    /// The age in ticks of the oldest entry after `matched`. It counts from the election at most.
+    /// The age in ticks of the oldest entry after `matched`, or 0 if there is none. An entry from
+    /// before this leader's election counts as appended at the election.
+    ///
+    /// For example, with the samples `(10, tick 3)` and `(20, tick 5)`, a peer that has entry 12
+    /// lacks entries that were first seen on tick 5. On tick 7 its lag is `7 - 5 + 1 = 3`.
     pub(super) fn lag_ticks(&self, matched: u64) -> u64 {
         let lacked = self.samples.partition_point(|(last, _)| *last <= matched);
         self.samples.get(lacked).map_or(0, |(_, tick)| self.ticks - tick + 1)
@@ -42,6 +46,8 @@ impl Monitor {
         if self.samples.back().is_none_or(|(sampled, _)| *sampled < last) {
             self.samples.push_back((last, self.ticks));
         }
+
+        // Samples of entries that every member has are no longer needed.
         let everywhere = consensus.progress().iter().map(|peer| peer.matched).min().unwrap_or(last);
         self.samples.drain(..self.samples.partition_point(|(last, _)| *last <= everywhere));
         if self.samples.len() > SAMPLES_MAX {

@@ -1,4 +1,13 @@
 //! Opens a replica's directory: checks its identity, detects lost data and starts Raft.
+//!
+//! 1. Open the WAL, which locks the directory. A *suspect tail*, which is invalid data that may be
+//!    either a torn write or corrupt acknowledged entries, stays in place for now.
+//! 2. Open the hard state, and check that it belongs to this replica.
+//! 3. If the WAL may have lost entries, save that in the hard state. Only then cut off the tail.
+//! 4. If the WAL or the hard state is too corrupt to open, and the options allow it, rename the
+//!    directory and start again with an empty one.
+//! 5. Open the engine. If its tables are corrupt, mark the state to be replaced by a snapshot.
+//! 6. Load the unflushed entries, and start Raft.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -178,6 +187,9 @@ fn open_hard_state(
         loss => loss.is_some(),
     };
     let is_suspect = matches!(recovery.tail, Tail::Suspect { .. });
+
+    // If the last index is 0 although the hard state has a term, the log is taken to have been
+    // deleted. In term 0 nothing can have been acknowledged, so the status stays normal.
     let mut found = match recovery.last.0 {
         0 => state.without_log(),
         _ if has_lost_entries => state.without_log(),
@@ -204,6 +216,8 @@ fn create_hard_state(
     db: &Engine,
     options: &Options,
 ) -> Result<HardStateFile> {
+    // A store with entries has lost its hard state. With a new one, the replica would forget its
+    // vote and could vote twice in a term.
     if db.applied() > Index(0) || db.log().last().0 > 0 {
         let reason = format!(
             "it holds a log, but {} is missing; move the directory away and start the node again \

@@ -63,7 +63,7 @@ pub(super) fn change_membership(
     append(core, &[entry], Some(changes))
 }
 
-/// Why no proposal can be accepted now, if none can.
+/// Returns a refusal if the replica can accept no proposal now, whatever its content.
 pub(super) fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusal> {
     let consensus = &core.consensus;
     if !consensus.is_leader() {
@@ -105,8 +105,9 @@ fn lacks_space(core: &Core, full_disks: &FullDisks, entries: &[Vec<u8>]) -> bool
 
 /// Proposes the entries that a leader adds by itself. Returns whether it proposed one.
 ///
-/// A new log gets the list of initial members. A change that removed voters is followed by an empty
-/// entry, after which a removed voter can no longer be elected.
+/// - A new log gets the list of initial members.
+/// - A change that removed voters is followed by an empty entry. Once that is committed, a removed
+///   voter can no longer be elected, and is no longer needed for an election.
 pub(super) fn propose_internal(core: &mut Core) -> Result<bool> {
     if !core.consensus.is_leader() || core.consensus.is_transferring() || core.lacks_state() {
         return Ok(false);

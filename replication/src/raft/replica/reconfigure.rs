@@ -10,7 +10,7 @@ use crate::raft::driver_interface::applier::TaskResult;
 use crate::raft::membership::MembershipEntry;
 use crate::{HardState, Member, MembershipChange, Refusal, ReplicaId, Result, Term};
 
-/// Why this leader cannot propose `changes` now, if it cannot.
+/// Returns a refusal if this leader cannot propose `changes` now.
 pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<Refusal> {
     let membership = core.applier.membership();
     // Each change builds on the one before it, and the first builds on the initial members.
@@ -33,8 +33,9 @@ pub(super) fn save_committed_change(core: &mut Core) -> Result<()> {
 
 /// Passes the membership entries that an apply task has applied to Raft.
 ///
-/// The applied index is saved first. Otherwise a restarted replica would act on the membership of
-/// its last flush, whose voters may be gone for good. The same holds when former voters retire.
+/// The applied index is first saved in the hard state as committed. Otherwise a restarted replica
+/// would act on the membership of its last flush, whose voters may be gone for good. It is also
+/// saved once the removed voters are no longer needed, since they may be deleted from then on.
 pub(super) fn apply(core: &mut Core, result: &TaskResult) -> Result<()> {
     if !result.changes.is_empty() || result.has_retired_former {
         save_committed(core, core.applier.applied())?;

@@ -1,21 +1,25 @@
 //! Keeps full disks from stopping the group for good.
 //!
-//! A replica can only delete data after it has stored all earlier entries. The leader must
-//! therefore not append more than a quorum can store, and must not let a follower spend its whole
-//! [reserve](strandline_disk::reserve). Followers report a full disk with
-//! [`Body::DiskFull`], and the leader acts as follows:
+//! A deletion is a log entry, so a replica can free space only after it has stored all earlier
+//! entries. The leader must therefore not append more than a quorum can store. It must also not let
+//! a follower use up its [reserve](strandline_disk::reserve), the space that it keeps for flushes
+//! and compactions. Followers report a full disk with [`Body::DiskFull`], and the leader acts as
+//! follows:
 //!
 //! | disks that are full | entries that may add data |
 //! |---|---|
 //! | the leader's, or so many that the others are no quorum | are refused |
 //! | a minority of followers | are withheld from those that lack the room for their backlog |
 //!
-//! A follower from which entries are withheld catches up when space is freed on its disk, or from a
+//! A follower lacks the room if `2 * bytes of the entries that it lacks > room in its report`,
+//! because it writes each entry to its log and to a table. With 10 MiB of room, it is *left behind*
+//! once it lags by more than 5 MiB. It catches up when space is freed on its disk, or from a
 //! snapshot when so much has been deleted that one fits. Withholding looks like message loss to
 //! Raft, so none of this affects safety.
 //!
-//! More than the reserve can arrive before a report takes effect, so a follower drops what does not
-//! fit meanwhile. It stores what the leader still sends afterwards, because the quorum needs that.
+//! The leader can send more than the whole reserve before it sees a report. For one election
+//! timeout, a full follower therefore drops the appends that do not fit. If the leader still sends
+//! them after that, the quorum needs this follower, so it stores them.
 //!
 //! Only the entries themselves show whether they add data, so the leader reads an append before it
 //! withholds it. It then pauses that follower. Raft would otherwise read the same entries again for
@@ -42,8 +46,11 @@ const COPIES: u64 = 2;
 /// The last report of a follower whose disk is full.
 #[derive(Clone, Copy, Debug)]
 struct Report {
+    /// The bytes that the follower can still spend on entries.
     room: u64,
+    /// The bytes that it can spend on a snapshot.
     spare: u64,
+    /// The tick on which the report arrived.
     tick: u64,
 }
 
@@ -96,7 +103,7 @@ impl FullDisks {
             return false;
         }
 
-        // A new leader has seen no report.
+        // A new leader has seen no report yet, so the election timeout starts again for it.
         self.declining_since.take_if(|(term, _)| *term < message.term);
         let (_, since) = *self.declining_since.get_or_insert((message.term, self.ticks));
         self.ticks - since < core.election_timeouts(1)
@@ -171,14 +178,16 @@ impl FullDisks {
             member.is_some_and(|member| member.role == MemberRole::Witness)
         };
 
-        // The snapshot of a witness has no tables.
+        // The tables must take less than half of the peer's spare space. The snapshot of a witness
+        // has no tables, and always fits.
         let fits = |peer: &Progress| is_witness(peer) || stored < self.reports[&peer.id].spare / 2;
         let peers = self.left_behind(core).into_iter().filter(fits);
         peers.map(|peer| (peer.id, Index(peer.matched))).collect()
     }
 }
 
-/// The bytes that a follower may spend on more entries. Those in its log need their tables first.
+/// The bytes that a follower may spend on more entries: `room of the reserve - unflushed bytes`.
+/// The unflushed entries in its log will need that much again when they are written to tables.
 fn room(core: &Core, reserve: &Reserve) -> u64 {
     if is_stuck(core) {
         return 0;
@@ -191,7 +200,8 @@ fn is_stuck(core: &Core) -> bool {
     is_log_stuck(core) || core.engine().is_ingestion_postponed()
 }
 
-/// Whether entries wait for a segment that does not fit, although some space may be left.
+/// Whether the log is stalled because the disk has no space for another WAL segment. A smaller
+/// amount of space may still be free.
 pub(super) fn is_log_stuck(core: &Core) -> bool {
     core.pipeline.is_stalled() && core.engine().log().stats().is_full
 }

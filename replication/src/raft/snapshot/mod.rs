@@ -12,14 +12,17 @@
 //! ```
 //!
 //! The follower drives the transfer and fetches again whatever does not arrive, so messages may be
-//! lost, duplicated or reordered. Files are named after their content. The follower skips those
-//! that are already in its state or left from an earlier transfer, even one from another leader. A
-//! crash of the follower costs a few megabytes.
+//! lost, duplicated or reordered. Tables are named after their content. The follower skips those
+//! that are already in its state or left from an earlier transfer, even one from another leader.
+//! After a crash, the follower fetches only a few megabytes again.
 //!
 //! The leader keeps the checkpoint's files while they are being fetched, and limits the bytes sent
 //! per tick. It also keeps the log after the checkpoint, up to a bound (see [`retention`]). If the
 //! transfer outlasts that bound, the follower gets a second snapshot and fetches only the files
 //! that have changed.
+//!
+//! A *checkpoint* is the manifest and the tables that hold the state at the flushed index. To *pin*
+//! it is to keep compactions from deleting its files.
 
 pub(crate) mod receive;
 pub(crate) mod retention;

@@ -5,9 +5,13 @@
 //! not flooded with duplicates. [`staging`] keeps the received data on disk across restarts. When
 //! all files are present, one table is verified per tick. A corrupt table is fetched again.
 //!
-//! A snapshot can be intact and still need another build: a newer one, or one with zstd. Its
-//! sender's next snapshots will be the same, so its offers are declined for a time that doubles
-//! with each.
+//! Raft learns of the snapshot only when all files are verified. If Raft accepts it, a later
+//! `Ready` leads to `Receiver::install`, which replaces the state and the log. A snapshot that
+//! replaces a corrupt state under an intact log bypasses Raft.
+//!
+//! An intact snapshot can be unreadable for this build, because it has a newer format or needs
+//! zstd. The sender's next snapshots will have the same problem, so its offers are declined for 1,
+//! 2, 4 and up to 1,024 election timeouts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -48,7 +52,8 @@ pub(crate) struct Receiver {
     dir: PathBuf,
     current: Option<Incoming>,
     /// Set while an abandoned transfer may have left files. They are removed once the log grows
-    /// past this index, which shows that no snapshot is needed.
+    /// past this index, which shows that no snapshot is needed. `u64::MAX` means that the next tick
+    /// sets it to the end of the log.
     leftovers_until: Option<u64>,
     /// The offered tables that this process has already verified.
     verified: BTreeSet<String>,
@@ -197,6 +202,10 @@ impl Incoming {
     }
 
     /// Requests the first missing chunk again, with exponential backoff.
+    ///
+    /// The retries come after 1, 2, 4, 8 and so on intervals without progress. The interval is
+    /// `(retry_ticks + 2) * 2^duplicates`, and at most five election timeouts. With the default
+    /// options and no duplicate chunks, that is after 6, 12, 24 and 48 ticks.
     fn retry(&self, core: &Core, output: &mut Output) {
         let interval = (core.retry_ticks() + 2) << self.duplicates.min(BACKOFF_MAX);
         let interval = interval.min(core.election_timeouts(STALL_TIMEOUTS) / 4);
@@ -269,6 +278,8 @@ impl Receiver {
             return Ok(());
         }
 
+        // A replica that already has the committed entries needs no snapshot, unless its state is
+        // corrupt.
         let repairs_state = core.applier.is_corrupt() && index >= core.applier.applied();
         if index <= committed_in_log(core) && !repairs_state {
             core.send(from, SnapshotBody::Done { id, installed: true }, output);
@@ -278,7 +289,8 @@ impl Receiver {
             self.current.as_ref().filter(|incoming| (incoming.from, incoming.id) == (from, id))
         {
             if incoming.staging.is_complete() {
-                // Verification can take longer than the leader waits for a silent peer.
+                // Verification can take longer than the leader waits for a silent peer. A request
+                // for 0 bytes keeps the transfer alive.
                 core.send(from, SnapshotBody::Fetch { id, file: 0, offset: 0, len: 0 }, output);
             }
             return Ok(());
@@ -297,7 +309,8 @@ impl Receiver {
 
         validate_files(&files)?;
         if !self.has_room_for(core, &files)? {
-            // A part of a snapshot would only take the reserve from the other groups on this disk.
+            // A partial snapshot is useless, and would take the reserved space that the other
+            // groups on this disk need.
             self.clear()?;
             self.wait_for_room();
             return Ok(());
@@ -427,7 +440,7 @@ impl Receiver {
             return self.use_snapshot(core, &meta);
         }
         if incoming.outstanding.is_empty() && incoming.staging.pause().is_some() {
-            // The sender is not to blame for this wait.
+            // This replica has paused its own requests, so the wait must not count as a stall.
             incoming.idle_ticks = 0;
         } else if incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
             self.abandon();
@@ -483,8 +496,9 @@ impl Receiver {
         self.reject(core, &reason, output).map(|()| None)
     }
 
-    /// Installs a verified snapshot under the existing log, or passes it to Raft. If neither is
-    /// possible yet, the next tick tries again.
+    /// Uses a verified snapshot. If it replaces a corrupt state and matches the log, it is
+    /// installed here and the log is kept. Otherwise it is passed to Raft. If neither is possible
+    /// yet, the next tick tries again.
     fn use_snapshot(&mut self, core: &mut Core, meta: &SnapshotMeta) -> Result<Option<Installed>> {
         // Raft adopts a snapshot's membership at once, so no apply task may report older changes
         // afterwards. An obsolete snapshot need not wait, because Raft ignores it.
@@ -494,6 +508,8 @@ impl Receiver {
         }
         let Some(incoming) = &mut self.current else { return Ok(None) };
         if keeps_log(core, meta.index, meta.term) {
+            // Raft restarts after the installation, and reads only the durable part of the log.
+            // Appends are dropped until all entries are durable.
             if !core.log().is_idle() || core.consensus.is_leader() {
                 incoming.waits_for_log = true;
                 incoming.idle_ticks = 0;
@@ -503,7 +519,9 @@ impl Receiver {
             core.engine().install_under_log(&install)?;
             return Ok(Some(installed));
         }
-        // A snapshot holds only committed entries, so it can be attributed to the current leader.
+        // Raft accepts a snapshot only from its leader, and the sender may have been deposed during
+        // the transfer. A snapshot holds only committed entries, so it can be attributed to the
+        // current leader.
         if let Some(leader) = core.consensus.leader()
             && !core.consensus.is_leader()
             && !core.pipeline.is_stalled()
@@ -524,7 +542,7 @@ impl Receiver {
             Err(error) if error.is_full() && core.engine().applied() < index => {
                 drop(install);
                 self.wait_for_room();
-                // A restart reads only the durable part of the log.
+                // The caller restarts Raft, which reads only the durable part of the log.
                 core.engine().log().sync().map_err(strandline_engine::Error::from)?;
                 return Ok(None);
             }

@@ -1,13 +1,24 @@
-//! Decides how much of the log to keep, and slows writers that a recovering peer cannot overtake.
+//! Decides how much of the log to keep, and slows writers so that a peer can catch up after a
+//! snapshot.
 //!
-//! Only entries that are flushed to tables are ever trimmed. While the log is smaller than
-//! [`retention_bytes_max`](crate::Options::retention_bytes_max), a leader trims what every peer
-//! has. A follower trims nothing, in case it is elected, until the group is idle. A larger log is
-//! cut down to that size. The limit is lower when disk space is scarce.
+//! Only entries that are flushed to tables are ever trimmed. The *limit* on the log's size is the
+//! lesser of [`retention_bytes_max`](crate::Options::retention_bytes_max) and the *log share*,
+//! which is the disk space that the reserve allows this store for its log.
+//!
+//! - A log above the limit is trimmed to the limit.
+//! - Below the limit, a leader trims the entries that every peer has.
+//! - Below the limit, a follower trims nothing until the group is idle, because it may be elected
+//!   and then need the entries for its peers.
 //!
 //! A peer that gets a snapshot *pins* the entries after it. If they were trimmed, it would need
-//! another snapshot, and under steady writes it might never catch up. The *allowance* for a pinned
-//! log is twice the limit plus the size of the snapshot, as far as the disk has room:
+//! another snapshot, and under steady writes it might never catch up. A pinned log may therefore
+//! exceed the limit:
+//!
+//! ```text
+//! allowance = min(2 * limit + size of the snapshot, 2 * log share)
+//! ```
+//!
+//! For example, a limit of 1 GiB and a snapshot of 10 GiB give 12 GiB on a large disk.
 //!
 //! | size of the log | the leader |
 //! |---|---|
@@ -51,14 +62,15 @@ pub(crate) struct Retention {
     throttle: Option<Throttle>,
 }
 
-/// The share of the writers while a peer catches up, as of the last tick.
+/// The budget of the writers while a peer catches up, as of the last tick.
 #[derive(Clone, Copy, Debug)]
 struct Throttle {
     pin: Pin,
     /// The last index, and the bytes that the log had written.
     last: u64,
     written: u64,
-    /// The bytes that may be appended after `last`. A large proposal leaves a debt.
+    /// The bytes that may be appended after `last`. It is negative after a proposal that was larger
+    /// than the credit, and writers then wait until the peer has made up for that.
     credit: i128,
     /// The ticks since the peer last received something. Verifying its files does not count.
     idle_ticks: u64,
@@ -74,7 +86,7 @@ impl Retention {
         })
     }
 
-    /// Trims the entries that are no longer needed, and gives writers their share for this tick.
+    /// Trims the entries that are no longer needed, and updates the writers' budget.
     pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender) {
         if core.options.is_witness
             && !core.applier.is_corrupt()
@@ -130,13 +142,15 @@ impl Retention {
         }
     }
 
+    /// Trims a log that has `len` bytes and should have at most `len_max`.
     fn trim(&self, core: &Core, sender: &Sender, len: u64, len_max: u64) {
         if canary!("raft/log-trimmed-too-far") {
             return core.engine().log().trim(Lsn(core.applier.applied().0));
         }
 
         let old = Index(core.applier.applied().0.saturating_sub(core.options.db.retained_entries));
-        // A peer can get a snapshot from an idle follower, but only entries from a witness.
+        // If an idle follower is elected later, it can send a snapshot in place of trimmed entries.
+        // A witness has no state and can send only entries, so it keeps them.
         let is_idle_follower =
             self.is_idle && !core.consensus.is_leader() && !core.options.is_witness;
         let unneeded = if is_idle_follower && len > IDLE_LEN_MAX {
@@ -152,6 +166,7 @@ impl Retention {
             return;
         };
 
+        // Unflushed entries are needed to rebuild the memtables after a crash.
         let unneeded = unneeded.min(core.applier.flushed());
         core.engine().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
         core.log().close_trimmed_readers();
@@ -159,7 +174,14 @@ impl Retention {
 }
 
 impl Throttle {
-    /// Credits what the peer has received since the tick `before`, and charges what was written.
+    /// Computes the writers' budget from that of the previous tick, `before`:
+    ///
+    /// ```text
+    /// credit += (snapshot bytes sent + log bytes acknowledged) / 2 - log bytes written
+    /// ```
+    ///
+    /// For example, if the peer has received 4 MiB and writers have added 1 MiB, the credit grows
+    /// by 1 MiB. It starts at 0 for each new peer.
     fn after(before: Option<Self>, core: &Core, log: &Stats, pin: Pin, allowance: u64) -> Self {
         let last = core.log().last();
         let fresh =
@@ -178,7 +200,8 @@ impl Throttle {
             return Self { idle_ticks, ..fresh };
         }
 
-        // If the disk has less room than the snapshot takes, the writers' share is smaller.
+        // If the allowance is smaller than the snapshot, sent bytes count only by the factor
+        // `allowance / snapshot_len`. The whole transfer then earns at most half the allowance.
         let sent = i128::from(sent) * i128::from(allowance.min(pin.snapshot_len))
             / i128::from(pin.snapshot_len.max(1));
         let written = i128::from(log.device_bytes.saturating_sub(before.written));
@@ -196,13 +219,15 @@ fn lacks_room(log: &Stats) -> bool {
     log.is_full && log.segments_held <= log.segments_read
 }
 
-/// Whether a follower has begun to spend the space that it keeps for a snapshot.
+/// Whether a follower's disk is so full that only the space that it keeps for receiving a snapshot
+/// is left.
 fn needs_room_for_snapshot(core: &Core) -> bool {
     !core.consensus.is_leader()
         && core.engine().reserve().is_some_and(|reserve| reserve.room() == 0)
 }
 
-/// Whether more than half of the log is kept only for `pin`.
+/// Whether more than half of the log is kept only for `pin`: the entries after the pin that are
+/// already flushed. Otherwise the log is large for another reason than this peer.
 fn is_mostly_pinned(core: &Core, pin: &Pin) -> bool {
     let log = core.log();
     let pinned = log.bytes_after(pin.index.0);

@@ -1,4 +1,13 @@
 //! The leader's side of a snapshot transfer: it pins checkpoints and serves chunks of their files.
+//!
+//! 1. Raft finds that a peer needs trimmed entries, or the peer asks because its state is corrupt.
+//! 2. `Sender::offer` takes a checkpoint and sends the list of its files. The offer is repeated
+//!    while the peer makes no progress.
+//! 3. The peer's requests are queued, and are served within a budget of bytes for each tick.
+//! 4. `Sender::finish` reports the result to Raft and releases the checkpoint. The log stays pinned
+//!    until the peer has nearly caught up.
+//!
+//! A transfer lives only in memory, and ends when this replica stops leading.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -138,11 +147,16 @@ impl Outgoing {
 /// Whether a witness that has lost its log must not get a snapshot at `index` yet.
 ///
 /// The witness may have acknowledged entries that another voter still lacks. After a snapshot it
-/// would vote as if it had them, but could not supply them. So it waits until a quorum without it
-/// has those entries. A peer that is known to be behind the start of the log needs a snapshot
-/// anyway and is not waited for, and neither is one that has lost its disk.
+/// would vote as if it had them, but could not supply them. If the leader then failed, the witness
+/// would refuse its vote to that voter, which could never catch up. So the snapshot waits until a
+/// quorum without the witness has those entries.
+///
+/// A peer that is known to be behind the start of the log needs a snapshot anyway and is not waited
+/// for, and neither is one that has lost its disk.
 fn must_delay_witness(core: &Core, rejoin: &Rejoin, witness: ReplicaId, index: Index) -> bool {
     let first = core.log().first();
+
+    // A match index of 0 means that the leader does not know yet where the peer's log ends.
     let lacks_entries = |matched| matched < index.0 && (matched == 0 || matched + 1 >= first);
     let peers = core.consensus.progress().into_iter().filter(|peer| peer.id != witness);
     let complete = peers.filter(|peer| {
@@ -334,6 +348,10 @@ impl Sender {
             return Ok(());
         }
         refresh_snapshot_meta(core)?;
+
+        // Each tick adds `rate` to the budget, which never exceeds `rate`. A whole chunk is sent
+        // while any budget is left, so the budget can be negative. That debt is capped at the
+        // refill of `debt_ticks`, so that the next chunk leaves before the receiver gives up.
         let rate = i64::from(core.options.snapshot_bytes_per_tick);
         let debt_ticks = CHUNK_INTERVAL_TIMEOUTS * i64::from(core.options.election_ticks);
         self.budget = (rate + self.budget.max(-rate.saturating_mul(debt_ticks))).min(rate);
@@ -398,8 +416,9 @@ impl Sender {
                         true
                     }
                     Ok(None) => true,
-                    // If the unreadable file is live, the state is now known to be corrupt and
-                    // another replica will lead. Otherwise the next checkpoint does without it.
+                    // If the current state still uses the unreadable file, the state is now known
+                    // to be corrupt and another replica will lead. Otherwise the next checkpoint
+                    // does not contain the file.
                     Err(_) => {
                         core.send(*peer, SnapshotBody::Gone { id }, output);
                         core.consensus.report_snapshot(*peer, false);

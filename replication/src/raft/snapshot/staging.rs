@@ -62,6 +62,7 @@ struct Staged {
     checksum: Hasher,
     /// The temporary file, once it has been opened.
     part: Option<Arc<dyn File>>,
+    /// Whether `Staging::reserve` has already created and allocated the temporary file.
     is_reserved: bool,
     is_complete: bool,
     /// How often the file has been discarded as corrupt.
@@ -96,6 +97,8 @@ impl Staging {
         let noted = read_progress(&*disk, dir);
         let names = disk.list(dir)?;
 
+        // The first file is the manifest. It is not named after its content, so an old one is never
+        // reused.
         let offered: BTreeSet<&str> =
             offers.iter().skip(1).map(|offer| offer.name.as_str()).collect();
         let is_wanted =
@@ -112,6 +115,8 @@ impl Staging {
             let mut staged = Staged { offer, ..Staged::default() };
             let name = &staged.offer.name;
 
+            // An earlier transfer may have left the whole file or a part of it. Otherwise the
+            // replica's own state may have it.
             if wanted.contains(name) {
                 staged.is_complete = disk.open(&path, OpenMode::Read)?.len()? == staged.offer.len;
                 if !staged.is_complete {
@@ -257,6 +262,8 @@ impl Staging {
             return Ok(Wrote::Mismatch);
         }
 
+        // Sync before the rename. After a power failure, `begin` takes a file with its final name
+        // and length for complete.
         if !canary!("engine/snapshot-not-synced") {
             part.sync()?;
         }
@@ -303,8 +310,8 @@ impl Staging {
 
     /// Whether a file has arrived corrupt too often.
     pub(crate) fn is_hopeless(&self, at: usize) -> bool {
-        // One failure may be a bad local copy and one a bad transfer. A third implicates the
-        // sender.
+        // The first failure may be a bad local copy, and the second a bad transfer. After a third,
+        // the sender's file is probably corrupt.
         self.files[at].corrupt > 2
     }
 

@@ -90,8 +90,8 @@ pub struct HardState {
 }
 
 impl HardState {
-    /// The state after the end of the log may have been lost. A replica that has seen no term has
-    /// acknowledged nothing.
+    /// The state after the end of the log may have been lost. In term 0 it is unchanged, because
+    /// the replica cannot have acknowledged any entry yet.
     pub fn without_tail(self) -> Self {
         match self.term {
             Term(0) => self,
@@ -265,7 +265,8 @@ impl HardStateFile {
         assert!(state.term >= self.state.term, "the term never decreases");
         let slots = if canary!("raft/hard-state-written-once") { 1 } else { 2 };
         for _ in 0..slots {
-            // The older or invalid slot comes first.
+            // The older or invalid slot is written first, and is synced before the other is
+            // touched. If a crash tears either write, the other slot holds a valid state.
             let sequence = self.sequence + 1;
             self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
             self.file.sync()?;
@@ -294,7 +295,8 @@ impl HardStateFile {
             return Ok(false);
         }
 
-        // A crash must not tear the only valid slot, so the save has to start with the other one.
+        // A crash must not tear the only valid slot. If the slot that `save` would write first is
+        // valid, skip a sequence number so that it starts with the other one.
         if slots[usize::from(self.sequence.is_multiple_of(2))].is_ok() {
             self.sequence += 1;
         }

@@ -1,8 +1,11 @@
 //! Repairs corrupt log entries with copies from peers.
 //!
-//! The store scrubs its log, and the replica speeds that up after a failed read. A corrupt range
-//! in a sealed segment is requested from one peer after another. It is written back with
-//! [`Wal::repair`](strandline_wal::Wal::repair), which checks it against the surviving checksums.
+//! 1. The store *scrubs* its log: it verifies the checksums in the background. The replica speeds
+//!    that up after a failed read.
+//! 2. The replica requests a corrupt range in a sealed segment from one peer after another. Asking
+//!    each peer once is a *round*.
+//! 3. It writes the entries back with [`Wal::repair`](strandline_wal::Wal::repair), which checks
+//!    them against the surviving checksums.
 //!
 //! # Which entries a peer may supply
 //!
@@ -60,8 +63,11 @@ pub(crate) struct LogRepair {
     current: Option<Fetch>,
     repaired: u64,
     /// The first indexes of ranges that are skipped until the scrub finds more or finishes a pass.
-    /// Either no peer has the range and it must not be trimmed, or the WAL could not repair it,
-    /// because its segment is active or has corruption that has not been found yet.
+    /// A range is skipped for one of two reasons:
+    ///
+    /// - No peer has the range, and it must not be trimmed.
+    /// - The WAL could not repair it, because its segment is still being written or has more
+    ///   corruption that has not been found yet.
     postponed: BTreeSet<u64>,
     /// The last sender of an append or heartbeat. A log-corrupt replica may know no current member.
     last_leader: Option<ReplicaId>,
@@ -98,8 +104,9 @@ impl Fetch {
         self.first + u64::try_from(self.entries.len()).expect("they are in memory")
     }
 
-    /// Continues with readable entries from the local log, since the peer may lack exactly those.
-    /// This is valid only if the peer has matched the entry after the range.
+    /// Extends the fetched entries with readable ones from the local log, since the peer may lack
+    /// exactly those. This is valid only if the peer has matched the entry after the range, which
+    /// proves that both logs have the same entries. An `end_term` of 0 means that there is none.
     fn add_local_entries(&mut self, log: &Log, end_term: Term) {
         while end_term > Term(0)
             && self.next() < self.end
@@ -127,14 +134,17 @@ impl Fetch {
     }
 }
 
-/// Whether the corruption covers an unflushed entry or the last flushed one. The latter shows
-/// whether the log continues the tables.
+/// Whether the corruption covers an entry that the replica needs: an unflushed one, or the last
+/// flushed one. The term of the last flushed entry shows whether the log belongs to the tables, or
+/// is left over from before a snapshot.
 fn is_needed(core: &Core, corruption: &Corruption) -> bool {
     corruption.first < corruption.end && corruption.end.0 > core.applier.flushed().0
 }
 
-/// The range to fetch for `corruption`. It covers all corruption in the segment, which is rewritten
-/// as a whole, and ends at a readable entry if there is one.
+/// The half-open range to fetch for `corruption`.
+///
+/// It covers all corruption in the segment, because a segment is rewritten as a whole. It extends
+/// up to a readable entry if there is one, so that the peer can compare the term of that entry.
 fn repair_range(log: &Log, all: &[Corruption], corruption: &Corruption) -> (u64, u64) {
     let segment_end = |first| log.engine().log().segment_end(first).map_or(0, |end| end.0);
     let end_of_segment = segment_end(corruption.first);
@@ -168,9 +178,13 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     let matches_start =
         own_before_term == Some(before_term.0) || canary!("raft/repaired-behind-another-term");
     let end = match end_term {
+        // Both logs have the entry after the range, and thus the same entries before it.
         _ if matches_end => end,
+        // The requester has no entry after the range. A missing tail may be uncommitted.
         Term(0) if matches_start && is_tail => end,
+        // Without a later entry to compare, only committed entries may replace corrupt ones.
         Term(0) if matches_start => end.min(Index(core.applier.applied().0 + 1)),
+        // The logs may differ, so the answer is empty.
         _ => first,
     };
 
@@ -269,6 +283,7 @@ impl LogRepair {
 
     /// Sends the next request, unless one is outstanding and has not timed out.
     fn ask_next_peer(&mut self, core: &mut Core, output: &mut Output) -> Result<Next> {
+        // With the default options, the timeout is 10 ticks, and doubles up to 160.
         let timeout = (2 * core.retry_ticks() + 2) << self.backoff.min(BACKOFF_MAX);
         let Some(fetch) = &mut self.current else { return Ok(Next::Continue) };
         if let Some((peer, ticks)) = &mut fetch.asked {
@@ -318,6 +333,12 @@ impl LogRepair {
         let flushed = core.applier.flushed().0;
         let applied = core.applier.applied().0;
 
+        // There are three ways to do without the entries:
+        //
+        // 1. If the whole segment is flushed, trim it.
+        // 2. If the corrupt entries are applied but not flushed, flush them. A later round trims.
+        // 3. If this leader cannot commit them, restart Raft. The replica is then log-corrupt, and
+        //    another one can lead.
         if trim_end <= flushed + 1 && trim_end <= core.log().last() {
             // A replica without a state keeps the segment. A peer may need its other entries, and
             // corrupt tables can be rebuilt from a complete log.
@@ -353,7 +374,8 @@ impl LogRepair {
 
         let Some(fetch) = &mut self.current else { return Ok(Next::Continue) };
         let is_asked = fetch.asked.is_some_and(|(peer, _)| peer == from);
-        // A late answer may be meant for a log that has since been replaced.
+        // The peer has checked its entries against the `end_term` in the request. If this log has
+        // another entry there by now, that check no longer proves anything.
         let is_for_this_log = core.log().read_term(fetch.end).unwrap_or(0) == end_term.0;
         if !is_asked || !is_for_this_log || first.0 != fetch.next() || is_tail != fetch.is_tail {
             return Ok(Next::Continue);
@@ -404,14 +426,17 @@ impl LogRepair {
                 self.current = Some(fetch);
                 return self.ask_next_peer(core, output);
             }
+            // The segment is still being written, or has more corruption. Scrub it, and try again.
             Err(strandline_wal::Error::OutOfRange { .. }) => {
                 self.postponed.insert(fetch.first);
                 core.log().note_failed_read();
             }
+            // The corruption stays known, so a later tick fetches the range again.
             Err(error) if error.is_full() => {}
             Err(error) => return Err(error.into()),
         }
 
+        // Open readers still refer to the segment file that the repair has replaced.
         core.consensus.log_mut().close_readers();
         Ok(self.restart_if_repaired(core))
     }
@@ -433,12 +458,15 @@ impl LogRepair {
         }
 
         // If the corruption was found by a restart of Raft, the memtable may hold applied entries.
+        // They must be in durable tables before the log, which is their only other copy, is gone.
         assert!(core.applier.is_idle(), "a log-corrupt replica issues no apply tasks");
         match core.engine().flush().and_then(|()| core.engine().confirm()) {
             Err(error) if error.is_full() => return Ok(Next::Continue),
             flushed => flushed?,
         }
 
+        // Save the loss before discarding the log. In the other order, a crash would leave a
+        // replica that lacks acknowledged entries and votes as if it had them.
         core.hard_state.save(core.hard_state.get().without_log())?;
         self.current = None;
 

@@ -37,9 +37,15 @@ impl Log {
 
     /// The highest index that is provably committed without asking a leader.
     ///
-    /// One proof is the index in the hard state, if the log still has that entry. The other is a
-    /// membership change from which on two adjacent entries share a term. A leader proposes only
-    /// the first entry of its term after an unapplied change, so that change was committed.
+    /// There are two proofs:
+    ///
+    /// - The hard state records a committed index, and the log still has that entry.
+    /// - Two adjacent entries at or after a membership change have the same term. While a change is
+    ///   unapplied, a leader proposes nothing except the first entry of its term. The leader of the
+    ///   second entry had therefore applied the change, so the change is committed.
+    ///
+    /// For example, a change at index 7 in term 2 is proven by an entry 8 of term 2. An entry 8 of
+    /// term 3 proves nothing, unless entry 9 has term 3 too.
     pub(crate) fn proven_committed(&self, hard: &HardState) -> Option<u64> {
         if self.has_holes {
             return None;

@@ -21,8 +21,9 @@ use crate::raft::applied_state::terms::Terms;
 use crate::raft::membership::{self, MembershipEntry};
 use crate::{Error, Result};
 
-/// The kind of a [round](crate::group::ROUND) that reads the store when it is installed. That can wait
-/// for the disk however short the entry is, so a thread that must not block never installs it.
+/// The kind of a [round](crate::group::ROUND), which is an entry with the rows that a batch of
+/// requests has changed, if applying it reads the store. That can wait for the disk however short
+/// the entry is, so a thread that must not block never applies it.
 pub const READING_ROUND: EntryKind = EntryKind(23);
 
 /// The bytes of entries to cache. The cache is larger if more than this is not yet durable.
@@ -49,7 +50,8 @@ pub(crate) struct Log {
     batch_len_max: u64,
     /// The index of the last entry.
     last: u64,
-    /// The last `FRAGMENT` or `JOIN` entry that was seen since the log was opened, or 0.
+    /// The last `FRAGMENT` or `JOIN` entry that was seen since the log was opened, or 0. A large
+    /// command is logged as several fragments, followed by a join entry that executes it.
     last_fragmented: u64,
     /// The bytes of the fragments since the last entry that has joined or discarded any.
     fragments_len: usize,
@@ -60,8 +62,9 @@ pub(crate) struct Log {
     /// Sparse samples of an index and the value of `bytes` there, for entries that are no longer
     /// cached.
     marks: VecDeque<(u64, u64)>,
-    /// Whether corruption was found when the log was opened.
+    /// Whether *holes*, which are ranges of unreadable entries, were found when the log was opened.
     has_holes: bool,
+    /// Whether a read has failed, so that log repair should look for corruption.
     has_failed_read: Cell<bool>,
     /// Whether an append failed for lack of space.
     was_full: bool,
@@ -73,6 +76,7 @@ struct Cached {
     end: u64,
 }
 
+/// An open WAL reader, kept so that the next append to a lagging peer continues without a seek.
 struct Cursor {
     reader: Reader,
     /// A batch of records that was only partly consumed.
@@ -142,7 +146,8 @@ impl Log {
         &self.db
     }
 
-    /// The first entry that is in the log and whose predecessor's term is known.
+    /// The first entry that is in the log and whose predecessor's term is known. An append must
+    /// name that term, so Raft treats all earlier entries as trimmed.
     pub(crate) fn first(&self) -> u64 {
         let first = self.db.log().first().0;
         match self.terms.first() {
@@ -220,7 +225,8 @@ impl Log {
     /// Moves entries from the front of `entries` to the log until it accepts no more. Returns
     /// whether any were appended.
     pub(crate) fn append_some(&mut self, entries: &mut Vec<Bytes>) -> Result<bool> {
-        // A large batch makes the log move to larger segments, which would use up a small reserve.
+        // A large batch makes the WAL switch to larger segments, which would use up the last free
+        // space. With a limit of 0, the entries are appended one at a time.
         let is_short_of_space = self.db.reserve().is_some_and(|reserve| reserve.is_low());
         let len_max = if is_short_of_space { 0 } else { self.batch_len_max };
         let len_max = usize::try_from(len_max).unwrap_or(usize::MAX);
@@ -244,6 +250,7 @@ impl Log {
         Ok(appended > 0)
     }
 
+    /// Updates the terms, the cache and the other data in memory for an entry that the WAL holds.
     fn note(&mut self, index: u64, payload: Bytes) -> Result<()> {
         let Entry { header, command, .. } = Entry::decode(Index(index), &payload)?;
         if header.kind == EntryKind::MEMBERSHIP {
@@ -399,7 +406,8 @@ impl Log {
         self.cursors.borrow_mut().retain(|cursor| cursor.next > first);
     }
 
-    /// The index after which about `part / whole` of the log's bytes follow.
+    /// The index after which about `part / whole` of the log's bytes follow. For example, trimming
+    /// up to `index_before_newest(1, 4)` keeps the newest quarter of the log.
     pub(crate) fn index_before_newest(&self, part: u64, whole: u64) -> Index {
         let mut low = self.first() - 1;
         let mut high = self.last();
@@ -427,6 +435,9 @@ impl Log {
         if index >= self.last() {
             return 0;
         }
+
+        // The entry is not cached, so use the nearest sample at or before it. Before the first
+        // sample, extrapolate with the mean size of the entries since.
         let at = self.marks.partition_point(|(marked, _)| *marked <= index);
         match at.checked_sub(1).and_then(|at| self.marks.get(at)) {
             Some((_, end)) => self.bytes - end,

@@ -1,4 +1,9 @@
 //! Loads the log when Raft starts, skipping over corrupt ranges.
+//!
+//! The terms of the flushed entries come from the manifest. All later entries are read from the
+//! WAL, to recover their terms and the unapplied membership changes. An unreadable range is a
+//! *hole*. A log with holes is opened all the same, so that `recovery/log` can repair it from
+//! peers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -88,8 +93,10 @@ impl Log {
         Ok(holes.find(|(_, end)| *end > next))
     }
 
-    /// Discards a log whose entry at the flushed index has the wrong term. Such a log remains after
-    /// a crash between installing a snapshot and resetting the log.
+    /// Discards a log whose entry at the flushed index has another term than the manifest records.
+    ///
+    /// Installing a snapshot first replaces the state and then empties the log. A crash in between
+    /// leaves the old log, whose later entries must not be applied to the snapshot.
     fn discard_if_diverged(&mut self) -> Result<()> {
         let flushed = self.last;
         let wal = self.db.log();
