@@ -1,9 +1,10 @@
 //! Executes requests once, on the leader, and logs their effects.
 //!
-//! A group whose [`Application`](super::Application) has an [`Executor`] does not log proposals. It queues
-//! them, and the executor works through the queue in *rounds*. A round becomes one log entry, which
-//! the machine installs on every replica once it is committed. The next round starts while earlier
-//! ones are still being replicated, and sees their changes.
+//! A group whose [`Application`](super::Application) has an [`Executor`] does not log proposals. It
+//! queues them, and the executor works through the queue in batches called *rounds*. The changes of
+//! a round become one log entry. Once that is committed, every replica *installs* it, which means
+//! that it applies the changes without executing the requests again. The next round starts while
+//! earlier ones are still being replicated, and sees their uncommitted changes.
 //!
 //! ```text
 //! submit --> queue --run--> Round --accept--> held --+-- its entry is installed ----+--> replies
@@ -11,27 +12,46 @@
 //!              +---- Load ----+  a request that needs the disk
 //! ```
 //!
-//! These rules make the uncommitted state safe:
+//! 1. `submit` queues a proposal.
+//! 2. `run` executes queued proposals for up to 1 ms, and passes the `Round` to the driver. A
+//!    proposal whose data is not in memory is *parked*: it leaves the queue until a `Load` has read
+//!    the data on another thread.
+//! 3. `accept` *holds* the replies of the round, and tells the driver to append its entry. If the
+//!    round has changed nothing, it has no entry, and the driver confirms instead that this node is
+//!    still the leader, as for a linearizable read.
+//! 4. The round is *settled* once the outcome of step 3 is known, whether success or failure.
+//! 5. Its replies are *released* to the proposers once it and all earlier rounds are settled.
+//!
+//! # Uncommitted changes
+//!
+//! These rules keep clients from seeing changes that are never committed. The labels refer to
+//! `docs/internals/invariants.md`.
 //!
 //! - The executor runs only while this node leads, once an entry of its term is installed. Its
-//!   rounds are appended only in that term.
-//! - If a round is not appended, all later ones are dropped too. The executor waits until the earlier
-//!   ones are settled, and then starts again from the committed state.
-//! - Replies are released in the order of their rounds. A round without changes has no entry, so it
-//!   needs a confirmation that this node still led after the round had run.
+//!   rounds are appended only in that term (X2).
+//! - If a round is not appended, all later ones are dropped too, because they have read its
+//!   changes. The executor waits until the earlier ones are settled, and then starts again from the
+//!   committed state (X3).
+//! - Replies are released in the order of their rounds. A round without changes needs a
+//!   confirmation that this node still led after the round had run (X5).
 //!
-//! A proposal is never split between rounds. If the executor stops early, the remaining requests
-//! are refused as [`Refusal::Deferred`], and the proposer submits them again.
+//! A proposal is never split between rounds. If the executor stops in the middle of one, the
+//! remaining requests are refused as [`Refusal::Deferred`], and the proposer submits them again.
 //!
-//! A round that is too large for one entry writes *parts* first. Each is handed on like a round
-//! without replies, so it obeys the same limits.
+//! # Special rounds
 //!
-//! A round without changes can have a *broadcast*: bytes for every replica that are not logged. It
-//! leaves with the round's replies. No round starts until then, so no later entry overtakes it.
-//! A replica drops a broadcast that a later one has overtaken, such as that of a deposed leader.
+//! A round that is too large for one entry first writes *parts*: entries with changes that stay
+//! invisible until the round's final entry. Each part goes to the driver as a `Round` without
+//! replies, so it counts toward the same memory limit. The round is *open* in the meantime.
 //!
-//! An executor can instead *rewrite* a proposal into [one entry for each request](Progress::entries).
-//! That proposal is a round by itself, and gets its replies when the entries are applied.
+//! A round without changes can have a *broadcast*: bytes for every replica that are not logged,
+//! such as pub/sub messages. The broadcast is sent when the round's replies are released. No round
+//! starts until then, so no later entry overtakes it. A replica drops a broadcast that arrives
+//! after a later one, as that of a deposed leader can.
+//!
+//! Instead of producing replies, an executor can *rewrite* a proposal into [one entry for each
+//! request](Progress::entries). That proposal is a round by itself, and gets its replies from the
+//! state machine when the entries are applied.
 //!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
@@ -55,14 +75,16 @@ const ROUND_US_MAX: u64 = 1_000;
 /// No round starts while entries and replies of this many bytes wait for their commit.
 const HELD_LEN_MAX: usize = 64 << 20;
 
-/// The executor counts as busy once a round has run for this many microseconds.
+/// The executor counts as busy once a round has run for this many microseconds. While it is busy,
+/// proposers are told to keep waiting instead of timing out.
 const BUSY_AFTER_US: u64 = 100_000;
 
 /// Queued proposals are refused once a round has run for this many microseconds. It is the default
 /// of `busy-reply-threshold` in Redis.
 const REFUSE_AFTER_US: u64 = 5_000_000;
 
-/// A proposal that was parked this often waits for the disk in the executor, so it cannot starve.
+/// A proposal is parked at most this many times. After that it reads from the disk inside the
+/// round, so it cannot starve if its data keeps being evicted from the cache.
 const PARKINGS_MAX: u32 = 3;
 
 /// An entry of this many bytes makes the executor count as busy while it is installed, but for no
@@ -77,27 +99,30 @@ pub type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
 ///
 /// Unlike an [`Application`](super::Application), it need not be deterministic.
 pub trait Executor: Send {
-    /// Returns the function that recognizes the requests which need the executor, unless all do.
-    /// Until the first of them in a term, the leader logs proposals as they are. It is called once.
+    /// Returns a function that tells whether a request needs the executor, or `None` if all
+    /// requests do. In each term, the leader logs proposals unchanged until the first request that
+    /// needs the executor, and passes all later ones to the executor. This is called once.
     fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
         None
     }
 
-    /// Forgets all uncommitted changes. Every round that was appended has been settled.
+    /// Forgets all uncommitted changes. The outcome of every round that was appended is known by
+    /// now, so the committed state is complete.
     ///
-    /// Within one term, `first_dropped` is the serial number of the first round whose replies were
-    /// refused. It is `None` in a new term.
+    /// If the restart is within one term, `first_dropped` is the serial number of the first round
+    /// whose replies were refused. It is `None` in a new term.
     fn restart(&mut self, first_dropped: Option<u64>);
 
-    /// Forgets what it keeps for the clients of a node that has probably failed.
+    /// Forgets the state, such as blocked requests, of the clients of a node that has probably
+    /// failed.
     fn forget(&mut self, _node: NodeId) {}
 
-    /// Tells it before each round whether requests that add data must be refused. A round that adds
-    /// data would be refused as a whole, with the deletions in it.
+    /// Called before each round to say whether the executor must refuse requests that add data.
+    /// Otherwise the log would refuse the whole round, including deletions that free space.
     fn set_disk_full(&mut self, _is_full: bool) {}
 
-    /// Tells it before each round its term, and the serial number of the last round that is known
-    /// to be in the committed state.
+    /// Called before each round with its term, and with the serial number of the last round that is
+    /// known to be in the committed state.
     fn set_progress(&mut self, _term: u64, _installed: u64) {}
 
     /// Starts the round with this serial number, and returns the committed state that it reads.
@@ -120,9 +145,9 @@ pub trait Executor: Send {
         false
     }
 
-    /// If the round is too large for one entry, appends a command with some changes that readers
-    /// cannot see yet, and returns true. It is called until it returns false, before the round
-    /// ends.
+    /// If the round is too large for one entry, appends a command to `entry` and returns true. The
+    /// command holds some of the round's changes, in a form that readers cannot see yet. This is
+    /// called until it returns false, before `end_round`.
     fn write_part(&mut self, _entry: &mut Vec<u8>) -> bool {
         false
     }
@@ -145,12 +170,13 @@ pub trait Executor: Send {
         false
     }
 
-    /// Returns the bytes that the round which has just ended holds although its entry lacks them.
+    /// Returns the bytes of memory that the round which has just ended occupies in addition to its
+    /// entry and its replies. They count toward the limit of `held_len_max`.
     fn take_unlogged_len(&mut self) -> usize {
         0
     }
 
-    /// Whether it needs a round even without proposals.
+    /// Whether the executor needs a round even if no proposal is queued.
     fn has_work(&self) -> bool {
         false
     }
@@ -162,21 +188,23 @@ pub trait Executor: Send {
         usize::MAX
     }
 
-    /// Whether its rounds hold so much memory that it needs a call of
-    /// [`free_memory`](Self::free_memory) if no further round follows.
+    /// Whether the executor keeps so much memory from earlier rounds that
+    /// [`free_memory`](Self::free_memory) must be called if no further round follows.
     fn holds_memory(&self) -> bool {
         false
     }
 
-    /// Frees the memory of its rounds. Either all of them are installed in `db`, or that is `None`
-    /// and the executor will be [restarted](Self::restart) before its next round.
+    /// Frees the memory of earlier rounds. If `db` is `Some`, all of them are installed in it. If
+    /// it is `None`, the executor will be [restarted](Self::restart) before its next round.
     fn free_memory(&mut self, _db: Option<&Engine>) {}
 
     /// Whether a request takes so little time that an event loop may execute it.
     fn is_brief(&self, request: &[u8]) -> bool;
 
-    /// Returns the function that recognizes requests which keep their place in the queue while the
-    /// executor is busy, because later requests must not overtake them. It is called once.
+    /// Returns a function that tells whether a request is *patient*. While a round runs for too
+    /// long, queued requests are refused, but patient ones keep their place, because later requests
+    /// must not overtake them. An example is the request that withdraws a blocked client. This is
+    /// called once.
     fn patience_check(&self) -> fn(&[u8]) -> bool {
         |_| false
     }
@@ -191,7 +219,8 @@ pub struct Work<'a> {
     pub origin: Option<NodeId>,
     /// The leader's time in Unix milliseconds.
     pub time_ms: u64,
-    /// Whether the first request must wait for the disk instead of asking for a load.
+    /// Whether the first request must read from the disk now instead of returning a
+    /// `Progress::load`, because the proposal has been parked too often.
     pub must_wait: bool,
 }
 
@@ -204,8 +233,9 @@ pub struct Progress {
     pub has_written: bool,
     /// Reads the data that the next request needs into memory. It may block.
     pub load: Option<LoadJob>,
-    /// If it rewrites proposals, the entry for each request. Each keeps the seed in the header of its
-    /// request, by which a follower recognizes what it has forwarded.
+    /// Empty unless the executor rewrites the proposal, and otherwise one log entry for each
+    /// request. Each entry must keep the seed from the header of its request, because a follower
+    /// recognizes a proposal that it has forwarded by that seed.
     pub entries: Vec<Vec<u8>>,
 }
 
@@ -215,9 +245,11 @@ type LoadJob = Box<dyn FnOnce(&Engine) + Send>;
 #[derive(Debug)]
 struct Queued {
     proposal: Proposal,
+    /// The node that forwarded the proposal, or `None` for this one.
     origin: Option<NodeId>,
+    /// How often the proposal has left the queue to wait for a `Load`.
     parkings: u32,
-    /// The pipeline's count of `losses` when it was first queued.
+    /// The value of `Pipeline::losses` when the proposal was first queued.
     losses: Option<u64>,
 }
 
@@ -225,7 +257,9 @@ struct Queued {
 #[derive(Debug)]
 struct Answered {
     waiter: Waiter,
+    /// The number of requests that were executed, counted from the first.
     executed: u64,
+    /// Whether those are all the requests of the proposal.
     is_complete: bool,
     has_written: bool,
     is_forwarded: bool,
@@ -239,7 +273,8 @@ enum Replies {
     Executed,
     /// The proposal was rewritten, and its entries have no outcome yet.
     Awaited,
-    /// This is the outcome of those entries. A new leader may have kept only the first of them.
+    /// The proposal was rewritten, and this is the outcome of its entries. A new leader may have
+    /// kept only a prefix of them.
     Applied(Completion),
 }
 
@@ -256,6 +291,7 @@ impl Answered {
         }
     }
 
+    /// Completes the proposal, given the outcome of its round.
     fn complete(mut self, outcome: &Outcome) {
         if let Replies::Applied(Completion { replies, executed, last, failure, .. }) = self.replies
         {
@@ -267,7 +303,8 @@ impl Answered {
                 let rest = (!self.is_complete).then_some(Failure::Refused(Refusal::Deferred));
                 return self.waiter.complete(self.executed, *last, rest);
             }
-            // The reason, such as a full disk, concerns only the proposals that wrote.
+            // A reason such as a full disk concerns only the proposals that wrote. The others get
+            // `Overwritten`, which tells their proposers to try again.
             Err(Failure::Refused(_)) if !self.has_written => Failure::Refused(Refusal::Overwritten),
             Err(failure) => failure.clone(),
         };
@@ -276,15 +313,22 @@ impl Answered {
     }
 }
 
+/// The fate of a round: its last entry, or why it has no replies. The index is 0 if the round has
+/// no entry.
 type Outcome = std::result::Result<LogId, Failure>;
 
 /// A round that has run. The driver must pass rounds to [`Execution::accept`] in order.
 #[derive(Debug)]
 pub struct Round {
+    /// Counts the rounds and parts of this process, from 1.
     serial: u64,
-    /// The serial number under which its requests ran. It is lower if parts came in between.
+    /// The serial number under which the requests ran. It is lower than `serial` if parts of this
+    /// round have taken serial numbers since.
     first_serial: u64,
+    /// The value of `Pipeline::generation` when the round began. The round is dropped if that has
+    /// changed.
     generation: u64,
+    /// The index of the committed state that the round has read.
     base: Index,
     /// The entries, or the error that ended the round. Only a rewritten proposal has several.
     entries: Result<Vec<Vec<u8>>>,
@@ -312,7 +356,7 @@ pub enum Accepted {
     Append {
         /// The entries.
         entries: Vec<Vec<u8>>,
-        /// The last entry that the round has read from the committed state.
+        /// The index of the committed state that the round has read.
         base: Index,
         /// Releases the replies of the round.
         waiter: Waiter,
@@ -351,11 +395,14 @@ impl std::fmt::Debug for Load {
 #[derive(Debug)]
 struct Held {
     serial: u64,
-    /// The first round whose replies this one holds.
+    /// The first round whose replies this one holds. `accept` merges earlier unconfirmed rounds
+    /// into a round that has an entry.
     first_serial: u64,
     has_entry: bool,
+    /// `None` until the round is settled.
     outcome: Option<Outcome>,
     answers: Vec<Answered>,
+    /// The bytes that the round counts in `Pipeline::held_len`.
     len: usize,
 }
 
@@ -365,28 +412,33 @@ impl Held {
     }
 }
 
-/// The replies that can be sent, once the lock is released.
+/// Replies that are ready to be sent. They are sent only after the pipeline has been unlocked,
+/// because a sink may lock it again.
 type Released = Vec<(Vec<Answered>, Outcome)>;
 
+/// The state of all proposals and rounds between `submit` and the release of their replies.
 #[derive(Debug, Default)]
 struct Pipeline {
-    /// The term in which this node leads.
+    /// The term in which this node leads, or `None` if it does not.
     term: Option<u64>,
     /// The term of the last entry that is installed.
     installed_term: u64,
-    /// Increases whenever the executor's uncommitted state becomes invalid.
+    /// Increases whenever the executor's uncommitted state becomes invalid, because a round has
+    /// failed or the leadership has changed. Rounds of an older generation are not appended.
     generation: u64,
-    /// The reason for the last increase.
+    /// The reason for the last increase. The proposals of the dropped rounds receive it.
     refusal: Option<Refusal>,
     /// The first round that was dropped since the executor was restarted.
     first_dropped: Option<u64>,
-    /// The term and generation of the executor's state.
+    /// The term and the generation in which the executor was last restarted. If either is outdated,
+    /// the executor must be restarted before its next round.
     started: Option<(u64, u64)>,
     queue: VecDeque<Queued>,
     /// The round whose parts are being written.
     open: Option<Round>,
+    /// The nodes that the executor must be told to forget before its next round.
     lost_nodes: Vec<NodeId>,
-    /// How often a node was reported as lost.
+    /// Counts the calls of `Execution::forget`, for any node.
     losses: u64,
     executor_has_work: bool,
     executor_holds_memory: bool,
@@ -417,7 +469,8 @@ impl Pipeline {
             || !self.lost_nodes.is_empty()
             || self.executor_has_work
             || self.open.is_some();
-        // The committed state is complete only when no earlier entry can still be installed.
+        // A restart reads the committed state, which is complete only when no entry of an earlier
+        // term and no round of this executor can still be installed.
         let is_settled = self.installed_term >= term && self.held_len == 0;
         let can_start = self.started == Some((term, self.generation))
             || is_settled
@@ -455,7 +508,7 @@ impl Pipeline {
         self.first_dropped = Some(self.first_dropped.map_or(serial, |first| first.min(serial)));
     }
 
-    /// Drops the open round if it has become invalid.
+    /// Drops the open round if the generation has changed since it began.
     fn drop_stale_round(&mut self) -> Released {
         let generation = self.generation;
         let Some(open) = self.open.take_if(|open| open.generation != generation) else {
@@ -466,7 +519,7 @@ impl Pipeline {
         vec![(open.answers, Err(Failure::Refused(refusal)))]
     }
 
-    /// Removes the settled rounds at the front.
+    /// Removes the settled rounds at the front of `held`, and returns their replies.
     fn release(&mut self) -> Released {
         let mut released = self.drop_stale_round();
         while self.held.front().is_some_and(|held| held.outcome.is_some()) {
@@ -477,7 +530,9 @@ impl Pipeline {
                 self.installed_serial = held.serial;
             }
 
-            // The next round has seen these changes. If it has an entry, the log decides its fate.
+            // The next round has read the changes of the failed one, so its replies are invalid
+            // too, even if it was confirmed. If it has an entry, it is left alone, because only the
+            // log can tell whether that entry is committed.
             if let Err(failure) = &outcome
                 && let Some(next) = self.held.front_mut().filter(|next| !next.has_entry)
             {
@@ -522,7 +577,8 @@ impl Pipeline {
 
 /// The queue, the executor and the held replies of one group.
 pub struct Execution {
-    /// Locked while a round runs and is handed on, which keeps the rounds in order.
+    /// Locked from the start of a round until `emit` has received it, so the driver gets the rounds
+    /// in order.
     executor: Mutex<Box<dyn Executor>>,
     pipeline: Mutex<Pipeline>,
     listener: Listener,
@@ -530,10 +586,12 @@ pub struct Execution {
     last_broadcast: Mutex<(u64, u64)>,
     /// See [`Executor::patience_check`].
     is_patient: fn(&[u8]) -> bool,
+    /// See `Executor::trigger`.
     trigger: Option<fn(&[u8]) -> bool>,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// When the leader's executor was last known to be busy, on the steady clock.
     busy_us: AtomicU64,
+    /// Whether so many followers have a full disk that no quorum can accept more data.
     is_quorum_full: AtomicBool,
 }
 
@@ -592,7 +650,9 @@ impl Execution {
         }
         pipeline.refusal = Some(reason.clone());
 
-        // A confirmation that arrives from now on would be that of another leader.
+        // Rounds without an entry fail now, because a confirmation that arrives later would be that
+        // of another leader. Rounds with an entry keep waiting, because the next leader may still
+        // commit them.
         for held in pipeline.held.iter_mut().filter(|held| !held.has_entry) {
             held.outcome.get_or_insert(Err(Failure::Refused(reason.clone())));
         }
@@ -628,7 +688,7 @@ impl Execution {
         pipeline.installing_since_us = None;
     }
 
-    /// Passes a broadcast of a leader to this replica, unless a later one has arrived.
+    /// Passes a leader's broadcast to this replica's listener, unless a later one has arrived.
     pub(super) fn receive(&self, term: u64, serial: u64, broadcast: &[u8]) {
         let mut last = lock(&self.last_broadcast);
         if (term, serial) > *last || canary!("group/late-broadcast-delivered") {
@@ -654,7 +714,8 @@ impl Execution {
         let reason = if pipeline.term != Some(term) {
             pipeline.refusal.clone().unwrap_or(Refusal::NoLeader)
         } else if queued.origin.is_some() && losses != pipeline.losses {
-            // Its node may have failed while it was parked, where `forget` could not find it.
+            // A node was lost while this proposal was parked, where `forget` could not find it. It
+            // may be the proposal's own node, so refuse it as `forget` would have.
             Refusal::NoLeader
         } else {
             return pipeline.queue.push_back(queued);
@@ -671,8 +732,9 @@ impl Execution {
             pipeline.lost_nodes.push(node);
         }
 
-        // Its queued requests would run after the executor has been told, so a blocking one would
-        // wait for ever and take an element. If the node is alive, it proposes them again.
+        // The node's queued requests would run after the executor has forgotten it. A blocking
+        // request such as `BLPOP` would then wait without end, and pop an element that no client
+        // receives. If the node is alive, it proposes the requests again.
         let queue = std::mem::take(&mut pipeline.queue);
         let (refused, kept) = queue.into_iter().partition(|queued| queued.origin == Some(node));
         pipeline.queue = kept;
@@ -694,7 +756,9 @@ impl Execution {
             || pipeline.held_len > 0
     }
 
-    /// Checks how long the current round has run, and returns whether the executor is busy.
+    /// Returns whether the executor is busy with slow work, so that proposers should keep waiting.
+    /// That is the case while a round runs for long, a large entry is being installed, or a round
+    /// keeps writing parts.
     pub fn check_busy(&self, now_us: u64) -> bool {
         let mut pipeline = lock(&self.pipeline);
         let elapsed_us = pipeline.running_since_us.map_or(0, |since| now_us.saturating_sub(since));
@@ -706,7 +770,8 @@ impl Execution {
                     return true;
                 }
             }
-            // Each part counts as a sign of life, so a proposer does not wait for a hung disk.
+            // An open round counts as busy only just after it has written a part. If the disk
+            // hangs, no parts follow, and the proposers can time out.
             return pipeline.open.is_some()
                 && now_us.saturating_sub(self.busy_us()) < BUSY_AFTER_US;
         }
@@ -778,6 +843,7 @@ impl Execution {
             term,
             loads: Vec::new(),
         };
+        // An open round has already executed its requests, and only continues to write its parts.
         let is_open = running.round.serial != running.round.first_serial;
         let executed = if is_open { Ok(()) } else { running.run(clock, now, is_brief) };
         let loads = running.loads;
@@ -786,6 +852,7 @@ impl Execution {
         let time_ms = clock().wall_ms;
         let mut part = round::round_entry(time_ms);
         if executed.is_ok() && executor.write_part(&mut part) {
+            // The driver gets the part. The round itself stays open, and keeps its replies.
             self.note_busy(clock().steady_us);
             let part = Round {
                 entries: Ok(vec![part]),
@@ -797,6 +864,7 @@ impl Execution {
         } else if round.entries().is_empty() {
             if let Some(bytes) = executed.is_ok().then(|| executor.take_broadcast()).flatten() {
                 has_broadcast = true;
+                // It goes first, so that it is sent before the replies of its round.
                 round.answers.insert(0, self.broadcast(round.serial, bytes));
             }
             let is_short_of_space = self.is_quorum_full.load(Ordering::Relaxed)
@@ -805,6 +873,8 @@ impl Execution {
                 .map(|()| end_round(&mut **executor, &round.answers, time_ms, is_short_of_space));
         }
         let replies = round.answers.iter().map(|answer| answer.waiter.replies.len());
+        // The fixed size makes even an empty round count, so `held_len == 0` means that no round is
+        // outstanding.
         round.len = size_of::<Held>() + round.entries_len() + replies.sum::<usize>();
         round.len += executor.take_unlogged_len();
 
@@ -813,18 +883,23 @@ impl Execution {
         pipeline.held_len += round.len;
         pipeline.open = open;
         pipeline.has_broadcast = has_broadcast;
+        // The generation may have changed while the round ran without the pipeline's lock.
         let stale = pipeline.drop_stale_round();
         pipeline.executor_has_work = round.entries.is_ok() && executor.has_work();
         pipeline.executor_holds_memory = executor.holds_memory();
         pipeline.held_len_max = Some(executor.held_len_max().min(HELD_LEN_MAX));
         if round.entries.is_err() {
-            // The executor's state is unusable, even before the driver has accepted this round.
+            // The executor's state is unusable, but the generation increases only when the driver
+            // accepts this round. No generation is `u64::MAX`, so this forces a restart even if the
+            // next round would start before that.
             pipeline.started = Some((term, u64::MAX));
         }
         pipeline.assert_invariants();
         drop(pipeline);
 
         complete(stale);
+        // The executor stays locked until the driver has the round, or the next round could
+        // overtake it.
         emit(round, loads);
         drop(executor);
         if is_brief {
@@ -846,7 +921,7 @@ impl Execution {
         executor.free_memory(is_current.then_some(db));
     }
 
-    /// Wraps a broadcast as a reply, so that it shares the fate of the other replies of its round.
+    /// Wraps a broadcast as a reply, so that it is sent only if the other replies of its round are.
     fn broadcast(self: &Arc<Self>, serial: u64, mut bytes: Vec<u8>) -> Answered {
         if canary!("group/broadcast-before-commit") {
             (self.listener)(&std::mem::take(&mut bytes));
@@ -911,7 +986,8 @@ impl Execution {
         Some((round, term))
     }
 
-    /// Takes the next round. Returns `None` if it was dropped, and its proposals were refused.
+    /// Holds the replies of the next round, and returns what the driver must do to settle it.
+    /// Returns `None` if the round was dropped, and its proposals were refused.
     pub fn accept(self: &Arc<Self>, round: Round) -> Option<Accepted> {
         let Round { serial, mut first_serial, generation, base, entries, mut answers, mut len } =
             round;
@@ -928,7 +1004,8 @@ impl Execution {
             let refusal = pipeline.refusal.clone().unwrap_or(Refusal::Overwritten);
             drop(pipeline);
 
-            // A rewritten proposal has not been offered to the log, so the reason is not its own.
+            // A rewritten proposal was never offered to the log, so a reason such as a full disk
+            // does not apply to it. Without `has_written`, it is told to try again.
             for answer in &mut answers {
                 answer.has_written &= matches!(answer.replies, Replies::Executed);
             }
@@ -937,8 +1014,9 @@ impl Execution {
             return None;
         };
 
-        // The entry may depend on what unconfirmed rounds left in the executor's memory, so they
-        // can no longer be refused alone. Its commit confirms them instead.
+        // Merge the unconfirmed rounds just before this one into it. The entry may depend on what
+        // they left in the executor's memory, so they must not fail while it commits. Its commit
+        // also proves that this node still led after they had run.
         let has_entry = !entries.is_empty();
         while has_entry && pipeline.held.back().is_some_and(Held::is_unconfirmed) {
             let earlier = pipeline.held.pop_back().expect("the back was just examined");
@@ -969,6 +1047,8 @@ impl Execution {
     pub fn confirm(&self, serial: u64, result: std::result::Result<(), Refusal>) {
         let mut pipeline = lock(&self.pipeline);
         let last = LogId { index: Index(0), term: pipeline.term.unwrap_or(0) };
+        // The round may have been settled by a change of leadership or by a later confirmation, or
+        // merged into a round with an entry.
         if !pipeline.held.iter().any(|held| held.serial == serial && held.is_unconfirmed()) {
             return;
         }
@@ -1025,7 +1105,8 @@ impl CompletionSink for Execution {
         }
 
         if has_failed {
-            // The executor still has changes that may never be installed.
+            // The executor still has changes that may never be installed, so the rounds that have
+            // not been accepted yet are dropped. The held ones get their own outcomes.
             let unaccepted = pipeline.held.back().map_or(0, |last| last.serial + 1);
             pipeline.drop_from(unaccepted, &Refusal::Overwritten);
         }
@@ -1093,7 +1174,9 @@ impl Running<'_> {
     /// Executes queued proposals until the round is full.
     fn run(&mut self, clock: &dyn Fn() -> Now, began: Now, is_brief: bool) -> Result<()> {
         let is_quorum_full = self.execution.is_quorum_full.load(Ordering::Relaxed);
-        // An entry that cannot be decoded counts as growth. The check also starts to free space.
+        // Ask whether the disk has room for more data. The empty payload cannot be decoded, so it
+        // counts as an entry that adds data. If the disk is full, the check also starts to free
+        // space.
         self.executor.set_disk_full(self.db.check_space(&[[]]).is_err() || is_quorum_full);
         let view = self.executor.begin_round(self.db, self.round.serial, began.wall_ms);
         let view = view.inspect_err(|_| self.blame_next())?;
@@ -1113,6 +1196,8 @@ impl Running<'_> {
         Ok(())
     }
 
+    /// Takes the next queued proposal, unless the round has become invalid, or the caller must not
+    /// block and the proposal could be slow.
     fn next(&self, is_brief: bool) -> Option<Queued> {
         let mut pipeline = lock(&self.execution.pipeline);
         let is_current = pipeline.generation == self.round.generation;
@@ -1139,8 +1224,8 @@ impl Running<'_> {
             match self.executor.execute(view, work, reply) {
                 Ok(progress) => progress,
                 Err(error) => {
-                    // Only this proposal gets the error. The others of the round are proposed
-                    // again.
+                    // Only this proposal gets the error. Without `has_written`, the others of the
+                    // round are told to try again.
                     for answer in &mut self.round.answers {
                         answer.has_written = false;
                     }

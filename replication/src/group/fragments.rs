@@ -1,9 +1,10 @@
-//! Logs large entries in fragments, so that the size of a write has no effect on leadership.
+//! Logs large entries in fragments, so that a large write cannot cause an election.
 //!
 //! A replica handles no heartbeat while it copies an entry to its log or into a message. The leader
-//! therefore appends no entry of more than twice [`fragment_len`](crate::Options::fragment_len). It
-//! appends the command of a larger one as fragments, and then a short `JOIN` entry in its place. The
-//! [engine](strandline_engine::Join) executes the whole entry there, or nothing of it.
+//! therefore appends no command of more than twice [`fragment_len`](crate::Options::fragment_len)
+//! as one entry. It first appends the bytes of such a command as fragment entries, and then a short
+//! `JOIN` entry in the command's place. The [engine](strandline_engine::Join) executes the whole
+//! command when it applies the `JOIN`. Fragments without a `JOIN` have no effect.
 //!
 //! ```text
 //! proposal:  A  LARGE  B          log:  fragment  x  fragment  y  fragment  A  JOIN  B
@@ -14,8 +15,8 @@
 //!
 //! - The fragments and the `JOIN` are appended in one term. Every log that has the `JOIN` then has
 //!   the fragments too.
-//! - One proposal is in progress at a time. If it is given up, its fragments are discarded before
-//!   the next one starts.
+//! - One proposal is in progress at a time. If it is given up, the leader appends a *discard*
+//!   entry, which deletes its fragments, before the next proposal starts.
 //! - A proposal does not pass an earlier one from the same [`Source`]. An executor's round has read
 //!   the changes of the rounds before it, and a client expects the order of its proposals.
 
@@ -31,11 +32,11 @@ use crate::RaftReplica;
 /// The most fragments that are appended and not committed. A small write waits for at most these.
 const UNCOMMITTED_MAX: usize = 4;
 
-/// Waiting for a large entry to be appended, applied or flushed counts as progress for this long,
-/// so that a hung disk is still noticed.
+/// Proposers are told to keep waiting for at most this long while a large entry is appended,
+/// applied or flushed without visible progress. The limit lets them notice a hung disk.
 pub(super) const APPLY_US_MAX: u64 = 60_000_000;
 
-/// Proposals from one source are logged in their order.
+/// The origin of a proposal. Proposals from one source are logged in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
     /// The rounds of this node's executor.
@@ -61,7 +62,8 @@ struct Waiting {
 pub(super) enum Step {
     /// Append this entry, and call [`Fragmenter::appended`] or [`Fragmenter::give_up`].
     Append(Vec<u8>),
-    /// Its fragments are in the log. [Take it](Fragmenter::finish) and append its entries.
+    /// All fragments are in the log. [Take the proposal](Fragmenter::finish) and append its
+    /// entries.
     Finish,
     /// Too many fragments are uncommitted, or no proposal waits.
     Wait,
@@ -72,16 +74,17 @@ pub(super) enum Step {
 pub(super) struct Fragmenter {
     fragment_len: usize,
     queue: VecDeque<Waiting>,
-    /// The large entries of the first proposal whose fragments have begun, with their positions. A
-    /// `len` counts only the bytes that are appended.
+    /// For each large entry of the first proposal whose fragments have begun: its position in the
+    /// proposal, and its future `JOIN`. `Join::len` counts only the bytes appended so far.
     joins: Vec<(usize, Join)>,
-    /// The term in which the log has fragments that will never be joined.
+    /// The term in which the log has fragments that will never be joined, until the discard entry
+    /// is appended.
     abandoned_in: Option<u64>,
     /// The indexes of the fragments that may not be committed, oldest first.
     uncommitted: VecDeque<Index>,
     /// The last fragment or join in this replica's log, and when it was first seen there.
     last_seen: (Index, u64),
-    /// The first tick since which it has had something to append, and has appended nothing.
+    /// The first tick at which an entry was waiting to be appended. Each append resets it.
     waiting_since_us: Option<u64>,
 }
 
@@ -103,7 +106,7 @@ impl Fragmenter {
         ENTRY_HEADER_LEN + 2 * self.fragment_len
     }
 
-    /// Whether it has nothing to append.
+    /// Whether neither a proposal nor a discard entry waits to be appended.
     pub(super) fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.abandoned_in.is_none()
     }
@@ -128,7 +131,7 @@ impl Fragmenter {
         entries.iter().any(|entry| entry.len() > self.entry_len_max()) || self.has_source(source)
     }
 
-    /// The number and the bytes of the entries that the next step appends at most.
+    /// Returns upper bounds for the number and the bytes of the entries that the next step appends.
     pub(super) fn next_size(&self) -> (usize, usize) {
         let entries = self.queue.front().map_or(&[][..], |first| &first.proposal.entries);
         let whole = entries.iter().map(Vec::len).filter(|len| *len <= self.entry_len_max());
@@ -146,8 +149,9 @@ impl Fragmenter {
         self.queue.push_back(Waiting { proposal, source, term, len });
     }
 
-    /// Removes a proposal that can no longer be appended, given the term in which this replica
-    /// leads, if it does. The first entry of a later term discards its fragments.
+    /// Removes the first proposal unless it is for `term`, the term in which this replica leads
+    /// now. No discard entry is needed, because the first entry of a later term discards the
+    /// fragments.
     pub(super) fn take_outdated(&mut self, term: Option<u64>) -> Option<(Proposal, Source)> {
         if self.abandoned_in != term {
             self.abandoned_in = None;
@@ -165,6 +169,8 @@ impl Fragmenter {
 
     /// Returns what to append next. `committed` is the commit index.
     pub(super) fn next(&mut self, db: &Engine, committed: Index) -> Step {
+        // The discard must come first, or the old fragments would be taken for those of the next
+        // entry.
         if self.abandoned_in.is_some() {
             return Step::Append(discard_entry());
         }

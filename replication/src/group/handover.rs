@@ -1,11 +1,13 @@
-//! Takes a member out of the leadership, and out of its group, without failing a request.
+//! Lets a member give up its leadership, shut down or leave its group without failing a request.
 //!
-//! | situation | rule |
+//! `Handover` only decides. `GroupMember` asks it at each tick or pass, and acts on the answers.
+//!
+//! | Situation | Rule |
 //! |---|---|
-//! | its node is about to stop | it passes on the leadership whenever it has it |
-//! | it is stopping | it closes once it has a successor and its writes have outcomes, or at a deadline |
-//! | its node is leaving the cluster | it refuses writes instead of forwarding them |
-//! | it was deposed | it checks that its successor hears it, and has the connection replaced if not |
+//! | The node is about to stop. | The member starts one transfer each time that it becomes the leader. |
+//! | The member is stopping. | It closes once it has a successor and its writes have outcomes, or at a deadline. |
+//! | The node is leaving the cluster. | The member refuses writes instead of forwarding them. |
+//! | The member was deposed. | It checks that the new leader hears it, and has the connection replaced if not. |
 
 use strandline_disk::canary;
 
@@ -13,10 +15,11 @@ use super::{GroupId, NodeId, Refusal};
 use crate::cluster::ClusterMap;
 use crate::{RaftReplica, Status};
 
-/// A stopping member waits for at most this long or two election timeouts.
+/// A stopping member closes at the latest after `max(STOP_TIMEOUT_US_MIN, 2 * election timeout)`.
 const STOP_TIMEOUT_US_MIN: u64 = 500_000;
 
-/// This bit marks the token of a read that probes a successor. The other bits count the probes.
+/// This bit marks the token of a *probe*: a linearizable read with which a deposed leader tests the
+/// connection to the new one. The other bits count the probes.
 const PROBE_TOKEN: u64 = 1 << 61;
 
 #[derive(Debug)]
@@ -34,7 +37,8 @@ pub(super) struct Handover {
     is_node_leaving: bool,
     /// Whether this node has led, and does not know yet whether its successor hears it.
     has_led: bool,
-    /// The last term in which it has passed the leadership on, which shows that it was heard.
+    /// The last term in which this node has transferred its leadership. That term did not end
+    /// because of a broken connection, so no probe follows it.
     transferred_in: u64,
     /// The number of reads that have probed a successor.
     probes: u64,
@@ -46,19 +50,19 @@ pub(super) struct Handover {
 #[derive(Debug)]
 struct Stop {
     deadline_us: u64,
-    /// How long the member stays after it has become an idle follower.
+    /// How long the member stays open after it has become a follower without waiting proposals.
     linger_us: u64,
     idle_since_us: Option<u64>,
     has_asked_successor: bool,
 }
 
-/// The state of a member that decides whether it may close.
+/// The work that keeps a stopping member from closing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Duties {
     pub(super) is_leader: bool,
     /// Whether a proposal in its log or executor waits for its outcome.
     pub(super) has_pending: bool,
-    /// Whether a proposal that it has forwarded does.
+    /// Whether a proposal that it has forwarded waits for its outcome.
     pub(super) has_forwarded: bool,
 }
 
@@ -71,7 +75,7 @@ impl Duties {
 /// The next step of a deposed leader that checks the connection to its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// It starts a linearizable read with this token, which needs messages in both directions.
+    /// Start a linearizable read with this token. Its result needs messages in both directions.
     Start(u64),
     /// That read has had no result for an election timeout.
     Overdue,
@@ -153,6 +157,9 @@ impl Handover {
     }
 
     /// Finds out whether the replica is next to be removed, and whether its node leaves with it.
+    ///
+    /// It is next once the map no longer places it here, and either all planned replicas are voters
+    /// or the group has more voters than planned.
     pub(super) fn check_departure(&mut self, map: &ClusterMap, own: NodeId, replica: &RaftReplica) {
         let plan = map.groups.get(&self.group).filter(|plan| plan.placement_on(own).is_none());
         self.is_next_to_leave = plan.is_some_and(|plan| {
@@ -162,7 +169,7 @@ impl Handover {
                 || membership.voters().len() > plan.replicas.len()
         });
 
-        // A node with only one replica is removed without being drained.
+        // A node with only one replica is removed from the map without being drained first.
         self.is_node_leaving = self.is_next_to_leave
             && (map.nodes.get(&own).is_none_or(|entry| entry.is_draining)
                 || map.placements_on(own).next().is_none());
@@ -184,11 +191,12 @@ impl Handover {
         self.has_led = false;
     }
 
-    /// Checks at each tick whether a deposed leader is heard by its successor. `led_term` is the term
-    /// in which this node leads now, and `follows` whether it knows another leader.
+    /// Checks at each tick whether a deposed leader is heard by its successor. `led_term` is the
+    /// term in which this node leads now, and `follows` whether it knows another leader.
     ///
     /// A leader is often deposed because its connections have silently failed, which keepalives
-    /// reveal only after seconds. Its clients wait until its successor has had an answer from it.
+    /// reveal only after seconds. Until then, the requests of its clients would get no answer from
+    /// the new leader.
     pub(super) fn probe(
         &mut self,
         led_term: Option<u64>,
@@ -211,7 +219,8 @@ impl Handover {
         (now_us >= probed_at_us + self.election_us).then_some(Probe::Overdue)
     }
 
-    /// Returns whether the connection is replaced after [`Probe::Overdue`], which happens once.
+    /// Returns whether the connection must be replaced after [`Probe::Overdue`]. That happens at
+    /// most once for each loss of the leadership, and only while proposals are waiting.
     pub(super) fn decide_redial(&mut self, duties: Duties, status: &Status) -> bool {
         // The connection is not to blame while this node is busy with its own disk.
         let must_redial = (duties.has_pending || duties.has_forwarded)
@@ -222,7 +231,8 @@ impl Handover {
         must_redial
     }
 
-    /// Whether `token` belongs to a probe. The tokens with higher bits must have been ruled out.
+    /// Whether `token` belongs to a probe. The caller must check the other kinds of internal token
+    /// first, because they are marked by higher bits and may have this one set too.
     pub(super) fn owns(token: u64) -> bool {
         token & PROBE_TOKEN != 0
     }

@@ -1,4 +1,11 @@
 //! The interface between a group and the state machine that it replicates.
+//! A user of the group implements `Application`. `GroupMachine` wraps it as the engine's
+//! `StateMachine`, and hands each reply to the proposal that waits for it. The engine calls
+//! `GroupMachine` from one thread at a time, in this order:
+//!
+//! 1. `observe` for every entry, which finds the entry's proposal.
+//! 2. `apply` if the entry is a command, which executes it and collects the reply.
+//! 3. `published` once one or more entries are visible to readers, which delivers the replies.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,8 +33,8 @@ pub trait Application: Send {
         &[]
     }
 
-    /// Whether a new replica may be unable to execute the oldest commands in the log. It then
-    /// [starts from a snapshot](crate::Options::prefers_snapshots).
+    /// Whether `apply` may reject the oldest commands in the log. If so, a new replica [starts from
+    /// a snapshot](crate::Options::prefers_snapshots) instead of replaying the log.
     fn may_refuse_old_commands(&self) -> bool {
         false
     }
@@ -110,9 +117,10 @@ pub struct Shared {
     pub(super) registry: Arc<Registry>,
     execution: OnceLock<Arc<Execution>>,
     published: AtomicU64,
-    /// When a large entry last made progress or the leader reported work, on the steady clock.
+    /// When slow work, such as a large entry, was last known to make progress on this replica or on
+    /// the leader. The time is on the steady clock (`Now::steady_us`).
     busy_us: AtomicU64,
-    /// When a link of this replica was last congested.
+    /// When a link between this replica and its leader or a follower was last congested.
     congested_us: AtomicU64,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
@@ -130,7 +138,7 @@ impl Shared {
         self.execution.get()
     }
 
-    /// The last entry that was applied from this node's log and is visible. Unlike the store's
+    /// The last entry that was applied from this node's log and is visible. Unlike the engine's
     /// applied index, it does not advance when a snapshot is installed.
     pub fn published(&self) -> Index {
         Index(self.published.load(Ordering::Acquire))
@@ -143,7 +151,9 @@ impl Shared {
         executing_us.max(self.busy_us.load(Ordering::Relaxed))
     }
 
-    /// Like [`busy_us`](Self::busy_us), for messages that wait behind other data on a full link.
+    /// The last time on the steady clock at which messages of this replica were known to wait
+    /// behind other data on a saturated link, or 0. As with [`busy_us`](Self::busy_us), a proposer
+    /// should not give up while that is recent.
     pub fn congested_us(&self) -> u64 {
         self.congested_us.load(Ordering::Relaxed)
     }
@@ -156,13 +166,13 @@ impl Shared {
         self.busy_us.store(now_us, Ordering::Relaxed);
     }
 
-    /// The error that stopped the store, if any.
+    /// The error that stopped the engine, if any.
     pub fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
 
     /// Sets a function that is called when entries become visible, and once with the error if the
-    /// store stops. Only the first hook takes effect.
+    /// engine stops. Only the first hook takes effect.
     pub fn set_hook(&self, hook: impl Fn(Option<&Error>) + Send + Sync + 'static) {
         let _ = self.hook.set(Box::new(hook));
     }
@@ -179,8 +189,10 @@ pub struct GroupMachine {
     inner: Box<dyn Application>,
     shared: Arc<Shared>,
     matcher: Matcher,
+    /// The last entry that was passed to `observe`.
     last_entry: Index,
-    /// The term of the last entry, if it is the first of that term and is not visible yet.
+    /// Set when an entry starts a new term, until that entry is visible. The executor may start in
+    /// that term only afterwards.
     new_term: Option<u64>,
 }
 
@@ -246,6 +258,7 @@ impl StateMachine for GroupMachine {
     }
 
     fn published(&mut self, index: Index) {
+        // The replies leave last, so that a client which has its reply can also read its write.
         self.inner.published(index);
         self.shared.published.fetch_max(self.last_entry.min(index).0, Ordering::Release);
         self.matcher.deliver();
@@ -271,6 +284,7 @@ impl StateMachine for GroupMachine {
         {
             hook(Some(error));
         }
+        // No further entry will be applied, so the waiting proposers would never get an answer.
         self.matcher.abandon();
     }
 
@@ -287,6 +301,7 @@ impl StateMachine for GroupMachine {
                 .into(),
         })?;
         self.inner.restore(inner)?;
+        // A snapshot may have skipped the entries of waiting proposals, and has no replies.
         self.matcher.abandon();
         Ok(())
     }

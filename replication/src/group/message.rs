@@ -83,9 +83,11 @@ pub enum PeerMessage {
     },
     /// The leader's wall clock, in milliseconds since the Unix epoch.
     Time(u64),
-    /// The leader's executor is in a long round, so forwarded proposals take longer.
+    /// The sender is busy with slow work, such as a long round, a large entry or a large reply. The
+    /// recipient keeps waiting for its forwarded proposals.
     Busy,
-    /// The sender is receiving data from the recipient, whose heartbeats or answers wait behind it.
+    /// The sender is receiving data from the recipient, whose heartbeats or their answers may be
+    /// queued behind that data. Both then use a longer election timeout for a while.
     Congested,
     /// Tells the leader that a follower cannot keep up, or that its writers are being throttled.
     Backlog(Backlog),
@@ -184,7 +186,7 @@ impl PeerMessage {
     pub fn is_routine(&self) -> bool {
         match self {
             Self::Raft(envelope) => match &envelope.message.body {
-                // A context belongs to a read batch.
+                // A heartbeat with a context confirms the leader for reads, which clients wait for.
                 Body::Heartbeat { context, .. } | Body::HeartbeatAnswer { context, .. } => {
                     context.is_empty()
                 }
@@ -268,6 +270,7 @@ impl PeerMessage {
 
         let fields: Vec<Vec<u8>> = fields.iter_mut().map(std::mem::take).collect();
         let mut end = self.encode(group);
+        // The emptied fields were encoded as lengths of 0. Remove those.
         end.truncate(end.len() - fields.len() * size_of::<u32>());
 
         let mut leading = Vec::new();

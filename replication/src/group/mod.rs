@@ -1,7 +1,8 @@
 //! One node's part in a replication group, without clocks, threads or sockets.
 //!
-//! A [`RaftReplica`](crate::RaftReplica) replicates log entries. This module adds what clients need on top
-//! of that: a write can be proposed on any node, and its proposer learns the outcome and the reply.
+//! A *group* is one log, one engine and one state machine. A [`RaftReplica`](crate::RaftReplica)
+//! replicates the group's log entries. This module adds what clients need on top of that: a write
+//! can be proposed on any node, and its proposer learns the outcome and the reply.
 //!
 //! ```text
 //!             Input                                    Effects
@@ -14,12 +15,28 @@
 //!                                                              +---> Completion, to the proposer
 //! ```
 //!
-//! The `node` crate drives [`GroupMember`] with threads and TCP, and the simulator drives the same
-//! code with a virtual clock and network. A group that is not replicated uses only the lower half
-//! of the diagram.
+//! A *driver* supplies the inputs and carries out the effects. The `node` crate drives
+//! [`GroupMember`] with threads and TCP, and the simulator drives the same code with a virtual
+//! clock and network. A group that is not replicated uses only the lower half of the diagram.
 //!
-//! If the machine has an [`Executor`], the leader executes proposals first and logs their effects.
-//! [`Execution`] describes that.
+//! If the state machine has an [`Executor`], the leader executes proposals first and logs the
+//! changes that they make. [`Execution`] describes that.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `member` | Takes every input, and calls the replica and the modules below. |
+//! | `machine`, `proposals` | Apply committed entries, and return each reply to its proposer. |
+//! | `forwarding` | Sends a follower's proposals to the leader. |
+//! | `execution`, `round`, `broadcasts` | Execute proposals on the leader, and distribute the results. |
+//! | `fragments` | Splits a large entry into several small ones. |
+//! | `sessions`, `reply_cache` | Let a state machine execute a retried request at most once. |
+//! | `mode` | Chain replication, and commits that wait for all in-sync replicas. |
+//! | `reconciler` | Changes Raft's membership to match the cluster map. |
+//! | `handover` | Transfers leadership before a shutdown. |
+//! | `throttle` | Slows writers down when a voter cannot keep up. |
+//! | `notices` | Saves the messages that only carry a new commit index. |
+//! | `time` | Tracks the leader's wall clock, by which keys expire. |
+//! | `message` | Encodes the messages between members. |
 
 mod broadcasts;
 mod execution;

@@ -1,4 +1,4 @@
-//! Lets the commit index travel with the next append.
+//! Delays the messages that only carry a new commit index, so that the next append replaces them.
 //!
 //! After each commit, Raft sends every follower a *notice*: an append without entries, which the
 //! follower acknowledges. That doubles the messages of a client that writes one key after another.
@@ -15,11 +15,12 @@ use crate::Body;
 /// A notice is held for at most this long.
 const DELAY_US_MAX: u64 = 2_000;
 
-/// Notices are held only after a tick with this many, because the timer costs wake-ups too.
+/// Notices are held only if the previous tick interval had at least this many. At lower rates, the
+/// timer that releases them is not worth its wake-ups.
 const PER_TICK_MIN: u32 = 8;
 
-/// A node gets its notices at once for this long after it has passed on a client's request. That
-/// client may be blocked until the node installs a later entry.
+/// A node gets its notices at once for this long after it has forwarded a request. Its client may
+/// be blocked until the node applies a later entry.
 const CLIENT_US: u64 = 1_000_000;
 
 type Messages = Vec<(NodeId, PeerMessage)>;
@@ -31,7 +32,7 @@ pub(super) struct Notices {
     /// When the held notices are sent next. It is `None` while none may be held.
     due_us: Option<u64>,
     count_in_tick: u32,
-    /// The nodes that have clients, with the time until which that counts.
+    /// The nodes that have recently forwarded a request, and until when they get notices at once.
     clients: BTreeMap<NodeId, u64>,
     /// An empty buffer, which saves an allocation in each step.
     unfiltered: Messages,
@@ -57,7 +58,8 @@ impl Notices {
             _ => None,
         };
 
-        // Any append has the newest commit index. Other messages must not overtake the notice.
+        // A new append replaces the held notice, because it carries the newest commit index. Any
+        // other message must not overtake the notice, so the notice is sent first.
         if let Some(earlier) = self.held.remove(&to)
             && entry_count.is_none()
         {

@@ -1,18 +1,25 @@
 //! Matches applied entries to the proposals that wait for them.
 //!
-//! A proposal is a batch of consecutive entries, such as the writes of one pipeline. The state
-//! machine appends each reply to the proposal's buffer. When the last entry is visible to readers,
-//! the proposer receives one [`Completion`].
+//! A proposal is a batch of consecutive entries, such as the writes of one client pipeline. The
+//! proposing thread records it in the `Registry`, and the applying thread's `Matcher` takes it from
+//! there. The state machine appends each reply to the proposal's buffer. When the last entry is
+//! visible to readers, the proposer receives one [`Completion`].
 //!
 //! An entry belongs to a proposal if both its index and its term match. Terms never decrease along
 //! the log, so once an entry of a later term is applied, the rest of an earlier proposal has been
 //! overwritten and will never be executed.
 //!
-//! A follower does not know at which index the leader appends a forwarded proposal. It puts a
-//! random id into the seed field of the first entry, and the leader accepts the proposal only in
-//! the term that the follower named. The follower can then recognize the entry when it applies it,
-//! or conclude that it was lost, even if the leader dies without answering. If the leader has an
-//! executor, the entry of its round lists the id together with the replies.
+//! A follower does not know at which index the leader appends a forwarded proposal. It can still
+//! learn the outcome from its own log, even if the leader dies without answering:
+//!
+//! 1. The follower puts a random id into the seed field of the first entry's header, and names the
+//!    term in which it sends the proposal.
+//! 2. The leader appends the proposal only in that term.
+//! 3. If the follower applies an entry of that term with that id, the proposal is committed. If the
+//!    leader has an executor, the id is instead listed in the entry of the round, together with the
+//!    replies.
+//! 4. If the follower applies an entry of a later term without having seen the id, the proposal was
+//!    lost, and is safe to repeat.
 //!
 //! A proposal must be registered before its entries can be applied.
 
@@ -135,6 +142,7 @@ struct Pending {
 #[derive(Debug)]
 pub(super) struct Forwarded {
     pub(super) waiter: Waiter,
+    /// The number of entries in the proposal.
     pub(super) count: u64,
     pub(super) leader: NodeId,
     /// The only term in which the leader may accept it.
@@ -143,14 +151,15 @@ pub(super) struct Forwarded {
     pub(super) sequence: u64,
     /// When it was sent or its connection was last down, on the steady clock.
     pub(super) waiting_since_us: u64,
-    /// How long after that time it is queried next.
+    /// The proposal is queried next at `waiting_since_us + query_age_us`.
     pub(super) query_age_us: u64,
-    /// Until this time, its size explains why it has not reached the leader. It is 0 if it is small.
+    /// The time by which a large proposal should have reached the leader, or 0 for a small one.
     pub(super) arrival_us: u64,
     /// When the outcome is reported as unknown, on the steady clock.
     pub(super) deadline_us: u64,
-    /// Whether this replica will see the entries if they are committed. A witness does not, and a
-    /// snapshot can skip them.
+    /// Whether this replica can learn the outcome from its own log. It cannot if it is a witness,
+    /// which applies no commands, if a snapshot may have skipped the entries, or if it has seen
+    /// them and only the leader may answer.
     pub(super) is_traceable: bool,
     /// A copy of the entries for the canary `group/forward-resent`.
     pub(super) canary_entries: Option<Vec<Vec<u8>>>,
@@ -169,8 +178,9 @@ pub(super) struct Registry {
     /// Whether fewer replicas are in sync than `min-in-sync` demands. Writes that were accepted
     /// earlier are still committed, but on too few replicas to be acknowledged.
     has_too_few_in_sync: AtomicBool,
-    /// Whether only the leader can tell that a committed entry is on enough replicas. This node may
-    /// apply an entry before it learns that the in-sync set has shrunk.
+    /// Whether a forwarded proposal must wait for the leader's reply, even after this node has
+    /// applied it. Only the leader can tell whether the entry is on `min-in-sync` replicas, because
+    /// this node may apply it before it learns that the in-sync set has shrunk.
     needs_leaders_reply: AtomicBool,
 }
 
@@ -221,8 +231,9 @@ pub(super) struct Matcher {
     pending: VecDeque<Pending>,
     /// Completed once the applied entries are visible.
     finished: Vec<(Pending, Option<Failure>)>,
-    /// The forwarded proposals whose outcome the applied entries have revealed without executing
-    /// them. They too are completed once the entries are visible.
+    /// The forwarded proposals that were lost, or that the entry of a round has answered. Each has
+    /// its waiter, the number of executed requests, the last entry and the failure. They too are
+    /// completed once the applied entries are visible.
     decided: Vec<(Waiter, u64, LogId, Option<Failure>)>,
     /// The term of the previous entry.
     term: u64,
@@ -244,6 +255,8 @@ impl Matcher {
             if self.pending.front().is_none_or(|front| front.first.index > index) {
                 self.take_registered();
             }
+            // Either the log has moved on to a later term, or another term's entry has taken the
+            // proposal's place.
             let is_overwritten = |Pending { first, .. }: &Pending| {
                 first.term < term || first.index <= index && first.term != term
             };
@@ -267,6 +280,8 @@ impl Matcher {
         }
     }
 
+    /// Fails the forwarded proposals of earlier terms. If `entry` is the first entry of a forwarded
+    /// proposal, makes that the first pending one.
     fn match_forwarded(&mut self, entry: LogId, seed: u64, is_new_term: bool) {
         if is_new_term {
             let is_lost = |sent: &Forwarded| sent.is_traceable && sent.term < entry.term;
@@ -279,6 +294,7 @@ impl Matcher {
             let sent =
                 all.get_mut(&seed).filter(|sent| sent.is_traceable && sent.term == entry.term)?;
             if self.registry.needs_leaders_reply.load(Ordering::Acquire) {
+                // The proposal is committed, so a later term must not report it as lost.
                 sent.is_traceable = false;
                 return None;
             }
@@ -302,7 +318,8 @@ impl Matcher {
                     continue;
                 };
                 let Some(replies) = replies.filter(|_| may_answer) else {
-                    // It was executed, but only the leader can answer.
+                    // The proposal was executed, so a later term must not report it as lost. But
+                    // only the leader can answer it.
                     sent.is_traceable = false;
                     continue;
                 };
@@ -366,6 +383,8 @@ impl Matcher {
         for (mut waiter, mut executed, mut last, mut failure) in
             finished.chain(self.decided.drain(..))
         {
+            // The entries are committed, so they cannot be refused. But they may be on fewer
+            // replicas than `min-in-sync` demands, so they are not acknowledged either.
             if is_too_few && executed > 0 {
                 executed = 0;
                 last = LogId::default();
@@ -382,10 +401,11 @@ impl Matcher {
         }
     }
 
-    /// Reports every outstanding entry as unknown, because it will not be applied here: the store
-    /// has stopped, or a snapshot has replaced the state. The leader can still answer for forwarded
-    /// proposals.
+    /// Reports every outstanding entry as unknown, because it will not be applied here: the engine
+    /// has stopped, or a snapshot has replaced the state. Forwarded proposals keep waiting, because
+    /// the leader can still answer them.
     pub(super) fn abandon(&mut self) {
+        // A snapshot may contain their entries, so it proves nothing that they were not seen here.
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut() {
                 sent.is_traceable = false;

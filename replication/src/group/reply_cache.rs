@@ -100,7 +100,8 @@ impl ReplyCache {
         self.delete(session, 0, u64::MAX, changes)
     }
 
-    /// Returns whether the request's session is open, and has not reached the previous number.
+    /// Returns whether the request would skip a number: its session is open, and the highest number
+    /// executed is below `request.number - 1`.
     pub fn leaves_gap(&self, request: Request) -> bool {
         let previous = request.number.saturating_sub(1);
         self.sessions.highest(request.session).is_some_and(|highest| highest < previous)
@@ -125,6 +126,8 @@ impl ReplyCache {
             }
             None => {
                 let highest = highest.expect("only an open session executes requests");
+                // Delete the replies to the numbers that have just left the window. With a window
+                // of 128, request 200 after request 199 deletes the replies up to number 72.
                 let old_floor = highest.saturating_sub(SESSION_WINDOW);
                 let new_floor = request.number.saturating_sub(SESSION_WINDOW);
                 if new_floor > old_floor {
@@ -160,8 +163,9 @@ impl ReplyCache {
         changes.put(self.keyspace, &key(request), &encode(digest, reply, self.reply_len_max))
     }
 
-    /// Repeats what [`open_session`](Self::open_session), or [`begin`](Self::begin) with a
-    /// `request`, did to the table on a leader whose rows arrive separately.
+    /// Updates only the table of sessions: as [`begin`](Self::begin) does if there is a `request`,
+    /// and otherwise as [`open_session`](Self::open_session) does. A replica calls this when it
+    /// applies an entry that the leader has executed, and that already has the cached replies.
     pub fn replay(&mut self, index: Index, request: Option<Request>) {
         if let Some(request) = request {
             self.sessions.execute(index.0, request);
@@ -170,7 +174,7 @@ impl ReplyCache {
         }
     }
 
-    /// Repeats what [`close_session`](Self::close_session) did to the table on a leader.
+    /// Like `replay`, for [`close_session`](Self::close_session).
     pub fn replay_close(&mut self, session: u64) {
         self.sessions.close(session);
     }

@@ -17,23 +17,29 @@ pub use crate::raft::storage::log::READING_ROUND;
 /// The kind of these entries, unless it is [`READING_ROUND`].
 pub const ROUND: EntryKind = EntryKind(22);
 
-/// The replies to one proposal are omitted if they are longer than this. Its outcome is then
-/// unknown if the leader fails, so a large job that was popped would be lost.
+/// The replies to one proposal are omitted if they are longer than this. If the leader then fails,
+/// the proposal's outcome is unknown, so a large value that it has popped from a list is lost.
 const REPLIES_LEN_MAX: usize = 4 << 20;
-/// The same while disk space is short. A deletion must not be refused because of its reply.
+/// Replies up to this length are *short*, and others are *long*. While disk space is low, long
+/// replies are omitted, so that a deletion is not refused because of the size of its reply.
 const SHORT_REPLIES_LEN_MAX: usize = 64 << 10;
-/// Further long replies are omitted once the entry has this length.
+/// Further long replies are omitted once the entry has this length, before its command.
 const LONG_PREFIX_LEN_MAX: usize = 4 << 20;
-/// The same for short replies. Long ones cannot use up their room.
+/// Further short replies are omitted once the entry has this length. Long replies end before
+/// `LONG_PREFIX_LEN_MAX + REPLIES_LEN_MAX` = 8 MiB, so at least 1 MiB remains for short ones.
 const PREFIX_LEN_MAX: usize = LONG_PREFIX_LEN_MAX + REPLIES_LEN_MAX + (1 << 20);
 
+/// Stands in the length field for replies that were omitted.
 const OMITTED: u32 = u32::MAX;
 
 /// The outcome of a forwarded proposal that has written in the round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ForwardedReply<'a> {
+    /// The id that the follower chose for the proposal.
     pub(super) id: u64,
+    /// The number of its requests that were executed.
     pub(super) executed: u64,
+    /// `None` if they were omitted.
     pub(super) replies: Option<&'a [u8]>,
 }
 

@@ -1,15 +1,18 @@
 //! Limits the writers of a group to the rate that its slowest healthy voter sustains.
 //!
-//! A writer pauses on the node that it is connected to, as that node's store
-//! [demands](strandline_engine::Engine::pause_for). No thread of the group waits, so throttling delays
-//! neither heartbeats nor other writers. This module gives each store the limit of the whole group:
+//! A writer pauses on the node that it is connected to, for as long as that node's engine
+//! [demands](strandline_engine::Engine::pause_for). No thread of the group waits, so throttling
+//! delays neither heartbeats nor other writers. This module sets the limit of each engine in a
+//! *review* every 100 ms:
 //!
-//! ```text
-//! follower: its compaction, its unapplied entries --Backlog--> leader: the lowest rate, divided
-//! leader:   its compaction, each voter's lag in the log -----> among the nodes whose writers wait
-//!                                                                   |
-//! every node: Engine::limit_write_rate <------------WriteRate-----------+
-//! ```
+//! 1. A follower that cannot compact or apply fast enough sends the leader a `Backlog` with the
+//!    rate that it sustains. The message also says whether the follower's own writers are pausing.
+//! 2. The leader takes the lowest of these rates, of the rate that its own compaction allows, and
+//!    of the rates at which lagging voters take in the log (see `LagControl`).
+//! 3. It divides that rate by the number of nodes whose writers are pausing, and sends the result
+//!    to every follower in a `WriteRate`. For example, 60 MB/s with writers on two nodes gives each
+//!    node 30 MB/s.
+//! 4. Every node passes its share to `Engine::limit_write_rate`.
 //!
 //! Both messages are sent only while there is something to limit, and expire unless they are
 //! repeated. A follower that is down, makes no progress, has a full disk or needs a snapshot limits
@@ -27,7 +30,7 @@ use crate::{Index, MemberRole, PeerState, PeerStatus, RaftReplica, ReplicaId, Ro
 /// The interval at which the rates are computed and sent.
 const REVIEW_INTERVAL_US: u64 = 100_000;
 
-/// A message applies for this long.
+/// A `Backlog` or a `WriteRate` expires after this long.
 const VALID_US: u64 = 500_000;
 
 /// A replica that has made no progress for this long counts as hung.
@@ -37,21 +40,34 @@ const HUNG_AFTER_US: u64 = 3_000_000;
 /// One that is slower is failing, and must not take the group with it.
 const RATE_MIN: u64 = 1 << 20;
 
-/// The lag in bytes at which a slow voter settles, unless little log is retained. Its clients' reads
-/// wait for that much, and so does the group if it loses a faster voter.
+/// The most bytes by which a slow voter is meant to lag. Linearizable reads on that voter wait
+/// until it has caught up by that much, and so do commits if the group loses a faster voter.
+///
+/// ```text
+/// target lag = clamp(retention_bytes_max / 4, 4 MiB, 32 MiB)
+/// ```
 const LAG_TARGET_MAX: u64 = 32 << 20;
 
-/// A follower that applies this many bytes within a write's timeout is working through a backlog.
-/// That holds at a third of [`RATE_MIN`].
+/// Each time a follower has applied this many bytes, it counts as working through a backlog, and
+/// its waiting writes get more time. A follower that applies at a third of [`RATE_MIN`] still does
+/// so before a write times out.
 const BULK_LEN: u64 = 256 << 10;
 
-/// Each measurement of a replica's speed has this fraction of the weight, as a divisor.
+/// A replica's speed is a moving average. With each measurement, the older ones lose
+/// `1 / SMOOTHING` of their weight.
 const SMOOTHING: u64 = 16;
 
 /// Finds the rate of writes at which a slow replica stays near a target lag.
 ///
-/// A replica that lags works as fast as it can, so its progress shows its speed. Writers get that
-/// speed at the target lag, more below it, and down to half of it above.
+/// A replica that lags works as fast as it can, so its progress shows its speed.
+///
+/// ```text
+/// rate = max(speed * target / lag, speed / 2, 1 MiB/s)
+/// ```
+///
+/// With a speed of 40 MiB/s and a target of 32 MiB, writers get 64 MiB/s at a lag of 20 MiB, 40
+/// MiB/s at the target, and 20 MiB/s from a lag of 64 MiB on. The limit starts when the lag exceeds
+/// half of the target, and ends when it has fallen to a quarter.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LagControl {
     is_behind: bool,
@@ -72,6 +88,7 @@ impl LagControl {
     pub fn update(&mut self, progress: u64, elapsed_us: u64, lag: u64, target: u64) -> Option<u64> {
         let was_behind = self.is_behind;
         let is_behind = lag > target / if was_behind { 4 } else { 2 };
+        // The progress shows the replica's speed only if it was behind for the whole interval.
         if !(was_behind && is_behind) {
             *self = Self { is_behind, ..Self::default() };
             return None;
@@ -92,7 +109,7 @@ impl LagControl {
     }
 }
 
-/// A position that follows the commit index: a peer's match index, or the own applied index.
+/// An index that trails the commit index: a peer's match index, or this replica's applied index.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     index: Index,
@@ -135,11 +152,12 @@ pub struct Backlog {
 #[derive(Debug, Default)]
 pub(super) struct GroupThrottle {
     reviewed_us: u64,
-    /// The limit that this node's store has been given.
+    /// The limit that this node's engine has been given, in bytes per second.
     limit: Option<u64>,
-    /// The time that this node's writers had paused at the last review that had a limit.
+    /// The total time that this node's writers had paused, as of the last review that had a limit.
     paused: Duration,
-    /// A number that changes with any background work of the store, and when it last did.
+    /// A count of the engine's flush and compaction work, and when the count last changed or no
+    /// work was needed. It reveals hung compaction.
     work: (u64, u64),
     applied: Position,
     /// The applied index when [`has_applied_bulk`](Self::has_applied_bulk) last returned true.
@@ -175,7 +193,7 @@ impl GroupThrottle {
         true
     }
 
-    /// Updates the limit of the store and sends the messages, if a review is due.
+    /// Updates the write limit of the engine and sends the messages, if a review is due.
     pub(super) fn tick(&mut self, replica: &RaftReplica, now_us: u64, effects: &mut Effects) {
         let elapsed_us = now_us.saturating_sub(self.reviewed_us);
         if elapsed_us < REVIEW_INTERVAL_US {
@@ -205,7 +223,7 @@ impl GroupThrottle {
         let db = review.replica.engine();
         let rate = db.write_rate();
         if rate.is_none() {
-            // A store without a backlog need not work.
+            // An engine without a backlog has no work to do, so it must not count as hung.
             self.work.1 = self.reviewed_us;
         }
         if rate.is_none() && self.limit.is_none() {
@@ -218,7 +236,8 @@ impl GroupThrottle {
             self.work = (work, self.reviewed_us);
         }
 
-        // A light writer pauses now and then, but would leave most of a share unused.
+        // The writers count as waiting if they paused for a tenth of the interval. A light writer
+        // also pauses now and then, but would leave most of a share unused.
         let before = std::mem::replace(&mut self.paused, stats.throttle.paused.iter().sum());
         let paused = self.paused.saturating_sub(before);
         let has_waiting_writers = paused >= Duration::from_micros(review.elapsed_us / 10);
@@ -242,7 +261,8 @@ impl GroupThrottle {
         self.granted.map(|(rate, _)| rate)
     }
 
-    /// Sends each follower the share of a node, and returns the limit for this leader's writers.
+    /// Sends each follower the write rate for one node, and returns the limit for this leader's
+    /// writers.
     fn lead(&mut self, review: &Review<'_>, own: Backlog, effects: &mut Effects) -> Option<u64> {
         self.applied = Position::default();
 
@@ -255,7 +275,8 @@ impl GroupThrottle {
             effects.messages.push((NodeId::hosting(peer.id), PeerMessage::WriteRate(share)));
         }
 
-        // If the store's own rate applies, its statistics should name the real cause.
+        // If the engine already limits itself to this rate, set no limit, so that its statistics
+        // name compaction as the cause.
         (own.rate != Some(share)).then_some(share)
     }
 
@@ -285,8 +306,13 @@ impl GroupThrottle {
             rates.push(of_lag.into_iter().chain(reported).min());
         }
 
-        // The group can leave behind only the voters that a quorum does not need. If it outran any
-        // other, that one would stall, and all commits with it.
+        // The group may outrun `spare` followers, which the quorum does not need. If it outran any
+        // other, that one would stall, and all commits with it. With the rates in ascending order:
+        //
+        //   result = max(limits[0], min(RATE_MIN, limits[spare]))
+        //
+        // For example, with three voters and followers at 0.1 and 50 MiB/s, the result is
+        // `RATE_MIN`. If the faster follower is down, it is 0.1 MiB/s.
         let needed = peers.iter().filter(|peer| peer.role.votes()).count().div_ceil(2);
         let spare = rates.len().saturating_sub(needed);
         let mut limits: Vec<u64> = rates.into_iter().flatten().collect();

@@ -4,6 +4,10 @@
 //! reads, or a key could be expired on one node and live on another. The leader therefore
 //! broadcasts its time, and each follower keeps the offset from its own monotonic clock. A message
 //! always arrives late, so the largest recent offset is the most accurate one.
+//! ```text
+//! sample      = leader's wall clock in the message - own steady clock on arrival
+//! leader time = own steady clock + max(samples of the last one to two seconds)
+//! ```
 
 use super::NodeId;
 
@@ -14,8 +18,9 @@ const BROADCAST_INTERVAL_US: u64 = 200_000;
 /// clock that was set back is still followed.
 const WINDOW_US: u64 = 1_000_000;
 
-/// A step back of less than this may be caused by network delay. The follower's clock then runs at
-/// half speed until it agrees, and never goes backwards.
+/// If the leader's clock seems to have gone back by less than this, the cause may be network delay.
+/// The follower's estimate then runs at half speed until it agrees, and so never goes backwards. A
+/// larger step is followed at once.
 const SLEW_MAX_MS: i64 = 10_000;
 
 /// The driver's clocks, read after the input arrived.
@@ -38,6 +43,7 @@ pub(super) struct LeaderClock {
 #[derive(Debug)]
 struct Samples {
     leader: NodeId,
+    /// The offset in use, which follows the larger of the two maxima.
     offset_ms: i64,
     window_start_us: u64,
     /// The largest offsets in this window and in the previous one.
@@ -85,7 +91,8 @@ impl LeaderClock {
         samples.last_sample_us = steady_us;
     }
 
-    /// Switches to this node's own clock, and returns whether a broadcast is due.
+    /// Notes that this node leads, and so uses its own wall clock. Returns whether it must send its
+    /// time to the followers now.
     pub(super) fn lead(&mut self, steady_us: u64) -> bool {
         let was_following = self.samples.take().is_some();
         let is_old = |last: u64| steady_us.saturating_sub(last) >= BROADCAST_INTERVAL_US;

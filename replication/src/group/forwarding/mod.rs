@@ -33,30 +33,34 @@ use super::{
     Waiter,
 };
 
-/// A forwarded proposal is reported as unknown after this time, or twice that during an election.
+/// A forwarded proposal is reported as unknown after this time. If an election is going to reveal
+/// its outcome, it waits this much longer.
 const FORWARD_TIMEOUT_US: u64 = 60_000_000;
 
-/// A busy group postpones the deadline of a proposal until it is this old.
+/// While the group reports slow work, the deadline of a proposal is postponed, but only until the
+/// proposal is this old.
 const POSTPONED_AGE_US_MAX: u64 = 10 * FORWARD_TIMEOUT_US;
 
 /// After losing the leader, a follower waits this many election timeouts for its own log to reveal
 /// the outcome of forwarded proposals. It waits longer if an election has begun.
 const TRACE_ELECTIONS: u64 = 12;
 
-/// A proposal is queried at this age, and whenever its age has doubled. A slow link thus gets only
-/// a few copies of a reply.
+/// A proposal is first queried at this age, and again whenever its age has doubled: at 80 ms, 160
+/// ms, 320 ms and so on. A slow link thus gets only a few copies of a reply.
 const QUERY_AFTER_US: u64 = 80_000;
 
-/// A proposal or a reply of this many bytes gets extra time to travel.
+/// A proposal or a reply of at least this many bytes gets extra time to cross the network.
 const LARGE_LEN: usize = 256 << 10;
 
-/// That time assumes this rate, which is below that of the slowest link that the defaults support.
+/// The extra time assumes this rate, 2 MB/s, which is below that of the slowest link that the
+/// defaults support.
 const TRANSIT_BYTES_PER_US: u64 = 2;
 
-/// The limit of that time, so that a leader with a hung disk is still noticed.
+/// The most extra time, so that a leader with a hung disk is still noticed.
 const TRANSIT_US_MAX: u64 = 30_000_000;
 
-/// Returns when `len` bytes should have arrived, if the earlier ones take until `earlier_us`.
+/// Returns when `len` bytes should have arrived, if the link is busy with earlier data until
+/// `earlier_us`. For example, 10 MB on an idle link are due in 5 s.
 fn arrival_us(len: usize, earlier_us: u64, now_us: u64) -> u64 {
     (earlier_us.max(now_us) + len as u64 / TRANSIT_BYTES_PER_US).min(now_us + TRANSIT_US_MAX)
 }
@@ -64,7 +68,8 @@ fn arrival_us(len: usize, earlier_us: u64, now_us: u64) -> u64 {
 /// Both sides of forwarding on one member.
 #[derive(Debug)]
 pub(super) struct Forwarding {
-    /// Has the proposals that this node has sent, where the applying thread finds them too.
+    /// Holds the proposals that this node has forwarded. The applying thread shares it, and
+    /// completes those whose entries it applies.
     registry: Arc<Registry>,
     election_us: u64,
     /// Differs in every process lifetime, so that a late message cannot match a new request.
@@ -114,7 +119,8 @@ impl Forwarding {
         })
     }
 
-    /// Tells the peers to keep waiting whose large replies may still be on their way.
+    /// Sends `Busy` to each peer whose large reply may still be in transit, so that it keeps
+    /// waiting.
     pub(super) fn announce_replies(&mut self, now_us: u64, effects: &mut Effects) {
         self.reply_arrivals_us.retain(|_, arrival_us| now_us < *arrival_us);
         effects.messages.extend(self.reply_arrivals_us.keys().map(|to| (*to, PeerMessage::Busy)));
@@ -136,6 +142,7 @@ impl Forwarding {
         let id = mix(self.nonce.wrapping_add(self.forwards_sent));
 
         let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
+        // The id in the seed lets this replica recognize the entry when it applies it.
         entries[0][..ENTRY_HEADER_LEN]
             .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
 
@@ -173,8 +180,9 @@ impl Forwarding {
         }
     }
 
-    /// Starts the queries to `peer` from the beginning, because a connection is or was down. An
-    /// outage would otherwise use up the early ones.
+    /// Resets the backoff of the queries to `peer`, because a connection is or was down. The
+    /// frequent early queries would otherwise be lost in the outage, and the next one after it
+    /// would come late.
     pub(super) fn note_outage(&self, peer: NodeId, now_us: u64) {
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| sent.leader == peer) {
@@ -184,7 +192,8 @@ impl Forwarding {
         });
     }
 
-    /// Shortens the wait for proposals whose leader may never answer.
+    /// Moves the deadlines forward for the proposals whose leader may never answer. The wait is
+    /// longer if this replica's own log can still reveal the outcome.
     pub(super) fn hurry(&self, now_us: u64, is_lost: impl Fn(NodeId) -> bool) {
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
@@ -194,8 +203,9 @@ impl Forwarding {
         });
     }
 
-    /// Keeps the proposals of `term` from expiring, because the group is busy with slow work.
-    /// Their deadlines stay as near as after a [`hurry`](Self::hurry).
+    /// Keeps the proposals of `term` from expiring, because the group is busy with slow work. Each
+    /// gets at least `TRACE_ELECTIONS` election timeouts from now, as after a
+    /// [`hurry`](Self::hurry).
     pub(super) fn postpone(&self, term: u64, now_us: u64) {
         let deadline_us = now_us + TRACE_ELECTIONS * self.election_us;
         self.registry.with_forwarded(|all| {
@@ -249,7 +259,8 @@ impl Forwarding {
         }
     }
 
-    /// A deliberate bug: takes back what an earlier leader may already have appended.
+    /// Only for the canary `group/forward-resent`, a deliberate bug: takes back the proposals that
+    /// were sent to an earlier leader, which may already have appended them.
     pub(super) fn take_for_resending(&self, leader: NodeId) -> Vec<Proposal> {
         let taken = self.registry.take_forwarded(|sent| sent.leader != leader);
         let proposal = |sent: Forwarded| Proposal {
@@ -264,7 +275,8 @@ impl Forwarding {
         self.received.lead(term);
     }
 
-    /// Whether this leader can remember no more processes, and so must end its term.
+    /// Whether this leader has reached its limit of follower processes to remember. It ignores
+    /// proposals from further ones, so it must end its term.
     pub(super) fn is_full(&self) -> bool {
         self.received.is_full()
     }

@@ -1,12 +1,15 @@
 //! Records the proposals that a leader has admitted or refused in its term, and its replies.
 //!
-//! Each process of a follower, a *run*, numbers its proposals. Whichever arrives first, a proposal or
-//! a query for it, decides whether that proposal is admitted or refused. The decision is final.
+//! A *run* is the lifetime of one follower process. Each run numbers its forwarded proposals
+//! from 1. The leader's decision about a proposal depends on what arrives first, and is final:
 //!
-//! The leader keeps only the decisions for the highest numbers of a run. Below those, it cannot tell
-//! what it has decided, so it neither admits nor refuses anything there. To forget is therefore
-//! safe, and at worst leaves an outcome unknown. The memory need not be durable, because no node
-//! leads a term twice and a proposal is admitted only in the term that it names.
+//! - If the proposal arrives first, it is admitted. A later query never refuses it.
+//! - If a query for it arrives first, it is refused. The proposal is dropped if it arrives later.
+//!
+//! The leader keeps only the decisions for the highest numbers of a run. It ignores proposals and
+//! queries with lower numbers, because it cannot tell what it has decided about them. To forget is
+//! therefore safe, and at worst leaves an outcome unknown. The decisions need not be durable,
+//! because no node leads a term twice and a proposal is admitted only in the term that it names.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,7 +20,8 @@ use crate::group::{Failure, ForwardNumber, LogId, NodeId, PeerMessage, Refusal};
 /// The most decisions that a leader remembers of one run.
 const DECISIONS_MAX: usize = 1 << 14;
 
-/// The most runs in one term. None may be forgotten, because its proposals could still arrive.
+/// The most runs in one term. A run is never removed, because a delayed proposal from it would then
+/// be admitted although it may have been refused.
 const RUNS_MAX: usize = 1 << 12;
 
 /// The most bytes of replies that a leader keeps for one follower.
@@ -53,7 +57,8 @@ struct Replies {
 }
 
 impl Run {
-    /// Records `decision` unless the proposal has one. Returns the one that it had, or `None`.
+    /// Records `decision` unless the proposal already has one. Returns that earlier decision, if
+    /// any.
     fn decide(&mut self, sequence: u64, decision: Decision) -> Option<Decision> {
         assert!(sequence > self.forgotten, "a forgotten proposal is not decided again");
         if let Some(earlier) = self.decisions.get(&sequence) {
@@ -97,7 +102,8 @@ impl ReceivedForwards {
                 return None;
             }
 
-            // A node has one process at a time, so nobody is likely to ask about the others.
+            // A node runs one process at a time, so its earlier runs have probably ended. Free the
+            // memory of their decisions.
             for (_, earlier) in self.runs.range_mut((from, 0)..=(from, u64::MAX)) {
                 earlier.forget_all();
             }
@@ -109,7 +115,7 @@ impl ReceivedForwards {
 
     /// Notes a proposal for `term`. Returns false if it must be dropped without a reply.
     pub(super) fn admit(&mut self, from: NodeId, number: ForwardNumber, term: u64) -> bool {
-        // The member refuses a proposal for any other term.
+        // The caller refuses a proposal for any other term with a reply, so no record is needed.
         if self.term != Some(term) {
             return true;
         }
@@ -148,7 +154,8 @@ impl ReceivedForwards {
         term: u64,
         forwards: &[(u64, u64)],
     ) -> Vec<PeerMessage> {
-        // This node may have admitted the proposals before a restart, or before it was deposed.
+        // This node may have admitted the proposals before a restart, or before it was deposed. It
+        // has no record of that, so it must not refuse them.
         if self.term != Some(term) {
             return Vec::new();
         }

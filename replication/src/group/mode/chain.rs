@@ -1,9 +1,10 @@
 //! The leader's side of the route `chain`: which members form the chain, and what is sent down it.
 //!
-//! Raft produces separate appends for each member, cut wherever that member's flow control cut
-//! them. The chain instead carries one stream. The first append that contains a new entry sends it
-//! to all members of the chain, and the other members' copies are dropped. A member may thus get
-//! entries before Raft meant to send them, which is harmless.
+//! Raft produces separate appends for each member, and the flow control of each member splits the
+//! entries at different points. The chain needs one stream instead. The first append that contains
+//! a new entry therefore sends it to all members of the chain, and the entry is removed from the
+//! appends for the other members. A member may thus get entries before Raft meant to send them,
+//! which is harmless.
 //!
 //! Only members that keep up belong to the chain. One that refuses an append, stalls or is
 //! suspected leaves it, catches up directly from the leader, and is then linked in again.
@@ -20,8 +21,9 @@ use crate::{Body, Envelope, Index, ReplicaId, Term};
 const STALL_TIMEOUTS: u64 = 2;
 /// The link into a stalled member is avoided for this many election timeouts.
 const AVOID_TIMEOUTS: u64 = 16;
-/// That time doubles with each further stall on the link, at most this many times. Trying a link
-/// that silently drops everything costs another stall.
+/// The time for which a link is avoided doubles with each further stall on it, at most this many
+/// times: 16, 32 and so on up to 512 election timeouts. Each new try of a link that silently drops
+/// everything costs another stall.
 const AVOID_DOUBLINGS_MAX: u32 = 5;
 
 /// A member that is reachable and to which Raft pipelines appends.
@@ -50,8 +52,8 @@ pub(super) struct Chain {
     sent: LogId,
     /// The last entry that was sent to each member outside the chain.
     sent_directly: BTreeMap<ReplicaId, LogId>,
-    /// An append without entries. It waits for the end of the pass, since one with entries would
-    /// make it unnecessary.
+    /// An append without entries. It waits for the end of the driver's pass (see `Input`), because
+    /// a later append with entries would make it unnecessary.
     empty_append: Option<Envelope>,
     /// By upstream and downstream node.
     avoided: BTreeMap<(NodeId, NodeId), Avoided>,
@@ -75,6 +77,7 @@ impl Chain {
             self.sent_directly.insert(envelope.to, end);
             return direct(envelope);
         }
+        // Remove the entries that an append for another member has already sent down the chain.
         if *previous < self.sent.index {
             let known = usize::try_from(self.sent.index.0 - previous.0).unwrap_or(usize::MAX);
             entries.drain(..known.min(entries.len()));
@@ -82,8 +85,8 @@ impl Chain {
             *previous_term = Term(self.sent.term);
         }
         if entries.is_empty() {
-            // It carries the commit index and reveals lost appends. Sent directly, it would
-            // overtake the entries in the chain and be refused.
+            // An empty append carries the commit index and reveals lost appends. It must take the
+            // chain too, or it would overtake the entries there and be refused.
             self.empty_append = Some(envelope);
             return None;
         }
@@ -120,10 +123,12 @@ impl Chain {
         for member in healthy {
             let position = member.complete_at.or(self.sent_directly.get(&member.id).copied());
             let position = position.filter(|_| member.is_caught_up);
+            // An empty chain has no stream yet, so it continues from where its first member is.
             if self.members.is_empty() && wanted.is_empty() {
                 self.sent = position.unwrap_or(self.sent);
             }
-            // A member joins only where its own stream meets that of the chain.
+            // A member joins only if the last entry sent to it is the last one sent down the chain.
+            // If it were behind, the next append would leave a gap in its log.
             if self.members.contains(&member.id) || position == Some(self.sent) {
                 wanted.push(member.id);
             }
@@ -173,8 +178,9 @@ fn end_of(previous: Index, previous_term: Term, entries: &[bytes::Bytes]) -> Log
     }
 }
 
-/// Puts each member as late in the chain as its links allow. A member that fits nowhere is tried
-/// again after the others, and is otherwise left out.
+/// Orders the members into a chain. Each is inserted at the last position at which the links to
+/// both neighbours are usable. A member that fits nowhere is tried again after the others, and is
+/// otherwise left out.
 fn arrange(
     leader: NodeId,
     mut members: Vec<ReplicaId>,

@@ -10,10 +10,12 @@
 //! 3. To **add** a member, the leader first starts waiting for it, then lets it sync all committed
 //!    entries, and has the map changed last. A leader knows which entries are committed only once
 //!    it has committed one of its own term.
-//! 4. A change names the epoch of the set that it replaces. Until that epoch ends the outcome is
-//!    unknown, so the leader repeats the same change and waits for the members of both sets.
+//! 4. The set has an *epoch*, a version number. A change applies only to the epoch that it names.
+//!    Until the leader sees a later epoch, the change may still take effect, so the leader repeats
+//!    the same change and waits for the members of both the old and the new set.
 //! 5. After the rule has changed from `majority` to `all`, the set stays empty until every replica
-//!    has confirmed that it knows. One that does not could be elected and commit by majority.
+//!    has confirmed that it has the new rule on disk. A replica without it could be elected and
+//!    commit by majority.
 
 use std::collections::BTreeSet;
 
@@ -62,6 +64,7 @@ impl InSyncTracker {
     /// Returns the change that the map needs, if any. Call [`gate`](Self::gate) afterwards, before
     /// anything else is committed.
     pub fn review(&mut self, plan: &GroupPlan, view: &LeaderView) -> Option<&InSyncChange> {
+        // Either no set is needed, or the map has recorded a later leader and this one is deposed.
         if plan.commit == CommitRule::Majority || plan.in_sync_term > view.term {
             *self = Self::default();
             return None;
@@ -70,6 +73,7 @@ impl InSyncTracker {
         let joining = view.healthy.iter().filter(joins).map(|member| member.id);
         self.joining = joining.filter(|id| !plan.in_sync.contains(id)).collect();
 
+        // Once the epoch has changed, the change has either been applied or never will be (rule 4).
         self.undecided.take_if(|change| change.epoch != plan.in_sync_epoch);
         if self.undecided.is_none() {
             let members = self.next_set(plan, view);
@@ -104,6 +108,7 @@ impl InSyncTracker {
         Some(gate)
     }
 
+    /// Returns the members that the set can safely have now.
     fn next_set(&self, plan: &GroupPlan, view: &LeaderView) -> BTreeSet<ReplicaId> {
         let is_first_set = plan.commit_changed_in.is_some();
         if is_first_set && !view.is_rule_confirmed {
@@ -114,7 +119,8 @@ impl InSyncTracker {
                 || canary!("group/added-before-synced")
         };
         let is_ready = |member: &Candidate| self.joining.contains(&member.id) && is_synced(member);
-        // The first set is recorded whole. Otherwise `min_in_sync` would refuse writes meanwhile.
+        // The first set waits until all joining members are ready. If it started with only some of
+        // them, `min_in_sync` could refuse writes until the others are added.
         let mut joining = view.healthy.iter().filter(|member| self.joining.contains(&member.id));
         if is_first_set && !joining.all(is_ready) {
             return BTreeSet::new();

@@ -1,4 +1,6 @@
 //! The state that a leader keeps for its replication mode during one term.
+//! At each tick, `Leader` turns Raft's status and the members' reports into a judgement of which
+//! members are healthy. It passes that to `Chain` and to `InSyncTracker`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +36,8 @@ pub(super) struct Facts<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Leader {
     term: Term,
-    /// The last index when the term began. Lag is measured only from then on.
+    /// The last index when the term began. A member is not caught up before it has reached this
+    /// index, because its lag is measured only for later entries.
     start: Index,
     ticks: u64,
     pub(super) chain: Chain,
@@ -82,8 +85,9 @@ impl Leader {
         };
         let mut peers: Vec<&PeerStatus> = status.peers.iter().filter(is_healthy).collect();
 
-        // The map's order is a ring that starts at the leader. Members whose acknowledgements
-        // matter less come last.
+        // The chain follows the order in the map, starting after the leader and wrapping around:
+        // with A, B, C, D and the leader C, it is D, A, B. Witnesses and then learners come last,
+        // because their acknowledgements matter less.
         let position =
             |id: ReplicaId| plan.replicas.iter().position(|placement| placement.replica == id);
         let start = position(status.id);
@@ -160,7 +164,8 @@ impl Leader {
 
     /// The hop into each member, with the chain first.
     pub(super) fn hops(&self, status: &Status, timing: Timing) -> Vec<Hop> {
-        // Members acknowledge to the leader, so a hop's lag is the difference of two such lags.
+        // The leader knows only each member's lag behind itself. The lag of the hop from B to C is
+        // lag(C) - lag(B).
         let from_leader = |peer: &PeerStatus| Hop {
             from: NodeId::hosting(status.id),
             to: NodeId::hosting(peer.id),

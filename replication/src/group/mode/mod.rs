@@ -36,7 +36,7 @@ use super::{Effects, GroupId, NodeId, PeerMessage, Refusal};
 use crate::cluster::{ClusterMap, CommitRule, GroupPlan, InSyncChange, MapChange};
 use crate::{Body, Envelope, RaftReplica, Term};
 
-/// The replica's logical time.
+/// The length of a tick, and the election timeout in ticks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
     pub(super) tick_us: u64,
@@ -49,7 +49,8 @@ pub(super) struct ModeLayer {
     group: GroupId,
     timing: Timing,
     ticks: u64,
-    /// The group's entry in the newest map that had one, and the version of that map.
+    /// The group's entry in the newest map that had one, and the version of that map. The version
+    /// is 0 until such a map has arrived.
     plan: GroupPlan,
     map_version: u64,
     suspected: BTreeSet<NodeId>,
@@ -124,7 +125,8 @@ impl ModeLayer {
         match self.leader {
             Some(_) => self.review_as_leader(replica, false, effects),
             None if self.map_version == 0 => {}
-            // The gate names an earlier term, so it will stop this replica if it is elected.
+            // A follower sets the commit gate in advance. The gate names an earlier term, so if
+            // this replica is elected, it commits nothing until the map records its term.
             None => replica.set_commit_gate(InSyncTracker::default().gate(&self.plan)),
         }
     }
@@ -197,6 +199,7 @@ impl ModeLayer {
     /// Inspects a message that has arrived directly, before the replica receives it.
     pub(super) fn observe(&mut self, envelope: &Envelope) {
         match (&envelope.message.body, &mut self.leader) {
+            // A direct append means that the leader has taken this member out of the chain.
             (Body::Append { .. }, _) => self.relay.leave(),
             (Body::AppendRefused { .. }, Some(leader)) => leader.chain.remove(envelope.from),
             _ => {}
@@ -234,7 +237,8 @@ impl ModeLayer {
                 }
             }
             ModeMessage::Report { term, map_version, suspected } => {
-                // A member that is in a later term may already have led it without the map.
+                // Only a report from this term counts. A member in a later term may already have
+                // led that term, and committed by majority, before it got the map.
                 if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term() == term) {
                     leader.reports.insert(from, Report { map_version, suspected });
                 }
@@ -260,8 +264,11 @@ impl ModeLayer {
         Err(Refusal::TooFewInSync { in_sync, min: self.plan.min_in_sync })
     }
 
-    /// Whether `min_in_sync` demands more copies than a follower can be sure of when it applies an
-    /// entry. Those are its own, and that of the leader unless a witness can lead.
+    /// Whether a follower must wait for the leader's reply to a write that it has already applied.
+    ///
+    /// When a follower applies an entry, it can be sure of two copies on data nodes: its own and
+    /// the leader's. If a witness can lead, it can be sure only of its own. If `min_in_sync`
+    /// demands more, only the leader can tell whether the write may be acknowledged.
     pub(super) fn needs_leaders_reply(&self) -> bool {
         let has_witness = self.plan.replicas.iter().any(|placement| placement.is_witness);
         self.plan.commit == CommitRule::All && self.plan.min_in_sync > 2 - u8::from(has_witness)

@@ -69,7 +69,8 @@ impl Relay {
         }
     }
 
-    /// A deliberate bug: takes forwarding an append for its being on the next members' disks.
+    /// Only for a canary, a deliberate bug: acknowledges an append on behalf of a downstream
+    /// member, which may never get it.
     fn acknowledge_for(&mut self, id: ReplicaId, append: &Envelope) {
         let Body::Append { previous, entries, .. } = &append.message.body else { return };
         let last = Index(previous.0 + u64::try_from(entries.len()).unwrap_or(0));
