@@ -84,7 +84,8 @@ impl Health {
 pub(super) struct Heartbeat {
     /// Differs each time that the sender starts.
     pub(super) nonce: u64,
-    /// Orders the heartbeats that have the same nonce.
+    /// Counts the heartbeats that have the same nonce, from 1. It is 0 in `Peer::latest` until the
+    /// first one has arrived.
     pub(super) sequence: u64,
     /// The version of the sender's map, or 0.
     pub(super) map_version: u64,
@@ -98,26 +99,33 @@ pub(super) struct Heartbeat {
     pub(super) lease: LeaseReport,
 }
 
-/// The part of a heartbeat that renews the leases on the users. It differs for each recipient.
+/// The part of a heartbeat that renews the leases on the users, as `controller/lease.rs` explains.
+/// It differs for each recipient.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LeaseReport {
     /// The sender's monotonic clock.
     pub(super) sent_us: u64,
-    /// The sum of the nonce and `sent_us` in the recipient's last heartbeat.
+    /// `nonce + sent_us` of the last heartbeat that the sender has received from the recipient. The
+    /// recipient subtracts its nonce, and so learns a time on its own clock after which this report
+    /// was made.
     pub(super) echo: Option<u64>,
-    /// If the sender is an acceptor, the version that a map needs in order to be confirmed by it.
+    /// If the sender is an acceptor, the newest map version that it knows may have been decided.
+    /// The sender confirms only a map with at least this version.
     pub(super) newest: Option<u64>,
     /// The time since a majority of the acceptors have confirmed the sender's map.
     pub(super) age_us: Option<u64>,
     /// The last version whose users the sender has applied.
     pub(super) applied_version: u64,
-    /// The time since the echoed heartbeat has arrived, which is not part of the round trip.
+    /// The time for which the sender has held the echoed heartbeat. The recipient subtracts it when
+    /// it measures the round trip.
     pub(super) held_us: u64,
 }
 
 #[derive(Debug)]
 struct Peer {
+    /// When the last new heartbeat arrived, by UDP or TCP.
     heard_us: u64,
+    /// When the last datagram arrived, even a late or repeated one.
     datagram_us: u64,
     is_disconnected: bool,
     latest: Heartbeat,
@@ -142,7 +150,8 @@ impl Detector {
         Self { own, report, peers: BTreeMap::new(), terms: BTreeMap::new(), has_news: true }
     }
 
-    /// Sets the nodes to watch. A new one is given the usual time to be heard.
+    /// Sets the nodes to watch. A new one is suspected only if it stays silent for `SUSPECT_US`
+    /// from now.
     pub(super) fn watch(&mut self, nodes: &BTreeSet<NodeId>, map_version: u64, now_us: u64) {
         self.peers.retain(|id, _| nodes.contains(id));
         for id in nodes.iter().filter(|id| **id != self.own) {
@@ -238,7 +247,7 @@ impl Detector {
         &self.report.suspected
     }
 
-    /// Whether a peer is neither suspected nor has been heard yet.
+    /// Whether there is a peer that has never been heard, but is not suspected yet.
     pub(super) fn has_unheard_peer(&self) -> bool {
         let is_unheard = |(id, peer): (&NodeId, &Peer)| {
             peer.latest.sequence == 0 && !self.suspected().contains(id)
@@ -285,7 +294,8 @@ impl Detector {
         let reports: Vec<_> = peers.chain([(self.own, &self.report)]).collect();
         let suspected = &self.report.suspected;
 
-        // The last report of a silent acceptor is out of date.
+        // Only acceptors that this node hears take part in the vote, because the last report of a
+        // silent one is out of date.
         let is_current = |id: &NodeId| acceptors.contains(id) && !suspected.contains(id);
         let judges: Vec<_> = reports.iter().filter(|(id, _)| is_current(id)).collect();
         let health = |id: &NodeId| {

@@ -213,7 +213,7 @@ impl NodeList {
     }
 
     /// Whether the node `id` may connect. It must be listed, or have a higher id than any known
-    /// here, which excludes removed nodes.
+    /// here, as a node that has just joined does. Any other id belongs to a removed node.
     pub fn may_connect(&self, id: NodeId) -> bool {
         id != self.own && (self.get(id).is_some() || id.0 > self.id_last)
     }

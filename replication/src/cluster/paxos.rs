@@ -108,7 +108,8 @@ pub enum Reply<V> {
     },
 }
 
-/// The role that remembers. Its whole state must survive a restart.
+/// The role that votes on proposals. Its whole state must survive a restart, or it could break a
+/// promise.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Acceptor<V> {
     promised: Ballot,

@@ -1,17 +1,20 @@
-//! Plans the recovery of a cluster that has lost a majority for good.
+//! Plans the recovery of a cluster that has permanently lost a majority.
 //!
 //! The caller asks every node for a [`NodeReport`]. Nodes that do not answer are taken to be lost.
 //! Two kinds of majority can be missing, independently of each other:
 //!
-//! - **The acceptors of the map.** One survivor then forces a new version without Paxos.
+//! - **The acceptors of the map.** One survivor then *forces* a new version: it writes that version
+//!   without Paxos.
 //! - **The voters of a group.** The group is then rebuilt from the most up-to-date surviving log,
-//!   by [`MapChange::RecoverGroup`]. Entries that only the lost nodes had are gone.
+//!   the *seed*, by [`MapChange::RecoverGroup`]. Entries that only the lost nodes had are gone.
 //!
-//! Lost nodes stay in the map. One that returns receives the new version, which fences its old
-//! replicas. One that returns with an empty disk joins as usual.
+//! Lost nodes stay in the map. One that returns receives the new version, which no longer lists its
+//! old replicas, so they neither vote nor serve. One that returns with an empty disk joins as
+//! usual.
 //!
-//! A node that was given up as lost may have been recovered too. Both sides then continue from the
-//! same version with different data, and only their [`RecoveryHistory`] tells them apart.
+//! A node that was taken to be lost may in fact be running, and an operator may have run a recovery
+//! there too. Both sides then continue from the same version with different data, and only their
+//! [`RecoveryHistory`] tells them apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +25,8 @@ use crate::ids::{GroupId, LogId, NodeId};
 use crate::{Index, Participation, RecoveryStatus, ReplicaId, Role, Status, Term};
 
 /// Identifies the recoveries from which a map descends. Of two histories that have diverged, the
-/// greater one prevails: that with more recoveries, or with the later one.
+/// greater one wins: the one with more recoveries, or with the later last one if the counts are
+/// equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RecoveryHistory {
     count: usize,
@@ -64,9 +68,11 @@ pub struct NodeReport {
 pub struct Survivor {
     group: u64,
     placement: Placement,
+    /// The term and the index of the last entry in its log, which order logs as in a Raft election.
     last: (Term, u64),
     committed: u64,
     is_leader: bool,
+    /// Whether it may have lost entries that it has acknowledged.
     is_recovering: bool,
     is_corrupt: bool,
     /// The voters in the replica's membership, and the outgoing ones if that is joint.
@@ -194,14 +200,16 @@ fn can_elect(survivors: &[&Survivor]) -> bool {
         is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
     };
 
-    // A leader repairs its followers. One that has just lost them has only not noticed that yet.
+    // With a leader, recovering and corrupt survivors count too, because the leader repairs them. A
+    // leader alone proves nothing, since it may not have noticed yet that its quorum is gone.
     survivors.iter().any(|survivor| survivor.is_leader) && has_quorum(|_| true)
         || has_quorum(|survivor| !survivor.is_recovering && !survivor.is_corrupt)
 }
 
+/// Chooses the seed of a group. Returns `None` if no survivor has an intact copy of the data.
 fn rebuild(group: GroupId, plan: &GroupPlan, survivors: &[&Survivor]) -> Option<GroupRecovery> {
-    // A founder may be empty because the group never started. Any other empty replica has simply
-    // not received the data.
+    // An empty log is a valid copy only on one of the group's initial members, where it can mean
+    // that the group never started. Any other empty replica has simply not received the data.
     let has_data = |survivor: &Survivor| {
         survivor.last.1 > 0 || plan.founders.contains(&survivor.placement.replica)
     };

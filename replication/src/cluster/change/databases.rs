@@ -104,14 +104,15 @@ fn set_nodes(map: &mut ClusterMap, name: &str, nodes: &BTreeSet<NodeId>) -> Resu
         ));
     }
 
-    // The planner never moves an owner's replica, so such a group needs another owner first.
+    // The planner never moves the replica of a group's preferred leader, so a group whose preferred
+    // leader is no longer allowed needs another one first.
     for plan in map.groups.values_mut().filter(|plan| plan.database == name) {
         plan.preferred_leader.take_if(|owner| !usable.contains(owner));
     }
     Ok(())
 }
 
-/// Allows other nodes for each database that has lost so many of its own that it cannot keep its
+/// Adds nodes to the allowed set of each database that has too few usable nodes left for its
 /// copies. It prefers nodes that are running, and then those with the fewest replicas.
 pub(super) fn replace_missing_nodes(map: &mut ClusterMap, suspected: &BTreeSet<NodeId>) {
     let loads = loads(map);
@@ -183,7 +184,8 @@ fn create(
     }
 
     if !database.is_sharded {
-        // If every node has a copy of everything, only the groups that they lead tell them apart.
+        // Choose the node with the fewest replicas. If all have equally many, as when every node
+        // has a copy of everything, choose the one that leads the fewest groups.
         let led = |id| map.groups.values().filter(|plan| plan.preferred_leader == Some(id)).count();
         leaders.sort_by_key(|id| (map.placements_on(*id).count(), led(*id)));
         leaders.truncate(1);
@@ -196,11 +198,13 @@ fn create(
 
 /// Creates a group for each of the `leaders`, and divides all slots evenly among them.
 fn spread(map: &mut ClusterMap, name: &str, leaders: &[NodeId], avoid: &BTreeSet<NodeId>) {
+    // Group `at` starts at slot round(SLOT_COUNT * at / leaders): 0, 5461 and 10923 for three.
     let bound = |at: usize| {
         let slot = (usize::from(SLOT_COUNT) * at + leaders.len() / 2) / leaders.len();
         u16::try_from(slot).expect("it is at most SLOT_COUNT")
     };
-    // With equal loads, each leader takes the nodes after it, which gives all the same number.
+    // For several groups, ignore the loads. Each group's other replicas then go to the nodes that
+    // come after its leader by id, which gives every node the same number.
     let loads = if leaders.len() == 1 { loads(map) } else { BTreeMap::new() };
     for (at, leader) in leaders.iter().enumerate() {
         let group = new_group(map, name, *leader, avoid, &loads);
@@ -224,8 +228,14 @@ pub(super) fn loads(map: &ClusterMap) -> BTreeMap<NodeId, usize> {
     map.nodes.keys().map(|id| (*id, map.placements_on(*id).count())).collect()
 }
 
-/// Creates a group without slots that `leader` should lead. Its other replicas go to the nodes that
-/// follow the leader, then to other zones, and then to the nodes with the lowest `loads`.
+/// Creates a group without slots that `leader` should lead. The nodes for its other replicas are
+/// chosen by these criteria, in this order:
+///
+/// 1. The node is not a witness.
+/// 2. It replicates `leader` because of `CLUSTER REPLICATE`.
+/// 3. Its zone has the fewest replicas of the group.
+/// 4. It has the lowest load in `loads`.
+/// 5. It is the next after `leader` by id, wrapping around.
 pub(super) fn new_group(
     map: &mut ClusterMap,
     name: &str,

@@ -9,6 +9,7 @@ use crate::cluster::{
 };
 use crate::ids::{GroupId, NodeId};
 
+/// Starts or stops draining `node`. Refuses to start if some of its data could not go elsewhere.
 pub(super) fn drain(
     map: &mut ClusterMap,
     node: NodeId,
@@ -27,7 +28,8 @@ pub(super) fn drain(
     databases::replace_missing_nodes(map, suspected);
     for (name, database) in &map.databases {
         let is_ordinary = name == DEFAULT_DATABASE && !database.is_divided();
-        // The group of an ordinary cluster gets no replica in place of one that leaves.
+        // If the default database is one group, the planner does not replace a replica that leaves
+        // it. Only the nodes that already have a replica count then.
         let is_home = |id: &NodeId| !is_ordinary || map.hosts(GroupId::FIRST, *id);
         let homes = map.nodes_for(database).filter(is_home).filter(|id| !map.nodes[id].is_witness);
         let homes = homes.count();
@@ -55,8 +57,9 @@ fn check_can_leave(
 ) -> Result<(), MapError> {
     let running = plan.replicas.iter().filter(|one| !suspected.contains(&one.node())).count();
 
-    // A replica that no directory has claimed does not vote, unless it founds the group. The lost
-    // nodes have such replicas after a recovery, and the group does not need them.
+    // A replica that no directory has claimed does not vote, unless it is one of the group's
+    // initial members. After a recovery, the lost nodes have such replicas, and they must not count
+    // toward the size of the majority.
     let is_needed = |one: &&Placement| {
         one.directory.is_some()
             || plan.founders.contains(&one.replica)
@@ -109,7 +112,8 @@ pub(super) fn set_balancing(
     Ok(())
 }
 
-/// Carries out a step that was planned for the previous version, which justifies it.
+/// Carries out a step of the planner. The caller has checked that the step was planned for the
+/// version that is being edited, so its preconditions still hold.
 pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError> {
     match step {
         Step::SetZone(node, zone) => map.node_mut(*node)?.zone.clone_from(zone),

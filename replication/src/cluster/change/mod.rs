@@ -1,8 +1,10 @@
 //! [`MapChange`]: the edits that lead from one version of the map to the next.
 //!
-//! A proposer that loses a round evaluates its change again against the winning version, which may
-//! already contain it. Every change must therefore be idempotent. A change may also take effect
-//! many versions after it was requested, so it must carry the conditions on which it relies.
+//! `ClusterMap::apply` is a pure function from a map and a change to the next map, which a node
+//! then proposes with Paxos. If another proposal wins, the node applies its change again to the
+//! winning version, which may already contain it. Every change must therefore be idempotent. A
+//! change may also take effect many versions after it was requested, so it must carry the
+//! conditions on which it relies.
 
 mod databases;
 mod groups;
@@ -38,7 +40,7 @@ pub enum MapChange {
     Role(RoleChange),
     /// Spreads or gathers the keys with a prefix.
     Rule(RuleChange),
-    /// Records how far a home has followed the rules; see
+    /// Updates a database's prefix rules from those that its home group has reached; see
     /// [`Database::rules_after`](super::Database::rules_after).
     FollowHome {
         /// The name of the database.
@@ -67,7 +69,8 @@ pub enum MapChange {
     /// node also gets a replica of it.
     AddMember(NodeInfo),
     /// Starts to remove a node. It is [drained](Self::Drain), and gives up its replica of an
-    /// unsharded default database. The planner, or a repetition, removes it once it has no replicas.
+    /// unsharded default database. Once it has no replicas, the planner removes it from the map,
+    /// and so does a repetition of this change.
     RemoveMember {
         /// The node.
         node: NodeId,
@@ -280,6 +283,7 @@ impl ClusterMap {
         // An edit sees the number of the version that it creates.
         let mut next = ClusterMap { version: self.version + 1, ..self.clone() };
         next.edit(change, suspected)?;
+        // Compare without the version, to see whether the edit has changed anything.
         next.version = self.version;
         if next == *self {
             return Ok(None);
@@ -363,6 +367,7 @@ impl ClusterMap {
             MapChange::Drain { node, is_draining } => {
                 groups::drain(self, *node, *is_draining, suspected)
             }
+            // `self.version` has already been raised to that of the new map.
             MapChange::Planned { version, step } if version + 1 == self.version => {
                 groups::perform(self, step)
             }

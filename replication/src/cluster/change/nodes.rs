@@ -37,8 +37,10 @@ pub(super) fn add(map: &mut ClusterMap, id: NodeId, entry: &NodeEntry) -> Result
     Ok(())
 }
 
-/// Another node may still be listed at the same address, for example when two have swapped theirs.
-/// It announces its own when it returns.
+/// Records the new addresses of a node.
+///
+/// Unlike `add`, this accepts an address at which another node is still listed, for example when
+/// two nodes have swapped theirs. That node announces its own address when it returns.
 pub(super) fn relocate(
     map: &mut ClusterMap,
     id: NodeId,
@@ -100,6 +102,8 @@ pub(super) fn add_member(map: &mut ClusterMap, node: &NodeInfo) -> Result<(), Ma
     keep_member(map, node.id)
 }
 
+/// Cancels the draining of a node. If the default database is one group, the node gets a replica of
+/// it.
 pub(super) fn keep_member(map: &mut ClusterMap, id: NodeId) -> Result<(), MapError> {
     let entry = map.node_mut(id)?;
     entry.is_draining = false;
@@ -140,8 +144,9 @@ pub(super) fn remove_member(
     map.node_mut(id)?.is_draining = true;
     let Some(group) = ordinary else { return Ok(()) };
 
-    // A retired replica never returns, so cancelling would have to rebuild it. A running node
-    // therefore stays until the others have a running majority, and the planner then removes it.
+    // A removed replica id is never used again, so cancelling the removal afterwards would need a
+    // new copy of the data. A running node therefore keeps its placement until the other replicas
+    // have a running majority, and the planner removes it then.
     let mut next = map.clone();
     leave_group(&mut next, group, id)?;
     let staying = &next.groups[&group].replicas;
@@ -160,7 +165,8 @@ fn successor(map: &ClusterMap, group: GroupId, suspected: &BTreeSet<NodeId>) -> 
     })
 }
 
-/// Checks that `group` keeps a running majority and a spare running copy without the node `id`.
+/// Checks that without the node `id`, `group` keeps a running majority and two running copies of
+/// its data. `successor` is a node that can take over the replica, in which case nothing is lost.
 pub(super) fn check_spare(
     map: &ClusterMap,
     group: GroupId,
@@ -224,6 +230,8 @@ fn ordinary_group(map: &ClusterMap) -> Option<GroupId> {
     map.databases.get(DEFAULT_DATABASE).filter(|database| !database.is_spread())?.home()
 }
 
+/// Sets the wanted number of copies of the group's database to the group's number of placements,
+/// unless the database is spread.
 fn count_copies(map: &mut ClusterMap, group: GroupId) {
     let copies = u8::try_from(map.groups[&group].replicas.len()).unwrap_or(u8::MAX);
     let database = map.databases.get_mut(&map.groups[&group].database);

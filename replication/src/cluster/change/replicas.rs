@@ -1,4 +1,8 @@
 //! Places replicas on nodes, gives them to directories and removes them.
+//! A *placement* says that a node should have a replica of a group, and names the replica's id. An
+//! empty directory on that node must *claim* the placement before it takes part in Raft. Each id is
+//! given to only one directory, so a node that has lost its disk cannot vote a second time under
+//! its old id. See `docs/internals/replica-identity.md`.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +42,7 @@ pub(super) fn remove(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Resu
     Ok(())
 }
 
+/// Gives the placement `seen` to `directory`, with a new replica id if another directory had it.
 pub(super) fn claim(
     map: &mut ClusterMap,
     group: GroupId,
@@ -83,6 +88,7 @@ pub(super) fn prefer_leader(
     Ok(())
 }
 
+/// Rebuilds `group` from the log of `seed`. See `MapChange::RecoverGroup`.
 pub(super) fn recover(
     map: &mut ClusterMap,
     group: GroupId,
@@ -91,6 +97,7 @@ pub(super) fn recover(
     others: &[Placement],
 ) -> Result<(), MapError> {
     let mut plan = map.plan_mut(group)?.clone();
+    // A repetition finds that the last recovery had the same seed.
     if plan
         .recovery
         .as_ref()
@@ -139,7 +146,8 @@ impl ClusterMap {
     /// no survivor has seen may have allocated replica ids and given placements to directories, so
     /// none of those ids may be handed out again.
     pub(in crate::cluster) fn abandon_unclaimed_ids(&mut self, now_ms: u64) {
-        // Another survivor may be recovering too, and its replicas must not pass for these.
+        // Another survivor may be running a separate recovery. The jitter makes it unlikely that
+        // both hand out the same ids.
         let jitter =
             u32::try_from(now_ms % u64::from(GENERATION_GAP)).expect("it is below the gap");
         self.last_generation += GENERATION_GAP + jitter;

@@ -34,7 +34,7 @@ pub enum RuleStep {
         /// See [`Rule::splits`].
         splits: bool,
     },
-    /// Lets the home move the keys into their block.
+    /// Lets the home group move the keys from slot 0 into the rule's block of slots.
     Relocate {
         /// See [`Rule::copies_large`].
         copies_large: bool,
@@ -156,7 +156,7 @@ fn cancel_departures(database: &mut Database, rule: &Rule) {
     }
 }
 
-/// Records the rules that the home's log has.
+/// Updates the rules in the map from `held`, the rules in the log of the database's home group.
 pub(super) fn follow_home(map: &mut ClusterMap, name: &str, held: &Rules) -> Result<(), MapError> {
     let version = map.version;
     let database = database_mut(map, name)?;

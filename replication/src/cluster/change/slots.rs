@@ -33,8 +33,9 @@ pub(super) fn start(
         return Ok(());
     }
 
-    // A mover keeps the slots with which it began, so the source's first move must not grow. A move
-    // that is not first now has not been first in any version, so no mover has begun it.
+    // Try to add promised slots to a waiting move between the same groups. The source's first move
+    // is skipped, because it may have begun, and a move copies only the slots with which it began.
+    // A move that is not first now has not been first in any version, so it has not begun.
     let begun = usize::from(!canary!("cluster/running-move-extended"));
     let mut waiting = database.moves.iter_mut().filter(|other| other.from == from).skip(begun);
     if let Some(batch) = waiting.find(|other| is_promise && is_alike(other)) {

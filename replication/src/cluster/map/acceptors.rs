@@ -9,8 +9,14 @@ use super::{ClusterMap, DirectoryId};
 use crate::ids::NodeId;
 
 impl ClusterMap {
-    /// Returns the best one, three or five of the nodes whose directories are known. It avoids the
-    /// `suspected` nodes, then spreads them over zones, and then keeps the current acceptors.
+    /// Returns the best one, three or five of the nodes whose directories are known. The criteria
+    /// are, in this order:
+    ///
+    /// 1. The node is not `suspected`.
+    /// 2. It is neither draining nor a proxy.
+    /// 3. Its zone has the fewest acceptors so far.
+    /// 4. It is an acceptor already.
+    /// 5. It is not a witness, and then it has the lowest id.
     pub(in crate::cluster) fn choose_acceptors(
         &self,
         suspected: &BTreeSet<NodeId>,

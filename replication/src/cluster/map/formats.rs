@@ -3,11 +3,12 @@
 //! It is raised in two changes of the map:
 //!
 //! 1. An operator raises [`Formats::required`], while all nodes run programs that support the new
-//!    version. An older program neither saves nor opens such a map, and is not admitted by it.
-//! 2. Once every node has reported that it has saved that map, [`Formats::active`] follows.
+//!    version. An older program refuses to save or open such a map, and cannot join the cluster.
+//! 2. Once every node has reported that it has saved that map, [`Formats::active`] is raised too.
+//!    Only then are the new formats used.
 //!
-//! One change would not do. A node can be rolled back just after it has announced its program, and
-//! would then receive new formats through Raft before it learns of the map.
+//! One change would not be enough. A node can be downgraded just after it has reported its new
+//! program, and would then receive new formats through Raft before it learns of the map.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +84,8 @@ impl Formats {
 }
 
 impl ClusterMap {
-    /// Requires the newest version of the `running` nodes, if all nodes are among them and have it.
+    /// Raises the required version to the newest one that a `running` node supports. Fails unless
+    /// every node of the map is running and supports that version.
     pub(in crate::cluster) fn require_version(
         &mut self,
         running: &BTreeMap<NodeId, ClusterVersion>,

@@ -1,7 +1,15 @@
 //! [`ClusterMap`]: the nodes, databases and groups that a cluster should have.
 //!
-//! The map states intentions. Raft's membership and the ownership of slots remain facts in each
-//! group's log, which follow the map. A stale map can therefore cost a hop, but not an answer.
+//! The map states what the cluster should look like. Each group's log holds its actual Raft
+//! membership and the slots that it actually owns, and the group's leader changes those to follow
+//! the map. A stale map can therefore send a request to the wrong node, but cannot cause a wrong
+//! answer.
+//!
+//! ```text
+//! ClusterMap --+-- nodes:     NodeEntry    addresses, zone and role
+//!              +-- databases: Database     the group of each slot, and the moves in progress
+//!              +-- groups:    GroupPlan    the wanted replicas, each a Placement on one node
+//! ```
 
 mod acceptors;
 pub(super) mod formats;
@@ -48,14 +56,16 @@ pub struct ClusterMap {
     /// The cluster that the map describes.
     pub cluster: ClusterId,
     /// When the cluster was founded, in milliseconds since the Unix epoch. It serves only to decide
-    /// which of two clusters yields.
+    /// which of two clusters stops if both use the same addresses.
     pub founded_ms: u64,
     /// Starts at 1 and grows with every change.
     pub version: u64,
     /// When each recovery from a lost majority forced a version, oldest first, in milliseconds since
     /// the Unix epoch. Versions can be compared only if one such list starts with the other.
     pub recoveries_ms: Vec<u64>,
-    /// The Paxos acceptors that decide the next version: one, three or five nodes.
+    /// The Paxos acceptors that decide the next version: one, three or five nodes. Each is named
+    /// with its directory, so that a node which has lost its disk, and its promises, no longer
+    /// counts.
     pub acceptors: BTreeMap<NodeId, DirectoryId>,
     /// All nodes.
     pub nodes: BTreeMap<NodeId, NodeEntry>,
@@ -73,7 +83,8 @@ pub struct ClusterMap {
     pub last_node: u64,
     /// The highest group id ever used.
     pub last_group: u64,
-    /// The highest generation of any replica id.
+    /// The highest generation of any replica id. A replica id consists of a node id and a
+    /// generation.
     pub last_generation: u32,
     /// The mode of the first group of a new database.
     pub default_mode: Mode,
@@ -83,8 +94,8 @@ pub struct ClusterMap {
     pub formats: Formats,
 }
 
-/// Starts [`ClusterMap::users`]. Without it, the server has yet to move them into the map from the
-/// data with which the cluster was founded.
+/// The first bytes of [`ClusterMap::users`]. If they are missing, the server has not yet copied the
+/// users into the map from the data with which the cluster was founded.
 pub const USERS_HEADER: &[u8] = b"SLU2";
 
 /// The settings of automatic repair and balancing, which all nodes share.
@@ -132,13 +143,14 @@ pub struct NodeEntry {
 pub struct Database {
     /// Whether it is a Redis Cluster, in which every key has the slot of its hash.
     pub is_sharded: bool,
-    /// Whether slots are spread over the nodes automatically. If not, the operator moves them.
+    /// Whether the planner distributes the slots over the nodes. If not, the operator moves them.
     pub is_balanced: bool,
     /// The number of replicas that each group should have.
     pub copies: u8,
     /// The nodes that may hold its replicas. An empty set allows all nodes.
     pub nodes: BTreeSet<NodeId>,
-    /// The group of each slot. An unsharded database starts with all slots in its home group.
+    /// The group of each slot. An unsharded database starts with all slots in one group, its
+    /// *home*.
     pub slots: SlotTable,
     /// The moves in progress.
     pub moves: Vec<SlotMove>,
@@ -381,7 +393,8 @@ impl NodeEntry {
         self
     }
 
-    /// Whether the node can be the preferred leader of a group.
+    /// Whether the node can be the preferred leader of a group, which the planner calls its
+    /// *owner*.
     pub(super) fn can_own(&self) -> bool {
         !self.is_witness && self.replicates.is_none()
     }
@@ -407,7 +420,8 @@ impl NodeEntry {
 }
 
 impl GroupPlan {
-    /// Creates the plan of a new group of the default database, which `replicas` found.
+    /// Creates the plan of a new group of the default database, with `replicas` as its initial Raft
+    /// membership.
     pub fn new(replicas: Vec<Placement>) -> GroupPlan {
         GroupPlan {
             database: DEFAULT_DATABASE.to_owned(),
@@ -428,7 +442,8 @@ impl GroupPlan {
         self.replicas.iter().any(|placement| placement.replica == replica)
     }
 
-    /// Whether `replica` has a placement or is leaving. Any other replica is fenced.
+    /// Whether `replica` has a placement or is leaving. Any other replica is fenced: it neither
+    /// votes nor serves.
     pub fn lists(&self, replica: ReplicaId) -> bool {
         self.wants(replica) || self.leaving.contains_key(&replica)
     }

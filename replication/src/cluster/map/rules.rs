@@ -1,8 +1,11 @@
 //! The rules that spread the keys with a prefix over several groups.
 //!
-//! All keys of an unsharded database are in slot 0, which never leaves the *home* group. A rule
-//! gives the keys with one prefix a *block* of slots of their own. The map holds the stage that the
-//! operator wants for each rule, and the home's log decides when the rule reaches it.
+//! All keys of an unsharded database start in slot 0, which never leaves the *home* group. A rule
+//! gives the keys with one prefix a *block* of 1,024 slots of their own. Those slots can then move
+//! to other groups, as in a sharded database. To *gather* a prefix is to move them back.
+//!
+//! The map holds the stage that the operator wants for each rule, and the home's log decides when
+//! the rule reaches it. `docs/internals/spreading.md` explains the stages.
 //!
 //! ```text
 //!  Trial ---> Relocating ---> Apart <---> Returning
@@ -20,7 +23,7 @@ use crate::ids::GroupId;
 /// The number of slots in the block of a rule.
 pub const BLOCK_LEN: u16 = 1024;
 
-/// The most rules of a database. Block 0 has only the home's slot.
+/// The most rules of a database, which is 15. Block 0 is not available, because it contains slot 0.
 pub const RULES_MAX: u16 = SLOT_COUNT / BLOCK_LEN - 1;
 
 /// How far the keys of a rule have been spread.
@@ -64,7 +67,9 @@ impl RuleStage {
 pub struct Rule {
     /// The start of its keys. It may be empty.
     pub prefix: Vec<u8>,
-    /// If this is not empty, only the text between the prefix and this one is hashed.
+    /// If this is not empty, only the part of a key between the prefix and this delimiter is
+    /// hashed. With the prefix `q:` and the delimiter `:`, the keys `q:mail:wait` and `q:mail:done`
+    /// share a slot.
     pub until: Vec<u8>,
     /// The number of its block, from 1 to [`RULES_MAX`].
     pub block: u16,
@@ -107,7 +112,7 @@ impl Rule {
         self.prefix == other.prefix && self.until == other.until && self.block == other.block
     }
 
-    /// Whether both rules cannot be in one database.
+    /// Whether the two rules conflict, so that one database cannot have both.
     pub fn excludes(&self, other: &Rule) -> bool {
         self.block == other.block || self.overlaps(&other.prefix)
     }
@@ -160,11 +165,12 @@ impl Database {
         self.is_sharded || self.is_spread()
     }
 
-    /// Returns the list of rules that agrees with those in the home's log, or `None` if this one
-    /// does, or if the home has not seen it yet.
+    /// Returns the list of rules that the map should have, given the rules `held` in the home's
+    /// log. Returns `None` if the list needs no change, or if the home has not seen its latest
+    /// version.
     ///
-    /// The map learns here that a block has returned, that a rule has been removed, and which rules
-    /// a restored home has.
+    /// This is how the map learns that a block has returned, that a rule has been removed, and
+    /// which rules a home has that was restored from a backup.
     pub fn rules_after(&self, held: &Rules) -> Option<Vec<Rule>> {
         let home = self.home().filter(|_| held.version >= self.rules.version)?;
         let is_at_home = |rule: &Rule| {
@@ -178,7 +184,9 @@ impl Database {
             let has_joined = !stage.is_some_and(RuleStage::is_apart) && is_at_home(rule);
             let is_displaced = stage.is_none() && held.list.iter().any(|own| own.excludes(rule));
             match rule.stage {
+                // The home has a conflicting rule instead of this one. That rule is added below.
                 _ if is_displaced && is_at_home(rule) => {}
+                // The home has removed the rule.
                 RuleStage::Together if stage.is_none() => {}
                 RuleStage::Returning if has_joined => {
                     list.push(Rule { stage: RuleStage::Together, ..rule.clone() });

@@ -1,4 +1,8 @@
 //! Decides which groups a database has, and which node owns each.
+//!
+//! A group's *owner* is its preferred leader. A balanced database should have `groups_per_node`
+//! groups for each node that can own one. A *surplus* group is one that is no longer needed: the
+//! module `slots` moves its slots away, and it is then deleted.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +11,10 @@ use super::{Scope, Step, holders};
 use crate::cluster::GroupPlan;
 use crate::ids::{GroupId, NodeId};
 
-/// Returns the groups that should give up their slots: those whose owner is leaving, and those
-/// without an owner that no node needs. If that would be all groups, their replicas move instead.
+/// Returns the groups that should give up their slots: those whose owner is draining or has become
+/// another node's follower, and those without an owner that no node needs. If that would be all
+/// groups, the slots would have nowhere to go, so the groups that have slots stay and their
+/// replicas move instead.
 pub(super) fn surplus(scope: &Scope<'_>) -> BTreeSet<GroupId> {
     let nodes = &scope.cluster.map.nodes;
     let is_surplus = |id: GroupId, plan: &GroupPlan| match plan.preferred_leader {
@@ -26,7 +32,8 @@ pub(super) fn surplus(scope: &Scope<'_>) -> BTreeSet<GroupId> {
     surplus
 }
 
-/// The node with a replica of the group that owns the fewest groups, and their number.
+/// Of the nodes with a replica of the group, returns the one that owns the fewest groups, and that
+/// number. Running nodes come first.
 fn next_owner(scope: &Scope<'_>, plan: &GroupPlan) -> Option<(NodeId, usize)> {
     let owners = holders(plan).filter_map(|node| Some((node, *scope.owners.get(&node)?)));
     owners.min_by_key(|(node, owned)| (!scope.cluster.is_running(*node), *owned))
@@ -58,9 +65,11 @@ fn promote_follower(scope: &Scope<'_>, plan: &GroupPlan, primary: NodeId) -> Opt
     scope.has_followers().then_some(Step::Promote { node, primary })
 }
 
-/// Passes on one of the groups that a node has founded alone, as the first node of a restored
-/// cluster founds all of them. The owners of other groups were chosen, by the planner or by an
-/// operator, and are left as they are.
+/// Gives a group to the node that owns the fewest, from a node that owns at least two more.
+///
+/// This applies only to groups whose owner was their only initial member, as the first node of a
+/// restored cluster is for all groups. The owners of other groups were chosen by the planner or by
+/// an operator, and are left as they are.
 pub(super) fn spread(scope: &Scope<'_>) -> Option<Step> {
     let cluster = scope.cluster;
     let wanted = scope.owners.len() * cluster.groups_per_node;
@@ -83,8 +92,8 @@ pub(super) fn spread(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
-/// Creates a group for a node that owns too few. The total decides whether one is missing, so an
-/// operator can give a node's group to another node without causing any data to move.
+/// Creates a group for a node that owns too few, but only if the database as a whole has too few.
+/// An operator can therefore give a node's group to another node without causing any data to move.
 pub(super) fn create(scope: &Scope<'_>) -> Option<Step> {
     let cluster = scope.cluster;
     let wanted = scope.owners.len() * cluster.groups_per_node;

@@ -1,11 +1,17 @@
-//! Decides when a group's leader should make way for a node with better links.
+//! Decides when a group's leader should hand over to a node with better network links.
 //!
-//! A node is *clearly better* than another if it hears all the same nodes and more, or hears the
-//! same and is much nearer to a majority of the group. The node that runs the planner may be at one
+//! Once a second, in a *round*, the nodes report their round-trip times to the peers that they
+//! hear. A node's *distance* is the time within which a majority of the group answers it. Node A is
+//! *clearly better* than node B in either of these cases:
+//!
+//! - A hears all nodes that B hears, and more.
+//! - Both hear the same nodes, and `distance(B) > 2 * distance(A) + 15 ms`.
+//!
+//! A node is *poor* while another is clearly better. The node that runs the planner may be at one
 //! end of a cut link, so each replica's node judges for itself, and the map does not change.
 //!
 //! Three rules prevent flapping: the difference must be large, it must last for [`POOR_ROUNDS`],
-//! and the worse node is then avoided until it has been good for [`AVOIDED_ROUNDS`].
+//! and the poor node is then avoided until it has been good for [`AVOIDED_ROUNDS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,16 +23,18 @@ use crate::ids::NodeId;
 /// The pause between two rounds.
 pub const LINKS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// This outlasts the time in which the nodes notice that a peer has stopped or started.
+/// A leader hands over after this many poor rounds in a row. That outlasts the time in which the
+/// nodes notice that a peer has stopped or started.
 const POOR_ROUNDS: u32 = 5;
+/// A node that was poor is avoided until it has been good for this many rounds.
 const AVOIDED_ROUNDS: u32 = 60;
 
-/// That time doubles whenever a node becomes poor again, at most this often. Its own load can make
-/// any leader seem far away, and the leadership must not keep going round.
+/// `AVOIDED_ROUNDS` doubles whenever a node becomes poor again, at most this often. A leader's own
+/// load can make it seem far away, and the leadership must not keep rotating because of that.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// A node is much nearer if another takes twice as long and this much more. The zones of one region
-/// differ by less, and keep their equal shares of the leaders.
+/// The constant in the comparison of two distances. The zones of one region differ by less, and so
+/// keep their equal shares of the leaders.
 const DISTANCE_MARGIN: Duration = Duration::from_millis(15);
 
 /// Tells a replica to which nodes it should hand over, if it leads.
@@ -50,7 +58,7 @@ struct Record {
     poor_rounds: u32,
     /// The rounds for which the node is still avoided.
     avoided_rounds: u32,
-    /// How often that time has run out.
+    /// How often `avoided_rounds` has run out, up to `DOUBLINGS_MAX`.
     doublings: u32,
 }
 
@@ -82,7 +90,8 @@ impl LeaderAdvisor {
         if let Some(this) = candidates.iter().find(|one| one.node == own)
             && self.records[&own].poor_rounds == POOR_ROUNDS
         {
-            // A cut link fails requests, so even a node that was poor a moment ago is better.
+            // An avoided node is no successor if it is merely nearer. It is one if it hears more
+            // nodes, because a cut link makes requests fail.
             let successors = candidates.iter().filter(|other| {
                 other.is_better_than(this)
                     && !is_poor(other)

@@ -4,9 +4,10 @@
 //! any node can take over from another. A step is applied only to the version of the map from which
 //! it was derived, so two planners that run at once cannot make conflicting decisions.
 //!
-//! A balanced database has the same number of groups for each node, and the same amount of data in
-//! each group. A node holds replicas in proportion to the size of its disk, and a group that is
-//! still too large for a disk gets less data. The planner approaches that state in this order:
+//! A group's *owner* is its preferred leader. In a balanced database, each node owns the same
+//! number of groups, and each group has the same amount of data. A node holds replicas in
+//! proportion to the size of its disk, and a group that is still too large for a disk gets less
+//! data. The planner approaches that state in this order:
 //!
 //! | priority | goal | module |
 //! |---|---|---|
@@ -17,13 +18,19 @@
 //! | 5 | empty the groups that are not needed, and even out the others | `slots` |
 //! | 6 | spread the replicas over zones and nodes | `replicas` |
 //!
-//! The home of a spread database keeps its copies and takes no share of the slots. Its replicas stay
-//! on the nodes that have had it longest, whose clients may depend on a local copy.
+//! There are three kinds of database:
 //!
-//! A group's *owner* is its preferred leader. A group takes part in one change at a time, except
-//! that a lost replica is always replaced at once. The planner only states intentions: a group's
-//! leader adds a new replica before it removes the old one, and slots change hands in the groups'
-//! logs. A poor plan can therefore waste work, but cannot lose data.
+//! - A *sharded* database divides all its slots among its groups.
+//! - A *spread* database divides only the slots of some key prefixes. All other keys are in its
+//!   *home* group, which takes no share of those slots. The home's replicas stay on the nodes that
+//!   have had it longest, whose clients may depend on a local copy.
+//! - Any other database is one group. If that is the default database, it is called *ordinary*, and
+//!   the operator places its replicas by adding and removing nodes.
+//!
+//! A group takes part in one change at a time, except that a lost replica is always replaced at
+//! once. The planner only changes the map: a group's leader adds a new replica before it removes
+//! the old one, and slots change hands in the groups' logs. A poor plan can therefore waste work,
+//! but cannot lose data.
 
 mod groups;
 mod leaders;
@@ -45,8 +52,9 @@ use crate::ids::{GroupId, NodeId};
 pub use leaders::{LINKS_INTERVAL, LeaderAdvice, LeaderAdvisor};
 pub use progress::{POSTPONED, progress};
 
-/// The [cost](Scope::cost) of a replica on the largest disk, and the highest on any other.
+/// The [cost](Scope::cost) of a replica on the largest disk.
 const COST_MIN: isize = 100;
+/// The highest cost. It applies to disks with at most 1 % of the size of the largest.
 const COST_MAX: isize = 100 * COST_MIN;
 
 /// The state of the cluster beyond its map.
@@ -255,8 +263,14 @@ impl<'a> Scope<'a> {
         Scope { surplus: groups::surplus(&scope), ..scope }
     }
 
-    /// How much of the node's disk a replica takes, as a percentage of what it takes of the largest.
-    /// A witness stores no data, so its disk does not matter.
+    /// The relative cost of a replica on `node`, which is higher on a smaller disk.
+    ///
+    /// ```text
+    /// cost = clamp(100 * largest disk / this node's disk, COST_MIN, COST_MAX)
+    /// ```
+    ///
+    /// For example, 1 TB beside a largest disk of 4 TB costs 400. A disk of unknown size costs
+    /// `COST_MIN`, and so does a witness, which stores no data.
     fn cost(&self, node: NodeId) -> isize {
         let Cluster { map, seen, .. } = self.cluster;
         let disk_bytes = seen.disk_bytes.get(&node).filter(|_| !map.nodes[&node].is_witness);
@@ -265,7 +279,8 @@ impl<'a> Scope<'a> {
         isize::try_from(cost.unwrap_or(0)).unwrap_or(COST_MAX).clamp(COST_MIN, COST_MAX)
     }
 
-    /// Whether this is the only database of an ordinary cluster, whose replicas the operator places.
+    /// Whether this is the default database and has only one group. The operator places its
+    /// replicas.
     fn is_ordinary(&self) -> bool {
         self.name == DEFAULT_DATABASE && !self.database.is_divided()
     }

@@ -9,7 +9,8 @@ use crate::ids::NodeId;
 /// The most tasks that one description names.
 const TASKS_MAX: usize = 3;
 
-/// The end of a description if all that is left is to spread a prefix once a node returns.
+/// The text with which a description ends if the only work left is to spread a prefix, and that
+/// waits for a node that is down.
 pub const POSTPONED: &str = "which is down; start it or remove it";
 
 /// Describes in one line what `node` holds and what the cluster is waiting for. Returns `None` once
@@ -66,7 +67,8 @@ pub fn progress(
     Some(format!("node {node}: slots {slots}, replicas {replicas}; {}", tasks.join(", ")))
 }
 
-/// Returns a node that is `down`, if the planner would spread a prefix further with those nodes.
+/// Returns a node that is `down`, if the planner could spread a prefix further once those nodes are
+/// back.
 fn spread_blocker(cluster: &Cluster<'_>, down: &BTreeSet<NodeId>) -> Option<NodeId> {
     let nodes = cluster.map.nodes.iter();
     let awaited =

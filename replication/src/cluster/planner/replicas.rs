@@ -1,8 +1,14 @@
 //! Decides on which nodes the replicas of each group are.
 //!
-//! A placement is judged by three criteria, in this order: few replicas in the same zone, few
-//! witnesses, and few replicas for the size of each disk. Every move improves one of them without
-//! making an earlier one worse, so the moves come to an end.
+//! A placement is judged by three criteria, in this order:
+//!
+//! 1. Few pairs of the group's replicas share a zone.
+//! 2. Few of its replicas are witnesses.
+//! 3. Each node has few replicas for the size of its disk. The measure is the node's *fill*,
+//!    `load * cost`, where `load` counts its replicas and `cost` is `Scope::cost`.
+//!
+//! The first two are the group's *risk*. Every move improves one criterion without making an
+//! earlier one worse, so the moves come to an end.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +49,7 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     let groups = scope.all_groups().filter(|(id, plan)| scope.is_idle(*id) && is_whole(plan));
     let moves = groups.filter_map(|(id, plan)| Some((placer.best_move(plan, &targets)?, id)));
 
-    // A replica of the home moves only to make the group safer.
+    // A replica of the home group moves only to lower the risk, and never just to even out disks.
     let moves =
         moves.filter(|((effect, ..), id)| Some(*id) != scope.home || effect[..2] < [0; 2][..]);
     let ((_, from, to), group) = moves.min()?;
@@ -56,8 +62,9 @@ type Risk = (isize, isize);
 /// Compares the nodes of one database as places for replicas.
 pub(super) struct Placer<'a> {
     scope: &'a Scope<'a>,
-    /// The replicas on each node that are comparable in size: those of the same divided database,
-    /// or those of all named databases that are one group.
+    /// For each node, the number of its replicas that are comparable in size with those of this
+    /// database: the replicas of the same divided database, or else those of all undivided
+    /// databases other than the default one.
     loads: BTreeMap<NodeId, isize>,
     /// The replicas on each node that do not vote yet.
     incoming: BTreeMap<NodeId, usize>,
@@ -110,7 +117,7 @@ impl<'a> Placer<'a> {
         allowed.filter(move |node| !nodes.contains(node) && self.leaves_data_majority(nodes, *node))
     }
 
-    /// Whether witnesses stay a minority of the group if `node` joins it.
+    /// Whether witnesses stay a minority if `node` joins a group with replicas on `nodes`.
     fn leaves_data_majority(&self, nodes: &[NodeId], node: NodeId) -> bool {
         let is_witness = |node: &NodeId| self.scope.cluster.map.nodes[node].is_witness;
         let witnesses = nodes.iter().filter(|node| is_witness(node)).count();
@@ -143,6 +150,7 @@ impl<'a> Placer<'a> {
             || scope.occupied.iter().any(owns_slots)
     }
 
+    /// Whether `node` follows `owner` because of `CLUSTER REPLICATE`.
     fn follows(&self, node: NodeId, owner: Option<NodeId>) -> bool {
         let replicates = self.scope.cluster.map.nodes[&node].replicates;
         self.scope.has_followers() && owner.is_some() && replicates == owner
@@ -183,7 +191,9 @@ impl<'a> Placer<'a> {
         let is_over = plan.replicas.len() > usize::from(scope.database.copies);
         let worst = self.movable(plan).filter(|_| is_over).max_by_key(|node| {
             let is_down = !scope.cluster.is_running(*node);
-            // The home stays on its oldest nodes, unless another disk is at least twice as large.
+            // For the home group, only whole multiples of the lowest cost count, so similar disks
+            // tie. `max_by_key` then takes the last replica, which is the newest, and the home
+            // stays on its oldest nodes.
             let cost = scope.cost(*node);
             let fill =
                 if scope.home == Some(group) { cost / COST_MIN } else { self.load(*node) * cost };
@@ -192,8 +202,9 @@ impl<'a> Placer<'a> {
         removal(group, plan, worst)
     }
 
-    /// Adds a replica in place of the one on `old`. If no node could ever take it, a draining node
-    /// gives it up all the same, whereas a lost node keeps it in case that node returns.
+    /// Adds a replica in place of the one on `old`, or an additional one if that is `None`. If no
+    /// other node could ever take it, a draining node gives up its replica anyway, whereas a lost
+    /// node keeps it in case that node returns.
     fn replace(&self, group: GroupId, plan: &GroupPlan, old: Option<NodeId>) -> Option<Step> {
         let map = self.scope.cluster.map;
         let others = others(plan, old);
@@ -214,16 +225,17 @@ impl<'a> Placer<'a> {
         let cluster = self.scope.cluster;
         let leaving = holders(plan).find(|node| cluster.map.nodes[node].is_draining)?;
 
-        // Until the leader could carry out the removal of a running node, it must remain possible to
-        // cancel it. Nodes that are down must go one by one, even if they are most of the group.
+        // A running node is removed only once the others have a running majority. Before that, the
+        // leader could not complete the removal, and it must remain possible to cancel it. A node
+        // that is down is removed regardless, or a group with many such nodes could never shrink.
         let staying = || holders(plan).filter(|node| *node != leaving);
         let running = staying().filter(|node| cluster.is_running(*node)).count();
         let may_leave = !cluster.is_running(leaving) || 2 * running > staying().count();
         removal(group, plan, leaving).filter(|_| may_leave)
     }
 
-    /// The best move of one of the group's replicas: its effect on the three criteria, the old node
-    /// and the new one.
+    /// Returns the best move of one of the group's replicas, if any is an improvement: its effect
+    /// on the three criteria, where negative is better, the old node and the new one.
     fn best_move(
         &self,
         plan: &GroupPlan,
@@ -237,8 +249,10 @@ impl<'a> Placer<'a> {
             };
             let effects = targets.iter().filter(is_possible).map(|to| {
                 let after = self.risk(&others, *to);
-                // The target must stay emptier by half a replica, or disks whose reported sizes
-                // vary a little would pass one back and forth.
+                // `fill` is negative if (load(to) + 1.5) * cost(to) < load(from) * cost(from). With
+                // equal disks, the source needs at least two replicas more than the target. The
+                // extra half keeps disks whose reported sizes vary a little from passing a replica
+                // back and forth.
                 let fill = (2 * self.load(*to) + 3) * self.scope.cost(*to)
                     - 2 * self.load(from) * self.scope.cost(from);
                 ([after.0 - before.0, after.1 - before.1, fill], from, *to)

@@ -3,6 +3,15 @@
 //! Each slot has a weight, and slots go from groups above the mean weight to groups below it. A new
 //! node therefore receives its share and nothing else moves, as with consistent hashing.
 //!
+//! ```text
+//! weight of a slot = its bytes + 4 KiB
+//! source and target are out of balance if  source - target > 5 % of the mean
+//! weight to move   = max(min(source - mean, mean - target), 1 % of the mean)
+//! ```
+//!
+//! For example, with groups of 400, 400, 400 and 0 MiB, the mean is 300 MiB, and each of the first
+//! three gives 100 MiB to the last.
+//!
 //! In a spread database, each prefix is balanced by itself. Prefixes differ in their load, so every
 //! group must get a part of each.
 
@@ -19,12 +28,18 @@ const EMPTY_SLOT_WEIGHT: u64 = 4 << 10;
 /// The most data in one move of several slots. A cancelled move starts again from the beginning.
 const MOVE_BYTES_MAX: u64 = 1 << 30;
 
-/// A slot with keys weighs this much more if its prefix is spread by a field. Such a slot is a whole
-/// queue, which can be small and busy.
+/// A slot with keys weighs this much more if its rule hashes only one field of the key (see
+/// `Rule::until`). Such a slot typically holds a whole job queue, which can be small and busy.
 const FIELD_WEIGHT: u64 = 8 << 20;
 
-/// A move of a prefix takes at most this fraction of its data, or else [`SMALL_MOVE_BYTES`]. Its
-/// source and its target can share a disk that is nearly full, and both hold the data for a while.
+/// A move of a prefix's slots takes at most this many bytes:
+///
+/// ```text
+/// clamp(bytes of the prefix / PREFIX_MOVES, SMALL_MOVE_BYTES, MOVE_BYTES_MAX)
+/// ```
+///
+/// That is 32 MiB for a prefix of 1 GiB ([`SMALL_MOVE_BYTES`] is 2 MiB). The source and the target
+/// can share a disk that is nearly full, and both hold the data for a while.
 const PREFIX_MOVES: u64 = 32;
 const SMALL_MOVE_BYTES: u64 = 2 << 20;
 
@@ -52,8 +67,8 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     })
 }
 
-/// Starts a move of some slots of a gathered prefix to the home. Clients may be failing until then,
-/// so it does not wait for a node that is down.
+/// Starts a move of some slots of a returning prefix to the home. Requests that combine its keys
+/// fail until all slots are back, so this does not wait for a node that is down.
 fn bring_home(scope: &Scope<'_>, weights: &Weights<'_>, home: GroupId) -> Option<Step> {
     let sources = scope.groups.keys().filter(|id| !scope.is_moving(**id) && scope.is_idle(home));
     let (_, from) = sources.map(|id| (weights.of_group(*id), *id)).max()?;
@@ -66,7 +81,8 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
     let shares = shares(scope);
     let mean = weights.mean(shares.iter().map(|(_, percent)| percent).sum())?;
 
-    // The part of a full share that a group cannot take counts as if the group had it already.
+    // Add the part of a full share that a group should not take to its weight, so that all groups
+    // can be compared with the same mean. A group with a share of 60 % starts at 0.4 * mean.
     let padded = |(id, percent)| (weights.of_group(id) + mean * (100 - percent) / 100, id);
     let mut staying: Vec<(u64, GroupId)> = shares.into_iter().map(padded).collect();
     staying.sort_unstable();
@@ -77,6 +93,7 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
     let tolerance = mean * TOLERANCE_PERCENT / 100;
     let is_lightest = to == staying[0].1;
 
+    // Groups that must be emptied come before any balancing between the others.
     let emptied = scope.surplus.iter().chain(scope.home.iter().filter(|_| scope.is_balanced()));
     let mut surplus = emptied.filter(|id| !weights.slots_of(**id).is_empty());
     if surplus.clone().next().is_some() {
@@ -99,8 +116,10 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
             return None;
         }
 
-        // Two queues in one group must part, although the target then becomes the heavier group.
-        // Any slot that weighs less than the gap narrows it, so the moves still come to an end.
+        // The heaviest single slot that may move. Up to half of the gap, the target stays the
+        // lighter group. Two queues in one group must be separated even if the target then becomes
+        // the heavier one, so they get 3/4. Any slot that weighs less than the gap narrows it, so
+        // the moves still come to an end.
         let single_max = if weights.key_weight > 0 { gap / 4 * 3 } else { gap / 2 };
         let slots = weights.choose(*from, amount.max(least), single_max)?;
         Some(Step::MoveSlots { slots, from: *from, to })
@@ -109,8 +128,16 @@ fn even_out(scope: &Scope<'_>, weights: &Weights<'_>) -> Option<Step> {
 
 /// Returns each receiver with the percentage of a full share that it should have.
 ///
-/// Equal groups share the work of leading evenly, so a small disk first gets fewer replicas. It
-/// keeps those that it owns, which are one in `copies`. Only an even smaller disk shrinks its groups.
+/// Groups of equal size share the work of leading evenly, so a small disk first gets fewer
+/// replicas. It must keep the replicas of the groups that it owns, which are `1 / copies` of a
+/// normal node's. Only a disk below `1 / copies` of the largest therefore shrinks its groups:
+///
+/// ```text
+/// cost of a group = max(100 * copies, the highest cost among its nodes)
+/// share           = max(100 * lowest cost of any group / cost of this group, 10)
+/// ```
+///
+/// With 3 copies, a group on a disk of a sixth of the largest size gets 100 * 300 / 600 = 50 %.
 fn shares(scope: &Scope<'_>) -> Vec<(GroupId, u64)> {
     let affordable = COST_MIN * isize::from(scope.database.copies.max(1));
     let cost_of = |id: GroupId| {
@@ -120,7 +147,8 @@ fn shares(scope: &Scope<'_>) -> Vec<(GroupId, u64)> {
 
     let lowest = receivers(scope).map(cost_of).min().unwrap_or(0);
 
-    // A group whose share is within the tolerance would never get a slot, and replicas wait for that.
+    // A group whose share is within the tolerance would never get a slot, and `replicas::balance`
+    // waits until every group has one.
     receivers(scope)
         .map(|id| (id, (100 * lowest / cost_of(id)).max(2 * TOLERANCE_PERCENT)))
         .collect()
@@ -185,9 +213,12 @@ impl<'a> Weights<'a> {
         slots.iter().map(|slot| self.of_slot(slot)).sum()
     }
 
-    /// The weight of a full share, if all add up to `percent`. A slot of a prefix that weighs more,
-    /// such as a queue, gets a group to itself and does not count. The other groups could not reach
-    /// a mean that included it, and would approach each other in the smallest moves.
+    /// Returns the weight of a full share, `100 * total weight / percent`, where `percent` is the
+    /// sum of all shares.
+    ///
+    /// In a spread database, a single slot can weigh more than that, as a large queue does. Such a
+    /// slot gets a group to itself, and both are left out of the mean. The other groups could not
+    /// reach a mean that included it, and would approach each other in the smallest moves.
     fn mean(&self, mut percent: u64) -> Option<u64> {
         let mut weights: Vec<u64> = self.slots.iter().map(|slot| self.of_slot(slot)).collect();
         let mut total: u64 = weights.iter().sum();
