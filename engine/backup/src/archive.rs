@@ -1,4 +1,4 @@
-//! Reads the backups of one group.
+//! Finds archives in a target, and reads the backups and the other objects of one archive.
 //!
 //! A target holds one directory for each store or cluster, and in it one archive for each group:
 //! `URL/store-ID/group-1` or `URL/cluster-ID/group-N`. Stores therefore cannot prune or overwrite
@@ -101,8 +101,8 @@ impl Catalog {
         head.unwrap_or_default().max((manifest.era, manifest.time_ms))
     }
 
-    /// Returns the backup from which the most recent state is restored. It is not the newest one if
-    /// another timeline has been archived for longer.
+    /// Returns the backup from which the most recent state is restored. It is not the newest backup
+    /// if the log of another timeline reaches a later time.
     pub fn latest(&self) -> Option<&Backup> {
         self.backups.iter().max_by_key(|backup| self.reach(backup))
     }
@@ -232,6 +232,7 @@ impl Archive {
                 Err(error) => return Err(error),
             }
         }
+        // A wrong key makes every manifest look corrupt. Report the real cause.
         if catalog.backups.is_empty() && !catalog.damaged.is_empty() {
             self.check_key()?;
         }
@@ -298,6 +299,7 @@ impl Archive {
             if !catalog.heads.contains_key(&manifest.timeline)
                 && (is_newest || segments.after_base(manifest).1 > reached)
             {
+                // The head was missing or corrupt for the catalog. Read it again to get that error.
                 self.read_head(&manifest.timeline)?;
             }
         }

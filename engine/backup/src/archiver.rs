@@ -1,10 +1,27 @@
 //! Writes backups and the log archive of one store.
 //!
-//! A backup does not pause writes. It reads a view for the digest, a checkpoint for the tables and
-//! the WAL for the entries in between.
+//! A backup does not pause writes. `Archiver::backup` takes these steps:
+//!
+//! 1. Confirm that the store is *current*: it has applied every acknowledged write.
+//! 2. Choose the base: that of the previous backup, or a new checkpoint.
+//! 3. Take a view. Its index is the index of the backup, and its digest lets a restore check the
+//!    result.
+//! 4. Take a lease, which keeps pruning away.
+//! 5. For a new base, upload the chunks of its files that the archive lacks.
+//! 6. Archive the log, at least up to the index of the view.
+//! 7. Check that all objects exist and are durable, and only then write the manifest.
 //!
 //! A small change can make compaction rewrite many tables. A backup therefore keeps the base of the
 //! previous one while the log since that base is short, and then uploads only the new entries.
+//!
+//! Between backups, `Archiver::archive_log` uploads new entries in segments, and then replaces the
+//! timeline's head.
+//!
+//! Nothing locks an archive against a second writer. After a failover, two replicas may append to
+//! one timeline at once, which is harmless because they have the same committed entries. Before it
+//! appends, an archiver compares a *fingerprint*, a short hash of an entry, to check that the
+//! timeline has the same history as its own log. If not, it leaves the timeline and reports
+//! `Error::Gap`, and its next backup starts a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,16 +43,18 @@ use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
 use crate::{Archive, Backup, Catalog, Error, Progress, Result, now_ms, random_id};
 
-/// A base is kept until the log after it has this fraction of its size. This bounds the replay.
+/// A base is reused while `bytes of log after it <= bytes of the base / LOG_PER_BASE_DIVISOR`, so a
+/// base of 10 GiB is reused for 2.5 GiB of log. This bounds the replay in a restore.
 const LOG_PER_BASE_DIVISOR: u64 = 4;
-/// The log is archived early once this fraction of the space that may be kept for it is used.
+/// The log is archived before its interval has passed once the WAL has written more than
+/// `Engine::reader_share / EARLY_ARCHIVE_DIVISOR` bytes since the last time.
 const EARLY_ARCHIVE_DIVISOR: u64 = 4;
 /// How long applied entries may take to become readable in the log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// An entry is assumed to be committed within this many milliseconds after its time.
 const COMMIT_DELAY_MAX_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Another writer counts as gone when it has left no trace for this long.
+/// A rival (see `Archiver::has_rival`) counts as gone when it has not been noticed for this long.
 const RIVAL_GONE_AFTER: Duration = Duration::from_secs(300);
 
 /// The file that holds the name of a standalone store.
@@ -46,14 +65,15 @@ pub const EMBEDDED: &str = "embedded";
 
 /// A store that can be backed up.
 pub trait Source: Send {
-    /// The store.
+    /// The store's engine.
     fn engine(&self) -> &Engine;
 
     /// Names the state machine. Only the same program can restore the backup.
     fn program(&self) -> &str;
 
-    /// Returns facts for the program that restores the store. They are saved in each manifest, and
-    /// with the log when they have changed. See [`details_at`](crate::details_at).
+    /// Returns the *details*: facts that the restoring program needs and that are not in the log,
+    /// such as a cluster's groups and users. They are saved in each manifest, and with the log when
+    /// they have changed. See [`details_at`](crate::details_at).
     fn details(&self) -> serde_json::Value {
         serde_json::Value::Null
     }
@@ -67,8 +87,8 @@ pub trait Source: Send {
         Ok(())
     }
 
-    /// Returns the last entry of the WAL that is committed and durable, and makes sure that all
-    /// applied entries soon are.
+    /// Returns the index of the last entry in the WAL that is committed and durable. It must also
+    /// make sure that all applied entries become durable soon, because the archiver waits for that.
     fn committed(&self) -> Index;
 
     /// Flushes the applied entries to tables, so that a new base includes them. It may give up
@@ -163,6 +183,7 @@ enum Tables {
 }
 
 /// Shows a gap in the archive to another thread, even while the [`Archiver`] hangs in its target.
+/// After a gap, newer writes cannot be restored until the next backup.
 #[derive(Clone, Debug)]
 pub struct GapMonitor {
     /// The last entry that can be restored, or `u64::MAX` if none is known.
@@ -172,10 +193,12 @@ pub struct GapMonitor {
 }
 
 impl GapMonitor {
-    /// Returns the last entry that can be restored, if the log of `db` no longer has the next one,
-    /// or the archiver has found that it needs tables. The next complete backup ends the gap.
+    /// Returns the last entry that can be restored, if the next one cannot be archived. That
+    /// happens if the log of `db` has been trimmed past it, or if it is an ingestion, whose data is
+    /// in tables and not in the log. The next complete backup ends the gap.
     pub fn gap(&self, db: &Engine) -> Option<Index> {
-        // The log is read first, because it is trimmed after its entries have been archived.
+        // Read the start of the log first. In the other order, entries could be archived and
+        // trimmed between the two reads, which would look like a gap.
         let first = db.log().first().0;
         let last = self.restorable.load(Ordering::Acquire);
         let needs_tables = last < self.ingestion.load(Ordering::Acquire);
@@ -192,18 +215,24 @@ pub struct Archiver {
     source: Box<dyn Source>,
     archive: Archive,
     timeline: Option<Timeline>,
-    /// The details that this archiver has last saved with the log.
+    /// The details that this archiver has last saved with the log. Setting this to `Null` makes it
+    /// save them again.
     details: serde_json::Value,
+    /// Keeps the WAL from being trimmed past the last archived entry.
     hold: LogHold,
     monitor: GapMonitor,
+    /// When the last attempt to archive the log began.
     archived_at: Instant,
     /// The bytes that the WAL had written at that time.
     written_at_archive: u64,
-    /// The latest times of the store's clock and of an entry in the era of the timeline.
+    /// The highest time that the store's clock has shown in the timeline's current era. The module
+    /// `clock` explains eras.
     clock_ms: u64,
+    /// The highest time of an archived entry in that era.
     entry_ms: u64,
-    /// The heads of the other timelines at the last look, and when another writer was last noticed.
+    /// The heads of the other timelines, as `look_for_rival` last read them.
     other_heads: BTreeMap<String, Head>,
+    /// When a rival was last noticed.
     rival_seen: Option<Instant>,
     on_archived: Box<dyn Fn() + Send>,
     uploaded_bytes: u64,
@@ -240,7 +269,8 @@ impl Archiver {
     }
 
     /// Sets a function that is called whenever all acknowledged writes have been archived, which
-    /// also happens during a long backup. Another thread can use it to notice that nothing moves.
+    /// also happens during a long backup. Another thread can use it to notice that archiving has
+    /// stalled.
     pub fn on_archived(&mut self, call: impl Fn() + Send + 'static) {
         self.on_archived = Box::new(call);
     }
@@ -271,8 +301,9 @@ impl Archiver {
         Some((timeline.backup_time_ms?, timeline.head.time_ms))
     }
 
-    /// Returns whether a store with another history was found writing to the archive in the last
-    /// five minutes. That can happen among replicas, but a standalone store then has a running copy.
+    /// Returns whether a *rival*, a store with another history, was found writing to the archive in
+    /// the last five minutes. That can happen among replicas. For a standalone store, it means that
+    /// a copy of its directory is running too.
     pub fn has_rival(&self) -> bool {
         self.rival_seen.is_some_and(|seen| seen.elapsed() < RIVAL_GONE_AFTER)
     }
@@ -326,6 +357,8 @@ impl Archiver {
         } else if head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
             self.timeline = Some(Timeline { id, head: *head, backup_time_ms, written: None });
             self.clock_ms = head.time_ms;
+            // The next entry may have been stamped before the head's time and committed after it.
+            // That must not look like a clock that has gone back.
             self.entry_ms = head.time_ms.saturating_sub(COMMIT_DELAY_MAX_MS);
             self.set_head(*head);
         }
@@ -340,8 +373,9 @@ impl Archiver {
         self.clock_ms = self.clock_ms.max(now_ms);
     }
 
-    /// Notes the times of entries, which reveal a clock that was wrong only between two calls. An
-    /// entry can take long to commit, so it is compared only with the earlier entries.
+    /// Notes the times of entries, and starts a new era if they go back. They reveal a clock that
+    /// was wrong only between two calls of `observe`. An entry can take long to commit, so its time
+    /// is compared only with those of earlier entries, and not with the clock.
     fn observe_entries(&mut self, head: &mut Head, entries: &[Vec<u8>]) {
         if self.source.program() == EMBEDDED {
             return;
@@ -366,7 +400,9 @@ impl Archiver {
         self.details = serde_json::Value::Null;
     }
 
-    /// Returns the era of a backup that is taken at `time_ms`. It sorts after all earlier backups.
+    /// Returns the era of a backup that is taken at `time_ms`. Backups are ordered by era and then
+    /// by time, and the era is chosen so that this one comes after the earlier ones even if the
+    /// clock has gone back.
     fn era_of_backup(&mut self, catalog: &Catalog, time_ms: u64) -> u64 {
         let Some(mut head) = self.timeline.as_ref().map(|timeline| timeline.head) else { return 0 };
         if catalog.present() > (head.era, self.clock_ms) {
@@ -396,13 +432,15 @@ impl Archiver {
             Tables::Archived(base) => (Some(base), None),
             Tables::Local(checkpoint) => (None, Some(checkpoint)),
         };
+        // The view is taken after the checkpoint, so its index is not before the base.
         let view = self.source.engine().view();
         let index = view.index().0;
         let time_ms = self.source.now_ms();
         let era = self.era_of_backup(&catalog, time_ms);
 
-        // A restore takes these for the details at `time_ms`, however long the backup runs. If the
-        // archived ones differ, they must be written again even if the change is undone meanwhile.
+        // Read the details now, because a restore takes them for those at `time_ms`, however long
+        // the backup runs. If they differ from the archived ones, the next details must be archived
+        // in any case. Otherwise a change that is undone meanwhile would live on in this manifest.
         let details = self.source.details();
         if details != self.details {
             self.details = serde_json::Value::Null;
@@ -415,6 +453,7 @@ impl Archiver {
             Some(base) => base,
             None => self.upload(&snapshot, &catalog, &mut lease, progress)?,
         };
+        // Release the checkpoint's tables before the target is used again, which may take long.
         drop(snapshot);
 
         self.archive_entries(&mut || lease.keep(progress))?;
@@ -424,10 +463,12 @@ impl Archiver {
         lease.keep(progress)?;
         // The objects may have been pruned before the lease was taken, or while it had expired.
         self.check_complete(&manifest).inspect_err(|_| self.timeline = None)?;
+        // The backup exists from the moment that its manifest does, so that is written last.
         let key = format!("{BACKUPS}/{}.json", manifest.name());
         self.archive.target.put(&key, format::encode_json(&manifest))?;
 
-        // Of two groups that take their first backups at once, at least one sees the other here.
+        // Check the key again after the write. If two groups take their first backups at once with
+        // different keys, at least one of them then sees the other.
         if self.times_ms().is_none() {
             self.archive.check_key_of_other_groups()?;
         }
@@ -450,7 +491,8 @@ impl Archiver {
             return Ok(Tables::Archived(base));
         }
 
-        // The store may have released the hold, and a new timeline needs the log after its base.
+        // A new timeline needs the log after its base, but the hold may have been released. Set it
+        // before the flush, which would otherwise let that log be trimmed.
         if self.timeline.is_none() {
             self.hold.set(self.source.engine().flushed());
         }
@@ -469,6 +511,8 @@ impl Archiver {
         Ok(Tables::Local(checkpoint))
     }
 
+    /// Returns the base of the timeline's newest backup, if the log after it is complete and short
+    /// and all its chunks still exist.
     fn reusable_base(&self, catalog: &Catalog) -> Result<Option<Base>> {
         let Some(Timeline { id, head, .. }) = &self.timeline else { return Ok(None) };
         let previous = catalog.backups.iter().rfind(|backup| backup.0.timeline == *id);
@@ -496,7 +540,8 @@ impl Archiver {
         progress: &Progress,
     ) -> Result<Base> {
         let mut present = self.chunks()?;
-        // The first file is the engine's manifest, whose name does not identify its contents.
+        // A table's name identifies its contents, so a table that an earlier backup has need not be
+        // read again. The first file is skipped: it is the engine's manifest, whose name does not.
         let tables = catalog.backups.iter().flat_map(|backup| backup.0.base.files.iter().skip(1));
         let complete = tables.filter(|file| file.chunks.iter().all(|hash| present.contains(hash)));
         let known: BTreeMap<&str, &File> = complete.map(|file| (&*file.name, file)).collect();
@@ -550,6 +595,8 @@ impl Archiver {
     /// Checks that every object of a backup exists and is durable.
     fn check_complete(&self, manifest: &Manifest) -> Result<()> {
         self.check_listed(manifest, manifest.index)?;
+        // The backup may reuse objects of a writer that was killed before it synced their
+        // directory.
         for dir in [CHUNKS, LOG] {
             self.archive.target.sync(dir)?;
         }
@@ -628,6 +675,16 @@ impl Archiver {
         self.resume_from(&catalog)
     }
 
+    /// Uploads the applied entries after the timeline's head, and then writes the new head.
+    /// `before_upload` is called before each segment.
+    ///
+    /// Another node may have appended to the same timeline since the last call. The steps are:
+    ///
+    /// 1. Find the last entry that another archiver has added, if any.
+    /// 2. Confirm that this store is current.
+    /// 3. Check that this store's log has that same entry, and leave the timeline if not.
+    /// 4. Upload the segments, and the details if they have changed.
+    /// 5. Replace the head. Its time advances only if step 2 has succeeded.
     fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         self.archived_at = Instant::now();
         self.written_at_archive = self.source.engine().log().stats().device_bytes;
@@ -635,8 +692,10 @@ impl Archiver {
             return Err(Error::Gap(self.source.engine().applied()));
         };
 
-        // The target is read first, so that a store which is current has applied all that is in it.
+        // Read the target before the store is confirmed. A store that is current has then applied
+        // every entry of its own history that was found there.
         let stored = unless_damaged(self.archive.read_head(&id))?;
+        // If the head is still the one that this archiver wrote, the listing can be skipped.
         let is_alone = stored.is_some() && stored == written;
         let in_segment = if is_alone { None } else { self.last_entry_after(&id, head.index)? };
 
@@ -644,13 +703,17 @@ impl Archiver {
         let in_head = stored.filter(|stored| stored.index > head.index);
         let foreign = in_segment.or(in_head.map(|stored| (stored.index, Some(stored.fingerprint))));
 
-        // A node that is cut off still archives what it has, but it cannot claim to be current.
+        // A node that is cut off still archives what it has, but it must not advance the head's
+        // time. That time is read before the confirmation, so every write that was acknowledged
+        // before it is within `applied`.
         let started_ms = self.source.now_ms();
         let is_current = self.source.confirm().is_ok();
         let applied = self.source.engine().applied().0;
+        // If a step below fails, the next call must look for other archivers' segments.
         self.set_written(None);
 
-        // It must not replace the head of a node that has taken over.
+        // A node that is cut off and has nothing new must not replace the head of the node that has
+        // taken over.
         let reached = foreign.map(|(index, _)| index).max(stored.map(|stored| stored.index));
         if !is_current && reached >= Some(applied) {
             return Ok(());
@@ -661,7 +724,8 @@ impl Archiver {
         if let Some((index, fingerprint)) = foreign {
             self.await_committed(head.index + 1, applied)?;
             if Some(self.fingerprint(index)?) != fingerprint {
-                // A segment that cannot be read may be this store's own.
+                // Without a fingerprint, the segment was unreadable. It may be this store's own, so
+                // it is no evidence of a rival.
                 if fingerprint.is_some() {
                     self.rival_seen = Some(Instant::now());
                 }
@@ -700,6 +764,8 @@ impl Archiver {
                 head.details_ms = time_ms;
             }
         }
+        // The head comes last, so that it never promises an entry or details that a crash has kept
+        // from being uploaded.
         self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;
         self.set_head(head);
         self.set_written(is_current.then_some(head));
@@ -727,6 +793,7 @@ impl Archiver {
         }
     }
 
+    /// Records the timeline's head in memory, and lets the WAL be trimmed up to it.
     fn set_head(&mut self, head: Head) {
         if let Some(timeline) = &mut self.timeline {
             timeline.head = head;
@@ -749,13 +816,16 @@ impl Archiver {
         let gap = || Error::Gap(Index(head.index));
         self.await_committed(head.index + 1, last)?;
 
-        // A full sync from another primary replaces the history of a standalone store.
+        // Check that the log still has the archived history. On a standalone store, a full sync
+        // from a `REPLICAOF` primary replaces it. A fingerprint of 0 is unknown, and proves
+        // nothing.
         let fingerprints = [head.fingerprint, self.fingerprint(head.index)?];
         if last < head.index || !fingerprints.contains(&0) && fingerprints[0] != fingerprints[1] {
             return Err(gap());
         }
 
-        // The archived log cannot replay an entry whose data is in tables. Only a new base has it.
+        // An ingestion entry only names tables, which the log archive does not have. Archive the
+        // entries before it, and then report a gap, which a new base closes.
         let mut entries = read_log(self.source.engine(), head.index + 1, last)?;
         let needs_tables = |entry: &Vec<u8>| {
             Entry::decode(Index(0), entry).is_ok_and(|entry| entry.ingested_tables().is_some())
@@ -763,7 +833,7 @@ impl Archiver {
         let ingestion = entries.iter().position(needs_tables);
         if ingestion == Some(0) {
             self.monitor.ingestion.store(head.index + 1, Ordering::Release);
-            // The log is of no use until the next backup, which holds it again.
+            // Release the hold. The log is of no use until the next backup, which sets it again.
             self.hold.set(Index(u64::MAX));
         }
 
@@ -803,8 +873,8 @@ impl Archiver {
         self.archive.target.put(key, bytes)
     }
 
-    /// Keeps a target on the store's own disk from filling it. A target is there by accident if its
-    /// volume is not mounted.
+    /// Refuses a write that would take needed space from the store's own disk. A target can be on
+    /// that disk by accident, if its volume is not mounted.
     fn check_room(&self, key: &str, len: u64) -> Result<()> {
         let Some(reserve) = self.source.engine().reserve() else { return Ok(()) };
         let is_short = reserve.is_low() || reserve.spare() < reserve.working_space() + len;

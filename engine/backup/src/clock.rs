@@ -1,6 +1,7 @@
 //! Finds the entry that belongs to a time, in an archive whose clock has gone back.
 //!
-//! An archiver starts a new *era* whenever the clock goes back. Within an era, times ascend. Across
+//! An archiver starts a new *era* whenever the clock goes back by more than 2 s. Within an era,
+//! times ascend, so a restore can simply stop at the first entry after the wanted time. Across
 //! eras, the log can pass a time more than once, or only by jumping over it:
 //!
 //! ```text
@@ -12,6 +13,14 @@
 //! The state at 111 is the one after entry 5, although entry 3 is the first with a later time. The
 //! state at 105 is unknown, because entries 3 and 4 may be from before or after it. A restore
 //! refuses such a time, and also one that the clock has really shown twice.
+//!
+//! The search reads the whole log, and works in three steps:
+//!
+//! 1. It collects every *crossing*, where two consecutive entries enclose the wanted time, and
+//!    every step back of the clock.
+//! 2. It discards the crossings that are jumps, which a step back of a similar size undoes.
+//! 3. It succeeds if a crossing is left, and no step back over the wanted time lies between those
+//!    that are left.
 
 use strandline_engine::{Entry, Index};
 
@@ -41,10 +50,14 @@ struct Crossing<'a> {
 /// Collects the crossings of one time, and the steps back.
 #[derive(Debug, Default)]
 struct Search<'a> {
+    /// The wanted time.
     time_ms: u64,
     timeline: &'a str,
+    /// The last entry that was visited.
     index: u64,
+    /// The highest time since the last step back.
     clock_ms: u64,
+    /// How often the clock has gone back over the wanted time so far.
     pass: usize,
     crossings: Vec<Crossing<'a>>,
     steps: Vec<Change>,
@@ -71,7 +84,9 @@ impl<'a> Search<'a> {
         self.clock_ms = to_ms;
     }
 
-    /// Returns whether most of a gap between two entries is undone by a step back.
+    /// Returns whether a gap between the times of two entries was a jump of the clock, and not just
+    /// a time without writes. It was one if a step back overlaps it, and `gap / 2 <= size of the
+    /// step <= gap + SKEW_MAX_MS`.
     fn is_jump(&self, gap: Change) -> bool {
         let gap_ms = gap.to_ms - gap.from_ms;
         self.steps.iter().any(|step| {
@@ -116,7 +131,8 @@ impl Archive {
             search.index = first.index;
             search.clock_ms = first.time_ms;
 
-            // The head is from before the listing, so the segments include what it promises.
+            // The catalog's heads were read before the segments were listed, so the listing
+            // includes every entry that a head promises.
             let (run, reached) = segments.after_base(first);
             for name in run.into_iter().filter(|name| name.last > first.index) {
                 progress.advance(0)?;
@@ -124,6 +140,7 @@ impl Archive {
                 let known = search.index;
                 for (index, entry) in (name.first..).zip(&segment.entries).filter(|e| e.0 > known) {
                     match Entry::decode(Index(index), entry)?.header.time_ms {
+                        // An embedded store's entries have no time, so that of the segment is used.
                         _ if first.program == EMBEDDED => search.visit(index, segment.time_ms),
                         0 => search.index = index,
                         time_ms => search.visit(index, time_ms),
@@ -133,6 +150,7 @@ impl Archive {
 
             let head = catalog.heads.get(&first.timeline).filter(|head| head.index <= reached);
             if let Some(head) = &head {
+                // The head says that nothing else was written up to its time, inclusive.
                 search.visit(reached, head.time_ms + 1);
             }
             era = head.map_or(first.era, |head| head.era);

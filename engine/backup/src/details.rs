@@ -24,7 +24,9 @@ pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> 
             .map(|backup| backup.details().clone()));
     }
 
-    // A backup whose time is still to come precedes the latest state, but is older than all others.
+    // Find the newest backup before the point. After the clock has gone back, a backup can have a
+    // time that is still to come. It counts with the time 0, and so is used only if there is no
+    // other.
     let is_timed = matches!(point, Point::Time(_));
     let limit_ms = |catalog: &Catalog| if is_timed { until_ms } else { catalog.details_limit_ms() };
     let dated = catalogs.iter().flat_map(|catalog| {
@@ -64,7 +66,8 @@ pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> 
 }
 
 impl Catalog {
-    /// Returns the time after which objects are from a clock that was ahead.
+    /// Returns the latest time that a backup or details can really have. Objects with a later time
+    /// were written by a clock that was ahead. There is no limit if the clock has never gone back.
     fn details_limit_ms(&self) -> u64 {
         let head = self.latest().and_then(|Backup(latest)| self.heads.get(&latest.timeline));
         match self.present() {

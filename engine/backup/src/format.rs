@@ -108,6 +108,7 @@ pub(crate) struct File {
     /// The name in the checkpoint. The name of a table identifies its contents.
     pub(crate) name: String,
     pub(crate) len: u64,
+    /// The names of its chunks, in order.
     pub(crate) chunks: Vec<String>,
 }
 
@@ -122,6 +123,7 @@ pub(crate) struct Manifest {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) era: u64,
     pub(crate) time_ms: u64,
+    /// The last entry that the backup includes.
     pub(crate) index: u64,
     /// The digest of the data at `index`.
     pub(crate) digest: u64,
@@ -137,6 +139,7 @@ impl Manifest {
 /// The end of a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
+    /// The last archived entry.
     pub(crate) index: u64,
     /// The [`fingerprint`] of the entry at `index`, or 0.
     pub(crate) fingerprint: u64,

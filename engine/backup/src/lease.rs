@@ -1,9 +1,14 @@
 //! Leases keep pruning away from objects that a backup or a restore is using.
 //!
-//! Each operation first writes its lease and then lists the others, so of two operations that start
-//! at once at least one sees the other. Pruning gives up if it sees any lease, and a backup waits
-//! for pruning to end. A restore never waits: at worst it fails because its backup has just
-//! expired.
+//! A lease is an empty object whose name holds the kind of operation and an expiry time. Each
+//! operation first writes its lease and then lists the others, so of two operations that start at
+//! once at least one sees the other.
+//!
+//! | Operation | If it sees another lease |
+//! |---|---|
+//! | prune | It gives up. |
+//! | backup | It waits if that lease is for pruning. |
+//! | restore, verify | It does not look. At worst it fails because its backup has just been pruned. |
 //!
 //! A lease expires by itself, so a killed process blocks nobody for long. This assumes that the
 //! clocks of all machines agree to within a minute.
@@ -22,11 +27,13 @@ const RENEW_AFTER_MS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A backup waits this many intervals, which outlasts the lease of a killed process.
 const POLLS_MAX: u32 = 480;
-/// The number of ids in [`RELEASED`]. An older lease is waited for until it expires.
+/// The most ids in [`RELEASED`]. If the object of an older lease is still there, it blocks this
+/// process until it expires.
 const RELEASED_MAX: usize = 1024;
 
-/// The ids of leases that this process has released. Their objects can outlast an outage of the
-/// target, and the next backup must not wait for a pruning that has ended.
+/// The ids of leases that this process has released. If the target was unreachable at the release,
+/// the lease's object is still there, and the next backup must not wait for a pruning that has
+/// ended.
 static RELEASED: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 fn released() -> std::sync::MutexGuard<'static, VecDeque<String>> {
@@ -56,8 +63,9 @@ pub(crate) struct Lease {
     archive: Archive,
     holder: Holder,
     id: String,
-    /// The previous object is kept with the current one, because a listing that overlaps a renewal
-    /// could otherwise miss both.
+    /// The keys of the lease's objects, oldest first. Each renewal writes a new object. The
+    /// previous one is kept too, because a listing that overlaps a renewal could otherwise miss
+    /// both.
     keys: Vec<String>,
     renewed_ms: Option<u64>,
 }
@@ -70,7 +78,8 @@ fn parse(name: &str) -> Option<(&str, u64, &str)> {
 
 /// Returns whether the lease object with this name no longer protects anything.
 pub(crate) fn has_expired(name: &str) -> bool {
-    // A later expiry is from a clock that was ahead, and must not block pruning until then.
+    // An expiry more than two lifetimes ahead was written by a clock that was wrong. It counts as
+    // expired, or it would block pruning until then.
     let now_ms = now_ms();
     let valid = now_ms + 1..now_ms + 2 * LIFETIME_MS;
     parse(name).is_some_and(|(_, expiry_ms, _)| !valid.contains(&expiry_ms))
@@ -94,7 +103,8 @@ impl Lease {
         match self.holder {
             // A restore must work with credentials that allow only reading.
             Holder::Restore => self.renew().or(Ok(())),
-            // A whole backup may have run unseen, and refer to objects that are about to be
+            // This process has stalled for so long that others may have seen its lease expire. A
+            // whole backup may have run meanwhile, and refer to objects that are about to be
             // deleted.
             Holder::Prune if age_ms.is_some_and(|age_ms| age_ms > LIFETIME_MS / 2) => {
                 let url = self.archive.url().into();
@@ -111,7 +121,7 @@ impl Lease {
         self.renewed_ms = Some(now_ms);
         let key = format!("{LEASES}/{}-{}-{}", self.holder.name(), now_ms + LIFETIME_MS, self.id);
 
-        // A request that fails may still have written the object.
+        // Record the key first, because a request that fails may still have written the object.
         self.keys.push(key.clone());
         self.archive.target.put(&key, Vec::new())?;
 
@@ -122,9 +132,11 @@ impl Lease {
         Ok(())
     }
 
+    /// Fails with `Error::Busy` if another operation holds a lease that conflicts with this one.
     fn check_others(&self) -> Result<()> {
         for name in self.archive.target.list(LEASES)? {
-            // This write has failed, or its writer has yet to look for our lease.
+            // A temporary file is a lease whose write has failed or is still in progress. In the
+            // second case, its writer has yet to list the leases, and will see this one.
             if name.ends_with(".tmp") {
                 continue;
             }
@@ -141,7 +153,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Pruning sees this lease at its next renewal and stops, so the wait is short.
+    /// Waits until no pruning holds a lease. Pruning sees this lease at its next renewal and stops,
+    /// so the wait is short.
     fn wait_for_pruning(&mut self, progress: &Progress) -> Result<()> {
         for _ in 0..POLLS_MAX {
             match self.check_others() {
@@ -166,7 +179,8 @@ impl Drop for Lease {
             }
         }
 
-        // Even a deletion that succeeds proves nothing: the target may be unmounted.
+        // Remember the id even if the deletions have succeeded. On an unmounted target they find
+        // nothing to delete, and the objects return with the volume.
         let mut ids = released();
         if ids.len() == RELEASED_MAX {
             ids.pop_front();

@@ -2,7 +2,8 @@
 //!
 //! Programs use this crate through `strandline::backup` and `strandline::replicated`.
 //!
-//! A backup consists of a *base*, which is a checkpoint of the tables, and the log entries from the
+//! A *target* is a directory or an S3 prefix, and holds one *archive* for each group of a store. A
+//! backup consists of a *base*, which is a checkpoint of the tables, and the log entries from the
 //! base up to the backup's index. Its manifest refers to both and is written last, so an
 //! interrupted backup does not exist. Objects are shared between backups, but no backup depends on
 //! another backup's manifest.
@@ -14,13 +15,13 @@
 //!   backups       ^ 1                ^ 2            ^ 3                ^ head
 //! ```
 //!
-//! A *timeline* is an unbroken run of archived entries from one history. An [`Archiver`] continues
-//! the newest timeline only if its own log contains that timeline's last entry, and otherwise
-//! starts a new one. A [`Restore`] installs a base and replays the timeline up to the chosen
-//! [`Point`].
+//! A *timeline* is an unbroken run of archived entries from one history, and its *head* is the
+//! object that records where it ends. An [`Archiver`] continues the newest timeline only if its own
+//! log contains that timeline's last entry, and otherwise starts a new one. A [`Restore`] installs
+//! a base and replays the timeline up to the chosen [`Point`].
 //!
-//! All calls block, and use the target only on the caller's thread. `docs/format/backup.md`
-//! describes the objects.
+//! All calls block, and use the target only while they run. `docs/format/backup.md` describes the
+//! objects.
 
 mod archive;
 mod archiver;

@@ -1,7 +1,13 @@
 //! Deletes expired backups, and the objects that only they need.
 //!
-//! Manifests are deleted first, and durably. An interrupted run therefore leaves unused objects for
-//! the next run, and never a backup that lacks an object.
+//! 1. Take a lease, so that no backup starts to use an object that is about to be deleted.
+//! 2. Read all manifests, and choose the backups to keep.
+//! 3. List the objects that none of the kept backups needs.
+//! 4. Delete the expired manifests, and make that durable.
+//! 5. Delete the unused objects.
+//!
+//! An interrupted run therefore leaves unused objects for the next run, and never a backup that
+//! lacks an object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +15,7 @@ use crate::format::{BACKUPS, CHUNKS, DETAILS, HEADS, LEASES, LOG, SegmentName};
 use crate::lease::{self, Holder, Lease};
 use crate::{Archive, Backup, Catalog, Error, Progress, Result};
 
-/// After the clock has jumped, earlier backups are kept until they have this age, which is a day. A
+/// After the clock has gone back, backups from before that are kept until they are a day old. A
 /// clock that was ahead has expired keys too early, and only those backups still have them.
 const BEFORE_JUMP_KEPT_MS: u64 = 86_400_000;
 
@@ -38,6 +44,8 @@ impl Archive {
         if keep == 0 {
             return Err(Error::InvalidInput("at least one backup must be kept".into()));
         }
+        // The lease comes before the catalog. A backup that finished between the two would
+        // otherwise be missing from the catalog, and lose its objects.
         let lease =
             (!is_dry_run).then(|| Lease::take(self, Holder::Prune, progress)).transpose()?;
         let mut catalog = self.catalog()?;
@@ -68,11 +76,14 @@ impl Archive {
                 self.target.delete(&key)?;
                 progress.advance(1)?;
             }
+            // The deletion of the manifests must be durable before any of their objects is deleted,
+            // or a power cut could bring back a backup without its data.
             self.target.sync(BACKUPS)?;
         }
         Ok(pruned)
     }
 
+    /// Returns the keys of the objects that none of the `kept` backups needs, other than manifests.
     fn unused_objects(&self, catalog: &Catalog, kept: &[&Backup]) -> Result<Vec<String>> {
         let chunks: BTreeSet<&str> =
             kept.iter().flat_map(|backup| backup.0.base.chunks()).map(String::as_str).collect();
@@ -82,7 +93,8 @@ impl Archive {
             *oldest = manifest.base.index.min(*oldest);
         }
 
-        // After the clock has gone back, the present can be before all backups.
+        // Details from before the oldest kept backup are unused. But after the clock has gone back,
+        // the current details can have an earlier time than all backups, and must stay.
         let head = catalog.latest().and_then(|Backup(latest)| {
             catalog.heads.get(&latest.timeline).filter(|head| head.era > latest.era)
         });
@@ -92,7 +104,8 @@ impl Archive {
         let mut unused = Vec::new();
         for dir in [BACKUPS, CHUNKS, LOG, HEADS, DETAILS, LEASES] {
             for name in self.target.list(dir)? {
-                // The log is archived without a lease, so a temporary file counts as its object.
+                // The log is archived without a lease, so a temporary file of a segment, a head or
+                // details may be a write in progress. It is kept if its final object would be.
                 let stem = name.split('.').next().unwrap_or_default();
                 let is_unused = match dir {
                     BACKUPS => name.ends_with(".tmp"),

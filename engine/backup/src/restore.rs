@@ -1,9 +1,15 @@
 //! Restores backups into an empty directory.
 //!
-//! The directory is first marked with `RESTORING`, and no store opens it while that file exists.
-//! For each group, the base is downloaded and installed, and the archived entries are applied by
-//! the program's own state machine. The result is a standalone store with an empty log: nothing in
-//! it refers to the terms or the members of the cluster that was backed up.
+//! 1. `Restore::begin` marks the directory with the file `RESTORING`. No store opens it while that
+//!    file exists, so a crash cannot leave a partial restore that looks complete.
+//! 2. For each group, `Restore::group` chooses a backup, and downloads and installs its base.
+//! 3. It replays the archived log up to the backup's index with the program's own state machine,
+//!    and compares the digest with that in the manifest.
+//! 4. It replays the rest of the log up to the wanted point, flushes the data, and empties the log.
+//! 5. `Restore::finish` removes the mark.
+//!
+//! The result is a standalone store with an empty log: nothing in it refers to the terms or the
+//! members of the cluster that was backed up.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -117,6 +123,8 @@ impl Restore {
                 return Err(Error::NotEmpty { dir: dir.into(), found });
             }
             let lock = disk.lock(&dir.join(RESTORING_FILE))?;
+            // The mark must be durable before any data is written, or a power cut could leave
+            // partial data without it.
             disk.sync_dir(dir)?;
             remove_files(&*disk, &GroupId::parent_dir(dir))?;
             Ok(lock)
@@ -147,6 +155,8 @@ impl Restore {
             let lease = Lease::take(archive, Holder::Restore, progress)?;
             let catalog = archive.catalog()?;
             let (backup, last) = match point {
+                // If the clock has gone back, times do not ascend along the log. Translate the time
+                // into an index first.
                 Point::Time(time_ms) if catalog.has_several_eras() => {
                     let (backup, index) = archive.locate(&catalog, *time_ms, progress)?;
                     (backup, Point::Index(index))
@@ -225,11 +235,13 @@ impl Restore {
     ///
     /// If the disk fails.
     pub fn finish(mut self, note: Option<&[u8]>) -> Result<()> {
+        // The note is saved before the mark is removed, so a usable directory never lacks it.
         if let Some(note) = note {
             let saved = replace_file(&*self.disk, &self.dir.join(RESTORED_FILE), note);
             saved.map_err(|error| explain(&self.dir, error.into()))?;
         }
-        // From here on the mark may be gone, so the data must stay.
+        // Even if the removal reports an error, the mark may be gone. `drop` must then not delete
+        // the data, which would leave an empty directory that looks like a finished restore.
         self.is_finished = true;
         Ok(remove_durably(&*self.disk, &self.dir.join(RESTORING_FILE))?)
     }
@@ -244,7 +256,7 @@ impl Drop for Restore {
     }
 }
 
-/// Closes a store with all data in its tables and an empty log.
+/// Flushes all data to tables, empties the log and closes the engine.
 fn close_flushed(db: &Engine) -> Result<()> {
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
@@ -258,7 +270,8 @@ fn for_any_build(mut options: EngineOptions) -> EngineOptions {
     options
 }
 
-/// The store's own message for a full disk is worded for a store that keeps running.
+/// Replaces the engine's error for a full disk, whose message is worded for a store that keeps
+/// running.
 fn explain(dir: &Path, error: Error) -> Error {
     match error {
         Error::Store(error) if error.is_full() => Error::DiskFull { dir: dir.into() },
@@ -345,13 +358,16 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
+    /// Downloads the backup's base into `staging`, and installs it in the engine.
     fn install(&mut self, disk: &dyn Disk, staging: &Path) -> Result<()> {
         let base = &self.manifest.base;
+        // A base at index 0 is the empty state.
         if base.index == 0 {
             return Ok(());
         }
         self.download(base, disk, staging)?;
         let mut install = self.db.begin_install(staging)?;
+        // Remove replication's part of the saved state, such as the old cluster's membership.
         let state = install.machine_state().get(base.replication_state_len..).unwrap_or_default();
         install.set_machine_state(state.to_vec());
         let mut checked = BTreeSet::new();
@@ -370,6 +386,7 @@ impl Replay<'_> {
         self.progress.expect(base.len());
         disk.create_dir_all(staging)?;
         for file in &base.files {
+            // A name with a slash could lead out of the staging directory.
             if file.name.contains('/') {
                 let reason = format!("a manifest names the file {}", file.name);
                 return Err(self.archive.invalid(format::BACKUPS, Invalid::Corrupt(reason)));
@@ -391,7 +408,8 @@ impl Replay<'_> {
     /// Replays the log up to `point`. Returns the digest and the time of the state.
     fn run(&mut self, point: &Point) -> Result<(u64, u64)> {
         let Manifest { index, digest: expected, timeline, .. } = self.manifest;
-        // The head is read first, so that the segments include everything that it promises.
+        // Read the head before the segments are listed. In the other order, a running archiver
+        // could advance the head past the listing, and the log would seem to have a gap.
         let head = match point {
             Point::Latest | Point::Time(_) => Some(self.archive.read_head(timeline)?),
             Point::Index(_) | Point::Backup(_) => None,
@@ -411,6 +429,7 @@ impl Replay<'_> {
             run.iter().filter(|segment| segment.first <= last).map(|segment| segment.len).sum(),
         );
 
+        // Stop at the backup's own index first, because the digest is known only there.
         self.apply(&run, *index, u64::MAX)?;
         let found = self.db.digest()?;
         if found != *expected {
@@ -421,6 +440,8 @@ impl Replay<'_> {
         self.apply(&run, last, until_ms)?;
 
         let applied = self.db.applied().0;
+        // The replay has used up the archived log. The head tells whether segments are missing at
+        // the end, and until what time no further write was acknowledged.
         if let Some(head) = head
             && applied == reached
         {
@@ -462,6 +483,7 @@ impl Replay<'_> {
             let wanted = usize::try_from(last - applied).unwrap_or(usize::MAX);
             let entries = &segment.entries[skipped..];
             self.append(&entries[..wanted.min(entries.len())], segment.time_ms, until_ms)?;
+            // The replay has stopped within this segment, at `last` or at `until_ms`.
             if self.db.applied().0 < name.last {
                 break;
             }
@@ -470,6 +492,8 @@ impl Replay<'_> {
         Ok(())
     }
 
+    /// Applies `entries`, and stops before the first that is after `until_ms`. Entries of an
+    /// embedded store have no time, so `archived_ms`, the time of their segment, stands in for it.
     fn append(&mut self, entries: &[&[u8]], archived_ms: u64, until_ms: u64) -> Result<()> {
         let noop = EntryHeader::of_kind(EntryKind::NOOP).encode();
         let mut batch = Vec::new();

@@ -1,9 +1,12 @@
 //! Holds the state that a backup reads, so that a slow or hanging target cannot fill the data disk.
 //!
 //! A view or a checkpoint keeps its tables on disk after compaction has replaced them. The thread
-//! that takes the backup can hang in the target for any time, so another thread owns both. It
-//! computes the digest and drops the view. It then drops the checkpoint if the replaced tables take
-//! more space than the store [can spare](Engine::reader_share), which fails the backup.
+//! that takes the backup can hang in the target for any time, so another thread owns both:
+//!
+//! 1. It computes the digest, and drops the view.
+//! 2. It then watches the checkpoint. If the replaced tables take more space than the engine [can
+//!    spare](Engine::reader_share), it drops the checkpoint, and the backup fails with
+//!    `Error::TooSlow`.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
@@ -16,7 +19,8 @@ use strandline_engine::{Checkpoint, Engine, View};
 use crate::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A comparison of many tables is followed by a pause of this many times its duration.
+/// After it has compared the checkpoint's tables with the live ones, the thread pauses for this
+/// many times as long as that took. It thus uses at most 2 % of a processor.
 const PAUSE_FACTOR: u32 = 50;
 
 /// The view and the checkpoint of a backup that is being taken.
@@ -61,8 +65,8 @@ impl Snapshot {
         }
     }
 
-    /// Calls `read` with the checkpoint, unless that has been given up. `read` must not use the
-    /// target.
+    /// Calls `read` with the checkpoint, or fails if that has been dropped to free space. `read`
+    /// must not use the target, because the checkpoint cannot be dropped while it runs.
     pub(crate) fn with_checkpoint<T>(&self, read: impl FnOnce(&Checkpoint) -> T) -> Result<T> {
         lock(&self.checkpoint).as_ref().map(read).ok_or(Error::TooSlow)
     }

@@ -17,8 +17,8 @@ use crate::random_id;
 pub(super) struct Directory {
     disk: Arc<dyn Disk>,
     root: PathBuf,
-    /// The directory may be on the device of a store. A write takes the pacer out while it runs,
-    /// because one that hangs must not hold the lock.
+    /// Slows the writes down, because the directory may share a device with a store. A write takes
+    /// the pacer out while it runs, so that a write that hangs does not hold the lock.
     pacer: Mutex<Option<Pacer>>,
 }
 
@@ -62,7 +62,8 @@ fn write(
         let write = || file.write_at(slice, start as u64).and_then(|()| file.sync());
         pacer.wait_and_run(slice.len(), write).map_err(describe)?;
 
-        // A write that has been given up must not replace a later version of its object.
+        // Stop if the caller has timed out. A late rename could replace a newer version of the
+        // object.
         caller.report_progress()?;
     }
 

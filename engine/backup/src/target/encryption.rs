@@ -31,7 +31,8 @@ const HEADER_LEN: usize = PREFIX_LEN + NONCE_LEN;
 #[derive(Clone)]
 pub struct Key {
     cipher: [u8; 32],
-    /// Names chunks. A plain hash would let the target confirm a guess of their contents.
+    /// The key of the HMAC that names chunks. A plain hash would let a reader of the target confirm
+    /// a guess of their contents.
     names: [u8; 32],
     /// Tells a wrong key from a damaged object.
     id: [u8; ID_LEN],
