@@ -20,8 +20,7 @@
 //! log contains that timeline's last entry, and otherwise starts a new one. A [`Restore`] installs
 //! a base and replays the timeline up to the chosen [`Point`].
 //!
-//! All calls block, and use the target only while they run. `docs/format/backup.md` describes the
-//! objects.
+//! All calls block. `docs/format/backup.md` describes the objects.
 
 mod archive;
 mod archiver;

@@ -109,8 +109,8 @@ pub(super) struct LeaseReport {
     /// recipient subtracts its nonce, and so learns a time on its own clock after which this report
     /// was made.
     pub(super) echo: Option<u64>,
-    /// If the sender is an acceptor, the newest map version that it knows may have been decided.
-    /// The sender confirms only a map with at least this version.
+    /// If the sender is an acceptor, the lowest map version that it confirms as up to date. That is
+    /// its own version, or the next if it has accepted a proposal that must end the leases.
     pub(super) newest: Option<u64>,
     /// The time since a majority of the acceptors have confirmed the sender's map.
     pub(super) age_us: Option<u64>,

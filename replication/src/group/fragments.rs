@@ -169,8 +169,7 @@ impl Fragmenter {
 
     /// Returns what to append next. `committed` is the commit index.
     pub(super) fn next(&mut self, db: &Engine, committed: Index) -> Step {
-        // The discard must come first, or the old fragments would be taken for those of the next
-        // entry.
+        // A discard deletes all stored fragments, so it must precede those of the next entry.
         if self.abandoned_in.is_some() {
             return Step::Append(discard_entry());
         }

@@ -30,7 +30,8 @@ pub const RULES_MAX: u16 = SLOT_COUNT / BLOCK_LEN - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RuleStage {
-    /// The nodes count the requests that would be refused if the keys were apart.
+    /// The keys have not moved yet. The nodes count the requests that would be refused in the stage
+    /// `Apart`, because they combine keys of several slots.
     Trial,
     /// The trial goes on, while the home moves the keys into the block.
     Relocating,
