@@ -1,8 +1,9 @@
 //! Lets a replica notice that it has missed a broadcast.
 //!
-//! Broadcasts are not logged, so nothing repairs the loss of one. The sender numbers them for each
-//! recipient, which reveals a gap. It also repeats the last number regularly, even when it no longer
-//! leads, which reveals the loss of the last ones.
+//! A *broadcast* carries the effects of an executor's round that are not logged, such as pub/sub
+//! messages (see `Execution`), so nothing repairs the loss of one. The sender numbers them for each
+//! recipient, which reveals a gap. It also repeats the last number regularly, even when it no
+//! longer leads, which reveals the loss of the last ones.
 //!
 //! The numbers that one process sends to one replica form a *series*, which continues if the sender
 //! leads again. The upper half of a number names its series, with the low bits of two values:
@@ -12,9 +13,11 @@
 //! ```
 //!
 //! - The term tells the processes of a sender apart, because only one of them leads in it.
-//! - The generation tells the replicas on a node apart. A new replica has missed nothing of the
-//!   series for an earlier one, because only a voter has subscribers. A replica that gets the series
-//!   for another one may have been replaced, and nothing was sent to its node in between.
+//! - The generation, a part of the replica id, tells successive replicas on a node apart. A new
+//!   replica need not report the broadcasts to its predecessor as missed, because only a voter has
+//!   subscribers. If a replica gets a number from the series for another one, it may have been
+//!   replaced without knowing it, and so have missed broadcasts. It then reports a loss, unless the
+//!   number continues the last one that it got.
 
 use std::collections::BTreeMap;
 
@@ -26,14 +29,14 @@ use crate::ReplicaId;
 /// The interval at which the last numbers are repeated.
 const COUNT_INTERVAL_US: u64 = 200_000;
 
-/// A series of numbers follows a multiple of this.
+/// The count of each series starts from a multiple of this.
 const SERIES_LEN: u64 = 1 << 32;
 
 /// The position of the recipient's generation in a number.
 const GENERATION_SHIFT: u32 = 48;
 
-/// The bits of the term that a number has. Without the highest of the 16, a count that overflows
-/// cannot reach the generation.
+/// The bits of the term that go into a number. The highest of the 16 stays clear, so that a count
+/// which overflows into the term cannot reach the generation.
 const TERM_MASK: u64 = (1 << 15) - 1;
 
 /// The last broadcast to a node.
@@ -52,12 +55,14 @@ pub(super) struct Broadcasts {
     /// The highest term of any broadcast that was sent or received.
     newest_term: u64,
     repeated_at_us: Option<u64>,
-    /// The term, number and bytes of a broadcast that waits until a loss before it is reported.
+    /// The term, number and bytes of a broadcast that is withheld until the driver has handled the
+    /// loss of an earlier one.
     deferred: Option<(u64, u64, Vec<u8>)>,
 }
 
 impl Broadcasts {
-    /// Numbers a broadcast for `replica`. The serial numbers of rounds have gaps.
+    /// Gives a broadcast the next number of the series for `replica`. It comes with the serial
+    /// number of its round, which cannot reveal a loss, because not every round has a broadcast.
     pub(super) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
             let to = NodeId::hosting(replica);
@@ -115,7 +120,7 @@ impl Broadcasts {
         let expected = last.map(|last| last.saturating_add(is_new.into()));
         let has_gap = expected != Some(number) && !canary!("group/broadcast-gap-ignored");
 
-        // The replica drops a broadcast that one of a later leader has overtaken.
+        // A broadcast that arrives after one of a later leader is dropped, so it is lost too.
         self.newest_term = self.newest_term.max(term);
         has_gap || is_new && term < self.newest_term
     }
@@ -134,7 +139,8 @@ impl Broadcasts {
         }
         self.repeated_at_us = Some(now_us);
 
-        // A member can be missing from the list, and its numbers must not start again in a term.
+        // Forget only nodes that have left. A member can be missing from `nodes`, and a series must
+        // not restart within a term, because it would repeat its numbers.
         self.sent.retain(|node, sent| {
             sent.term == term || nodes.get(*node).is_some() || is_member(sent.recipient)
         });

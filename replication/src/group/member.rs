@@ -1,4 +1,21 @@
 //! [`GroupMember`]: a replica that accepts requests on any node.
+//!
+//! A driver passes each `Input` to `GroupMember::step`, and then carries out the `Effects`. Steps
+//! never overlap, and time enters only through their argument `now`. The member calls the Raft
+//! replica and the other modules of this folder, and keeps little state of its own.
+//!
+//! A proposal takes one of these paths, which `propose` and `route` choose:
+//!
+//! ```text
+//! follower ---------------------> forward to the leader, which takes one of the paths below
+//! leader, with an executor -----> Execution --> Input::Round --> append_rounds --> log
+//! leader, with a large entry ---> Fragmenter --> append_fragments ---------------> log
+//! leader, otherwise ------------> offer, together with other proposals ----------> log
+//! ```
+//!
+//! A leader *holds* proposals while it cannot append, for example during a membership change, and
+//! tries them again at the end of each pass (see `Input`). Once a proposal is in the log, it is
+//! registered in `Shared`, and the thread that applies its entries completes it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
@@ -47,9 +64,10 @@ const CONGESTION_US: u64 = 300_000;
 /// the data of other groups keeps arriving from its node.
 const CONGESTED_ELECTION_US: u64 = 3_000_000;
 
-/// That timeout also applies once this many bytes of one entry are logged, and for this long after
-/// its last fragment. All nodes then apply and flush it at once, which delays their heartbeats.
+/// `CONGESTED_ELECTION_US` also applies once this many bytes of one fragmented entry are logged.
+/// All nodes then apply and flush that entry at the same time, which delays their heartbeats.
 const HEAVY_ENTRY_LEN: usize = 4 << 20;
+/// The longer election timeout lasts for this long after the last fragment of such an entry.
 const HEAVY_ENTRY_US: u64 = 10_000_000;
 
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
@@ -106,7 +124,8 @@ pub enum Input {
     Map(Arc<ClusterMap>),
     /// The nodes that this node's failure detector now suspects.
     Suspected(BTreeSet<NodeId>),
-    /// Which nodes have the links to lead the group. It holds until the next such input.
+    /// Which nodes are better placed in the network to lead the group. It holds until the next such
+    /// input.
     Advice(LeaderAdvice),
     /// The [`PeerMessage::Forward`] with this id was certainly not sent.
     NotSent(u64),
@@ -114,7 +133,8 @@ pub enum Input {
     Disconnected(NodeId),
     /// The connection from a peer has closed, so its latest messages may be lost.
     Interrupted(NodeId),
-    /// There is no connection to this peer. A driver reports that of the leader before each tick.
+    /// There is no connection to this peer. A driver reports this before each tick for as long as
+    /// it has none to the leader.
     Unconnected(NodeId),
     /// Data is arriving from this peer, and its heartbeats or their answers may be waiting behind it.
     Congested(NodeId),
@@ -146,8 +166,9 @@ pub struct Effects {
     pub outcomes: Vec<Outcome>,
     /// Whether a proposal was refused because this node's disk is full.
     pub is_disk_full: bool,
-    /// Whether this replica has missed a broadcast. It gets no later one until this is reset, which
-    /// must happen before the next message is stepped.
+    /// Whether this replica has missed a broadcast. Later broadcasts are withheld until the driver
+    /// has handled the loss and reset this field, which it must do before it steps the next
+    /// message.
     pub has_missed_broadcast: bool,
     /// A peer that does not seem to hear this node. The connection to it should be replaced.
     pub redial: Option<NodeId>,
@@ -186,6 +207,7 @@ pub struct GroupMember {
     map: Option<Arc<ClusterMap>>,
     suspected: BTreeSet<NodeId>,
     mode: ModeLayer,
+    /// Makes the replica follow the cluster map. It is used in every Raft role.
     follower: PlanFollower,
     forwarding: Forwarding,
     broadcasts: Broadcasts,
@@ -207,9 +229,12 @@ pub struct GroupMember {
     congested_until_us: u64,
     /// Until this time, a large entry of the current leader may keep the nodes busy.
     heavy_until_us: u64,
-    /// Proposals that wait for a membership change to end, or for the log to preallocate space.
+    /// Proposals that cannot be appended yet, in their order. They wait for a membership change to
+    /// end, for the log to accept more entries, or for earlier proposals to be applied before the
+    /// executor starts.
     held: Vec<Queued>,
-    /// The executor's rounds that wait for the same.
+    /// The executor's rounds that wait for a membership change to end, for the log to accept more
+    /// entries, or for the fragments of an earlier round.
     rounds: VecDeque<Round>,
     fragmenter: Fragmenter,
     /// The progress of the ingestion that is being applied, and when it last changed.
@@ -252,7 +277,8 @@ impl GroupMember {
         let fragmenter = Fragmenter::new(options.fragment_len);
 
         let mut replica = RaftReplica::open(disk, dir, options, machine)?;
-        // Only the map can tell whether a majority is enough, and the node may have lost its copy.
+        // Commit nothing until a map has arrived. Only the map can tell whether the commit rule is
+        // `majority` or `all`, and the node may have lost its copy.
         replica.set_commit_gate(needs_map.then(CommitGate::default));
 
         let status = replica.status();
@@ -311,6 +337,7 @@ impl GroupMember {
         let ends_pass = matches!(input, Input::Tick | Input::Flush);
 
         self.broadcasts.deliver(self.shared.execution().map(Arc::as_ref), effects);
+        // Released broadcasts go first, so that no entry which this step appends overtakes them.
         self.send_broadcasts(effects);
         self.handle(input, effects);
         if ends_pass {
@@ -374,13 +401,16 @@ impl GroupMember {
                 self.forwarding.note_outage(peer, now_us);
                 let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
                 if is_gone && let Some(leader) = self.replica.leader() {
+                    // The leader's process has probably ended, so a longer timeout would only delay
+                    // the election.
                     self.congested_until_us = 0;
                     self.heavy_until_us = 0;
                     self.step_replica(Event::Lost(leader), effects);
                 }
             }
             Input::Unconnected(peer) => self.forwarding.note_outage(peer, now_us),
-            // The peer cannot tell a congested link from a dead one, and gets no answers either.
+            // Tell the peer too. It misses this node's messages as well, and cannot tell a
+            // congested link from a dead one.
             Input::Congested(peer) if self.exchanges_heartbeats(peer) => {
                 self.note_congested();
                 effects.messages.push((peer, PeerMessage::Congested));
@@ -440,7 +470,7 @@ impl GroupMember {
         is_brief && !has_held && self.fragmenter.is_idle() && self.replica.is_steady()
     }
 
-    /// The replica, for its status and its store.
+    /// The replica, for its status and its engine.
     pub fn replica(&self) -> &RaftReplica {
         &self.replica
     }
@@ -450,8 +480,9 @@ impl GroupMember {
         self.replica.set_retention_bytes_max(bytes);
     }
 
-    /// Makes the election timeout, and the waits that derive from it, suit the furthest voter. It
-    /// never falls below [`Options::election_ticks`]. A driver calls this with each tick.
+    /// Adapts the election timeout, and the waits that derive from it, to the round trip to the
+    /// most distant voter. It never falls below [`Options::election_ticks`]. A driver calls this
+    /// with each tick.
     pub fn follow_round_trips(&mut self, round_trips: &RoundTrips) {
         let ticks = self.replica.adapt_election_timeout(|voter| {
             let round_trip = round_trips.get(&NodeId::hosting(voter)).copied().unwrap_or_default();
@@ -464,7 +495,8 @@ impl GroupMember {
         self.handover.set_election_us(ticks * self.tick_us);
         self.follower.set_election_ticks(ticks);
 
-        // An election would not help, because the next leader would have the same load.
+        // Heartbeats are late because of load. An election would not help, because the next leader
+        // would have the same load.
         if self.now.steady_us < self.congested_until_us.max(self.heavy_until_us) {
             self.replica
                 .adapt_election_timeout(|_| ticks.max(CONGESTED_ELECTION_US / self.tick_us));
@@ -570,6 +602,7 @@ impl GroupMember {
         self.refuse_fragmented(None, &Refusal::Closed);
         if let Some(execution) = self.shared.execution() {
             execution.lead(None, &Refusal::Closed);
+            // The executor no longer leads, so `accept` refuses the proposals of each round.
             for round in self.rounds.drain(..) {
                 execution.accept(round);
             }
@@ -593,6 +626,8 @@ impl GroupMember {
         self.replica.close()
     }
 
+    /// Ends a pass: appends what has been waiting, starts the reads, steps the replica with
+    /// `event`, and sends the batched messages.
     fn end_pass(&mut self, event: Event, effects: &mut Effects) {
         if !self.held.is_empty() && (self.replica.has_stopped() || !self.is_changing_members()) {
             let held = std::mem::take(&mut self.held);
@@ -604,6 +639,7 @@ impl GroupMember {
         }
         self.append_fragments(effects);
         self.append_rounds(effects);
+        // A read judges expiry by the leader's clock, so it waits until that is known.
         if self.knows_time() || self.replica.has_stopped() {
             for token in std::mem::take(&mut self.reads) {
                 self.step_replica(Event::Read { token }, effects);
@@ -615,7 +651,7 @@ impl GroupMember {
         self.reply_to_peers(effects);
     }
 
-    /// Lets the executor run exactly while this replica leads and has data.
+    /// Lets the executor run exactly while this replica leads and is not a witness.
     fn follow_role(&self) {
         let Some(execution) = self.execution() else { return };
         if self.replica.has_stopped() {
@@ -638,6 +674,7 @@ impl GroupMember {
             return;
         };
         while let Some(round) = self.rounds.front() {
+            // A round has read the changes of earlier ones, so it must not pass their fragments.
             if self.fragmenter.has_source(Source::Executor)
                 && !canary!("group/round-overtakes-fragments")
             {
@@ -701,7 +738,8 @@ impl GroupMember {
             }
             self.refuse_fragmented(self.is_leader().then_some(self.term), &Refusal::NoLeader);
 
-            // A large write often fills the memtables itself, so it must outlast the stall.
+            // Under overload, wait instead of refusing. A large write often causes the write stall
+            // itself by filling the memtables, and would then never complete.
             let (count, len) = self.fragmenter.next_size();
             if self.fragmenter.is_idle()
                 || self.appended_len >= STEP_FRAGMENTS_LEN_MAX
@@ -732,7 +770,8 @@ impl GroupMember {
     fn finish_fragmented(&mut self, effects: &mut Effects) {
         let (mut proposal, source, has_fragments) = self.fragmenter.finish();
 
-        // Other entries have passed it, and it must not judge expiry by an earlier time than they.
+        // Other entries have been appended since this proposal was stamped. Stamp it again, so that
+        // it does not judge expiry by an earlier time than they did.
         if source != Source::Executor {
             for entry in &mut proposal.entries {
                 EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
@@ -747,6 +786,7 @@ impl GroupMember {
                 false
             }
         };
+        // The fragments are in the log without their `JOIN`, so they must be discarded.
         if !is_appended && has_fragments {
             self.fragmenter.abandon(self.term);
         }
@@ -848,8 +888,8 @@ impl GroupMember {
         let is_fragmenting = self.fragmenter.is_progressing(&self.replica, now_us);
         let has_slow_entry = self.is_ingesting() || is_fragmenting;
 
-        // The leader's replies share a connection with its appends. A slow follower gets them only
-        // after the megabytes that were sent earlier, although their writes are long committed.
+        // The leader's replies share a connection with its appends. A slow follower gets a reply
+        // only after the megabytes that were sent earlier, even if its write is long committed.
         let is_reply_queued =
             self.throttle.has_applied_bulk(&self.replica) && self.forwarding.has_unanswered();
         let is_sending =
@@ -917,8 +957,9 @@ impl GroupMember {
         }
     }
 
-    /// Returns the proposals that may go on. A leader decides its writes itself, and any node must
-    /// still be able to withdraw its blocked clients.
+    /// Refuses proposals while this node is leaving the cluster, and returns those that may go on.
+    /// A leader need not refuse any, because it learns their outcomes itself. Patient requests (see
+    /// `Executor::patience_check`) pass too, so that the node can withdraw its blocked clients.
     fn refuse_while_leaving(&self, proposals: Vec<Proposal>) -> Vec<Proposal> {
         if self.is_leader() || !self.handover.refuses_forwarding() {
             return proposals;
@@ -967,8 +1008,9 @@ impl GroupMember {
         };
 
         for event in events {
-            // A learner has missed the broadcasts from before it was opened. It must find that out
-            // before it votes, because it then gets subscribers, which the report would disconnect.
+            // A learner has missed the broadcasts from before it was opened, and must notice that
+            // before it becomes a voter. A voter gets subscribers, and a report of missed
+            // broadcasts would disconnect them.
             if matches!(event, Event::ChangeMembership { .. }) {
                 let membership = self.replica.status().membership;
                 self.broadcasts.repeat(|id| membership.contains(id), effects);
@@ -1039,8 +1081,9 @@ impl GroupMember {
             // The message is meant for an earlier or later replica on this node.
             PeerMessage::Raft(envelope) if envelope.to != self.replica.id() => {}
             PeerMessage::Raft(envelope) if NodeId::hosting(envelope.from) == from => {
-                // A preferred leader that passes on its leadership is stopping or has a problem, so
-                // even a new group does not return to it at once.
+                // The sender is transferring its leadership to this node. If it is the preferred
+                // leader, it is stopping or has a problem, so the leadership must not return to it
+                // at once.
                 if matches!(envelope.message.body, Body::TimeoutNow)
                     && let Some(map) = &self.map
                 {
@@ -1071,9 +1114,11 @@ impl GroupMember {
                 self.forwarding.answer(self.nodes.own, (from, run), term, &forwards, effects);
             }
             PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
+                // This node's own log may have answered the proposal already, or it has timed out.
                 let Some(Forwarded { waiter, count, .. }) = self.forwarding.take(id) else {
                     return;
                 };
+                // A reply that contradicts itself or the proposal proves nothing about the outcome.
                 if executed <= count && failure.is_none() == (executed == count) {
                     Waiter { replies, ..waiter }.complete(executed, last, failure)
                 } else {
@@ -1120,8 +1165,8 @@ impl GroupMember {
             }
 
             if self.triggers_executor(&queued.proposal) {
-                // The executor starts from the committed state, so what has passed it must be
-                // applied first. Later proposals queue behind this one.
+                // The executor starts from the committed state, so the proposals that were logged
+                // without it must be applied first. Later proposals queue behind this one.
                 let is_settled = offer.entries.is_empty()
                     && self.held.is_empty()
                     && self.fragmenter.len() == 0
@@ -1199,7 +1244,8 @@ impl GroupMember {
                 self.forward(leader, proposal, effects);
                 return None;
             }
-            // A proposal is never forwarded twice.
+            // No leader is known, or a peer has forwarded the proposal for a term that this node
+            // does not lead. A forwarded proposal is never passed on to a third node.
             _ => Err(Refusal::NoLeader),
         };
 
@@ -1221,11 +1267,12 @@ impl GroupMember {
         !self.is_leader() || self.may_append(count, len)
     }
 
-    /// Whether the log takes `count` entries of `len` bytes now. If not, its hook starts another
-    /// pass when it has preallocated segments or synced entries, and so does each tick while
-    /// writers are slowed.
+    /// Whether the log accepts `count` entries of `len` bytes now. If not, the caller tries again
+    /// in a later pass. The log's hook starts one when it has preallocated segments or synced
+    /// entries, and so does each tick.
     fn may_append(&self, count: usize, len: usize) -> bool {
-        // Entries whose segments would fill the disk go on to be refused, before any is created.
+        // If the segments for these entries would fill the disk, do not reserve them. The entries
+        // pass this check, and the append then refuses them.
         let db = self.replica.engine();
         self.appended_len < STEP_LEN_MAX
             && !self.replica.is_throttling()
@@ -1250,11 +1297,13 @@ impl GroupMember {
         Ok(())
     }
 
+    /// Appends a batch of proposals, and registers or fails each of their waiters.
     fn offer(&mut self, offer: Offer, effects: &mut Effects) {
         if offer.entries.is_empty() {
             return;
         }
-        // One proposal that adds data must not get the deletions of other clients refused.
+        // A batch is refused as a whole. While disk space is short, append each proposal alone, so
+        // that one which adds data does not get the deletions of other clients refused.
         if offer.waiters.len() > 1 && self.replica.is_short_of_space() {
             let mut rest = offer.entries.into_iter();
             for (count, waiter) in offer.waiters {
@@ -1273,6 +1322,7 @@ impl GroupMember {
                     self.shared.register(*first, count, waiter);
                     first.index.0 += count;
                 }
+                // The log failed during the append, so it may have the entries.
                 Err(Refusal::Stopped) if self.error.is_some() => waiter.fail(Failure::Unknown),
                 Err(refusal) => waiter.fail(Failure::Refused(refusal.clone())),
             }
@@ -1288,7 +1338,7 @@ impl GroupMember {
                 self.appended_len += len;
                 return Ok(first);
             }
-            // Any node accepts writes, so the client should retry here.
+            // Do not redirect the client. Any node accepts writes, so it should retry here.
             Ok(Err(Refusal::NotLeader(leader))) => Refusal::LeaderUnreachable(leader),
             Ok(Err(refusal)) => refusal,
             Err(error) => {
@@ -1321,6 +1371,7 @@ impl GroupMember {
             let members = membership.members.iter().map(|member| member.id);
             let ids = members.chain(membership.outgoing.iter().copied()).filter(has_data);
             for node in other_hosts(status.id, ids.clone()) {
+                // A node whose disk was replaced can be a member twice. Its newest replica runs.
                 let newest = ids.clone().filter(|id| NodeId::hosting(*id) == node).max();
                 let mut copy = message.clone();
                 self.broadcasts.number(newest.expect("the node hosts a peer"), &mut copy);
@@ -1330,7 +1381,9 @@ impl GroupMember {
     }
 
     fn reply_to_peers(&mut self, effects: &mut Effects) {
-        // A broadcast is released before the replies of its round, and must be sent before them.
+        // A broadcast must be sent before the replies of its round, and another thread releases it
+        // just before them. Taking the replies first ensures that their broadcasts are already in
+        // the outbox.
         let replies = self.forwarding.take_replies(self.now.steady_us);
         self.send_broadcasts(effects);
         effects.messages.extend(replies);
@@ -1347,6 +1400,8 @@ impl GroupMember {
         let entry = entry.max(LogId { index: Index(0), term: self.term });
         match self.followed() {
             Some(leader) => {
+                // Tokens restart in each process. The nonce keeps a late reply to an earlier
+                // process from matching this request.
                 let id = token ^ self.forwarding.nonce();
                 effects.messages.push((leader, PeerMessage::WaitRequest { id, entry }));
             }
@@ -1375,6 +1430,8 @@ impl GroupMember {
     fn adopt_map(&mut self, map: Arc<ClusterMap>, effects: &mut Effects) {
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
             self.mode.set_map(&map);
+            // Set these before `review` changes the commit gate. Entries that a smaller in-sync set
+            // lets through must not be acknowledged if that set is too small.
             self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
             self.shared.registry.set_needs_leaders_reply(self.mode.needs_leaders_reply());
             self.mode.review(&mut self.replica, effects);

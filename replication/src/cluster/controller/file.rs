@@ -101,7 +101,8 @@ impl MapFile {
     /// Makes both copies hold the record that was read, without using free space. An interrupted
     /// save may have left the second one older, and corruption of the first would then bring it back.
     fn settle_in_place(&self) -> Result<()> {
-        // This comes first, because a sync proves nothing after one that has failed.
+        // Sync before writing. Once a write or a sync has failed, a later sync proves nothing about
+        // the record that was read.
         let path = self.dir.join(MAP_FILE);
         self.disk.open(&path, OpenMode::Write)?.sync()?;
 
@@ -119,7 +120,7 @@ impl MapFile {
     }
 
     /// Makes `record` durable. After an error the old record stays in effect. The disk then holds
-    /// either of the two, which is safe because nothing was said about the new one.
+    /// either of the two, which is safe because the caller has told no peer about the new one.
     pub(super) fn save(&mut self, record: Record) -> Result<()> {
         if self.copy_len.is_some() && record == self.record {
             return Ok(());
@@ -141,7 +142,7 @@ impl MapFile {
         Ok(())
     }
 
-    /// A deliberate bug: changes the record only in memory.
+    /// Only for a canary, a deliberate bug: changes the record only in memory.
     pub(super) fn set_without_saving(&mut self, record: Record) {
         self.record = record;
     }
@@ -159,7 +160,8 @@ fn encode(record: &Record) -> Vec<u8> {
     copy
 }
 
-/// Overwrites both copies. The first is read first, so it must never be older than the second.
+/// Overwrites both copies. `read` prefers the first, so it must never be older than the second. The
+/// first is synced before the second is touched, so a crash leaves one intact.
 fn overwrite(disk: &dyn Disk, path: &Path, copy: &[u8]) -> Result<()> {
     let file = disk.open(path, OpenMode::Write)?;
     for offset in [0, copy.len() as u64] {

@@ -1,17 +1,25 @@
 //! The lease under which a node may rely on the [users](ClusterMap::users) in its map.
 //!
-//! A change of the users is acknowledged once every node has applied it, or once the leases of the
-//! others have ended (Gray and Cheriton, "Leases", SOSP 1989). No node then uses the old ones.
+//! Once a change of the users, such as a revoked password, has been acknowledged, no node may use
+//! the old ones. A node therefore uses its users only while it has a lease of 2 s. A change is
+//! acknowledged once every node has applied it, or after 3 s, when the leases of the others have
+//! ended (Gray and Cheriton, "Leases", SOSP 1989).
 //!
-//! A lease starts at a time at which the node had missed no change. Heartbeats prove such a time,
-//! because each one echoes the time of the last heartbeat in the other direction:
+//! A lease starts at a time at which the node had missed no change. Heartbeats prove such a time:
 //!
-//! - A majority of the acceptors have reported since then that they know of no newer map.
-//! - Or one peer has such a majority, and no newer map. This serves a node with a broken link.
+//! 1. The node sends a heartbeat at the time T on its own clock.
+//! 2. The next heartbeat of an acceptor echoes T. It *confirms* the node's map if the acceptor
+//!    knows of no newer one, and has accepted no proposal that could change the users.
+//! 3. Once a majority of the acceptors have confirmed the map after T, the lease lasts until T + 2
+//!    s. Any change that the node lacks must have been decided after T.
 //!
-//! That time is never before the start of the process. An earlier process of the node may have
-//! applied a newer map, which this one lacks if the directory was emptied or rolled back. A change
-//! is then acknowledged on the word of that process, without a wait for any lease to end.
+//! A node with a broken link may not hear a majority. It can instead take over the confirmation of
+//! a peer whose map is not newer than its own. Its lease then starts at T minus the age of that
+//! confirmation.
+//!
+//! A lease never starts before the process. An earlier process of the node may have applied a newer
+//! map, which this one lacks if the directory was emptied or rolled back. That change was
+//! acknowledged because of the earlier process's report, without a wait for any lease to end.
 //!
 //! Clocks need not agree, but none may run more than 1.5 times as fast as another.
 
@@ -85,8 +93,9 @@ impl Lease {
         self.end_us
     }
 
-    /// Begins a step. A map that the last step has adopted is dated only now, because its deciding
-    /// vote may have been this node's own, after a slow sync in that step.
+    /// Begins a step. A map that the previous step has adopted counts as learnt only now. Its
+    /// deciding vote may have been this node's own, after a slow sync in that step, and an earlier
+    /// time would end the wait for the other leases too soon.
     pub(super) fn advance(&mut self, now_us: u64, map: &Arc<ClusterMap>) {
         assert!(now_us >= self.now_us, "the clock is monotonic");
         self.now_us = now_us;
@@ -109,6 +118,7 @@ impl Lease {
         }
     }
 
+    /// Whether `advance` has already seen this version of the map.
     fn follows(&self, map: &ClusterMap) -> bool {
         self.map.as_ref().is_some_and(|known| known.version == map.version)
     }
@@ -165,7 +175,7 @@ impl Lease {
             return;
         }
 
-        // Nobody waits for a node that has been removed.
+        // A change of the users does not wait for a removed node, so it must get no lease.
         if map.nodes.contains_key(&self.own) {
             self.renew(map, newest, detector);
         }
@@ -185,6 +195,7 @@ impl Lease {
 
         let is_buggy = canary!("cluster/users-lease-without-majority");
         let minority = if is_buggy { 0 } else { map.acceptors.len() / 2 };
+        // The latest time that a majority has confirmed: with five acceptors, the third latest.
         self.confirmed_us = self.confirmed_us.max(times.into_iter().nth_back(minority));
 
         // Only a majority's confirmation is passed on, so two nodes cannot renew each other.
@@ -206,7 +217,8 @@ impl Lease {
         let echoed_us = self.echoed_us(heard)?;
         let age_us = heard.lease.age_us?;
 
-        // The age is measured on the peer's clock, which may be the slower one.
+        // The age is measured on the peer's clock, which may be the slower one, so the real age can
+        // be 1.5 times as high.
         let earliest_us = echoed_us.checked_sub(age_us.saturating_add(age_us.div_ceil(2)))?;
         let is_since_start =
             earliest_us >= self.started_us || canary!("cluster/users-lease-from-before-start");
@@ -227,6 +239,7 @@ impl Lease {
     ) {
         let applied_by = |id| detector.latest(id).map_or(0, |heard| heard.lease.applied_version);
         let everywhere = detector.peers().map(applied_by).fold(self.applied_version, u64::min);
+        // A node that was removed recently is no longer asked, but may still have a lease.
         let lists_all_holders = self.now_us >= self.removal_expiry_us;
 
         let is_over = |waiter: &mut Waiter| {

@@ -1,11 +1,25 @@
 //! [`Controller`]: runs one instance of Paxos after another, and spreads the chosen maps.
 //!
+//! A change of version n of the map takes these steps:
+//!
+//! 1. The change waits in the `Queue`, and the node starts a ballot, an `Attempt`, with the
+//!    acceptors that version n names.
+//! 2. After phase 1, the node proposes the value that an acceptor has reported, or else version n
+//!    with the oldest waiting change applied.
+//! 3. Once that is chosen, the node sends it to all peers as version n + 1, saves it and uses it.
+//! 4. If another value was chosen, the node backs off, and starts again from version n + 1.
+//!
+//! These rules connect the instances:
+//!
 //! - Version n names the acceptors of version n + 1, each by node and directory. A node that has
 //!   lost its file has a new directory id, so it cannot break the promises that it has forgotten.
 //! - A node always has a map. It gets its first one by [joining](super::joining).
 //! - A request carries version n, which a lagging acceptor adopts first. An acceptor that knows a
 //!   later version answers with that map, so it needs to remember only one instance.
 //! - A message for a node that cannot be reached is handed to a node that hears both ends.
+//!
+//! The controller also sends the heartbeats, which feed the failure detector, the lease on the
+//! users (`lease`) and the measurement of round trips (`round_trips`).
 
 mod attempt;
 pub(super) mod codec;
@@ -46,8 +60,9 @@ pub use self::round_trips::{RoundTrips, election_timeout_for};
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;
 
-/// A proposer that has lost waits for a random time of up to this long, doubled for each loss in a
-/// row. The winner needs that time to finish.
+/// A proposer that has lost waits for a random time, so that the winner can finish. The longest
+/// wait is `BACKOFF_MIN_US << min(earlier losses in a row, BACKOFF_DOUBLINGS_MAX)`: 20 ms, 40 ms
+/// and so on up to 1.28 s.
 const BACKOFF_MIN_US: u64 = 20_000;
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
@@ -198,10 +213,11 @@ pub struct Controller {
     meter: Meter,
     liveness: Arc<Liveness>,
     queue: Queue,
-    /// Removals, with their tokens, that wait until the detector has an opinion of every node.
+    /// Removals of nodes, with their tokens, that wait until the detector has heard or suspects
+    /// every node.
     early_removals: Vec<(u64, MapChange)>,
     attempt: Option<Attempt>,
-    /// The newest change that was waiting when `attempt` began.
+    /// The serial number of the newest change that was waiting when `attempt` began.
     attempt_serial: u64,
     /// The highest round that was used or seen in the current instance.
     round: u64,
@@ -211,11 +227,13 @@ pub struct Controller {
     accepted_before: Option<Ballot>,
     /// Whether an accepted value has been left undecided, so that this node should finish it.
     must_finish: bool,
+    /// Whether the last maintenance found that the acceptors should be replaced.
     had_poor_acceptors: bool,
     /// Messages from this node to itself.
     local: VecDeque<Message>,
     nonce: u64,
     random: Random,
+    /// Logical time, which advances only with ticks. The lease uses the real time instead.
     now_us: u64,
     due: Timers,
 }
@@ -428,7 +446,8 @@ impl Controller {
             self.register_directory();
             self.activate_version();
 
-            // The leases would end before `maintain` takes over from a proposer that has failed.
+            // An acceptor with an undecided proposal may confirm no leases. If its proposer has
+            // failed, finish the ballot now, because the leases would end before `maintain` does.
             self.must_finish |= self.lease.is_running_out() && self.newest() > Some(self.version());
         }
         if is_due(&mut self.due.spread, now_us, SPREAD_US) {
@@ -442,8 +461,9 @@ impl Controller {
         }
     }
 
-    /// A removal is judged by which nodes are running. Just after its start, this node would count
-    /// the dead ones too, and so refuse a harmless removal or allow one that costs the majority.
+    /// Whether `change` must wait until the failure detector knows every node. A removal is judged
+    /// by which nodes are running. Just after its start, this node would count the dead ones too,
+    /// and so refuse a harmless removal or allow one that costs the majority.
     fn must_wait_for_detector(&self, change: &MapChange) -> bool {
         matches!(change, MapChange::RemoveMember { .. } | MapChange::LeaveGroup { .. })
             && self.detector.has_unheard_peer()
@@ -468,6 +488,7 @@ impl Controller {
         }
     }
 
+    /// Proposes to record this node's directory id, unless the map has it.
     fn register_directory(&mut self) {
         let node = self.own;
         let directory = self.directory();
@@ -477,8 +498,9 @@ impl Controller {
         }
     }
 
-    /// Allows the required formats once no node's directory can be opened by an older program. A node
-    /// that is added later starts with a map that requires them, so the change may be delayed.
+    /// Activates the required cluster version once every node has saved a map that requires it, so
+    /// that no directory can be opened by an older program. The change stays safe if it is delayed,
+    /// because a node that is added later starts with such a map.
     fn activate_version(&mut self) {
         let Formats { required, active } = self.map.formats;
         if active == required || !self.is_acceptor() {
@@ -514,6 +536,8 @@ impl Controller {
             let reason = "the cluster map has just changed; try again";
             return Err(MapError::Invalid(reason.into()).into());
         }
+        // Only nodes with a known directory can become acceptors. The others may be lost, so each
+        // must register its directory again first.
         for (id, node) in &mut map.nodes {
             node.directory = (*id == own).then_some(directory);
         }
@@ -523,7 +547,8 @@ impl Controller {
         self.adopt(map.clone(), effects).map_err(|_| ChangeError::Unknown)?;
         self.due.spread = self.now_us;
 
-        // A peer that is being recovered at the same time has this version too, and would not ask.
+        // Send the map to all peers now. A peer that is being recovered at the same time has the
+        // same version number, so it would not seem to lack this map.
         for peer in Vec::from_iter(self.detector.peers()) {
             self.send_map(peer, peer, effects);
         }
@@ -618,7 +643,7 @@ impl Controller {
 
     fn new_attempt(&mut self) -> Attempt {
         // Rounds restart in each instance. A node that has lost before starts higher, so that a
-        // node with many changes cannot keep it waiting.
+        // node with many changes cannot starve it.
         let seen = self.round.max(self.file.get().acceptor.promised().round);
         self.round = seen.max(self.losses.into()).saturating_add(1);
         self.attempt_serial = self.queue.last_serial();
@@ -696,6 +721,8 @@ impl Controller {
         }
 
         let Record { node, directory, .. } = *self.file.get();
+        // The next instance starts with an empty acceptor. It is saved in one record with the map,
+        // so a crash cannot drop the promises of an instance that still seems open.
         let acceptor = Acceptor::default();
         self.file.save(Record { node, directory, map: map.clone(), acceptor })?;
 

@@ -1,4 +1,7 @@
 //! The changes that wait on this node for a version of the map.
+//! Only the oldest change is proposed, so each version contains one change. Every change is
+//! answered with a map that contains it, or with an error. Once it has been proposed, an error is
+//! reported as `ChangeError::Unknown`, unless this node has seen that another value was chosen.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,6 +42,7 @@ pub(super) type Results = Vec<(u64, Result<Arc<ClusterMap>, ChangeError>)>;
 #[derive(Debug)]
 struct Waiting {
     change: MapChange,
+    /// `None` for a change that was only suggested, and whose outcome nobody awaits.
     token: Option<u64>,
     serial: u64,
     deadline_us: u64,
@@ -96,9 +100,11 @@ impl Queue {
         }
     }
 
-    /// Returns the version to propose after `map`, and answers the changes ahead of it that need
-    /// none. Phase 1 has shown that `map` was the newest version when the changes up to `serial`
-    /// were already waiting, so those answers are not stale.
+    /// Returns the version to propose after `map`. Changes at the front that `map` already contains
+    /// or contradicts are answered instead.
+    ///
+    /// Only the changes up to `serial` are considered. They were waiting before phase 1 began, and
+    /// phase 1 has shown that no newer version was chosen by then, so their answers are not stale.
     pub(super) fn next_version(
         &mut self,
         map: &Arc<ClusterMap>,

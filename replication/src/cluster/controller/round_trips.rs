@@ -1,7 +1,11 @@
 //! Measures the round trip to each peer with the heartbeats, as RTCP does (RFC 3550, 6.4.1).
 //!
-//! A heartbeat echoes the time of the last one in the other direction, and says how long its sender
-//! has held that one. The rest of the elapsed time was spent on the way. Clocks need not agree.
+//! A heartbeat echoes the time at which the last one in the other direction was sent, and says how
+//! long its sender has held that one. Clocks need not agree:
+//!
+//! ```text
+//! round trip = now - echoed time - time held by the peer
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Decides which id a member gives to a waiting node.
+//!
+//! A node that has the address of a member, or is known to replace one, gets that member's id. Any
+//! other node is added to the map with the next id.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +13,21 @@ use crate::ids::NodeId;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// It takes the place of this member, whose directory is lost. That needs no change of the map,
-    /// and so no majority. Its replicas get new ids, because they have made none of the promises.
+    /// and so no majority. Its replicas get new ids, because they lack the votes and the entries of
+    /// the old ones.
     Replace(NodeId),
     /// This change adds it. Asking again with the resulting map returns its id as `Replace`.
     Add(MapChange),
 }
 
 /// Returns the objection of the member `own` to a request for admission that was meant for another
-/// cluster, if any. The new voter would otherwise be missed here when that cluster is shut down.
+/// cluster, if any. Otherwise this cluster would gain a voter by mistake, and lose it when the
+/// other cluster is shut down.
 ///
-/// A node may reach a member under any name, such as that of a load balancer. But one that lists
-/// itself has the list of a whole cluster, in which each node has its announced address.
+/// A node may reach a member under any name, such as that of a load balancer. But a node whose
+/// `join` includes itself has the list of a whole cluster, which uses the announced addresses. It
+/// is refused if that list differs from the member's, and it has dialled an address that the member
+/// does not announce.
 pub fn check_destination(own: &Introduction, call: &Call) -> Option<Verdict> {
     let Call { from, purpose, dialled, .. } = call;
     let has_other_list = from.join.contains(&from.entry.peer_address) && !from.has_same_list(own);
@@ -57,7 +64,8 @@ pub fn admit(
     let is_sharded = map.databases.get(DEFAULT_DATABASE).is_some_and(|default| default.is_sharded);
     check_switch("cluster-enabled", is_sharded, applicant.settings.is_sharded)?;
 
-    // A founder's directory is in the first map, which has placed the groups of its part there.
+    // A node with a part of a restore can join only the cluster that it has helped to found. The
+    // first map then has its directory, and has placed the groups of its part there.
     if applicant.part.is_some() {
         let is_founder = |node: &NodeEntry| {
             node.directory == entry.directory && node.peer_address == entry.peer_address
@@ -79,7 +87,8 @@ pub fn admit(
         return check_replacement(map, id, entry).map(|()| Admission::Replace(id));
     }
 
-    // The node registers its directory itself, so it becomes an acceptor only once it runs.
+    // Leave the directory out. The node registers it itself, so it becomes an acceptor only once it
+    // runs.
     let entry = NodeEntry { directory: None, ..entry.clone() };
     let id = NodeId(map.last_node + 1);
     Ok(Admission::Add(match purpose {

@@ -1,4 +1,8 @@
-//! The evidence on which a member stops serving.
+//! The evidence on which a member *fences* itself: it stops serving until an operator steps in.
+//!
+//! Raft and Paxos assume that each node runs once and never loses what it has saved. Operators can
+//! break that by copying or restoring a directory, or by founding a second cluster. This module
+//! detects such mistakes:
 //!
 //! | mistake | evidence | function |
 //! |---|---|---|
@@ -29,12 +33,13 @@ use crate::ids::NodeId;
 /// A process counts as running for this long after its last heartbeat.
 const SILENCE_US: u64 = 600_000;
 
-/// A node that a peer calls a [duplicate](Verdict::Duplicate) for this long is a clone. The
-/// heartbeats of its own earlier run would have ended long before.
+/// A node is a clone once a peer has called it a [duplicate](Verdict::Duplicate) for this long. If
+/// the peer had only heard the node's own earlier run, those heartbeats would have ended long
+/// before.
 pub const DUPLICATE_US: u64 = 2_000_000;
 
-/// How much longer a silent process with an open connection keeps its id from one at another
-/// address.
+/// A process that is silent but still connected keeps its id for this much longer than
+/// `SILENCE_US`, if the process that wants the id is at another address.
 const STALL_MAX_US: u64 = 5_000_000;
 
 /// The side of a call that must stop serving, if the two are members of rival clusters.
@@ -53,8 +58,9 @@ pub fn find_rivalry(own: &Introduction, call: &Call) -> Option<Rivalry> {
         return None;
     }
 
-    // A node that has to yield because of its list learns that from its own calls to that list. If
-    // the callee acted on it too, the two nodes would call each other back without end.
+    // The callee yields only if the caller's map has a member at its address. If it has to yield
+    // because of the `join` lists, it learns that from its own calls. Acting on that here too would
+    // make the two nodes call each other back without end.
     if matches!(call.purpose, Purpose::Link(_)) && must_yield(own, &call.from, true) {
         return Some(Rivalry::CalleeYields);
     }
@@ -62,11 +68,15 @@ pub fn find_rivalry(own: &Introduction, call: &Call) -> Option<Rivalry> {
 }
 
 /// Returns whether the member `own` must stop serving because of `other`, once each has reached the
-/// other. `is_listed` is whether the other node's map has a member at this one's address,
-/// although this one has never moved. One that has moved may just have been given a used address.
+/// other. That needs all of these conditions:
 ///
-/// The cluster with fewer nodes yields, or the younger of two equal ones, so that they do not both stop.
-/// It yields only if the other takes writes, so a node that is left over from a dead one does no harm.
+/// 1. They belong to different clusters.
+/// 2. The other cluster has more nodes, or equally many and is older. So only one of them stops.
+/// 3. The other cluster takes writes. A node that is left over from a dead one thus does no harm.
+/// 4. The two were meant to be one cluster, as their `join` lists or `is_listed` show.
+///
+/// `is_listed` is whether the other node's map has a member at this node's address, and this node
+/// has never changed its address. One that has moved may just have been given a used address.
 pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> bool {
     let (Some(ours), Some(theirs)) = (own.affiliation(), other.affiliation()) else { return false };
     let rank = |place: &Affiliation| (Reverse(place.nodes), place.founded_ms, place.cluster);
@@ -76,14 +86,15 @@ pub fn must_yield(own: &Introduction, other: &Introduction, is_listed: bool) -> 
         return false;
     }
 
-    // A list that only one side has may be a typing error, or name a machine that has been reused.
-    // The other side may also have copied this one's, so the node's own list must name its rival.
+    // The lists count only if each names the other node, or both are the same. An address in only
+    // one list may be a typing error, or a machine that has been reused. Equal lists must also name
+    // the rival, which may otherwise just have copied this node's list.
     let names = |one: &Introduction, two: &Introduction| one.join.contains(&two.entry.peer_address);
     let is_named = names(own, other) || canary!("cluster/copied-list-fences");
     let do_lists_agree = is_named && (own.has_same_list(other) || names(other, own));
 
-    // Several nodes with a list of their own are no accident of `cluster init`. The other cluster
-    // has only failed to remove a node whose address was reused.
+    // If this cluster has several nodes and a list of its own, it was not created by a mistaken
+    // `cluster init`. The other cluster has only failed to remove a node whose address was reused.
     let is_stranger = ours.nodes > 1
         && !names(own, other)
         && other.join.iter().any(|address| !own.join.contains(address))
@@ -107,8 +118,8 @@ pub fn check_link(map: &ClusterMap, caller: &Introduction, place: &Affiliation) 
         return Some(Verdict::Removed(Box::new(map.clone())));
     };
 
-    // At the same address, the two directories cannot run at once. The replicas of the old one are
-    // fenced by their ids, and are rebuilt.
+    // Two directories at the same address cannot run at once, so the node need not be fenced. The
+    // replicas in the old directory are fenced by their ids, and are rebuilt.
     let has_other_directory = known.directory.is_some_and(|id| Some(id) != caller.entry.directory);
     let is_elsewhere = known.peer_address != caller.entry.peer_address;
     (has_other_directory && is_elsewhere).then_some(Verdict::Replaced)
@@ -190,7 +201,8 @@ impl Duplicates {
             return false;
         }
 
-        // An answer may be late, so only the time of the request shows that the other still ran.
+        // An answer may be delayed, so only the time of the request shows that the other process
+        // was still running.
         let since_us = *self.0.entry(peer).or_insert(now_us);
         asked_us >= since_us + DUPLICATE_US
     }
@@ -212,7 +224,8 @@ impl Duplicates {
     }
 }
 
-/// A point that a directory has durably reached, and never goes back behind.
+/// A point that a directory has durably reached. A directory that is later found before it has been
+/// rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The id of a group, or [`Position::MAP`].
@@ -268,8 +281,12 @@ impl PeerPositions {
 
 /// The positions that a node found in its directory at its latest starts, oldest first.
 ///
-/// The current start alone is not enough. A majority that was rolled back together can go on, overtake
-/// its old positions with other entries, and restart before it meets the peer that knows better.
+/// A rollback shows as a start that found less than a peer had seen in an earlier run. The current
+/// start alone is not enough to detect it:
+///
+/// 1. Nodes A and B report entry 100 to C, and are then both rolled back to entry 50.
+/// 2. They are a majority, so they go on without C, and write other entries up to 120.
+/// 3. They restart, and meet C. Only their earlier start, at entry 50, is behind what C has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Starts(Vec<Start>);
 
@@ -307,7 +324,8 @@ impl Starts {
         }
 
         let (found, seen) = seen.iter().find_map(|(run, seen)| {
-            // An unknown run is older than all of these, or has itself been rolled back.
+            // Only the starts after the reporting run count. If that run is unknown, it is older
+            // than all remembered starts, or has itself been rolled back, so all of them count.
             let later = self.0.iter().rev().take_while(|start| start.run != *run);
             let found = later.flat_map(|start| &start.found).find(|found| {
                 (found.group, found.directory) == (seen.group, seen.directory)

@@ -1,15 +1,18 @@
 //! Decides what a waiting node does next, and builds the first map of a cluster.
 //!
+//! A waiting node regularly calls all addresses in its `join` list, and applies these rules to the
+//! replies. They keep it from founding a second cluster, and from discarding data.
+//!
 //! 1. A node whose list leads to a cluster joins it, unless the node has data.
 //! 2. No cluster is founded while a listed node belongs to one, or is known to replace a member.
 //! 3. All listed nodes, at least two, must answer with the same list and the same settings. Only an
 //!    operator can overrule this, and the node then founds a cluster alone. Not even an operator
 //!    overrules a node that is running but does not say whether it belongs to a cluster.
 //! 4. At most one founder has data, and that one writes the first map. Without data, it is the
-//!    founder with the lowest address. Several founders may have data only if they have exactly
-//!    the parts of one restore. The first part then writes the map, and the others join.
+//!    founder with the lowest address. Several founders may have data only if they have exactly the
+//!    parts of one restore. The first part then writes the map, and the others join.
 //! 5. A cluster that calls an empty node's address may only have forgotten to remove an earlier
-//!    node there. It does not get the node if the node's list is evidently meant for another.
+//!    node there. The node does not join that cluster if its list is evidently meant for another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +25,9 @@ use crate::cluster::{
 };
 use crate::ids::{ClusterId, NodeId};
 
-/// A node founds no cluster before it has listened for this long. The members of an existing one
-/// call each address in their map at least every 500 ms, and they need not be in the node's list.
+/// A node founds no cluster before it has listened for this long. The members of an existing
+/// cluster call each address in their map at least every 500 ms, so the node hears of that cluster
+/// even if none of them is in its list.
 pub const FOUNDING_DELAY_US: u64 = 700_000;
 
 /// An empty node gives its listed nodes this long to start, before it follows a cluster that has
@@ -111,17 +115,21 @@ pub fn decide_when_called(
     let listed = || own.join.iter().filter_map(|address| replies.get(address)?.as_ref().ok());
     let Some(caller) = callers().next() else { return decide(own, replies, trigger) };
 
+    // The calling cluster is a stranger if this node's list names other nodes, none of which
+    // belongs to that cluster, and no member of it has the same list.
     let is_stranger = own.join.iter().any(|address| *address != own.entry.peer_address)
         && !listed().any(is_caller)
         && !callers().any(|node| node.has_same_list(own))
         && !canary!("cluster/stranger-captures-node");
 
-    // The nodes that are left over from a dead cluster have the same list as its successor.
+    // The caller may be left over from a dead cluster, which has the same list as its successor.
+    // Only the successor has a leader.
     let is_successor = |node: &Introduction| node.has_same_list(own) && has_leader(node);
     let mut rivals = listed().filter(|node| node.affiliation().is_some() && !is_caller(node));
     let has_rival = rivals.any(|node| is_stranger || is_successor(node));
 
-    // A caller that has a leader could fence this node as soon as it had joined the other cluster.
+    // Join the listed cluster instead, but only if the calling one has no leader. With a leader, it
+    // could fence this node as soon as it had joined the other.
     if has_rival && !callers().any(has_leader) && !canary!("cluster/dead-cluster-captures-node") {
         let mut others = replies.clone();
         others.retain(|_, node| !node.as_ref().is_ok_and(is_caller));
@@ -153,7 +161,8 @@ fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
         members.retain(|(.., member)| member.cluster == cluster);
     }
 
-    // A node that was left over from a dead cluster must not keep this one from the living one.
+    // Prefer clusters with a leader, so that a node which is left over from a dead cluster does not
+    // keep this node from joining the live one.
     let is_alive =
         |cluster| members.iter().any(|(.., one)| one.cluster == cluster && one.has_leader);
     let alive: Vec<_> = members.iter().filter(|(.., one)| is_alive(one.cluster)).copied().collect();
@@ -163,7 +172,8 @@ fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
     members.sort_by_key(|(.., member)| std::cmp::Reverse((member.has_leader, member.map_version)));
     let (_, best, member) = members.first()?;
 
-    // Only the member knows whether its cluster was founded with this node's part.
+    // A node with a part of a restore may ask for admission, because only the member knows whether
+    // its cluster was founded with that part.
     let is_whole = applicant.has_data && applicant.part.is_none();
     if is_whole && !canary!("cluster/node-with-data-joins") {
         return Some(Decision::Wait(format!(
@@ -415,7 +425,8 @@ pub fn first_map(
         ClusterMap::founding(&nodes)
     };
 
-    // A cluster that starts with one node grows into its minimum.
+    // Check that `min-in-sync` fits the founders, and discard the resulting map. A cluster that
+    // starts with one node is exempt, because it is expected to grow.
     if founders.len() > 1 {
         let min_in_sync = Some(settings.mode.min_in_sync);
         map.apply(&MapChange::SetMode(ModeChange { min_in_sync, ..ModeChange::default() }))?;

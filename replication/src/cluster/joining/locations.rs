@@ -1,8 +1,9 @@
 //! The addresses at which a member dials the peers that are not where the map has them.
 //!
-//! A peer that has moved cannot record its address before a majority reaches it there. A member
-//! therefore uses what it has [seen](Sighting) itself. That process may have been a clone that is
-//! long gone, so no sighting outlasts the evidence against it.
+//! A peer that has moved cannot record its new address in the map before a majority of the
+//! acceptors reach it there. Until then, a member uses the address at which it has [seen](Sighting)
+//! the peer itself. That process may have been a clone that is long gone, so a sighting is dropped
+//! as soon as anything contradicts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

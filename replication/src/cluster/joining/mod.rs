@@ -1,9 +1,10 @@
 //! The rules by which nodes found a cluster, join one, and find out that they must stop serving.
 //!
-//! Every node is given the same list of addresses. Nodes talk about membership in *calls*: one
-//! [`Call`] and one [`Answer`] on a connection of their own, each with the sender's
+//! Every node is given the same list of addresses, the setting `join`. Nodes talk about membership
+//! in *calls*: one [`Call`] and one [`Answer`] on a connection of their own, each with the sender's
 //! [`Introduction`]. A call needs only the cluster's name and credential, so it works before a node
-//! has an id.
+//! has an id. A *link* is the lasting connection between two members, over which Raft and Paxos
+//! run. A *run* is the lifetime of one process of a node.
 //!
 //! ```text
 //!              all listed nodes agree, or `cluster init`
@@ -13,14 +14,15 @@
 //! ```
 //!
 //! A directory becomes a member by saving a cluster map, and never changes its cluster afterwards.
-//! Founding therefore needs no rounds of promises. The first map makes all founders voters, so two
-//! maps that list the same directories cannot both find a majority.
+//! Founding therefore needs no consensus protocol. The first map makes all founders voters, and
+//! each of them saves only one first map, so two maps with the same founders cannot both get a
+//! majority.
 //!
 //! | module | rules |
 //! |---|---|
 //! | `founding` | what a waiting node does next, and the first map |
 //! | `admission` | the id that a member gives to a waiting node |
-//! | `evidence` | what proves a member wrong: a second cluster, a rollback or a clone |
+//! | `evidence` | what makes a member stop serving: a second cluster, a rollback or a clone |
 //! | `locations` | where a member dials a peer that has moved |
 //!
 //! Nothing here uses a clock, a thread or a socket. `docs/internals/joining.md` has the reasoning.
@@ -207,7 +209,8 @@ pub struct Answer {
 pub enum Verdict {
     /// There is nothing to say beyond the introduction.
     Noted,
-    /// The caller may link, unless its directory is behind these positions of its earlier runs.
+    /// The caller may link, unless its directory is behind these positions, which its earlier runs
+    /// have reported. Each position comes with the run that reported it.
     Linked(Vec<(u64, Position)>),
     /// Another process with the caller's identity is running.
     Duplicate,
@@ -272,7 +275,8 @@ impl Call {
     }
 
     /// Like [`has_dialled`](Self::has_dialled), for a caller from the cluster of `callee`. It may
-    /// also use the address in `map`, because it can be needed to record a new one there.
+    /// also have dialled the callee's old address in `map`, because the callee may need this link
+    /// to get its new address recorded.
     pub fn has_dialled_member(&self, callee: &Introduction, map: &ClusterMap) -> bool {
         let recorded = callee.affiliation().and_then(|place| map.nodes.get(&place.node));
         self.has_dialled(&callee.entry) || recorded.is_some_and(|entry| self.has_dialled(entry))

@@ -1,4 +1,12 @@
 //! [`PlanFollower`]: makes a replica, and on the leader the whole group, follow the cluster map.
+//! Every replica runs a *review* every few ticks and after each new map:
+//!
+//! 1. It takes the id that the map gives it, or is fenced (see `identity`).
+//! 2. A leader reports the replicas that have left Raft's membership, so that they can be deleted.
+//! 3. A leader takes the next step toward the wanted membership (see `steps`).
+//! 4. If there is no such step, it hands over to a better placed or preferred leader.
+//!
+//! "Follower" in this module means following the map, and has nothing to do with the Raft role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +21,10 @@ use crate::{
     Event, MemberRole, MembershipChange, RaftReplica, ReplicaId, Result, Role, Status, Term,
 };
 
-/// The tokens of the follower's own requests. Drivers count up from 0.
+/// The token of this module's membership changes. It cannot collide with those of drivers, which
+/// count up from 0.
 const CHANGE_TOKEN: u64 = u64::MAX;
+/// The token of the read that confirms the leadership in `report_departures`.
 const READ_TOKEN: u64 = u64::MAX - 1;
 
 /// The replica is compared with the map at this interval, and whenever a new map arrives.
@@ -24,15 +34,16 @@ const REVIEW_TICKS: u64 = 5;
 /// its blocked clients. That takes one round trip after the node has received the map.
 const REMOVAL_GRACE_TICKS: u64 = 150;
 
-/// A leader waits this many election timeouts before it yields to the preferred leader. By then the
-/// map has recorded a manual transfer.
+/// A leader waits this many election timeouts before it hands over to the preferred leader. If an
+/// operator has just transferred the leadership, the map names the new preference by then.
 const PREFERENCE_TIMEOUTS: u64 = 20;
 
 /// A group with at most this many entries is new. It has no clients to disturb, and tools are
-/// waiting for it, so the first transfers hardly wait.
+/// waiting for it, so its transfers wait only 0, 1, 2 and so on election timeouts.
 const NEW_GROUP_ENTRIES_MAX: u64 = 32;
 
-/// The number of such transfers. A replica that has only just been created may ignore one.
+/// The most such early transfers in a term. Several may be needed, because a replica that has only
+/// just been created may ignore one.
 const EARLY_TRANSFERS_MAX: u64 = 6;
 
 /// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
@@ -48,7 +59,8 @@ pub(in crate::group) struct PlanFollower {
     leadership: Leadership,
     /// After a manual transfer, the preferred leader at that time and the operator's choice.
     manual_transfer: Option<(NodeId, NodeId)>,
-    /// The node that has passed its leadership to this one, and has been running since.
+    /// The preferred leader, if it has transferred its leadership to this node and has not been
+    /// suspected since. No early transfer goes back to it.
     resigned: Option<NodeId>,
     advice: LeaderAdvice,
 }
@@ -118,13 +130,15 @@ impl PlanFollower {
         self.manual_transfer = preferred.filter(|node| *node != to).map(|node| (node, to));
     }
 
-    /// Any node but the preferred leader has only followed the map, and may be preferred next.
+    /// Notes that `node` has transferred its leadership to this one. That counts only if it is the
+    /// preferred leader. Any other node has merely followed the map, and may be preferred next.
     pub(in crate::group) fn note_resignation(&mut self, map: &ClusterMap, node: NodeId) {
         let preferred = map.groups.get(&self.group).and_then(|plan| plan.preferred_leader);
         self.resigned = preferred.filter(|preferred| *preferred == node);
     }
 
-    /// A node that has resigned in order to stop may lead again after its restart.
+    /// Forgets a resignation once its node is suspected. The node has stopped as it meant to, and
+    /// may lead again after its restart.
     pub(in crate::group) fn note_suspected(&mut self, suspected: &BTreeSet<NodeId>) {
         self.resigned.take_if(|node| suspected.contains(node));
     }
@@ -160,7 +174,8 @@ impl PlanFollower {
     }
 
     fn report_lost_disks(&mut self, plan: &GroupPlan) -> Option<Event> {
-        // A replica that has left the plan can still be in this replica's older membership.
+        // The set never shrinks. A replica that has left the plan can still be in this replica's
+        // older membership.
         let lost = plan.leaving.iter().filter(|(_, why)| **why == Leaving::DiskLost);
         let known = self.lost_disks.len();
         self.lost_disks.extend(lost.map(|(id, _)| *id));
@@ -182,7 +197,8 @@ impl PlanFollower {
         suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MapChange>,
     ) -> Vec<Event> {
-        // An earlier leader may have followed a newer map than this node has.
+        // A member that this map does not know was added by a leader with a newer map. Acting on
+        // the stale map would remove it again.
         let is_unknown = |id: ReplicaId| id.generation() > map.last_generation;
         let is_stale = status.membership.members.iter().any(|member| is_unknown(member.id));
         if status.role != Role::Leader || status.is_changing || is_stale {
@@ -210,8 +226,9 @@ impl PlanFollower {
 
     /// Takes the removal of a running voter out of `changes` until its grace period has passed.
     ///
-    /// The clients of its node learn from the log whether their requests were executed, so the node
-    /// must settle those requests while it still gets entries. It starts when its replacement votes.
+    /// The clients of the voter's node learn from the log whether their requests were executed, so
+    /// the node must settle those requests while it still gets entries. The node begins that when
+    /// its replacement becomes a voter, so the grace period starts only after all promotions.
     fn postpone_removals(
         &mut self,
         map: &ClusterMap,
@@ -277,7 +294,8 @@ impl PlanFollower {
         suspected: &BTreeSet<NodeId>,
     ) -> Option<Event> {
         let plan = &map.groups[&self.group];
-        // The node may have followed a newer map than this one had at the time.
+        // Forget a resignation if the map prefers another node by now. The sender may simply have
+        // followed a newer map than this node had at the time.
         self.resigned.take_if(|node| plan.preferred_leader != Some(*node));
 
         let preferred = plan.preferred_leader.filter(|node| !self.advice.avoided.contains(node));

@@ -1,10 +1,15 @@
 //! Derives a replica's identity from the cluster map.
 //!
+//! A replica in a new directory is *dormant*: it has no id, and ignores all messages. It *claims*
+//! its node's placement with a change of the map, and takes the id once the map names its
+//! directory. A *fenced* replica neither votes, acknowledges nor serves.
+//!
 //! | the replica | the map | result |
 //! |---|---|---|
 //! | dormant | has a placement on this node for this directory | takes its id |
 //! | dormant | has a placement on this node, unclaimed or of another directory | claims it |
-//! | has an id | lists it as wanted or as leaving, or is too old to know it | takes part |
+//! | has an id | lists it as wanted or as leaving | takes part |
+//! | has an id | is too old to know it | stays as it is |
 //! | has an id | has given it a new id after `cluster recover` | takes the new id |
 //! | has an id | does not list it | is fenced |
 //!
@@ -34,7 +39,8 @@ pub(super) fn judge(map: &ClusterMap, group: GroupId, status: &Status) -> Verdic
     match status.participation {
         Participation::Dormant => plan.map_or(Verdict::Wait, |plan| claim(plan, group, status)),
         Participation::Changing => Verdict::Wait,
-        // A node that has lost its copy of the map can be given an old version by a peer.
+        // This map is older than the replica, so it must not fence it. A node that has lost its
+        // copy of the map can be given an old version by a peer.
         _ if status.id.generation() > map.last_generation || group.0 > map.last_group => {
             Verdict::Wait
         }

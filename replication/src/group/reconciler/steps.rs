@@ -77,6 +77,7 @@ fn immediate_changes(plan: &GroupPlan, status: &Status) -> Vec<MembershipChange>
     removals.chain(new.map(|placement| learner(placement.replica))).collect()
 }
 
+/// Promotes the replicas that are ready, and removes the unwanted voters that they replace.
 fn change_voters(plan: &GroupPlan, status: &Status, suspected: &BTreeSet<NodeId>) -> Option<Step> {
     let peer = |id: ReplicaId| status.peers.iter().find(|peer| peer.id == id);
     let mut promoted = Vec::new();
@@ -86,6 +87,7 @@ fn change_voters(plan: &GroupPlan, status: &Status, suspected: &BTreeSet<NodeId>
             Some(MemberRole::Learner) if peer(id).is_some_and(is_caught_up) => {
                 promoted.push(Member { id, role: MemberRole::Voter });
             }
+            // Every wanted data replica is a member by now, so this one is a witness.
             None if placement.directory.is_some() && !suspected.contains(&placement.node()) => {
                 promoted.push(Member { id, role: MemberRole::Witness });
             }
@@ -94,7 +96,9 @@ fn change_voters(plan: &GroupPlan, status: &Status, suspected: &BTreeSet<NodeId>
     }
     promoted.truncate(STEP_CHANGES_MAX);
 
-    // A replica that waits for an unwanted one to vacate its node cannot replace that one first.
+    // Unwanted voters are removed only as far as the group has more voters than planned. The
+    // exception is one on the same node as a wanted replica: that replica cannot start until the
+    // old one has left. Such voters go first, then unhealthy ones, and this leader last.
     let voters = status.membership.voters();
     let mut unwanted: Vec<ReplicaId> =
         voters.iter().copied().filter(|id| !plan.wants(*id)).collect();
