@@ -268,6 +268,7 @@ impl Matcher {
             let lost = self.pending.pop_front().expect("the front was just examined");
             self.finished.push((lost, Some(Failure::Refused(Refusal::Overwritten))));
         }
+
         let is_new_term = std::mem::replace(&mut self.term, term) != term;
         if self.registry.forwarded_len.load(Ordering::Acquire) > 0 {
             self.match_forwarded(LogId { index, term }, header.seed, is_new_term);

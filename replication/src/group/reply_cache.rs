@@ -120,6 +120,7 @@ impl ReplyCache {
         changes: &mut Changes<'_>,
     ) -> Result<RequestState> {
         let highest = self.sessions.highest(request.session);
+
         match self.sessions.execute(index.0, request) {
             Some(Skipped::Repeated) if canary!("group/retry-applied-twice") => {
                 Ok(RequestState::New)

@@ -131,6 +131,7 @@ pub(crate) fn scan_over_corruption(
                 return Some(scan);
             }
         }
+
         let mut rest = Scan::begin(walk);
         rest.offsets = scan.offsets;
         rest.recorded = scan.recorded.max(proven);
@@ -143,6 +144,7 @@ pub(crate) fn scan_over_corruption(
         rest.scan_after_end(groups);
         scan = rest;
     }
+
     // The corruption may have been caused by a misdirected write of the last group, whose own place
     // then looks unwritten.
     scan.has_residue |= scan.misdirected > scan.end.next;

@@ -117,6 +117,7 @@ impl Core {
             room = 0;
         }
         let plan = Plan::new(room, options.group_size_max, segment_capacity(found.segment_size));
+
         let Recovered { last, recorded, .. } = found;
         Self {
             status: Status::Running,

@@ -85,6 +85,7 @@ impl Comparisons {
                         committed: Index(point.index),
                     });
                 }
+
                 // The group may be down, or belong to another history that is still shorter.
                 Ok(_) | Err(TryRecvError::Closed) => {
                     let attempts = self.attempts.entry(*group).or_default();

@@ -79,6 +79,7 @@ pub(crate) fn check_opened(
     if !lacks_membership && !has_source(&shared.membership, id) {
         return Err(corruption.into());
     }
+
     let flushed = db.flushed().0;
     if flushed > 0 && shared.terms.get(flushed).is_none() {
         // The term of the flushed entry was lost with the manifest. The entry is committed, so

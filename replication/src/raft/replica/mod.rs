@@ -1080,6 +1080,7 @@ impl RaftReplica {
         let core = &mut self.core;
         let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
         batching::merge(&mut messages, len_max);
+
         for (to, mut message) in messages {
             if self.full_disks.withhold(core, to, &message.body) {
                 continue;

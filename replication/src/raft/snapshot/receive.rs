@@ -506,6 +506,7 @@ impl Receiver {
         if !core.applier.is_idle() && !is_obsolete {
             return Ok(None);
         }
+
         let Some(incoming) = &mut self.current else { return Ok(None) };
         if keeps_log(core, meta.index, meta.term) {
             // Raft restarts after the installation, and reads only the durable part of the log.
@@ -519,6 +520,7 @@ impl Receiver {
             core.engine().install_under_log(&install)?;
             return Ok(Some(installed));
         }
+
         // Raft accepts a snapshot only from its leader, and the sender may have been deposed during
         // the transfer. A snapshot holds only committed entries, so it can be attributed to the
         // current leader.
