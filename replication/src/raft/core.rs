@@ -4,15 +4,20 @@
 //! receives the [`Core`] as an argument when it needs Raft, the log or the store.
 //! [`RaftReplica`](crate::RaftReplica) owns them all and fixes the order in which they run.
 
-use strandline_engine::Engine;
+use strandline_engine::{Engine, Index};
 
+use crate::raft::applied_state::terms::RUNS_MAX;
 use crate::raft::consensus::{Consensus, Pipeline};
 use crate::raft::driver_interface::applier::Applier;
-use crate::raft::message::{Body, Message};
-use crate::raft::recovery::history;
+use crate::raft::message::{Body, History, Message, SnapshotBody, TermStart};
 use crate::raft::storage::hard_state::HardStateFile;
 use crate::raft::storage::log::Log;
 use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, election_rules};
+
+/// The most terms in the history of a heartbeat. It is small because heartbeats are sent again and
+/// again to a peer that is down. A peer that lags by more terms compares histories when the next
+/// append arrives, which has more of them.
+const HEARTBEAT_TERMS_MAX: usize = 16;
 
 /// Raft with its durable state and its state machine.
 pub(crate) struct Core {
@@ -148,7 +153,42 @@ impl Core {
 
     pub(crate) fn send_message(&self, to: ReplicaId, message: Message, output: &mut Output) {
         let cluster = self.options.cluster;
-        let history = history::for_message(self, to, &message);
+        let history = self.history_for(to, &message);
         output.messages.push(Envelope { from: self.id(), to, cluster, message, history });
+    }
+
+    /// Returns the part of this replica's history that must accompany a message to `to`.
+    fn history_for(&self, to: ReplicaId, message: &Message) -> History {
+        let (count_max, committed) = match message.body {
+            Body::Heartbeat { committed, .. } => (HEARTBEAT_TERMS_MAX, Some(committed)),
+            Body::Append { .. }
+            | Body::ReadAnswer { .. }
+            | Body::Repair { .. }
+            | Body::Snapshot(SnapshotBody::Offer { .. }) => (RUNS_MAX, None),
+            _ => return History::default(),
+        };
+
+        // A former leader that repairs its log only guesses the terms of the unreadable entries,
+        // so it must not present them as a leader's.
+        let is_certain = |start: &TermStart| start.term == message.term && !self.log().has_holes();
+        let own_start = self.consensus.start_as_leader().filter(is_certain);
+        let is_repair = matches!(message.body, Body::Repair { .. });
+        if own_start.is_none() && !is_repair {
+            return History::default();
+        }
+
+        // A peer that has acknowledged an entry of this term has already compared the earlier
+        // terms. It gets only the current term, or for a heartbeat the terms from its commit index
+        // on. Any other peer gets all terms, up to `count_max`.
+        let all = self.log().terms().starts();
+        let needed_from = own_start
+            .filter(|start| !is_repair && self.consensus.matched(to) >= start.first)
+            .map_or(Index(0), |start| committed.unwrap_or(start.first));
+        let first = all.partition_point(|start| start.first <= needed_from).saturating_sub(1);
+
+        let mut terms = all[first.max(all.len().saturating_sub(count_max))..].to_vec();
+        // The log of a new leader may not have taken its first entry yet.
+        terms.extend(own_start.filter(|start| all.last() != Some(start)));
+        History { is_leader: own_start.is_some(), terms }
     }
 }

@@ -39,20 +39,15 @@ use strandline_disk::{Disk, File, OpenMode, canary};
 use strandline_engine::{GroupId, Index};
 
 use crate::ids::NodeId;
-use crate::raft::applied_state::terms::{RUNS_MAX, Terms};
+use crate::raft::applied_state::terms::Terms;
 use crate::raft::core::Core;
-use crate::raft::message::{Body, Envelope, History, Message, SnapshotBody, TermStart};
-use crate::{ReplicaId, Result, Term};
+use crate::raft::message::{Body, Envelope, History, TermStart};
+use crate::{Result, Term};
 
 /// The *seed*, which is the survivor from which a group is rebuilt, skips this many terms. Clients
 /// and other nodes prefer the leader with the highest term, and the lost members may have held
 /// elections that the seed never heard of.
 pub(crate) const SEED_TERM_GAP: u64 = 1_000_000;
-
-/// The most terms in the history of a heartbeat. It is small because heartbeats are sent again and
-/// again to a peer that is down. A peer that lags by more terms compares histories when the next
-/// append arrives, which has more of them.
-const HEARTBEAT_TERMS_MAX: usize = 16;
 
 /// The name of the file in the group's directory. `docs/format/hard-state.md` has its format.
 const COMMIT_POINT_FILE: &str = "commit-point";
@@ -314,41 +309,6 @@ pub(crate) fn commits_other_entry(core: &Core, envelope: &Envelope) -> bool {
         && committed > core.consensus.committed()
         && !core.log().has_holes()
         && envelope.history.at(committed).is_some_and(is_other)
-}
-
-/// Returns the part of this replica's history that must accompany a message to `to`.
-pub(crate) fn for_message(core: &Core, to: ReplicaId, message: &Message) -> History {
-    let (count_max, committed) = match message.body {
-        Body::Heartbeat { committed, .. } => (HEARTBEAT_TERMS_MAX, Some(committed)),
-        Body::Append { .. }
-        | Body::ReadAnswer { .. }
-        | Body::Repair { .. }
-        | Body::Snapshot(SnapshotBody::Offer { .. }) => (RUNS_MAX, None),
-        _ => return History::default(),
-    };
-
-    // A former leader that repairs its log only guesses the terms of the unreadable entries, so it
-    // must not present them as a leader's.
-    let is_certain = |start: &TermStart| start.term == message.term && !core.log().has_holes();
-    let own_start = core.consensus.start_as_leader().filter(is_certain);
-    let is_repair = matches!(message.body, Body::Repair { .. });
-    if own_start.is_none() && !is_repair {
-        return History::default();
-    }
-
-    // A peer that has acknowledged an entry of this term has already compared the earlier terms. It
-    // gets only the current term, or for a heartbeat the terms from its commit index on. Any other
-    // peer gets all terms, up to `count_max`.
-    let all = core.log().terms().starts();
-    let needed_from = own_start
-        .filter(|start| !is_repair && core.consensus.matched(to) >= start.first)
-        .map_or(Index(0), |start| committed.unwrap_or(start.first));
-    let first = all.partition_point(|start| start.first <= needed_from).saturating_sub(1);
-
-    let mut terms = all[first.max(all.len().saturating_sub(count_max))..].to_vec();
-    // The log of a new leader may not have taken its first entry yet.
-    terms.extend(own_start.filter(|start| all.last() != Some(start)));
-    History { is_leader: own_start.is_some(), terms }
 }
 
 /// Compares this replica's committed entries with the commit point of a replica that has left.
