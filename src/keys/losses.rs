@@ -29,7 +29,7 @@ use crate::{Error, Result, Value, ValueType};
 /// The number of incomplete values of each type that are recognised when they are put.
 const RECENT_MAX: usize = 1024;
 
-/// What decoding has lost of a stored value.
+/// A field of a stored value that decoding has lost.
 #[derive(Debug)]
 pub struct Loss {
     /// The name of one of the unknown fields.

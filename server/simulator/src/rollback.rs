@@ -58,7 +58,7 @@ pub(crate) enum Event {
 /// The last write that a replica had applied at this index.
 type Applied = (Index, Vec<u8>);
 
-/// What one replica knows to be committed.
+/// The entries that one replica knows to be committed.
 #[derive(Default)]
 struct Knowledge {
     /// The write that it had applied at its last tick, and the lifetime of that process.

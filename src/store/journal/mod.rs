@@ -356,7 +356,7 @@ pub(crate) fn paths(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(names.map(|name| dir.join(name)).collect())
 }
 
-/// What could be read of a file.
+/// The readable contents of a file.
 struct Contents {
     cache: PageCache,
     salt: u32,

@@ -45,7 +45,7 @@ pub(super) struct Entry {
     pub(super) options: Vec<OsString>,
 }
 
-/// What a file system does with a sync.
+/// The effect that a sync has on a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syncs {
     /// It makes the layer below it sync.
