@@ -2,13 +2,16 @@
 //!
 //! The syntax is described under "Test scripts" in `docs/internals/testing.md`. This crate knows
 //! titles, comments, the arrow, the wildcard and loops. The runner of each subject defines its own
-//! commands.
+//! commands. [`check_file`] runs a script whose outputs `UPDATE_GOLDEN=1` can regenerate.
 //!
 //! A mistake in a script is a panic. That includes a script, a test or a loop that would run
 //! nothing, because it would pass unnoticed.
 
+mod golden;
 #[cfg(test)]
 mod tests;
+
+pub use golden::check_file;
 
 /// A test, or the rest of a test for one value of a loop.
 #[derive(Clone, Debug)]
@@ -28,7 +31,7 @@ pub struct Step {
     pub line: usize,
     /// The text before the arrow.
     pub command: String,
-    /// The text after the arrow, if the line has one.
+    /// The text after or below the arrow, if the line has one.
     pub expected: Option<String>,
 }
 
@@ -48,7 +51,7 @@ impl Test {
     }
 }
 
-/// The number and the text of a line, with its indentation.
+/// The number and the text of a line, with its indentation and any lines of output below it.
 type Line = (usize, String);
 
 /// Returns the tests of a script.
@@ -60,13 +63,21 @@ pub fn parse(script: &str) -> Vec<Test> {
     let mut preamble: Vec<Line> = Vec::new();
     let mut tests: Vec<(&str, Vec<Line>)> = Vec::new();
 
-    for (number, text) in (1..).zip(script.lines()) {
+    let mut rest = (1..).zip(script.lines()).peekable();
+    while let Some((number, text)) = rest.next() {
         // A comment needs the space, so that a line of Lua can begin with `#!lua`.
         if matches!(text.split_whitespace().next(), None | Some("#")) {
             continue;
         }
 
-        let line = (number, text.trim_end().to_owned());
+        let mut line = (number, text.trim_end().to_owned());
+        if line.1.ends_with(" =>") {
+            while let Some(output) = rest.peek().and_then(|&(_, below)| output_line(below)) {
+                line.1 += &format!("\n{output}");
+                rest.next();
+            }
+        }
+
         if let Some(title) = text.strip_prefix("== ") {
             tests.push((title.trim(), preamble.clone()));
         } else if let Some((_, lines)) = tests.last_mut() {
@@ -78,6 +89,12 @@ pub fn parse(script: &str) -> Vec<Test> {
 
     assert!(!tests.is_empty(), "the script has no test");
     tests.into_iter().map(|(title, lines)| parse_test(title.to_owned(), &lines)).collect()
+}
+
+/// Returns the text after the bar, if `text` has the form of a line of output.
+fn output_line(text: &str) -> Option<&str> {
+    let output = text.trim().strip_prefix('|')?;
+    Some(output.strip_prefix(' ').unwrap_or(output))
 }
 
 fn parse_test(title: String, lines: &[Line]) -> Test {
@@ -98,6 +115,10 @@ fn parse_test(title: String, lines: &[Line]) -> Test {
 }
 
 fn parse_step(line: usize, text: &str) -> Step {
+    if let Some((command, below)) = text.split_once(" =>\n") {
+        return Step { line, command: command.trim().to_owned(), expected: Some(below.to_owned()) };
+    }
+
     let empty_output = || Some((text.strip_suffix(" =>")?, ""));
     let (command, expected) = text.split_once(" => ").or_else(empty_output).unzip();
     Step {

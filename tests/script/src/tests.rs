@@ -84,3 +84,30 @@ fn an_output_is_compared_exactly_except_at_dots() {
         assert_eq!(fits("-ERR no such clé", expected), is_match, "{expected}");
     }
 }
+
+#[test]
+fn an_output_of_several_lines_follows_its_command() {
+    let script = "== T\nfor i in 7,8\nshow =>\n  |  a => ${i}\n  |\n  | # b\nlen";
+    assert_eq!(runs(script)[0], "T [i = 7]: 3 show ( a => 7\n\n# b), 7 len");
+}
+
+/// Regenerates a script in which each command prints its words, one on each line.
+fn regenerated(script: &str) -> String {
+    let run = |script: &str| golden::run_all(script, || (), |(), text| text.replace(' ', "\n"));
+    let updated = golden::regenerate(script, &run(script));
+    assert!(run(&updated).iter().all(golden::Outcome::fits), "{updated}");
+    updated
+}
+
+#[test]
+fn regeneration_replaces_only_the_outputs_that_do_not_fit() {
+    let old = "== T\n# Why.\nabc => a...\n\na b => c\nd   =>\n  | e\n  | f\ng\n";
+    let new = "== T\n# Why.\nabc => a...\n\na b =>\n  | a\n  | b\nd   => d\ng => g\n";
+    assert_eq!(regenerated(old), new);
+}
+
+#[test]
+#[should_panic(expected = "edit line 3 by hand")]
+fn regeneration_refuses_a_line_whose_output_varies() {
+    regenerated("== T\nfor i in 1,2\n${i} => 1");
+}
