@@ -2,7 +2,7 @@
 //!
 //! A canary is named at the code that it breaks, with [`canary!`](macro@crate::canary). A test enables it
 //! for the whole process with `switch_on`. Canaries are compiled in only with debug assertions or
-//! the `canary` feature. `docs/internals/canaries.md` says how to check them and how to add one.
+//! the `canary` feature. `docs/internals/testing.md` says how to check them and how to add one.
 
 /// Whether canaries are compiled in. A release build of the server then fails, unless the server's
 /// own feature `canary` is enabled.

@@ -43,9 +43,9 @@ fn the_guide_shows_the_lost_write_that_its_command_finds() {
     let finding = &output[output.find("FAILED").unwrap()..];
     assert!(finding.contains("\nlost write: "), "{finding}");
 
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/library/fuzzing.md");
+    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/fuzzing.md");
     let is_shown = std::fs::read_to_string(guide).unwrap().contains(finding);
-    assert!(is_shown, "copy this into docs/library/fuzzing.md:\n{finding}");
+    assert!(is_shown, "copy this into docs/fuzzing.md:\n{finding}");
 }
 
 #[test]
