@@ -112,7 +112,7 @@ pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;
 pub use handles::view::{Readable, View};
 pub use keys::range::KeyRange;
-pub use keys::types::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
+pub use keys::traits::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
 pub use leadership::{Leadership, LeadershipFeed};
 #[cfg(feature = "typed")]
 pub use machine::{Machine, MachineHandle};

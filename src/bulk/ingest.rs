@@ -25,7 +25,7 @@ use crate::bulk::temporary::Temporary;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::store::cleaning::abandoned;
-use crate::store::mutation::room::Staged;
+use crate::store::mutation::ingestion_space::Staged;
 use crate::store::mutation::{Action, Write};
 use crate::{
     AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result, ValueType,
@@ -376,7 +376,11 @@ fn commit_staged(
     writer.room().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
-        crate::store::replicated_log::room::prepare(replica.real_host()?, staging.id(), batches)?;
+        crate::store::replicated_log::preparation::prepare(
+            replica.real_host()?,
+            staging.id(),
+            batches,
+        )?;
     }
     writer.room().prepare(staging.id(), batches.last())?;
 
@@ -485,7 +489,7 @@ mod tests {
 
         let before = count_tables(dir.path());
         let host = db.store().replica().unwrap().real_host().unwrap();
-        crate::store::replicated_log::room::prepare(host, keyspace.id(), &batches).unwrap();
+        crate::store::replicated_log::preparation::prepare(host, keyspace.id(), &batches).unwrap();
         assert!(count_tables(dir.path()) > before);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `types` | the traits for the types of keys and values |
+//! | `traits` | the traits for the types of keys and values |
 //! | `typed` | their encodings through `serde` |
 //! | `losses` | keeps an older program from erasing the fields of a newer one |
 //! | `layout` | the properties of a keyspace, and the rows of keys that expire |
@@ -13,6 +13,6 @@ pub(crate) mod layout;
 pub(crate) mod losses;
 pub(crate) mod overlay;
 pub(crate) mod range;
+pub(crate) mod traits;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;
-pub(crate) mod types;

@@ -6,7 +6,7 @@ use std::ops::{self, Bound, RangeBounds};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Pair, Range, Read};
 
-use super::types::{AsKey, Bytes};
+use super::traits::{AsKey, Bytes};
 use crate::Result;
 
 /// A range of keys in Rust's syntax: `..`, `a..`, `..b`, `..=b`, `a..b`, `a..=b`, or a pair of

@@ -69,7 +69,7 @@ use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 use crate::store::mutation::command::{Command, Context, Effect, MachineSlot, PendingWrites};
 use crate::store::mutation::history::{Footprint, History, ReadSet, Watch};
-use crate::store::mutation::room::Room;
+use crate::store::mutation::ingestion_space::Room;
 use crate::store::mutation::turns::{Claim, PlaceId, TURN_MIN, Turns};
 #[cfg(feature = "replicated")]
 use crate::store::mutation::waiting;

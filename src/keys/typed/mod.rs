@@ -28,7 +28,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::losses::Loss;
-use super::types::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
+use super::traits::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
 use crate::{Error, Result, Value};
 
 impl<K: Serialize + DeserializeOwned + PartialEq + 'static> KeyType for K {

@@ -8,7 +8,7 @@
 //! | [`turns`] | the wait queue that keeps a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
 //! | `closure` | whether the current thread is inside the closure of a transaction |
-//! | `room` | reserves the disk space for an ingestion |
+//! | `ingestion_space` | reserves the disk space for an ingestion |
 //! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
 
 use std::sync::atomic::AtomicBool;
@@ -26,7 +26,7 @@ use history::{ReadSet, Watch};
 pub(crate) mod closure;
 pub(crate) mod command;
 pub(crate) mod history;
-pub(crate) mod room;
+pub(crate) mod ingestion_space;
 pub(crate) mod turns;
 pub(crate) mod waiting;
 

@@ -14,16 +14,16 @@
 //!    `recent` writes.
 //! 5. The reply returns to the proposer, which wakes the writer.
 //!
-//! `format` encodes requests and replies. `room` prepares the replicas for an ingestion.
+//! `format` encodes requests and replies. `preparation` prepares the replicas for an ingestion.
 
 pub(crate) mod applier;
 mod executor;
 pub(crate) mod format;
 pub(crate) mod host;
+pub(crate) mod preparation;
 pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
-pub(crate) mod room;
 pub(crate) mod session;
 
 use std::sync::{Arc, Mutex};

@@ -2,7 +2,7 @@
 //!
 //! The ingesting node makes two kinds of request to each replica that holds data:
 //!
-//! 1. It claims the [disk space](crate::store::mutation::room) for the tables. If a replica lacks
+//! 1. It claims the [disk space](crate::store::mutation::ingestion_space) for the tables. If a replica lacks
 //!    that, the ingestion fails.
 //! 2. It asks the replica to write the tables, and polls until that is done. Applying the entry
 //!    then delays no other write.
@@ -20,8 +20,8 @@ use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
 use super::format::Input;
 use super::host::RealHost;
+use crate::store::mutation::ingestion_space::{Offer, Room, Staged};
 use crate::store::mutation::lock;
-use crate::store::mutation::room::{Offer, Room, Staged};
 use crate::store::mutation::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
