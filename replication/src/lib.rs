@@ -88,8 +88,8 @@ pub use raft::recovery::history::{
     CommitPoint, Comparison, Conflict, stored_commit_point, sync_commit_point,
 };
 pub use raft::replica::RaftReplica;
-pub use raft::replica::found::{found_group, replication_state_len, restored_directory};
 pub use raft::replica::open::{SetAside, identity, set_aside};
+pub use raft::replica::restored::{found_group, replication_state_len, restored_directory};
 pub use raft::snapshot::staging::{Staging, Wrote};
 
 pub use raft::election_rules;

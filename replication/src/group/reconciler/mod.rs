@@ -4,11 +4,11 @@
 //! Raft's membership and takes one step at a time. Only a transfer of leadership is requested from
 //! the leader directly.
 
-mod follower;
 mod identity;
+mod review;
 mod steps;
 
-pub(super) use self::follower::PlanFollower;
+pub(super) use self::review::PlanFollower;
 use super::{NodeId, Refusal};
 use crate::{MemberRole, ReplicaId, Status};
 

@@ -19,7 +19,6 @@
 
 mod brief;
 mod election;
-pub(crate) mod found;
 pub(crate) mod identity;
 mod invariants;
 mod lag;
@@ -27,6 +26,7 @@ mod monitor;
 pub(crate) mod open;
 mod proposal;
 mod reconfigure;
+pub(crate) mod restored;
 mod space;
 
 use std::path::Path;
