@@ -10,7 +10,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// The remedy for data that is corrupt or unreadable.
 const REPAIR_ADVICE: &str = "make a copy of the directory, then run `strandline repair` on it \
-                             to see what can be repaired and what would be lost";
+                             to see what can be repaired and what would be lost (for an embedded \
+                             store, see docs/library/operating.md)";
 
 /// An error of a log or a disk. [`Error::duplicate`] takes the place of `Clone`.
 #[derive(Debug, thiserror::Error)]

@@ -23,7 +23,7 @@ use super::path_check::PathCheck;
 use super::root::Identity;
 use super::transfer::write_fully;
 use super::{FILE_MODE, orphaned_writes};
-use crate::real::probe::trial::SECTOR;
+use crate::real::probe::measure::SECTOR;
 use crate::{
     ALIGNMENT_MAX, Buffer, DurableWrite, Error, File, OpenMode, Result, SyncMethod, io_error,
     platform,

@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use self::file::{Access, RealFile};
 use self::immutable::ImmutableFile;
-use self::probe::trial::SECTOR;
+use self::probe::measure::SECTOR;
 use self::root::{Identity, Root};
 use crate::{
     Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue,

@@ -2,14 +2,14 @@
 //!
 //! | log | finds corruption | repairs it |
 //! |---|---|---|
-//! | open | `scrub`, a little at a time | `online`, with records from another copy that `judge` checks |
+//! | open | `scrub`, a little at a time | `online`, with records from another copy that `compare` checks |
 //! | closed | `check`, on which `verify` reports | `salvage`, without another copy and possibly with loss |
 //!
 //! `dump` describes one file for an operator.
 
 pub(crate) mod check;
 pub(crate) mod dump;
-pub(crate) mod judge;
+pub(crate) mod compare;
 pub(crate) mod online;
 pub(crate) mod salvage;
 pub(crate) mod scrub;

@@ -1,6 +1,6 @@
 //! Repairs a corrupt segment of an open log with records from a peer or a backup.
 //!
-//! The supplied records are [verified](super::judge) against whatever survives:
+//! The supplied records are [verified](super::compare) against whatever survives:
 //!
 //! | damage | verified against |
 //! |---|---|
@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use strandline_disk::{Buffer, Disk};
 
-use super::judge::{verify_gap, verify_group};
+use super::compare::{verify_gap, verify_group};
 use crate::driver::Shared;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
 use crate::format::group::{FramedRecord, Group, GroupLocation, PendingGroup};

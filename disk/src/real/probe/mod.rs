@@ -15,7 +15,7 @@
 
 pub(crate) mod device;
 mod mounts;
-pub(crate) mod trial;
+pub(crate) mod measure;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -23,10 +23,10 @@ use std::time::Duration;
 
 pub use self::device::{Device, FileSystem};
 pub use self::mounts::{Mount, durability_warning};
-pub use self::trial::{TOGETHER, Timing};
+pub use self::measure::{TOGETHER, Timing};
 
 use self::device::{device_of, file_system_of};
-use self::trial::{Effort, TrialFile};
+use self::measure::{Effort, TrialFile};
 use crate::platform::fallback_sync_method;
 use crate::real::sync_method::write_queue;
 use crate::{Error, Result, SyncMethod, io_error};
@@ -142,7 +142,7 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
         Err(error) => return Err(error),
     };
     file.measure(dir, sync_method, ONCE).map_err(refuse)?;
-    Ok(file.direct_alignment().unwrap_or(self::trial::SECTOR))
+    Ok(file.direct_alignment().unwrap_or(self::measure::SECTOR))
 }
 
 /// Tries the sync methods in the order of preference, and chooses one. Unless `all` is set, it
