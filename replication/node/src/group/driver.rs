@@ -43,7 +43,7 @@ use super::congestion::Congestion;
 use super::health::Health;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
-use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request, Responder};
+use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, OWN_CLOCK, Query, Request, Responder};
 use crate::platform::channel::{self, Receiver, Sender};
 use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
@@ -74,7 +74,7 @@ const PASS_REQUESTS_MAX: usize = 4096;
 type AppendId = (Index, Term, usize);
 
 /// The workers that write the log and apply entries for a driver.
-pub(super) struct Helpers {
+pub(super) struct Workers {
     pub(super) commit: Vec<Worker>,
     pub(super) apply: Worker,
 }
@@ -91,7 +91,7 @@ pub(super) struct Driver {
     mailbox: Arc<Mailbox>,
     requests: Receiver<Request>,
     tasks: Sender<ApplyTask>,
-    helpers: Arc<Helpers>,
+    workers: Arc<Workers>,
     /// Whether the commit workers have been woken and not dismissed since.
     is_committing: bool,
     /// Set during an idle pass. Messages are then queued but not flushed (*corked*), so that the
@@ -135,7 +135,7 @@ impl Driver {
         mailbox: Arc<Mailbox>,
         requests: Receiver<Request>,
         tasks: Sender<ApplyTask>,
-        helpers: Arc<Helpers>,
+        workers: Arc<Workers>,
         options: &GroupOptions,
     ) -> (Self, Receiver<()>) {
         let status = member.replica().status();
@@ -157,7 +157,7 @@ impl Driver {
             mailbox,
             requests,
             tasks,
-            helpers,
+            workers,
             is_committing: false,
             is_corked: false,
             unflushed: Vec::new(),
@@ -240,6 +240,7 @@ impl Driver {
     /// Runs a pass for one input on a thread that must not block. It never ticks, because a tick
     /// may use the disk.
     pub(super) fn brief_pass(&mut self, input: Input) {
+        assert!(!self.is_corked, "nothing would flush the messages of this pass");
         // Applying entries runs the application's code. Proposals and reads arrive on a client's
         // thread, which may hold locks that this code needs, so they must not apply anything here.
         let may_apply = matches!(input, Input::Received(..) | Input::Flush);
@@ -281,6 +282,8 @@ impl Driver {
             }
         }
 
+        // Ask for the read index only after the last of these reads has arrived. An earlier index
+        // could miss a write that was acknowledged before that read began.
         if !self.new_reads.is_empty() {
             let reads = std::mem::take(&mut self.new_reads);
             let token = self.register(reads);
@@ -299,6 +302,7 @@ impl Driver {
     /// Applies committed entries, sends the queued messages, and starts writing the log. With
     /// `may_apply`, short apply tasks run on this thread. All others go to the apply worker.
     fn end_pass(&mut self, may_apply: bool) {
+        assert!(self.new_reads.is_empty(), "each read has asked for a read index in its pass");
         while may_apply && self.task.as_ref().is_some_and(|task| self.is_brief_task(task)) {
             // A follower sends its messages first, because the leader is waiting for them. A leader
             // applies first, because its clients are waiting for their replies.
@@ -313,7 +317,9 @@ impl Driver {
         self.hand_over_task();
         self.flush_peers();
 
-        self.mailbox.fresh_us.store(self.member.fresh_us().unwrap_or(0), Ordering::Release);
+        self.mailbox
+            .fresh_us
+            .store(self.member.fresh_us().unwrap_or(NEVER_FRESH), Ordering::Release);
         self.start_committing();
     }
 
@@ -329,7 +335,7 @@ impl Driver {
         if let Some(task) = self.task.take() {
             // If the apply worker has panicked, dropping the task stops the replica.
             let _ = self.tasks.send(task);
-            self.helpers.apply.wake();
+            self.workers.apply.wake();
         }
     }
 
@@ -350,7 +356,7 @@ impl Driver {
         if log.last() > log.durable() || self.mailbox.has_stopped.load(Ordering::Acquire) {
             self.is_committing = true;
             self.busy_at = Instant::now();
-            for worker in &self.helpers.commit {
+            for worker in &self.workers.commit {
                 worker.wake();
             }
         }
@@ -367,7 +373,7 @@ impl Driver {
     /// With 1 GiB and four replicas, the share is 256 MiB. If the disk reserve allows a log only
     /// 400 MiB, a follower retains 100 MiB.
     fn retention_share(&self) -> u64 {
-        let share = self.retention_bytes_max / self.network.routes.count().max(1) as u64;
+        let share = self.retention_bytes_max / self.network.mailboxes.count().max(1) as u64;
         let reserve = self.member.replica().engine().reserve();
         let scarce = reserve.map_or(share, |reserve| reserve.log_share() / FOLLOWER_LOG_DIVISOR);
         if scarce >= share || self.member.followed().is_none() {
@@ -385,10 +391,11 @@ impl Driver {
     fn tick(&mut self, now: Instant) {
         // Count from now, and not from when this tick was due. Leases assume that n ticks take at
         // least `n * TICK`, which catching up after a delay would break.
+        assert!(now >= self.next_tick, "an early tick would shorten the promise not to vote");
         self.next_tick = now + TICK;
 
-        let age_us_max = self.mailbox.max_age_us.swap(0, Ordering::Relaxed);
-        if age_us_max > 0 {
+        let age_us_max = self.mailbox.wanted_age.take_us();
+        if let Some(age_us_max) = age_us_max {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
         self.member.set_retention_bytes_max(self.retention_share());
@@ -408,7 +415,7 @@ impl Driver {
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
-        if has_work || has_stopped || age_us_max > 0 || !is_settled(&status) {
+        if has_work || has_stopped || age_us_max.is_some() || !is_settled(&status) {
             self.busy_at = now;
         }
 
@@ -486,17 +493,20 @@ impl Driver {
             // The end of the pass flushes the replica.
             Request::Step(Input::Flush) => {}
             Request::Step(input) => {
+                // The queued append is lost with the connection, so its repetition must be sent.
                 if let Input::Disconnected(peer) = &input {
                     self.large_appends.remove(peer);
                 }
                 self.step(input);
             }
             Request::Received(input, cost) => {
-                self.mailbox.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
+                let queued = self.mailbox.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
+                assert!(queued >= cost, "a frame is counted before it is queued");
                 self.step(input);
             }
             Request::Query(query) => {
-                self.mailbox.queries.fetch_sub(1, Ordering::Relaxed);
+                let queued = self.mailbox.queries.fetch_sub(1, Ordering::Relaxed);
+                assert!(queued > 0, "a query is counted before it is queued");
                 self.query(query);
             }
             Request::Stop => self.must_stop = true,
@@ -642,6 +652,7 @@ impl Driver {
             self.health.report_disk_full();
         }
 
+        // Put the buffers back before the nested steps below, whose effects go into them.
         self.effects = effects;
         // These forwarded proposals never left this node, so the member knows that the leader has
         // not executed them.
@@ -711,6 +722,7 @@ impl Driver {
             self.pass(self.requests.recv_deadline(self.next_tick).ok());
         }
 
+        // Answer the requests that are left, so that their callers need not wait for a timeout.
         self.member.abandon_requests(&mut self.effects);
         self.perform_effects();
         self.flush_peers();
@@ -753,6 +765,8 @@ fn large_append(message: &PeerMessage) -> Option<AppendId> {
 impl Drop for Driver {
     fn drop(&mut self) {
         self.announce_leadership(None);
+        // A panic bypasses the handling of errors in `step`, and the replica would seem to be
+        // running.
         if std::thread::panicking() {
             self.mailbox.has_stopped.store(true, Ordering::Release);
             self.mailbox.role_change.notify_waiters();

@@ -27,12 +27,12 @@ use thread_local::ThreadLocal;
 use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
-use super::driver::{Driver, Helpers};
+use super::driver::{Driver, Workers};
 use super::runner::Runner;
 use super::worker::{ExecutorThread, LINGER, Worker, run_round};
 use crate::group::network::Network;
 use crate::group::network::control::Control;
-use crate::group::network::mailbox::{Mailbox, OWN_CLOCK, Query, Request};
+use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, OWN_CLOCK, Query, Request, WantedAge};
 use crate::platform::channel::{self, Receiver};
 use crate::platform::clock::{self, Delay};
 use crate::platform::disk;
@@ -75,7 +75,7 @@ pub(super) struct Replicated {
 /// The parts of an open group that `close` stops or releases.
 struct Running {
     driver_ended: Receiver<()>,
-    helpers: Arc<Helpers>,
+    workers: Arc<Workers>,
     executor: Option<ExecutorThread>,
     /// Keeps the node's connections open for as long as the group is.
     network: Arc<Network>,
@@ -103,8 +103,8 @@ impl Replicated {
             progress,
             role_change: Notify::new(),
             on_missed_broadcast: OnceLock::new(),
-            fresh_us: AtomicU64::new(0),
-            max_age_us: AtomicU64::new(0),
+            fresh_us: AtomicU64::new(NEVER_FRESH),
+            wanted_age: WantedAge::new(),
             clock_offset_ms: AtomicI64::new(OWN_CLOCK),
             has_stopped: AtomicBool::new(false),
             has_panicked: AtomicBool::new(false),
@@ -120,7 +120,7 @@ impl Replicated {
 
         // The replica has at most one apply task in flight.
         let (tasks, queue) = channel::bounded(1);
-        let helpers = Arc::new(start_helpers(&db, &mailbox, queue)?);
+        let workers = Arc::new(start_workers(&db, &mailbox, queue)?);
         let execution = replica.execution().cloned();
         let start_executor = |execution: Arc<Execution>| {
             let mailbox = mailbox.clone();
@@ -131,14 +131,16 @@ impl Replicated {
         };
         let executor = execution.clone().map(start_executor).transpose()?;
 
-        network.routes.attach(options.db.group, mailbox.clone());
+        // Attach the mailbox before the driver starts, so that its first pass has the cluster map
+        // and no answer to its first messages is dropped.
+        network.mailboxes.attach(options.db.group, mailbox.clone());
         let (driver, driver_ended) = Driver::new(
             replica,
             network.clone(),
             mailbox.clone(),
             received,
             tasks,
-            helpers.clone(),
+            workers.clone(),
             options,
         );
         mailbox.runner.start(driver);
@@ -155,7 +157,7 @@ impl Replicated {
             election_timeout: options.election_timeout,
             stale_reads: ThreadLocal::new(),
             is_closed: AtomicBool::new(false),
-            running: Mutex::new(Some(Running { driver_ended, helpers, executor, network })),
+            running: Mutex::new(Some(Running { driver_ended, workers, executor, network })),
         })
     }
 
@@ -254,12 +256,13 @@ impl Replicated {
         if self.is_witness || max_age.is_zero() || self.control.fenced().is_some() {
             return None;
         }
-        let max_age_us = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX);
-        self.mailbox.max_age_us.store(max_age_us, Ordering::Relaxed);
-        // `fresh_us` is the last time at which the state was known to be current, or 0 if there is
-        // none. The clock is read after it, so the age is never underestimated.
+        self.mailbox.wanted_age.request(max_age);
+
+        // `fresh_us` is the last time at which the state was known to be current. The clock is read
+        // after it, so the age is never underestimated.
         let fresh_us = self.mailbox.fresh_us.load(Ordering::Acquire);
-        (fresh_us > 0).then(|| Duration::from_micros(clock::steady_us().saturating_sub(fresh_us)))
+        (fresh_us != NEVER_FRESH)
+            .then(|| Duration::from_micros(clock::steady_us().saturating_sub(fresh_us)))
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -287,6 +290,7 @@ impl Replicated {
     pub(super) fn begin_close(&self) {
         if !self.is_closed.swap(true, Ordering::AcqRel) {
             self.mailbox.role_change.notify_waiters();
+            // The group is now closed, so this refuses the proposals that were never flushed.
             self.flush(false);
             // The replica transfers leadership while the links and the log still work.
             self.mailbox.send(Request::Stop);
@@ -296,23 +300,23 @@ impl Replicated {
     pub(super) fn close(&self) -> Result<()> {
         // The lock is held to the end, so that a second caller waits for the first.
         let mut running = lock(&self.running);
-        let Some(Running { driver_ended, helpers, executor, network }) = running.take() else {
+        let Some(Running { driver_ended, workers, executor, network }) = running.take() else {
             return Ok(());
         };
 
         self.begin_close();
-        // The driver's leadership transfer needs the workers, the mailbox's route and the log, so
+        // The driver's leadership transfer needs the workers, the peers' messages and the log, so
         // they stop only after the driver has ended.
         let _ = driver_ended.recv();
-        let mut results = vec![self.mailbox.runner.stop(), helpers.apply.stop()];
+        let mut results = vec![self.mailbox.runner.stop(), workers.apply.stop()];
         results.extend(executor.as_ref().map(ExecutorThread::close));
-        network.routes.detach(&self.mailbox);
+        network.mailboxes.detach(&self.mailbox);
         drop(network);
 
         // Close the engine before stopping the commit workers. Stopping waits for a worker, which
         // may stay in `Engine::lead` until the log is closed.
         results.push(self.db.close().map_err(Error::from));
-        results.extend(helpers.commit.iter().map(Worker::stop));
+        results.extend(workers.commit.iter().map(Worker::stop));
         // Nothing more will be applied, so release the callers whose entries are still uncommitted.
         self.db.stop(strandline_engine::Error::Closed);
         results.into_iter().collect()
@@ -321,11 +325,11 @@ impl Replicated {
 
 /// Creates the commit workers and the apply worker. A simulation has no commit workers, because it
 /// drives the log itself.
-fn start_helpers(
+fn start_workers(
     db: &Engine,
     mailbox: &Arc<Mailbox>,
     tasks: Receiver<ApplyTask>,
-) -> Result<Helpers> {
+) -> Result<Workers> {
     let start_commit = |db: Engine| {
         Worker::dedicated("commit", move || {
             IS_COMMIT_THREAD.set(true);
@@ -343,7 +347,7 @@ fn start_helpers(
             mailbox.step_here(Input::Applied(task.run()));
         }
     })?;
-    Ok(Helpers { commit, apply })
+    Ok(Workers { commit, apply })
 }
 
 /// Passes a round of the executor to the replica.

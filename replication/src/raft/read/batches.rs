@@ -38,6 +38,14 @@ struct Batch {
     start: BatchStart,
 }
 
+/// A batch that has its read index, and waits until that entry is applied.
+#[derive(Debug)]
+struct Confirmed {
+    index: Index,
+    tokens: Vec<u64>,
+    started_us: u64,
+}
+
 /// The circumstances in which a batch started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchStart {
@@ -59,8 +67,7 @@ pub(super) struct Batches {
     /// The number of followers' requests that were given a suffix.
     requests: u64,
     batch: Option<Batch>,
-    /// The read index, reads and start time of each confirmed batch that waits for the state.
-    confirmed: VecDeque<(Index, Vec<u64>, u64)>,
+    confirmed: VecDeque<Confirmed>,
     /// The state contains everything that was committed at this time.
     fresh_us: Option<u64>,
     /// The age limit of a `KeepFresh` request, and its remaining ticks.
@@ -76,7 +83,7 @@ impl Batches {
     }
 
     pub(super) fn count(&self) -> usize {
-        let confirmed: usize = self.confirmed.iter().map(|(_, tokens, _)| tokens.len()).sum();
+        let confirmed: usize = self.confirmed.iter().map(|batch| batch.tokens.len()).sum();
         self.waiting.len() + confirmed + self.batch.as_ref().map_or(0, |batch| batch.tokens.len())
     }
 
@@ -91,7 +98,11 @@ impl Batches {
     }
 
     pub(super) fn keep_fresh(&mut self, age_us_max: u64) {
-        self.keep = Some((age_us_max, KEEP_TICKS));
+        // A looser limit must not replace a stricter one, whose reader would then find the state
+        // too old. Nor does it prolong the stricter one, whose reader may be gone.
+        if self.keep.is_none_or(|(current_us, _)| age_us_max <= current_us) {
+            self.keep = Some((age_us_max, KEEP_TICKS));
+        }
     }
 
     pub(super) fn fresh_us(&self) -> Option<u64> {
@@ -102,7 +113,7 @@ impl Batches {
     /// the age limit old, for example after 250 ms with a limit of 1 s. That leaves time for
     /// retries. More batches do not help while the state is not advancing.
     pub(super) fn needs_refresh(&self, now_us: u64) -> bool {
-        let asked_us = self.confirmed.back().map(|(_, _, started_us)| *started_us);
+        let asked_us = self.confirmed.back().map(|batch| batch.started_us);
         let is_old = |(age_us_max, _)| {
             let last_us = self.fresh_us.max(asked_us);
             last_us.is_none_or(|last_us| now_us.saturating_sub(last_us) >= age_us_max / 4)
@@ -138,7 +149,7 @@ impl Batches {
     pub(super) fn confirm_waiting(&mut self, index: Index, now_us: u64) -> usize {
         let tokens = std::mem::take(&mut self.waiting);
         let count = tokens.len();
-        self.confirmed.push_back((index, tokens, now_us));
+        self.confirmed.push_back(Confirmed { index, tokens, started_us: now_us });
         count
     }
 
@@ -161,7 +172,7 @@ impl Batches {
             return None;
         }
         let Batch { tokens, start, .. } = self.batch.take()?;
-        self.confirmed.push_back((index, tokens, start.at_us));
+        self.confirmed.push_back(Confirmed { index, tokens, started_us: start.at_us });
         Some(start)
     }
 
@@ -169,7 +180,7 @@ impl Batches {
     pub(super) fn take_readable(&mut self, applied: Index) -> Vec<u64> {
         let mut readable = Vec::new();
         let fresh_us = &mut self.fresh_us;
-        self.confirmed.retain_mut(|(index, tokens, started_us)| {
+        self.confirmed.retain_mut(|Confirmed { index, tokens, started_us }| {
             let is_readable = *index <= applied;
             if is_readable {
                 readable.append(tokens);
@@ -183,7 +194,7 @@ impl Batches {
     /// Removes all reads, confirmed or not.
     pub(super) fn take_all(&mut self) -> Vec<u64> {
         let confirmed = std::mem::take(&mut self.confirmed);
-        let mut all: Vec<u64> = confirmed.into_iter().flat_map(|(_, tokens, _)| tokens).collect();
+        let mut all: Vec<u64> = confirmed.into_iter().flat_map(|batch| batch.tokens).collect();
         all.append(&mut self.take_unconfirmed());
         all
     }
@@ -254,6 +265,21 @@ mod tests {
             reads.tick(2);
         }
         assert!(!reads.needs_refresh(2_000_000));
+    }
+
+    #[test]
+    fn the_strictest_staleness_bound_counts_until_it_expires() {
+        let mut reads = Batches::new(ReplicaId(1), 5);
+        let context = reads.start(at(1000)).unwrap();
+        reads.confirm(Index(1), &context);
+
+        reads.keep_fresh(400);
+        for _ in 0..KEEP_TICKS {
+            assert!(reads.needs_refresh(1100));
+            reads.tick(2);
+            reads.keep_fresh(4000);
+        }
+        assert!(!reads.needs_refresh(1100) && reads.needs_refresh(2000));
     }
 
     /// If the state stops advancing, confirmed batches must not accumulate without bound.

@@ -9,6 +9,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use strandline_replication::group::{
     AdminCommand, Copies, Input, LogId, ModeStatus, NodeId, NodeList, PeerMessage, Refusal,
@@ -32,6 +33,9 @@ const QUERIES_MAX: usize = 1 << 16;
 /// The value of [`Mailbox::clock_offset_ms`] while this node's own wall clock applies.
 pub(crate) const OWN_CLOCK: i64 = i64::MIN;
 
+/// The value of [`Mailbox::fresh_us`] while no time is known at which the state was current.
+pub(crate) const NEVER_FRESH: u64 = 0;
+
 /// Takes the result of a read or of an operator's command back to its caller.
 pub(crate) type Responder = oneshot::Sender<std::result::Result<(), Refusal>>;
 
@@ -54,6 +58,34 @@ pub(crate) enum Query {
     Compare(CommitPoint, oneshot::Sender<Comparison>),
 }
 
+/// The strictest staleness bound that a reader has asked for since the last tick. A state that is
+/// fresh enough for that reader is fresh enough for all.
+pub(crate) struct WantedAge(AtomicU64);
+
+impl WantedAge {
+    /// No reader has asked.
+    const NONE: u64 = u64::MAX;
+
+    pub(crate) fn new() -> Self {
+        Self(AtomicU64::new(Self::NONE))
+    }
+
+    pub(crate) fn request(&self, max_age: Duration) {
+        let max_age_us = max_age.as_micros().min((Self::NONE - 1).into());
+        let max_age_us = u64::try_from(max_age_us).expect("it is below `NONE`");
+
+        // Most calls write nothing, so readers on different cores do not slow each other down.
+        if max_age_us < self.0.load(Ordering::Relaxed) {
+            self.0.fetch_min(max_age_us, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the bound in microseconds, and forgets it.
+    pub(crate) fn take_us(&self) -> Option<u64> {
+        Some(self.0.swap(Self::NONE, Ordering::Relaxed)).filter(|age_us| *age_us != Self::NONE)
+    }
+}
+
 /// The state shared between the replica's thread and all others.
 pub(crate) struct Mailbox {
     pub(crate) requests: Sender<Request>,
@@ -66,6 +98,7 @@ pub(crate) struct Mailbox {
     pub(crate) frame_bytes: AtomicUsize,
     /// The number of queued queries.
     pub(crate) queries: AtomicUsize,
+    /// The status of the replica and its list of nodes, as of the last tick or later.
     pub(crate) status: Mutex<(Arc<Status>, Arc<NodeList>)>,
     pub(crate) mode: Mutex<ModeStatus>,
     /// See [`GroupHandle::progress`](crate::GroupHandle::progress).
@@ -74,10 +107,9 @@ pub(crate) struct Mailbox {
     pub(crate) role_change: Notify,
     /// See [`GroupHandle::on_missed_broadcast`](crate::GroupHandle::on_missed_broadcast).
     pub(crate) on_missed_broadcast: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// See [`GroupMember::fresh_us`]. It is 0 if unknown.
+    /// See [`GroupMember::fresh_us`].
     pub(crate) fresh_us: AtomicU64,
-    /// The staleness bound that a reader has asked for since the last tick, or 0.
-    pub(crate) max_age_us: AtomicU64,
+    pub(crate) wanted_age: WantedAge,
     /// See [`GroupMember::clock_offset_ms`].
     pub(crate) clock_offset_ms: AtomicI64,
     pub(crate) has_stopped: AtomicBool,
@@ -99,6 +131,8 @@ impl Mailbox {
             return Some(unsent);
         }
 
+        // Queue the request first, and set `has_work` before the wake-up. A driver that woke
+        // earlier would find itself idle, and give its thread up again.
         if !is_routine {
             self.has_work.store(true, Ordering::Release);
             self.runner.wake();
@@ -185,5 +219,22 @@ fn is_routine(input: &Input) -> bool {
         Input::Map(_) | Input::Congested(_) => true,
         Input::Received(_, message) => message.is_routine(),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_strictest_staleness_bound_of_a_tick_counts() {
+        let wanted = WantedAge::new();
+        for max_age_us in [900, 400, 7000] {
+            wanted.request(Duration::from_micros(max_age_us));
+        }
+        assert_eq!([wanted.take_us(), wanted.take_us()], [Some(400), None]);
+
+        wanted.request(Duration::MAX);
+        assert!(wanted.take_us().is_some());
     }
 }
