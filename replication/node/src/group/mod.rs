@@ -566,7 +566,8 @@ fn log_recovery(db: &Engine) {
         tracing::error!(
             last = db.recovery().last.0,
             "the disk has lost synced writes at the end of the log, so check or replace it; the \
-             replica fetches them from its peers, and needs `cluster recover` if it is the only voter"
+             replica fetches them from its peers, and needs `cluster recover` (`Node::recover` in the \
+             library) if it is the only voter"
         );
     } else if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
         tracing::warn!(

@@ -30,10 +30,10 @@ pub(super) fn drain(
         let is_ordinary = name == DEFAULT_DATABASE && !database.is_divided();
         // If the default database is one group, the planner does not replace a replica that leaves
         // it. Only the nodes that already have a replica count then.
-        let is_home = |id: &NodeId| !is_ordinary || map.hosts(GroupId::FIRST, *id);
-        let homes = map.nodes_for(database).filter(is_home).filter(|id| !map.nodes[id].is_witness);
-        let homes = homes.count();
-        if homes == 0 {
+        let can_host = |id: &NodeId| !is_ordinary || map.hosts(GroupId::FIRST, *id);
+        let hosts = map.nodes_for(database).filter(can_host).filter(|id| !map.nodes[id].is_witness);
+        let hosts = hosts.count();
+        if hosts == 0 {
             return invalid(format!(
                 "node {node} holds the last copy of database {name}, and no other node may take it; \
                  add a node first"
@@ -41,18 +41,18 @@ pub(super) fn drain(
         }
         let groups = map.groups_of(name).filter(|(_, plan)| plan.placement_on(node).is_some());
         for (group, plan) in groups.filter(|(group, _)| database.slots.groups().contains(group)) {
-            check_can_leave(node, group, plan, homes, suspected)?;
+            check_can_leave(node, group, plan, hosts, suspected)?;
         }
     }
     Ok(())
 }
 
-/// Checks that a group can give up its replica on `node`, with `homes` nodes left for its data.
+/// Checks that a group can give up its replica on `node`, with `hosts` nodes left for its data.
 fn check_can_leave(
     node: NodeId,
     group: GroupId,
     plan: &GroupPlan,
-    homes: usize,
+    hosts: usize,
     suspected: &BTreeSet<NodeId>,
 ) -> Result<(), MapError> {
     let running = plan.replicas.iter().filter(|one| !suspected.contains(&one.node())).count();
@@ -75,10 +75,10 @@ fn check_can_leave(
     if 2 * running <= needed {
         return invalid(format!(
             "group {group} has no running majority, so its data cannot leave node {node}; start \
-             its nodes, or see `strandline cluster recover`"
+             its nodes, or see `strandline cluster recover` (`Node::recover` in the library)"
         ));
     }
-    check_min_in_sync(node, group, plan, homes)
+    check_min_in_sync(node, group, plan, hosts)
 }
 
 /// Checks that a group still accepts writes with the `copies` that are left without `node`.

@@ -88,7 +88,14 @@ pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decisi
         Trigger::Init => sole_founder(own, replies),
     };
     match founders {
-        Ok(founders) => Decision::Found(founders.iter().map(|node| node.entry.clone()).collect()),
+        Ok(founders) => {
+            assert!(founders.iter().any(|node| node.run == own.run), "this node is a founder");
+            assert!(
+                founders.iter().all(|node| node.applicant().is_some()),
+                "no founder belongs to a cluster already"
+            );
+            Decision::Found(founders.iter().map(|node| node.entry.clone()).collect())
+        }
         Err(reason) => Decision::Wait(reason),
     }
 }
@@ -251,7 +258,7 @@ fn check_parts<'a>(
     })
 }
 
-fn holds_data(node: &Introduction) -> bool {
+fn can_store_data(node: &Introduction) -> bool {
     !node.entry.is_witness && !node.entry.is_proxy
 }
 
@@ -292,7 +299,7 @@ fn sole_founder<'a>(
              with the same list in join"
         ));
     }
-    if !holds_data(own) {
+    if !can_store_data(own) {
         return Err("a witness or a proxy cannot found a cluster alone".into());
     }
     Ok(vec![own])
@@ -304,7 +311,8 @@ fn agreed_founders<'a>(
     replies: &'a Replies,
 ) -> Result<Vec<&'a Introduction>, String> {
     const INIT: &str = "only if no other node has data or has ever belonged to a cluster, run \
-                        `strandline cluster init` to found one here";
+                        `strandline cluster init` to found one here (`NodeOptions::init` in the \
+                        library)";
 
     let mut founders = Vec::new();
     let mut silent = Vec::new();
@@ -333,7 +341,7 @@ fn agreed_founders<'a>(
     if founders.len() < 2 {
         return Err(format!("join lists no other node; {INIT}"));
     }
-    if !founders.iter().any(|node| holds_data(node)) {
+    if !founders.iter().any(|node| can_store_data(node)) {
         return Err("all listed nodes are witnesses or proxies".into());
     }
 
