@@ -11,7 +11,7 @@
 //! group, so the later group can be anywhere in the segment. That is too much to read in each call:
 //!
 //! 1. Once per segment, the follower searches all blocks after the end, and keeps their checksums.
-//! 2. Each call searches the nearest [`PROOF_DISTANCE`] bytes.
+//! 2. Each call searches until [`PROOF_DISTANCE`] bytes in a row have no intact group header.
 //! 3. If those differ from step 1, they may be the body of a large group that has lost its header.
 //!    The follower then searches all blocks again. It also does that if there is no watermark,
 //!    which would otherwise reveal the loss a little later.
@@ -59,6 +59,8 @@ struct Blocks {
     /// The offset of the first block, in bytes.
     start: u64,
     checksums: Vec<u32>,
+    /// The offset after the last group that has an intact header in these blocks.
+    last_group_end: Option<u64>,
 }
 
 impl Blocks {
@@ -225,7 +227,7 @@ impl Follower {
         }
 
         let rest = self.rest(groups);
-        let near = self.search(groups, rest.start..rest.end.min(rest.start + PROOF_DISTANCE));
+        let near = self.search_nearby(groups, rest.clone());
         if groups.window.unreadable > 0 {
             return false;
         }
@@ -277,18 +279,34 @@ impl Follower {
         start.min(end)..end
     }
 
+    /// Searches `rest` until [`PROOF_DISTANCE`] bytes in a row have no intact group header. Without
+    /// a proof, it returns only those last blocks.
+    fn search_nearby(&self, groups: &mut Groups<'_>, mut rest: Range<u64>) -> Search {
+        loop {
+            match self.search(groups, rest.start..rest.end.min(rest.start + PROOF_DISTANCE)) {
+                // A writer that is killed with several writes in flight can leave groups behind a
+                // missing one. The durable LSN in the headers never falls along a segment, so a
+                // proof can only come after them, and changes before their end need no full search.
+                Search::Nothing(Blocks { last_group_end: Some(end), .. }) => {
+                    rest.start = end.min(rest.end);
+                }
+                result => return result,
+            }
+        }
+    }
+
     /// Searches `range` for a group that proves the next record durable.
     fn search(&self, groups: &mut Groups<'_>, range: Range<u64>) -> Search {
-        let mut blocks = Blocks { start: range.start, checksums: Vec::new() };
+        let mut blocks = Blocks { start: range.start, checksums: Vec::new(), last_group_end: None };
         for offset in range.step_by(ALIGNMENT_MAX) {
             let block = groups.window.bytes(groups.segment, offset, ALIGNMENT_MAX);
             blocks.checksums.push(crc32fast::hash(block));
 
-            if let Ok(group) = groups.read_header(offset)
-                && group.durable >= self.walk.next
-            {
+            let Ok(group) = groups.read_header(offset) else { continue };
+            if group.durable >= self.walk.next {
                 return Search::Proof(group);
             }
+            blocks.last_group_end = Some(offset + group.len_on_disk());
         }
         Search::Nothing(blocks)
     }

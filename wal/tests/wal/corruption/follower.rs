@@ -41,6 +41,36 @@ fn a_torn_tail_is_the_end_until_a_later_group_proves_it_durable() {
 }
 
 #[test]
+fn groups_behind_a_torn_one_do_not_make_each_call_search_the_whole_segment() {
+    let (disk, wal, mut follower) = followed_log();
+    disk.set_stepped(true);
+    for len in [100, 600 << 10] {
+        wal.append(&vec![7; len]).unwrap();
+        wal.submit_due().unwrap();
+    }
+    assert_eq!(disk.in_flight().len(), 2, "neither group proves the other durable");
+    wal.sync().unwrap();
+    let lose_header = |lsn| {
+        let (path, group) = &groups(&disk)[&lsn];
+        disk.corrupt(path, group.offset, &[0; 512]);
+    };
+    lose_header(2);
+
+    for _ in 0..2 {
+        let before = disk.counters().bytes_read;
+        follower = follow(&disk, follower).unwrap();
+        assert_eq!(follower.last(), Lsn(1));
+        assert!(disk.counters().bytes_read - before < 3 << 20);
+    }
+
+    // A distant proof is still found, even behind another lost header.
+    write(&wal, &vec![7; 1100 << 10]);
+    write(&wal, b"proof");
+    lose_header(4);
+    assert!(follow(&disk, follower).is_none());
+}
+
+#[test]
 fn a_follower_starts_behind_old_damage_and_reads_little_while_idle() {
     let (disk, wal, _) = followed_log();
     write(&wal, b"second");
