@@ -11,3 +11,4 @@ mod corruption;
 mod crash;
 mod format;
 mod real_disk;
+mod recovery;
