@@ -33,6 +33,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     remove_if_present(disk, &temporary)?;
     let file = disk.open(&temporary, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
+    // Without this sync, a power cut could keep the rename and lose the contents.
     file.sync()?;
     if canary!("disk/no-directory-sync-after-rename") {
         return disk.rename(&temporary, path);

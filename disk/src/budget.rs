@@ -46,11 +46,11 @@ const WINDOW: Duration = Duration::from_millis(50);
 pub struct IoBudget {
     /// The bytes of records that the logs have committed.
     committed: AtomicU64,
-    timeline: Mutex<Timeline>,
+    schedule: Mutex<Schedule>,
 }
 
 #[derive(Debug)]
-struct Timeline {
+struct Schedule {
     /// Two readings of the committed bytes, at least one window apart. The older one is first.
     samples: [(Instant, u64); 2],
     /// The reading at the end of the last slice.
@@ -65,8 +65,8 @@ impl Default for IoBudget {
     fn default() -> Self {
         let now = Instant::now();
         let latest = (now, 0);
-        let timeline = Timeline { samples: [latest; 2], latest, end: now, urgent_end: now };
-        Self { committed: AtomicU64::new(0), timeline: Mutex::new(timeline) }
+        let schedule = Schedule { samples: [latest; 2], latest, end: now, urgent_end: now };
+        Self { committed: AtomicU64::new(0), schedule: Mutex::new(schedule) }
     }
 }
 
@@ -94,18 +94,18 @@ impl IoBudget {
     /// Accounts for a slice of `len` bytes that ended `now`. Returns when the next slice of the
     /// same pacer may start.
     fn charge(&self, len: u64, took: Duration, now: Instant, is_urgent: bool) -> Instant {
-        let mut timeline = self.timeline.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
         let committed = self.committed.load(Ordering::Relaxed);
-        if now >= timeline.samples[1].0 + WINDOW {
-            timeline.samples = [timeline.samples[1], (now, committed)];
+        if now >= schedule.samples[1].0 + WINDOW {
+            schedule.samples = [schedule.samples[1], (now, committed)];
         }
 
-        let oldest = timeline.samples[0];
-        let latest = std::mem::replace(&mut timeline.latest, (now, committed));
+        let oldest = schedule.samples[0];
+        let latest = std::mem::replace(&mut schedule.latest, (now, committed));
         let (end, factor) = if is_urgent {
-            (&mut timeline.urgent_end, URGENT_PAUSE_FACTOR)
+            (&mut schedule.urgent_end, URGENT_PAUSE_FACTOR)
         } else {
-            (&mut timeline.end, PAUSE_FACTOR)
+            (&mut schedule.end, PAUSE_FACTOR)
         };
 
         // Measure the rate of the logs twice, over the window and since the last slice, and use the
@@ -188,7 +188,7 @@ mod tests {
     /// Returns the pauses, in milliseconds, after two simultaneous slices of 1 MiB each.
     fn pauses(committed_per_second: u64, took_ms: u64) -> [u128; 2] {
         let budget = IoBudget::default();
-        let now = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        let now = budget.schedule.lock().unwrap().end + Duration::from_secs(1);
         budget.note_commit(committed_per_second);
 
         let took = Duration::from_millis(took_ms);
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn small_commits_right_after_a_bulk_load_get_the_device() {
         let budget = IoBudget::default();
-        let start = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        let start = budget.schedule.lock().unwrap().end + Duration::from_secs(1);
         let took = Duration::from_millis(2);
 
         let pauses = [(1024 * MIB, start), (1000, start + took)].map(|(committed, now)| {
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn urgent_io_pauses_less_and_does_not_wait_for_the_others() {
         let budget = IoBudget::default();
-        let now = budget.timeline.lock().unwrap().end + Duration::from_secs(1);
+        let now = budget.schedule.lock().unwrap().end + Duration::from_secs(1);
         budget.note_commit(1000);
         let took = Duration::from_millis(2);
 

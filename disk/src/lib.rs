@@ -345,7 +345,7 @@ impl SyncMethod {
     }
 
     /// Returns whether the method relies on the `RWF_DSYNC` flag instead of a separate sync.
-    fn relies_on_marks(self) -> bool {
+    fn relies_on_dsync(self) -> bool {
         matches!(self, SyncMethod::IoUring | SyncMethod::Pwritev2)
     }
 }

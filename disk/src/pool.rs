@@ -404,6 +404,7 @@ impl Pool {
 
         let entry = state.jobs.get_mut(&id).expect("a cancelled job is not ready");
         let mut slice = entry.slice.take().expect("a job runs on one thread at a time");
+        assert!(entry.is_ready && entry.timer.is_none(), "a job is either queued or asleep");
         entry.is_ready = false;
         // Clear the flag before the slice starts, so that a wake-up during the slice causes another
         // one. Unlike a plain store, the swap also has acquire ordering, so the slice sees all that

@@ -51,6 +51,9 @@ use std::time::Duration;
 use super::{Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Volume, WriteQueue};
 use crate::{Result, canary};
 
+/// The spare space while it is not measured. It admits every write.
+const UNLIMITED: u64 = u64::MAX;
+
 /// The name of the ballast file.
 const BALLAST_FILE: &str = "RESERVE";
 
@@ -105,7 +108,7 @@ pub struct Reserve {
     dir: PathBuf,
     /// The lock also guards the length of the ballast.
     state: Mutex<ReserveState>,
-    /// The free space plus the ballast, in bytes, or `u64::MAX` if the size of the volume is
+    /// The free space plus the ballast, in bytes, or `UNLIMITED` if the size of the volume is
     /// unknown or no store is open. This and the following fields hold the results of the last
     /// measurement, so that writers can read them without the lock.
     spare: AtomicU64,
@@ -237,7 +240,7 @@ impl Reserve {
         // Always measure. Between two periodic measurements, a move can write more than a small
         // disk has left.
         self.measure();
-        let left = self.room_to_move().unwrap_or(u64::MAX).checked_sub(need);
+        let left = self.room_to_move().unwrap_or(UNLIMITED).checked_sub(need);
 
         let mut state = self.lock();
         let now = self.disk.now();
@@ -263,7 +266,7 @@ impl Reserve {
             return Some(0);
         }
         let margin = self.required() / MOVE_MARGIN_DIVISOR;
-        (self.spare() != u64::MAX).then(|| self.surplus().saturating_sub(margin))
+        (self.spare() != UNLIMITED).then(|| self.surplus().saturating_sub(margin))
     }
 
     /// Returns whether the stores must not grow.
@@ -316,7 +319,7 @@ impl Reserve {
         // not be touched.
         state.stores.retain(|store| store.strong_count() > 0);
         let Some(volume) = self.disk.volume(&self.dir).filter(|_| !state.stores.is_empty()) else {
-            self.spare.store(u64::MAX, Ordering::Relaxed);
+            self.spare.store(UNLIMITED, Ordering::Relaxed);
             self.allowance.store(i64::MAX, Ordering::Relaxed);
             return self.is_full.store(false, Ordering::Relaxed);
         };
@@ -329,6 +332,8 @@ impl Reserve {
         let loan = (required - unflushed).saturating_sub(target) / 4 * 3;
         let is_used_up = self.borrowed.load(Ordering::Relaxed) > required / BORROWED_DIVISOR;
         let lent = if now < state.lent_until && !is_used_up { loan } else { 0 };
+
+        assert!(lent + unflushed <= required, "the space for flushes is never lent");
 
         let ballast = self.open_ballast();
         let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
@@ -345,6 +350,8 @@ impl Reserve {
         // the stores would refuse and admit writes in quick succession.
         let margin = if self.is_full.load(Ordering::Relaxed) { required / 8 } else { 0 };
         let surplus = spare.saturating_sub(required);
+        // Writers measure again before they can have used up the surplus. The second limit bounds
+        // what they admit while another program fills the volume, so that the ballast covers it.
         let allowance = (surplus / 2).min(target / 4);
         let log_share = surplus.max(working / 2) / state.stores.len() as u64;
         self.spare.store(spare, Ordering::Relaxed);
@@ -475,12 +482,12 @@ impl ReservedDisk {
             disk: Arc::clone(&inner),
             dir: dir.to_path_buf(),
             state: Mutex::default(),
-            spare: AtomicU64::new(u64::MAX),
+            spare: AtomicU64::new(UNLIMITED),
             required: AtomicU64::new(0),
             lent: AtomicU64::new(0),
             borrowed: AtomicU64::new(0),
             floor: AtomicU64::new(0),
-            log_share: AtomicU64::new(u64::MAX),
+            log_share: AtomicU64::new(UNLIMITED),
             is_full: AtomicBool::new(false),
             expires_us: AtomicU64::new(0),
             allowance: AtomicI64::new(0),

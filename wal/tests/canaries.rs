@@ -58,7 +58,7 @@ const CANARIES: [(&str, u64, Checker, &str); 15] = [
     ("wal/checksum-not-verified", 200, flipped_bit, "no error was reported"),
     ("wal/position-not-covered", 1000, misdirected_write, "no error was reported"),
     ("wal/half-batch-visible", 200, simulation, "leaves nothing behind"),
-    ("wal/watermark-stands-still", 50, simulation, "hangs"),
+    ("wal/durable-lsn-stands-still", 50, simulation, "hangs"),
     ("disk/late-writes-not-awaited", 200, orphaned_writes, ""),
     ("wal/batch-spans-groups", 200, simulation, "a batch is torn"),
     ("wal/follower-ignores-watermark", 1, follow_lost_end, "no error was reported"),

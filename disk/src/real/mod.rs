@@ -79,11 +79,11 @@ pub struct RealDisk {
 impl RealDisk {
     /// Opens the disk that holds `dir`, durably creating the directory if necessary.
     ///
-    /// If `wanted` is `None`, the sync method is chosen by a few trial writes. Otherwise the given
-    /// method is checked by one trial write. [`SyncMethod::PortableFsync`] is never checked, so it
+    /// If `wanted` is `None`, the sync method is chosen by a few test writes. Otherwise the given
+    /// method is checked by one test write. [`SyncMethod::PortableFsync`] is never checked, so it
     /// creates and writes nothing, which makes it suitable for read-only tools.
     ///
-    /// A full disk is opened without trial writes.
+    /// A full disk is opened without test writes.
     ///
     /// # Errors
     ///

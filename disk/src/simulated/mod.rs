@@ -114,7 +114,7 @@ pub use queue::InFlight;
 use super::ALIGNMENT_MAX;
 use image::{Image, SECTOR};
 use names::FileId;
-use state::{DiskState, Shared, lock_state, to_u64};
+use state::{DiskState, FailureBurst, Shared, lock_state, to_u64};
 
 /// An in-memory disk for crash testing. The [module documentation](self) describes its model.
 #[derive(Debug)]
@@ -169,7 +169,7 @@ impl SimulatedDisk {
         state.queues.clear();
         state.watcher = None;
         state.plan.clear();
-        state.failure_burst = (0, 0);
+        state.failure_burst = FailureBurst::default();
         state.fills_at = None;
         state.collect_all();
         Arc::new(SimulatedDisk { state: Arc::new(Mutex::new(state)), generation: None })
@@ -228,7 +228,7 @@ impl SimulatedDisk {
     /// Makes `count` consecutive durable writes and syncs fail with [`Fault::Eio`], starting at the
     /// operation with this number. A disk that fails one write often fails the next one too.
     pub fn fail_writes_from(&self, operation: u64, count: u64) {
-        lock_state(&self.state).failure_burst = (operation, count);
+        lock_state(&self.state).failure_burst = FailureBurst { from: operation, count };
     }
 
     /// Lowers the [capacity](SimulatedDisk::set_capacity) to the used space at the operation with
@@ -242,7 +242,7 @@ impl SimulatedDisk {
     pub fn clear_faults(&self) {
         let mut state = lock_state(&self.state);
         state.plan.clear();
-        state.failure_burst = (0, 0);
+        state.failure_burst = FailureBurst::default();
         state.fills_at = None;
     }
 

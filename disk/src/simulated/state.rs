@@ -78,6 +78,15 @@ impl Call<'_> {
     }
 }
 
+/// Consecutive durable writes and syncs that are planned to fail.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FailureBurst {
+    /// The number of the first operation that may fail.
+    pub(super) from: u64,
+    /// How many failures remain.
+    pub(super) count: u64,
+}
+
 /// The files, fault settings and counters of a simulated disk.
 #[derive(Clone)]
 pub(super) struct DiskState {
@@ -105,9 +114,7 @@ pub(super) struct DiskState {
     pub(super) down: Option<Fault>,
     /// Planned faults by operation number.
     pub(super) plan: BTreeMap<u64, Fault>,
-    /// The first operation number of a burst of failing durable writes and syncs, and how many
-    /// failures remain.
-    pub(super) failure_burst: (u64, u64),
+    pub(super) failure_burst: FailureBurst,
     /// The operation at which all free space is lost.
     pub(super) fills_at: Option<u64>,
     /// The files that are locked.
@@ -159,7 +166,7 @@ impl DiskState {
             generation: 0,
             down: None,
             plan: BTreeMap::new(),
-            failure_burst: (0, 0),
+            failure_burst: FailureBurst::default(),
             fills_at: None,
             locks: BTreeSet::new(),
             queues: Vec::new(),
@@ -212,12 +219,12 @@ impl DiskState {
     }
 
     fn fault_from_burst(&mut self, operation: Operation) -> Option<Fault> {
-        let (from, count) = self.failure_burst;
+        let FailureBurst { from, count } = self.failure_burst;
         let can_fail_with = matches!(operation, Operation::DurableWrite | Operation::Sync);
         if !can_fail_with || count == 0 || self.counters.operations < from {
             return None;
         }
-        self.failure_burst.1 -= 1;
+        self.failure_burst.count -= 1;
         Some(Fault::Eio)
     }
 

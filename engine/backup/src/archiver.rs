@@ -36,8 +36,8 @@ use strandline_wal::Lsn;
 use crate::clock::SKEW_MAX_MS;
 use crate::error::unless_damaged;
 use crate::format::{
-    self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, HEADS, Head, LOG, Manifest, SEGMENT_LEN, Segment,
-    SegmentName,
+    self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, HEADS, Head, LOG, Manifest, NO_FINGERPRINT,
+    SEGMENT_LEN, Segment, SegmentName,
 };
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
@@ -56,6 +56,12 @@ const COMMIT_DELAY_MAX_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A rival (see `Archiver::has_rival`) counts as gone when it has not been noticed for this long.
 const RIVAL_GONE_AFTER: Duration = Duration::from_secs(300);
+
+/// The last restorable entry while no backup is known. No log is trimmed past it, so it shows no
+/// gap.
+const NO_BACKUP_YET: u64 = u64::MAX;
+/// The position of a hold that lets the whole log be trimmed.
+const HOLD_NOTHING: Index = Index(u64::MAX);
 
 /// The file that holds the name of a standalone store.
 const NAME_FILE: &str = "BACKUP-NAME";
@@ -186,7 +192,7 @@ enum Tables {
 /// After a gap, newer writes cannot be restored until the next backup.
 #[derive(Clone, Debug)]
 pub struct GapMonitor {
-    /// The last entry that can be restored, or `u64::MAX` if none is known.
+    /// The last entry that can be restored, or `NO_BACKUP_YET`.
     restorable: Arc<AtomicU64>,
     /// The last entry that was found to name ingested tables, or 0.
     ingestion: Arc<AtomicU64>,
@@ -254,7 +260,7 @@ impl Archiver {
             details: serde_json::Value::Null,
             hold,
             monitor: GapMonitor {
-                restorable: Arc::new(AtomicU64::new(u64::MAX)),
+                restorable: Arc::new(AtomicU64::new(NO_BACKUP_YET)),
                 ingestion: Arc::default(),
             },
             archived_at: Instant::now(),
@@ -354,7 +360,9 @@ impl Archiver {
         let backup_time_ms = Some(latest.time_ms);
         if let Some(timeline) = self.timeline.as_mut().filter(|timeline| timeline.id == id) {
             timeline.backup_time_ms = backup_time_ms;
-        } else if head.fingerprint != 0 && self.fingerprint(head.index)? == head.fingerprint {
+        } else if head.fingerprint != NO_FINGERPRINT
+            && self.fingerprint(head.index)? == head.fingerprint
+        {
             self.timeline = Some(Timeline { id, head: *head, backup_time_ms, written: None });
             self.clock_ms = head.time_ms;
             // The next entry may have been stamped before the head's time and committed after it.
@@ -746,6 +754,7 @@ impl Archiver {
             })?;
             before_upload()?;
             head = self.put_segment(&id, head, &entries)?;
+            assert!(head.index <= applied, "only applied entries are archived and then trimmed");
             self.observe_entries(&mut head, &entries);
             self.set_head(head);
         }
@@ -817,10 +826,11 @@ impl Archiver {
         self.await_committed(head.index + 1, last)?;
 
         // Check that the log still has the archived history. On a standalone store, a full sync
-        // from a `REPLICAOF` primary replaces it. A fingerprint of 0 is unknown, and proves
-        // nothing.
+        // from a `REPLICAOF` primary replaces it. An unknown fingerprint proves nothing.
         let fingerprints = [head.fingerprint, self.fingerprint(head.index)?];
-        if last < head.index || !fingerprints.contains(&0) && fingerprints[0] != fingerprints[1] {
+        if last < head.index
+            || !fingerprints.contains(&NO_FINGERPRINT) && fingerprints[0] != fingerprints[1]
+        {
             return Err(gap());
         }
 
@@ -834,7 +844,7 @@ impl Archiver {
         if ingestion == Some(0) {
             self.monitor.ingestion.store(head.index + 1, Ordering::Release);
             // Release the hold. The log is of no use until the next backup, which sets it again.
-            self.hold.set(Index(u64::MAX));
+            self.hold.set(HOLD_NOTHING);
         }
 
         entries.truncate(ingestion.unwrap_or(entries.len()));
@@ -855,9 +865,10 @@ impl Archiver {
     }
 
     fn put_segment(&mut self, timeline: &str, head: Head, entries: &[Vec<u8>]) -> Result<Head> {
+        assert!(!entries.is_empty(), "an empty segment would erase the head's fingerprint");
         let first = head.index + 1;
         let last = head.index + entries.len() as u64;
-        let fingerprint = entries.last().map_or(0, |entry| format::fingerprint(entry));
+        let fingerprint = entries.last().map_or(NO_FINGERPRINT, |entry| format::fingerprint(entry));
         let previous = head.fingerprint;
         let time_ms = self.source.now_ms();
         let entries = entries.iter().map(Vec::as_slice).collect();
@@ -887,13 +898,13 @@ impl Archiver {
         Ok(())
     }
 
-    /// Returns the fingerprint of a committed entry, or 0 if the log does not have it.
+    /// Returns the fingerprint of a committed entry, or `NO_FINGERPRINT` if the log lacks it.
     fn fingerprint(&self, index: u64) -> Result<u64> {
         if index == 0 || index > self.source.committed().0 {
-            return Ok(0);
+            return Ok(NO_FINGERPRINT);
         }
         let entries = read_log(self.source.engine(), index, index)?;
-        Ok(entries.first().map_or(0, |entry| format::fingerprint(entry)))
+        Ok(entries.first().map_or(NO_FINGERPRINT, |entry| format::fingerprint(entry)))
     }
 }
 

@@ -77,7 +77,10 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Identifies a log entry by the first 8 bytes of its hash. It is never 0, which means "unknown".
+/// Stands for the fingerprint of an entry that is unknown, for example because it was trimmed.
+pub(crate) const NO_FINGERPRINT: u64 = 0;
+
+/// Identifies a log entry by the first 8 bytes of its hash. It is never [`NO_FINGERPRINT`].
 pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
     let hash: [u8; HASH_LEN] = Sha256::digest(entry).into();
     hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)).max(1)
@@ -141,7 +144,7 @@ impl Manifest {
 pub(crate) struct Head {
     /// The last archived entry.
     pub(crate) index: u64,
-    /// The [`fingerprint`] of the entry at `index`, or 0.
+    /// The [`fingerprint`] of the entry at `index`, or [`NO_FINGERPRINT`].
     pub(crate) fingerprint: u64,
     /// The [era](crate::clock) of `time_ms`.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -224,7 +227,7 @@ impl SegmentName {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Segment<'a> {
     pub(crate) first: u64,
-    /// The [`fingerprint`] of the entry before `first`, or 0.
+    /// The [`fingerprint`] of the entry before `first`, or [`NO_FINGERPRINT`].
     pub(crate) previous: u64,
     /// All entries were committed before this time.
     pub(crate) time_ms: u64,
@@ -236,13 +239,15 @@ impl<'a> Segment<'a> {
     pub(crate) fn fingerprint_at(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.first) {
             Some(at) => self.entries.get(usize::try_from(at).ok()?).map(|entry| fingerprint(entry)),
-            None => (index + 1 == self.first && self.previous != 0).then_some(self.previous),
+            None => (index + 1 == self.first && self.previous != NO_FINGERPRINT)
+                .then_some(self.previous),
         }
     }
 
     /// Returns whether the segment has another entry at `index` than the one with this fingerprint.
     pub(crate) fn contradicts(&self, index: u64, fingerprint: u64) -> bool {
-        fingerprint != 0 && self.fingerprint_at(index).is_some_and(|own| own != fingerprint)
+        fingerprint != NO_FINGERPRINT
+            && self.fingerprint_at(index).is_some_and(|own| own != fingerprint)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -63,10 +63,17 @@ impl Archive {
         let (mut kept, expired): (Vec<&Backup>, Vec<&Backup>) =
             old.iter().partition(|backup| Some(backup.name()) == latest || precedes_jump(backup));
         kept.extend(new);
+        assert!(
+            latest.is_none_or(|latest| kept.iter().any(|backup| backup.name() == latest)),
+            "the most recent state stays restorable"
+        );
+
         let expired: Vec<String> = expired.into_iter().map(Backup::name).collect();
         let manifests: Vec<_> =
             expired.iter().map(|name| format!("{BACKUPS}/{name}.json")).collect();
         let unused = self.unused_objects(&catalog, &kept)?;
+        assert_unneeded(&unused, &kept);
+
         let pruned = Pruned { expired, kept: kept.len(), objects: manifests.len() + unused.len() };
         let Some(mut lease) = lease else { return Ok(pruned) };
         progress.expect(pruned.objects as u64);
@@ -123,5 +130,24 @@ impl Archive {
             }
         }
         Ok(unused)
+    }
+}
+
+/// Checks the keys that are about to be deleted against each manifest that stays.
+fn assert_unneeded(keys: &[String], kept: &[&Backup]) {
+    let names_in = |dir: &'static str| {
+        keys.iter().filter_map(move |key| key.strip_prefix(dir)?.strip_prefix('/'))
+    };
+    let chunks: BTreeSet<&str> = names_in(CHUNKS).collect();
+    let segments: Vec<SegmentName> = names_in(LOG).filter_map(SegmentName::parse).collect();
+
+    for Backup(manifest) in kept {
+        let name = manifest.name();
+        for chunk in manifest.base.chunks() {
+            assert!(!chunks.contains(chunk.as_str()), "backup {name} needs the chunk {chunk}");
+        }
+        for segment in segments.iter().filter(|segment| segment.timeline == manifest.timeline) {
+            assert!(segment.last <= manifest.base.index, "backup {name} needs {}", segment.key());
+        }
     }
 }

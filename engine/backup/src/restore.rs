@@ -22,7 +22,7 @@ use strandline_engine::{
     InstallProgress, KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
 };
 
-use crate::format::{self, Base, Invalid, Manifest, SegmentName};
+use crate::format::{self, Base, Invalid, Manifest, NO_FINGERPRINT, SegmentName};
 use crate::lease::{Holder, Lease};
 use crate::{Archive, Backup, Catalog, EMBEDDED, Error, Progress, Result, format_time, to_ms};
 
@@ -34,6 +34,9 @@ const STAGING_DIR: &str = "state.incoming";
 
 /// Entries are replayed in batches of about this many bytes, with one fsync for each.
 const BATCH_LEN: usize = 1 << 20;
+
+/// A time that no entry is after, for a replay that only an index ends.
+const NO_TIME_LIMIT: u64 = u64::MAX;
 
 /// The state to which a store is restored.
 ///
@@ -174,8 +177,15 @@ impl Restore {
             };
             let Backup(manifest) = &backup;
             let time_ms = manifest.time_ms;
-            let mut replay =
-                Replay { archive, manifest, db: &db, lease, progress, fingerprint: 0, time_ms };
+            let mut replay = Replay {
+                archive,
+                manifest,
+                db: &db,
+                lease,
+                progress,
+                fingerprint: NO_FINGERPRINT,
+                time_ms,
+            };
             replay.install(&*self.disk, &group.dir(dir).join(STAGING_DIR))?;
             let (digest, time_ms) = replay.run(&last)?;
             let time_ms = if let Point::Time(time_ms) = point { *time_ms } else { time_ms };
@@ -258,6 +268,7 @@ impl Drop for Restore {
 
 /// Flushes all data to tables, empties the log and closes the engine.
 fn close_flushed(db: &Engine) -> Result<()> {
+    // The replayed entries are durable only in the log, so the flush must precede the reset.
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
     Ok(db.close()?)
@@ -351,7 +362,7 @@ struct Replay<'a> {
     db: &'a Engine,
     lease: Lease,
     progress: &'a Progress,
-    /// The fingerprint of the last applied entry, or 0.
+    /// The fingerprint of the last applied entry, or `NO_FINGERPRINT`.
     fingerprint: u64,
     /// The time of the last applied entry that has one.
     time_ms: u64,
@@ -417,10 +428,10 @@ impl Replay<'_> {
         let segments = self.archive.segments()?;
         let (run, reached) = segments.after_base(self.manifest);
         let (last, until_ms) = match point {
-            Point::Latest => (reached.max(head.map_or(0, |head| head.index)), u64::MAX),
+            Point::Latest => (reached.max(head.map_or(0, |head| head.index)), NO_TIME_LIMIT),
             Point::Time(time_ms) => (reached, *time_ms),
-            Point::Index(index) => (*index, u64::MAX),
-            Point::Backup(_) => (*index, u64::MAX),
+            Point::Index(index) => (*index, NO_TIME_LIMIT),
+            Point::Backup(_) => (*index, NO_TIME_LIMIT),
         };
         if reached < last.max(*index) {
             return Err(self.archive.missing_log(reached));
@@ -430,7 +441,7 @@ impl Replay<'_> {
         );
 
         // Stop at the backup's own index first, because the digest is known only there.
-        self.apply(&run, *index, u64::MAX)?;
+        self.apply(&run, *index, NO_TIME_LIMIT)?;
         let found = self.db.digest()?;
         if found != *expected {
             let backup = self.manifest.name();

@@ -67,7 +67,7 @@ const MODELS: &[Model] = &[
         depth: 1,
         fails: &[0..0, 1..2, 2..3, 2..9],
         work: commit_twice,
-        canaries: &[("wal/watermark-stands-still", "deadlock")],
+        canaries: &[("wal/durable-lsn-stands-still", "deadlock")],
         ..USUAL
     },
     Model { name: "waking: a group of three", depth: 1, work: commit_once, ..USUAL },

@@ -328,6 +328,7 @@ impl Shared {
                 hook(durable);
                 state = self.lock_now();
                 state.waiters.hooks -= 1;
+                assert!(durable <= state.core.durable(), "a truncation waits for running hooks");
             }
             // This follows the hook, so that no waiter returns before the hook has seen its record.
             // Another thread may have acknowledged more while the lock was released.

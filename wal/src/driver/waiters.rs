@@ -215,6 +215,7 @@ impl Waiters {
 
     /// Sets `acknowledged` after a reset. Returns all waiting tasks, to be woken.
     pub(crate) fn rewind_to(&mut self, last: Lsn) -> WakeList {
+        assert_eq!(self.hooks, 0, "a running hook would acknowledge a reassigned LSN");
         self.acknowledged = last;
         self.rewinds += 1;
         WakeList { tasks: self.take_tasks(Lsn(u64::MAX)), ..WakeList::default() }

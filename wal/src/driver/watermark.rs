@@ -90,7 +90,15 @@ impl Shared {
         // The value is read under this lock, so that two callers cannot write theirs in the wrong
         // order. Closing takes it too, so that no write follows the release of the directory.
         let _file = lock(&self.watermark_file);
-        let Some(watermark) = self.lock().unsaved_watermark() else { return Ok(()) };
+        let state = self.lock();
+        let Some(watermark) = state.unsaved_watermark() else { return Ok(()) };
+        if let Some(old) = state.watermark.saved.filter(|old| old.log_id == watermark.log_id) {
+            assert!(
+                (old.sequence, old.durable) < (watermark.sequence, watermark.durable),
+                "lowering the watermark would erase the evidence of lost writes"
+            );
+        }
+        drop(state);
 
         watermark.write(&*self.disk, &self.dir)?;
         self.lock().watermark.saved = Some(watermark);

@@ -33,11 +33,11 @@ const LEN: usize = ALIGNMENT_MAX;
 const _: () =
     assert!(LEN == 4096 && FOOTER_LEN == 4096, "a footer fills the block that is kept for it");
 /// The size of the fixed fields before the index.
-const HEAD_LEN: usize = 64;
+const FIELDS_LEN: usize = 64;
 /// The size of one index entry.
 const INDEX_ENTRY_LEN: usize = 8;
 /// The number of entries that fit. They are 130 KiB apart in a full 64 MiB segment.
-const INDEX_ENTRIES_MAX: usize = (LEN - HEAD_LEN) / INDEX_ENTRY_LEN;
+const INDEX_ENTRIES_MAX: usize = (LEN - FIELDS_LEN) / INDEX_ENTRY_LEN;
 
 /// The last block of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Footer {
         bytes[32..40].copy_from_slice(&self.end.0.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.chain.to_le_bytes());
         bytes[48..52].copy_from_slice(&u32::from(self.is_closing).to_le_bytes());
-        let (head, index) = bytes.split_at_mut(HEAD_LEN);
+        let (fields, index) = bytes.split_at_mut(FIELDS_LEN);
         for ((first, offset), place) in
             self.index.iter().zip(index.chunks_exact_mut(INDEX_ENTRY_LEN))
         {
@@ -109,29 +109,29 @@ impl Footer {
             place[..4].copy_from_slice(&distance.to_le_bytes());
             place[4..].copy_from_slice(&blocks(*offset).to_le_bytes());
         }
-        let crc = crc(head, index);
-        head[HEAD_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc(fields, index);
+        fields[FIELDS_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
         Buffer::from(&bytes[..])
     }
 
     /// Decodes a block. Returns `None` unless it is a valid footer of this format version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; LEN] = bytes.first_chunk()?;
-        let (head, rest) = bytes.split_at(HEAD_LEN);
-        let version = u16::from_le_bytes([head[4], head[5]]);
-        if u32_at(head, 0) != MAGIC || u32_at(head, HEAD_LEN - 4) != crc(head, rest) {
+        let (fields, rest) = bytes.split_at(FIELDS_LEN);
+        let version = u16::from_le_bytes([fields[4], fields[5]]);
+        if u32_at(fields, 0) != MAGIC || u32_at(fields, FIELDS_LEN - 4) != crc(fields, rest) {
             return None;
         }
 
-        let count = usize::from(u16::from_le_bytes([head[6], head[7]]));
+        let count = usize::from(u16::from_le_bytes([fields[6], fields[7]]));
         let (index, padding) = rest.split_at_checked(count * INDEX_ENTRY_LEN)?;
-        let reserved = head[52..HEAD_LEN - 4].iter().chain(padding);
+        let reserved = fields[52..FIELDS_LEN - 4].iter().chain(padding);
         if version != FORMAT_VERSION || reserved.into_iter().any(|byte| *byte != 0) {
             return None;
         }
 
-        let first = Lsn(u64_at(head, 24));
-        let end = Lsn(u64_at(head, 32));
+        let first = Lsn(u64_at(fields, 24));
+        let end = Lsn(u64_at(fields, 32));
         if first == Lsn(0) || end <= first || end > Lsn::MAX {
             return None;
         }
@@ -145,13 +145,13 @@ impl Footer {
         let begins = index.first().is_none_or(|(_, offset)| *offset >= GROUPS_START);
         let ends = index.last().is_none_or(|(last, _)| *last < end);
         (is_ascending && begins && ends).then(|| Self {
-            log_id: u64_at(head, 8),
-            sequence: u64_at(head, 16),
+            log_id: u64_at(fields, 8),
+            sequence: u64_at(fields, 16),
             first,
             end,
-            chain: u64_at(head, 40),
+            chain: u64_at(fields, 40),
             index,
-            is_closing: u32_at(head, 48) != 0,
+            is_closing: u32_at(fields, 48) != 0,
         })
     }
 
@@ -192,9 +192,9 @@ impl Segment {
 }
 
 /// The checksum over all bytes of a footer except the checksum field.
-fn crc(head: &[u8], rest: &[u8]) -> u32 {
+fn crc(fields: &[u8], rest: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&head[..HEAD_LEN - 4]);
+    hasher.update(&fields[..FIELDS_LEN - 4]);
     hasher.update(rest);
     hasher.finalize()
 }
@@ -276,17 +276,17 @@ mod tests {
             (7, 0xff),
             (31, 0xff),
             (39, 0xff),
-            (HEAD_LEN, 2),
-            (HEAD_LEN + 4, 0),
-            (HEAD_LEN + 19 * INDEX_ENTRY_LEN + 3, 1),
+            (FIELDS_LEN, 2),
+            (FIELDS_LEN + 4, 0),
+            (FIELDS_LEN + 19 * INDEX_ENTRY_LEN + 3, 1),
             (LEN - 1, 1),
         ];
         for (at, byte) in edits {
             let mut block = footer(20).encode().to_vec();
             block[at] = byte;
-            let (head, rest) = block.split_at_mut(HEAD_LEN);
-            let crc = crc(head, rest);
-            head[HEAD_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
+            let (fields, rest) = block.split_at_mut(FIELDS_LEN);
+            let crc = crc(fields, rest);
+            fields[FIELDS_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
             assert_eq!(Footer::decode(&block), None, "{byte} at {at}");
         }
     }

@@ -209,6 +209,15 @@ pub(crate) fn recover(
     let is_unreadable = is_suspect && window.unreadable > 0;
     let is_deferred = is_unreadable || (is_suspect && options.keep_suspect_tail);
 
+    assert!(
+        scan.evidence.is_none() || canary!("wal/corruption-taken-for-torn-tail"),
+        "a marker or a fence must not void records that the segment proves durable"
+    );
+    for unused in free.iter().chain(&found.unreadable) {
+        let mut used = sealed.iter().map(|live| &live.segment).chain([&active]);
+        assert!(used.all(|file| file.id != unused.id), "only files outside the log are given up");
+    }
+
     // An unreadable header could come back as the newest one, and would then void later appends.
     // The file is kept under another name, because nobody has seen what its bad sectors hold. The
     // rewrite syncs the directory.

@@ -134,6 +134,7 @@ pub(crate) fn write(
     let mut offset = scan.unproven_offset;
     while offset < scan.end.offset {
         let len = SLICE_LEN.min(scan.end.offset - offset);
+        assert!(offset + len <= active.groups_end(), "the scan accepts no group in the footer");
         let bytes = match &scan.unproven {
             Some(unproven) => slice(unproven, offset - scan.unproven_offset, len),
             None => {

@@ -17,6 +17,8 @@ use crate::format::segment::{Segment, SegmentHeader};
 const WINDOW_LEN: usize = 4 << 20;
 /// The most bytes before the current offset that can be retained.
 const KEPT_LEN: u64 = 1 << 20;
+/// An offset beyond every segment, from which there is no data to retain.
+const KEEP_NOTHING: u64 = u64::MAX;
 
 /// A buffered range of a segment. Unreadable blocks are filled with ones, so they look corrupt.
 pub(crate) struct Window {
@@ -28,7 +30,7 @@ pub(crate) struct Window {
     of: Option<crate::format::segment::SegmentId>,
     /// The size of a read, in bytes.
     len: usize,
-    /// The offset from which data is retained when the window advances. `u64::MAX` retains nothing.
+    /// The offset from which data is retained when the window advances.
     keep: u64,
     /// The total number of bytes read.
     pub bytes_read: u64,
@@ -48,7 +50,7 @@ impl Window {
             bytes: Buffer::with_capacity(0),
             of: None,
             len,
-            keep: u64::MAX,
+            keep: KEEP_NOTHING,
             bytes_read: 0,
             unreadable: 0,
         }

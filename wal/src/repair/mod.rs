@@ -8,8 +8,8 @@
 //! `dump` describes one file for an operator.
 
 pub(crate) mod check;
-pub(crate) mod dump;
 pub(crate) mod compare;
+pub(crate) mod dump;
 pub(crate) mod online;
 pub(crate) mod salvage;
 pub(crate) mod scrub;

@@ -177,6 +177,7 @@ fn write_replacement(
     let mut offsets = Vec::new();
     let mut offset = GROUPS_START;
     let mut chain = header.chain;
+    let mut next = header.first;
 
     for piece in pieces {
         let (group, bytes) = match piece {
@@ -197,6 +198,8 @@ fn write_replacement(
             });
         }
 
+        assert_eq!(group.first, next, "a repaired segment has no gap");
+        next = group.end();
         new.file.write_at(&bytes, offset)?;
         if group.count > 0 {
             offsets.push((group.first, offset));
@@ -204,6 +207,8 @@ fn write_replacement(
         chain = group.chain_after();
         offset += group.len_on_disk();
     }
+
+    assert!(next >= in_use.sealed_end(), "the replacement has every record of the old file");
 
     // The caller renames the file next. Without the sync, a power cut could keep the rename and
     // lose the content, including the records that were intact.

@@ -94,6 +94,8 @@ impl FooterQueue {
         loop {
             self.due = self.due.checked_sub(1)?;
             let sequence = self.sequences.pop_front()?;
+            assert!(sequence < active.sequence, "a footer proves that a later segment exists");
+
             let latest = self.latest.extract_if(.., |(_, one)| one.sequence == sequence).next();
             if let Some(at) = sealed.iter().rposition(|one| one.header.sequence == sequence) {
                 let live = &sealed[at];

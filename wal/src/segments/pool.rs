@@ -25,11 +25,13 @@ const STAGED_COUNT: usize = 2;
 /// four memtables of the default size, which one trim can release together.
 const BUSY_POOL_LEN_MAX: u64 = 256 << 20;
 
+/// The `needed_until` of a file that recovery does not expect. Sequence numbers start at 1.
+pub(super) const NOT_NEEDED: u64 = 0;
+
 struct FreeSegment {
     segment: Segment,
     /// A sequence number. The file may be removed once a header with a higher one is durable. Until
-    /// then recovery expects the records that the file held before it was recycled. 0 if recovery
-    /// does not expect it.
+    /// then recovery expects the records that the file held before it was recycled.
     needed_until: u64,
     /// Whether it exceeds the usual limit of `2 * goal` segments, and is kept only because the log
     /// is busy and the disk has space to spare.
@@ -107,7 +109,9 @@ impl SegmentPool {
 
     /// Takes a segment to become the active one.
     pub(crate) fn take(&mut self) -> Option<Segment> {
-        self.ready.pop().map(|free| free.segment)
+        let segment = self.ready.pop()?.segment;
+        assert_eq!(segment.len, self.sizer.size(), "accepted records were planned for this size");
+        Some(segment)
     }
 
     /// The size of the next segment to create, or `None` if the pool is complete.
@@ -183,7 +187,7 @@ impl SegmentPool {
     }
 
     pub(crate) fn retired_bytes(&self) -> u64 {
-        self.bytes_retired_since(0)
+        self.bytes_retired_since(NOT_NEEDED)
     }
 
     /// The size of the retired segments that need a header after `sequence` in order to be removed.
@@ -336,7 +340,7 @@ impl SegmentPool {
 
 impl FreeSegment {
     fn unused(segment: Segment) -> Self {
-        Self { segment, needed_until: 0, is_surplus: false }
+        Self { segment, needed_until: NOT_NEEDED, is_surplus: false }
     }
 }
 

@@ -12,8 +12,9 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::File;
+use strandline_disk::{File, canary};
 
+use super::pool::NOT_NEEDED;
 use super::{FooterQueue, FooterWrite, LiveSegment, SegmentPool};
 use crate::Lsn;
 use crate::format::segment::{Segment, SegmentHeader};
@@ -125,6 +126,11 @@ impl SegmentSet {
             || self.sealed.iter().any(|one| one.header.sequence == sequence)
     }
 
+    /// Whether the active segment or a sealed one is stored in this file.
+    fn uses_file(&self, file: &Segment) -> bool {
+        self.active.segment.id == file.id || self.sealed.iter().any(|one| one.segment.id == file.id)
+    }
+
     /// Whether no durable header records the last trim.
     pub(crate) fn is_trim_pending(&self) -> bool {
         self.trimmed > self.durable_header.trimmed
@@ -158,6 +164,12 @@ impl SegmentSet {
     /// Finishes the active segment and makes `segment` the active one, starting at `first`. Returns
     /// the header that the caller must write.
     pub(crate) fn roll(&mut self, segment: Segment, first: Lsn, chain: u64) -> SegmentHeader {
+        assert!(!self.uses_file(&segment), "a new header must not overwrite a part of the log");
+        assert!(
+            self.trimmed < first || canary!("wal/recycled-groups-valid-again"),
+            "recovery refuses a segment that begins among the trimmed records"
+        );
+
         let old = self.active.header;
         let has_records = old.first < first;
         let newest_sealed = self.sealed.back().map(|newest| newest.header.sequence);
@@ -202,6 +214,8 @@ impl SegmentSet {
 
     /// Drops the records after `last`. The next header makes this durable.
     pub(crate) fn truncate(&mut self, last: Lsn) {
+        assert!(last >= self.trimmed, "a trimmed LSN is not assigned again");
+
         let kept = self.sealed.partition_point(|one| one.header.first <= last);
         for newest in self.sealed.drain(kept..).rev() {
             self.dropped.push(Arc::new(newest.ending_at(newest.header.first)));
@@ -232,6 +246,11 @@ impl SegmentSet {
 
     /// Releases the `old` segments after a reset has become durable.
     pub(crate) fn finish_reset(&mut self, old: Vec<Arc<LiveSegment>>) {
+        assert!(
+            old.iter().all(|one| one.header.sequence < self.durable_header.sequence),
+            "a durable header has replaced the old log"
+        );
+
         let first = self.active.header.first;
         // A reset may move the log backwards, past the end of segments that were trimmed earlier.
         // Their ends are lowered, or `is_forgotten_on_disk` would take them for untrimmed.
@@ -248,6 +267,7 @@ impl SegmentSet {
             self.trimmed = self.trimmed.max(Lsn(oldest.sealed_end().0 - 1));
             self.released.push(oldest);
         }
+        assert!(count == 0 || self.first() <= lsn.next(), "a trim keeps every record after {lsn}");
     }
 
     /// Treats the records up to `last`, which recovery has left out, as trimmed.
@@ -261,6 +281,7 @@ impl SegmentSet {
     pub(crate) fn replace(&mut self, new: &Segment, index: &[(Lsn, u64)], is_header_durable: bool) {
         let all = self.sealed.iter_mut().chain(&mut self.released).chain(&mut self.dropped);
         for live in all.filter(|live| live.segment.id == new.id) {
+            assert_eq!(new.len, live.segment.len, "the header states the length of the file");
             *live = Arc::new(live.in_file(new.clone(), index.to_vec()));
         }
         if let Some(live) = self.sealed.iter().find(|one| one.segment.id == new.id) {
@@ -321,9 +342,9 @@ impl SegmentSet {
             } else if is_usable && pool.has_room_for(&live.segment) && !self.awaits_header(&live) {
                 // The pool may later remove this file instead of reusing it, which is safe only
                 // once a durable header records the trim. The active header may predate the trim,
-                // so a later one is required. 0 means that a durable header has recorded it
-                // already.
-                let needed_until = if is_forgotten { 0 } else { self.active.header.sequence };
+                // so a later one is required.
+                let needed_until =
+                    if is_forgotten { NOT_NEEDED } else { self.active.header.sequence };
                 pool.recycle(live.segment.clone(), needed_until);
             } else if is_forgotten {
                 self.unusable.retain(|path| *path != live.segment.path);
@@ -332,6 +353,8 @@ impl SegmentSet {
                 self.released.push(live);
             }
         }
+
+        assert!(!removable.iter().any(|file| self.uses_file(file)), "the log needs its files");
         removable
     }
 

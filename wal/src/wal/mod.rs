@@ -42,7 +42,7 @@ impl Drop for CloseOnDrop {
 /// Opening, appending and reading.
 impl Wal {
     /// Opens the log in `dir` and recovers it after a crash. Creates the directory and an empty log
-    /// if they do not exist. A few trial writes choose the sync method.
+    /// if they do not exist. A few test writes choose the sync method.
     ///
     /// # Errors
     ///

@@ -15,9 +15,9 @@
 
 use std::time::Duration;
 
-/// `delay = min(latency of the last write / PART, WAIT_MAX)`. That is 50 µs after a write of 100
-/// µs, and 250 µs after one of 2 ms.
-const PART: u32 = 2;
+/// `delay = min(latency of the last write / LATENCY_DIVISOR, WAIT_MAX)`. That is 50 µs after a
+/// write of 100 µs, and 250 µs after one of 2 ms.
+const LATENCY_DIVISOR: u32 = 2;
 const WAIT_MAX: Duration = Duration::from_micros(250);
 
 /// The most groups that skip the delay after a wasted one.
@@ -50,7 +50,7 @@ impl CommitDelay {
             return;
         }
         self.awaited = answered.saturating_add(pending);
-        self.until = now + (took / PART).min(WAIT_MAX);
+        self.until = now + (took / LATENCY_DIVISOR).min(WAIT_MAX);
     }
 
     /// The end of the delay for a group of `pending` records, if it is being delayed.

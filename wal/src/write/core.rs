@@ -59,9 +59,8 @@ enum Status {
     Closed,
 }
 
-/// How far the log has progressed. Each LSN is inclusive and at most `last`. These are kept in
-/// memory, and are not the watermark file.
-struct Watermarks {
+/// How far the log has progressed. Each LSN is inclusive and at most `last`.
+struct Progress {
     /// The last accepted record.
     last: Lsn,
     /// The highest LSN that a caller waits for.
@@ -88,7 +87,7 @@ pub(crate) struct Core {
     is_closing: bool,
     /// The driver's clock at its last reading.
     now: Duration,
-    lsns: Watermarks,
+    lsns: Progress,
     cursor: Cursor,
     segments: SegmentSet,
     pool: SegmentPool,
@@ -123,7 +122,7 @@ impl Core {
             status: Status::Running,
             is_closing: false,
             now,
-            lsns: Watermarks { last, wanted: Lsn(0), durable: last, recorded },
+            lsns: Progress { last, wanted: Lsn(0), durable: last, recorded },
             cursor: Cursor { offset: found.next_offset, chain: found.chain },
             segments: found.segments,
             pool: SegmentPool::new(&options, found.segment_size, found.free, now),
@@ -482,12 +481,16 @@ impl Core {
 
     /// Seals `group` at the cursor and returns its write.
     fn submit_group(&mut self, group: PendingGroup, flags: u16) -> DurableWrite {
+        assert!(self.is_active_usable(), "no group follows a suspect, failed or truncated tail");
+        assert!(!self.in_flight.has_header(), "a segment's header is durable before its groups");
+
         let SegmentHeader { log_id, sequence, .. } = self.segments.active().header;
         let Cursor { offset, chain } = self.cursor;
         let location = GroupLocation { flags, sequence, offset, durable: self.lsns.durable, chain };
         let group = group.seal(log_id, location);
         let len = group.header.len_on_disk();
         assert!(len <= self.room(), "the plan keeps groups within their segment");
+
         self.cursor = Cursor { offset: offset + len, chain: group.header.chain_after() };
         self.lsns.recorded = self.lsns.recorded.max(self.lsns.durable);
         if group.header.count > 0 {
@@ -505,6 +508,13 @@ impl Core {
     /// Makes a segment of the pool the active one and returns the write of its header.
     fn start_segment(&mut self) -> DurableWrite {
         let first = self.pending.first_full().map_or(self.lsns.last.next(), |group| group.first);
+        assert!(
+            first <= self.lsns.durable.next()
+                || canary!("wal/segment-begins-early")
+                || canary!("wal/durable-lsn-stands-still"),
+            "recovery takes every record before the newest segment for durable"
+        );
+
         let segment = self.pool.take().expect("the plan reserved a segment");
         let header = self.segments.roll(segment, first, self.cursor.chain);
         self.submit_header(header)
@@ -590,7 +600,8 @@ impl Core {
             };
             bytes += group.records_len();
             records = records.saturating_add(group.header.count);
-            if !canary!("wal/watermark-stands-still") {
+            if !canary!("wal/durable-lsn-stands-still") {
+                assert!(group.header.first <= self.lsns.durable.next(), "durable LSNs have no gap");
                 self.lsns.durable = self.lsns.durable.max(Lsn(group.header.end().0 - 1));
             }
             if group.header.count > 0 {
@@ -606,6 +617,12 @@ impl Core {
             return;
         };
         let failed = self.in_flight.drain_groups();
+        assert!(
+            failed.iter().all(|group| group.header.first > self.lsns.durable)
+                || canary!("wal/gap-acknowledged"),
+            "the next header must not void an acknowledged record"
+        );
+
         self.segments.write_failed(failed.first().map(|group| group.header.first));
         // The file was removed or replaced, together with its acknowledged records. Continuing in
         // another segment would leave a gap in the log.
@@ -726,6 +743,8 @@ impl Core {
     /// restart may bring the dropped records back.
     pub(crate) fn truncate(&mut self, last: Lsn) -> Result<()> {
         assert!(self.is_idle(), "only an idle log is truncated");
+        assert_eq!(self.lsns.durable, self.lsns.last, "no caller waits for a dropped record");
+
         if last >= self.lsns.last {
             return Ok(());
         }
@@ -737,7 +756,7 @@ impl Core {
         self.retries.truncate(last);
         // Durable bytes are never overwritten, so the LSNs are reused in a new segment.
         self.pending.plan_mut().end_segment();
-        let Watermarks { last: old_last, wanted, durable, recorded } = &mut self.lsns;
+        let Progress { last: old_last, wanted, durable, recorded } = &mut self.lsns;
         for lsn in [old_last, wanted, durable, recorded] {
             *lsn = last.min(*lsn);
         }
@@ -751,9 +770,11 @@ impl Core {
     /// [`finish_reset`](Self::finish_reset) once the write is durable.
     pub(crate) fn reset(&mut self, first: Lsn) -> Option<(DurableWrite, Vec<Arc<LiveSegment>>)> {
         assert!(self.is_idle(), "only an idle log is reset");
+        assert_eq!(self.lsns.durable, self.lsns.last, "no caller waits for a dropped record");
+
         let segment = self.pool.take()?;
         let last = Lsn(first.0 - 1);
-        self.lsns = Watermarks { last, wanted: Lsn(0), durable: last, recorded: last };
+        self.lsns = Progress { last, wanted: Lsn(0), durable: last, recorded: last };
         self.retries.truncate(Lsn(0));
         self.recent.truncate(Lsn(0));
         self.pending.plan_mut().begin_segment();

@@ -71,9 +71,9 @@ impl PendingGroups {
     pub(super) fn segments_needed(&self, append: &Append<'_>) -> Option<usize> {
         match append {
             Append::Shared { records, together } => {
-                let mut trial = self.plan.clone();
+                let mut plan = self.plan.clone();
                 let runs = records.chunks(*together);
-                runs.map(|run| segments_to_place(&mut trial, total_len(run))).sum()
+                runs.map(|run| segments_to_place(&mut plan, total_len(run))).sum()
             }
             Append::Whole(_) => self.segments_for_group(append.len()),
         }
@@ -81,9 +81,9 @@ impl PendingGroups {
 
     /// Like [`segments_needed`](Self::segments_needed), for one group with `len` bytes of records.
     pub(super) fn segments_for_group(&self, len: usize) -> Option<usize> {
-        let mut trial = self.plan.clone();
-        trial.close_group();
-        segments_to_place(&mut trial, len)
+        let mut plan = self.plan.clone();
+        plan.close_group();
+        segments_to_place(&mut plan, len)
     }
 
     /// Whether `records` would start a new segment.

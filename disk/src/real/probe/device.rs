@@ -69,7 +69,7 @@ impl FileSystem {
                 "on {name}, a direct write can complete after its process was killed"
             ));
         }
-        let ignores_dsync = sync_method.relies_on_marks() && !self.honors_dsync;
+        let ignores_dsync = sync_method.relies_on_dsync() && !self.honors_dsync;
         ignores_dsync.then(|| format!("{name} is not known to honor RWF_DSYNC"))
     }
 }

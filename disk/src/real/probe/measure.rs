@@ -1,8 +1,8 @@
 //! Tests whether a sync method works in a directory, and measures its speed.
 //!
-//! All trials use one small file, which is unlinked first so that a crash leaves nothing behind.
-//! Its blocks are written and synced beforehand. The first write to a block also updates metadata,
-//! and the log avoids that cost by preallocating its segments.
+//! All measurements use one small file, which is unlinked first so that a crash leaves nothing
+//! behind. Its blocks are written and synced beforehand. The first write to a block also updates
+//! metadata, and the log avoids that cost by preallocating its segments.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -61,13 +61,13 @@ type Tried<T> = std::result::Result<T, String>;
 /// The file, opened with `O_DIRECT` for this alignment.
 type DirectFile = (Arc<dyn File>, usize);
 
-/// The unlinked trial file, opened both buffered and direct.
-pub(crate) struct TrialFile {
+/// The unlinked scratch file, opened both buffered and direct.
+pub(crate) struct ScratchFile {
     buffered: Arc<dyn File>,
     direct: Tried<DirectFile>,
 }
 
-impl TrialFile {
+impl ScratchFile {
     /// Creates the file in `dir`. Use [`Error::is_full`] to recognize a full disk.
     pub(crate) fn create(dir: &Path) -> Result<Self> {
         let (path, file) = create_unused(dir)?;
@@ -243,7 +243,10 @@ fn thread_throughput(file: &Arc<dyn File>, queue: &dyn WriteQueue, effort: Effor
     };
     let shares = std::thread::scope(|scope| -> Result<Vec<_>> {
         let threads: Vec<_> = (0..TOGETHER).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a trial does not panic")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a measurement does not panic"))
+            .collect()
     })?;
     let begun = shares.iter().map(|share| share.0).min().expect("there are several threads");
     let ended = shares.iter().map(|share| share.1).max().expect("there are several threads");

@@ -14,19 +14,19 @@
 //! probed but must still open, so it gets a buffered method, which works everywhere.
 
 pub(crate) mod device;
-mod mounts;
 pub(crate) mod measure;
+mod mounts;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use self::device::{Device, FileSystem};
-pub use self::mounts::{Mount, durability_warning};
 pub use self::measure::{TOGETHER, Timing};
+pub use self::mounts::{Mount, durability_warning};
 
 use self::device::{device_of, file_system_of};
-use self::measure::{Effort, TrialFile};
+use self::measure::{Effort, ScratchFile};
 use crate::platform::fallback_sync_method;
 use crate::real::sync_method::write_queue;
 use crate::{Error, Result, SyncMethod, io_error};
@@ -135,7 +135,7 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     if sync_method == SyncMethod::Simulated {
         return Err(refuse("it is only available on the simulated disk".into()));
     }
-    let file = match TrialFile::create(dir) {
+    let file = match ScratchFile::create(dir) {
         Ok(file) => file,
         // Nothing can be tried on a full disk, so trust the operator's choice.
         Err(error) if error.is_full() => return Ok(crate::ALIGNMENT_MAX),
@@ -151,7 +151,7 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
 fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
     let file_system = file_system_of(dir)?;
     let device = device_of(dir);
-    let file = match TrialFile::create(dir) {
+    let file = match ScratchFile::create(dir) {
         Ok(file) => Some(file),
         Err(error) if error.is_full() => None,
         Err(error) => return Err(error),
@@ -249,8 +249,8 @@ fn choose_direct_method(device: Option<&Device>) -> (SyncMethod, String) {
         return (SyncMethod::IoUring, format!("a durable write needs no cache flush on {device}"));
     }
     let disk = device.map_or_else(|| "an unknown device".to_string(), Device::to_string);
-    // Timings are deliberately not used. A short trial on a shared machine is so noisy that the
-    // choice flipped between runs, and a wrong choice cost far more than a right one gained.
+    // Timings are deliberately not used. A short measurement on a shared machine is so noisy that
+    // the choice flipped between runs, and a wrong choice cost far more than a right one gained.
     (SyncMethod::Pwritev2, format!("{disk} must flush its cache for each write"))
 }
 

@@ -51,8 +51,8 @@ pub(crate) struct MixedQueue {
 /// Decides where a lone write goes.
 #[derive(Debug)]
 struct Router {
-    /// The most recent lone write: its ID, its submission time and whether it went to the ring.
-    alone: Option<(u64, Instant, bool)>,
+    /// The most recent lone write.
+    alone: Option<LoneWrite>,
     /// The moving average latency of a lone write in the threads, or zero before the first.
     usual: Duration,
     /// The number of lone writes that still go to the threads. It starts above zero so that the
@@ -60,6 +60,13 @@ struct Router {
     pausing: u32,
     /// The length of the next backoff, in writes.
     pause: u32,
+}
+
+#[derive(Debug)]
+struct LoneWrite {
+    id: u64,
+    began: Instant,
+    in_ring: bool,
 }
 
 impl Default for Router {
@@ -73,7 +80,7 @@ impl Router {
     fn begin(&mut self, id: u64, now: Instant) -> bool {
         let in_ring = self.pausing == 0;
         self.pausing = self.pausing.saturating_sub(1);
-        self.alone = Some((id, now, in_ring));
+        self.alone = Some(LoneWrite { id, began: now, in_ring });
         in_ring
     }
 
@@ -84,7 +91,8 @@ impl Router {
     ///   the threads, and `pause` doubles.
     /// - Otherwise the ring was fast, and `pause` shrinks by one.
     fn end(&mut self, id: u64, now: Instant) {
-        let Some((_, began, in_ring)) = self.alone.take_if(|(alone, ..)| *alone == id) else {
+        let Some(LoneWrite { began, in_ring, .. }) = self.alone.take_if(|write| write.id == id)
+        else {
             return;
         };
         let took = now.saturating_duration_since(began);
@@ -118,7 +126,8 @@ impl MixedQueue {
     /// Records completions and passes them through.
     fn ended(&self, ended: Vec<Completion>) -> Vec<Completion> {
         if !ended.is_empty() {
-            self.in_flight.fetch_sub(ended.len(), Ordering::AcqRel);
+            let in_flight = self.in_flight.fetch_sub(ended.len(), Ordering::AcqRel);
+            assert!(ended.len() <= in_flight, "a write completes once");
             let now = Instant::now();
             let mut router = self.router();
             for completion in &ended {

@@ -141,6 +141,8 @@ impl WritersShared {
                 let waiters = state.waiters;
                 drop(state);
 
+                // One signal covers the whole list, because `poll` resets the descriptor before it
+                // takes the list.
                 if is_first {
                     self.event_fd.notify();
                 }
@@ -152,6 +154,7 @@ impl WritersShared {
                 continue;
             }
 
+            // This comes after the check for work, so that no accepted write is dropped.
             if state.closing {
                 return;
             }

@@ -1,4 +1,5 @@
 //! The places where backups are kept: a directory, or a prefix in an S3 bucket.
+//!
 //! `Objects` is the interface that both backends implement. `Target` adds a path prefix, optional
 //! encryption, and errors that name the URL. The rest of the crate assumes that a `put` is atomic
 //! and durable, and that a listing shows every `put` that has returned.

@@ -19,12 +19,27 @@ use crate::{Error, Lsn, Result};
 /// The files of a directory, grouped by their headers.
 #[derive(Default)]
 pub(super) struct Files {
-    /// The segments in use, by ascending sequence number, and whether each header was rebuilt.
-    pub headed: Vec<(Segment, SegmentHeader, bool)>,
+    /// The segments in use, by ascending sequence number.
+    pub in_use: Vec<InUse>,
     pub free: Vec<Segment>,
-    /// The files without a usable header: the reason, and whether the header belongs to another
-    /// file.
-    pub headerless: Vec<(Segment, Option<Error>, bool)>,
+    pub headerless: Vec<Headerless>,
+}
+
+/// A file with the header of a segment in use.
+pub(super) struct InUse {
+    pub segment: Segment,
+    pub header: SegmentHeader,
+    /// Whether the header exists only in memory.
+    pub is_rebuilt: bool,
+}
+
+/// A file without a usable header.
+pub(super) struct Headerless {
+    pub segment: Segment,
+    /// The reason, unless the header is stale or all zeros.
+    pub error: Option<Error>,
+    /// Whether its header belongs to another file.
+    pub is_duplicate: bool,
 }
 
 impl Files {
@@ -40,17 +55,25 @@ impl Files {
                 header => header,
             };
             match header {
-                Ok(Some(header)) if header.in_use => files.headed.push((segment, header, false)),
+                Ok(Some(header)) if header.in_use => {
+                    files.in_use.push(InUse { segment, header, is_rebuilt: false })
+                }
                 Ok(Some(_)) => files.free.push(segment),
-                Ok(None) => files.headerless.push((segment, None, false)),
+                Ok(None) => {
+                    files.headerless.push(Headerless { segment, error: None, is_duplicate: false })
+                }
                 Err(error @ (Error::Corruption { .. } | Error::Io { .. })) => {
-                    files.headerless.push((segment, Some(error), false));
+                    files.headerless.push(Headerless {
+                        segment,
+                        error: Some(error),
+                        is_duplicate: false,
+                    });
                 }
                 Err(error) => return Err(error),
             }
         }
-        files.headed.sort_by_key(|(_, header, _)| header.sequence);
-        found.sequence = files.headed.last().map_or(0, |(_, header, _)| header.sequence);
+        files.in_use.sort_by_key(|file| file.header.sequence);
+        found.sequence = files.in_use.last().map_or(0, |file| file.header.sequence);
         Ok(files)
     }
 
@@ -62,7 +85,7 @@ impl Files {
         let Some(free) = self.free.iter().find_map(|segment| segment.read_header().ok()?) else {
             return;
         };
-        let all = self.headerless.iter().map(|(segment, ..)| segment).chain(&self.free);
+        let all = self.headerless.iter().map(|file| &file.segment).chain(&self.free);
         let rebuilt = all.filter_map(|segment| {
             let group = GroupHeader::decode_anywhere(&first_group(segment), free.log_id)?;
             Some((segment.clone(), self.rebuild_header(segment, group.sequence, free, window)?))
@@ -72,41 +95,41 @@ impl Files {
         };
 
         self.free.retain(|other| other.id != segment.id);
-        let lost = self.headerless.extract_if(.., |(other, ..)| other.id == segment.id).next();
-        let error = lost.and_then(|(_, error, _)| error);
+        let lost = self.headerless.extract_if(.., |other| other.segment.id == segment.id).next();
+        let error = lost.and_then(|file| file.error);
         found.corruptions.push(error.unwrap_or_else(|| lost_header(&segment, header.sequence)));
         found.sequence = header.sequence;
-        self.headed.push((segment, header, true));
+        self.in_use.push(InUse { segment, header, is_rebuilt: true });
     }
 
     /// Among files with the same sequence number, keeps the one whose first group matches its
     /// header.
     pub(super) fn resolve_duplicates(&mut self, found: &mut Check, window: &mut Window) {
         let mut at = 0;
-        while at + 1 < self.headed.len() {
-            let one = &self.headed[at];
-            let other = &self.headed[at + 1];
-            if one.1.sequence != other.1.sequence {
+        while at + 1 < self.in_use.len() {
+            let one = &self.in_use[at];
+            let other = &self.in_use[at + 1];
+            if one.header.sequence != other.header.sequence {
                 at += 1;
                 continue;
             }
 
-            let mut matches = |at: &(Segment, SegmentHeader, bool)| {
-                Walk::new(&at.1).read(&mut window.groups(&at.0, &at.1)).is_ok()
+            let mut matches = |at: &InUse| {
+                Walk::new(&at.header).read(&mut window.groups(&at.segment, &at.header)).is_ok()
             };
             let first = matches(one);
             let second = matches(other);
             if first == second {
                 found.blocked_reason = Some(format!(
                     "{} and {} claim to be the same segment: move one of them away",
-                    one.0.path.display(),
-                    other.0.path.display()
+                    one.segment.path.display(),
+                    other.segment.path.display()
                 ));
             }
 
-            let (segment, header, _) = self.headed.remove(if first { at + 1 } else { at });
+            let InUse { segment, header, .. } = self.in_use.remove(if first { at + 1 } else { at });
             let error = duplicate_header(&segment, &header);
-            self.headerless.push((segment, Some(error), true));
+            self.headerless.push(Headerless { segment, error: Some(error), is_duplicate: true });
         }
     }
 
@@ -122,17 +145,17 @@ impl Files {
         };
         let is_old = |segment: &Segment| sequence_in(segment) >= newest.sequence;
         let mut old = self.free.extract_if(.., |segment| is_old(segment)).collect::<Vec<_>>();
-        let others = self.headed.extract_if(.., |(segment, header, _)| {
+        let others = self.in_use.extract_if(.., |InUse { segment, header, .. }| {
             header.sequence != newest.sequence && is_old(segment)
         });
-        old.extend(others.map(|(segment, ..)| segment));
+        old.extend(others.map(|file| file.segment));
         for segment in old {
             let sequence = sequence_in(&segment);
             found.sequence = found.sequence.max(sequence);
             if sequence == newest.sequence {
-                self.headed.push((segment, newest, true))
+                self.in_use.push(InUse { segment, header: newest, is_rebuilt: true })
             } else {
-                self.headerless.push((segment, None, false))
+                self.headerless.push(Headerless { segment, error: None, is_duplicate: false })
             }
         }
     }
@@ -147,7 +170,7 @@ impl Files {
     ) {
         let mut lost: Vec<_> = std::mem::take(&mut self.headerless)
             .into_iter()
-            .map(|(segment, error, is_duplicate)| {
+            .map(|Headerless { segment, error, is_duplicate }| {
                 let groups = find_group_headers(&segment, newest.log_id, window);
                 (segment, error, is_duplicate, groups)
             })
@@ -158,10 +181,10 @@ impl Files {
             let sequence = groups.iter().map(|group| group.sequence).max().unwrap_or(0);
             found.sequence = found.sequence.max(sequence);
             // If a newer header names an older predecessor, this segment was truncated away.
-            let is_truncated = self.headed.iter().any(|(_, header, is_rebuilt)| {
+            let is_truncated = self.in_use.iter().any(|InUse { header, is_rebuilt, .. }| {
                 header.sequence > sequence && header.previous < sequence && !is_rebuilt
             });
-            let is_known = self.headed.iter().any(|one| one.1.sequence == sequence);
+            let is_known = self.in_use.iter().any(|one| one.header.sequence == sequence);
             let is_trimmed = groups.iter().all(|group| group.end().0 <= newest.trimmed.0 + 1);
             if sequence == 0 || is_known || is_trimmed || is_truncated {
                 // An unreadable or duplicate header keeps the log from opening, so the file must be
@@ -169,7 +192,7 @@ impl Files {
                 let blocks_recovery = is_duplicate || matches!(error, Some(Error::Io { .. }));
                 if blocks_recovery {
                     found.corruptions.extend(error);
-                    found.away.push(segment);
+                    found.set_aside.push(segment);
                 }
                 continue;
             }
@@ -177,8 +200,8 @@ impl Files {
             found.corruptions.push(error.unwrap_or_else(|| lost_header(&segment, sequence)));
             match self.rebuild_header(&segment, sequence, newest, window) {
                 Some(header) => {
-                    let at = self.headed.partition_point(|one| one.1.sequence < sequence);
-                    self.headed.insert(at, (segment, header, true));
+                    let at = self.in_use.partition_point(|one| one.header.sequence < sequence);
+                    self.in_use.insert(at, InUse { segment, header, is_rebuilt: true });
                 }
                 None => {
                     let ends = groups.iter().filter(|group| group.sequence == sequence);
@@ -214,13 +237,14 @@ impl Files {
         let is_len_trusted = is_plausible && sequence < newest.sequence;
         let len = if is_len_trusted { segment.len } else { segment.len.max(newest.len) };
         let trimmed = newest.trimmed.min(Lsn(first.0 - 1));
-        let before = self.headed.iter().rev();
-        let mut before = before.filter(|one| one.1.sequence < sequence && one.1.first < first);
-        let proven = before.find(|(segment, header, _)| {
+        let before = self.in_use.iter().rev();
+        let mut before =
+            before.filter(|one| one.header.sequence < sequence && one.header.first < first);
+        let proven = before.find(|InUse { segment, header, .. }| {
             let end = scan(&mut window.groups(segment, header), Some(first)).end;
             end.next >= first && end.chain == chain
         });
-        let previous = proven.map_or(0, |(_, one, _)| one.sequence);
+        let previous = proven.map_or(0, |file| file.header.sequence);
         let log_id = newest.log_id;
         Some(SegmentHeader { in_use: true, log_id, sequence, first, chain, len, trimmed, previous })
     }

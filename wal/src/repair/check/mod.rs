@@ -30,7 +30,10 @@ use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::{Error, Lsn, Result};
 
-use files::{Files, find_group_headers, first_group};
+use files::{Files, InUse, find_group_headers, first_group};
+
+/// The end of a log that may have had any number of further records.
+const UNKNOWN_END: Lsn = Lsn(Lsn::MAX.0 + 1);
 
 /// The findings of the offline check.
 #[derive(Debug, Default)]
@@ -43,7 +46,7 @@ pub(crate) struct Check {
     /// with the sequence number of their groups.
     pub unplaced: Vec<(u64, Segment)>,
     /// Files that are not needed and that keep the log from opening. A salvage renames them.
-    pub away: Vec<Segment>,
+    pub set_aside: Vec<Segment>,
     /// All corruption that was found.
     pub corruptions: Vec<Error>,
     /// The state of the end of the log.
@@ -60,8 +63,8 @@ pub(crate) struct Check {
     pub sequence: u64,
     /// The highest file id.
     pub id_max: u64,
-    /// The LSN after the last record that is known to have existed. It is `Lsn::MAX + 1` if the
-    /// newest segment is missing or cut off, because the end is then unknown.
+    /// The LSN after the last record that is known to have existed. It is `UNKNOWN_END` if the
+    /// newest segment is missing or cut off.
     pub seen: Lsn,
 }
 
@@ -126,18 +129,18 @@ fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> 
     let watermark = Watermark::read(disk, dir)?;
     let mut window = Window::new();
     let mut files = Files::read(disk, dir, found)?;
-    if files.headed.is_empty() {
+    if files.in_use.is_empty() {
         files.rebuild_newest_header(found, &mut window);
     }
-    let Some((_, newest, _)) = files.headed.last() else {
+    let Some(InUse { header: newest, .. }) = files.in_use.last() else {
         found.without_headers(&files);
         return Ok(());
     };
 
     let newest = *newest;
     found.trimmed = newest.trimmed;
-    if let Some((segment, other, _)) =
-        files.headed.iter().find(|(_, other, _)| other.log_id != newest.log_id)
+    if let Some(InUse { segment, header: other, .. }) =
+        files.in_use.iter().find(|other| other.header.log_id != newest.log_id)
     {
         let path = segment.path.clone();
         let expected = format!("log {:016x}", newest.log_id);
@@ -164,7 +167,7 @@ impl Check {
     /// Reports on a directory in which no segment has a valid "in use" header.
     fn without_headers(&mut self, files: &Files) {
         let free = files.free.iter().map(|segment| (segment, &None));
-        let headerless = files.headerless.iter().map(|(segment, error, _)| (segment, error));
+        let headerless = files.headerless.iter().map(|file| (&file.segment, &file.error));
         for (segment, error) in headerless.chain(free) {
             let is_group = first_group(segment)
                 .first_chunk()
@@ -193,10 +196,10 @@ impl Check {
 
     /// Links the segments, from the newest backwards.
     fn arrange(&mut self, files: &Files) {
-        let mut rest: Vec<_> = files.headed.iter().collect();
+        let mut rest: Vec<_> = files.in_use.iter().collect();
         let mut end = None;
         let mut is_continued = true;
-        while let Some((segment, header, was_rebuilt)) = rest.pop() {
+        while let Some(InUse { segment, header, is_rebuilt }) = rest.pop() {
             let is_cut = segment.len != header.len;
             self.corruptions.extend(check_len(segment, header).err());
 
@@ -205,7 +208,7 @@ impl Check {
                 header: *header,
                 end: end.unwrap_or(Lsn(0)),
                 chain: header.chain,
-                needs_rewrite: is_cut || *was_rebuilt,
+                needs_rewrite: is_cut || *is_rebuilt,
                 is_continued,
             });
 
@@ -215,10 +218,10 @@ impl Check {
             }
 
             // A segment that begins at or after this one's first LSN was truncated away.
-            rest.retain(|one| one.1.first < header.first);
-            is_continued = rest.iter().any(|one| one.1.sequence == header.previous);
+            rest.retain(|one| one.header.first < header.first);
+            is_continued = rest.iter().any(|one| one.header.sequence == header.previous);
             if is_continued {
-                rest.retain(|one| one.1.sequence <= header.previous);
+                rest.retain(|one| one.header.sequence <= header.previous);
                 continue;
             }
 
@@ -277,7 +280,7 @@ impl Check {
 
         if newer.is_some() || is_cut_off {
             if !is_counted {
-                self.seen = Lsn::MAX.next();
+                self.seen = UNKNOWN_END;
             }
             let Part { end: first, chain, .. } = self.parts[newest];
             let hole = Hole::new(newest, first, self.seen.max(first.next()), chain);
@@ -316,7 +319,7 @@ impl Check {
         }
 
         if lacks_segment {
-            self.seen = Lsn::MAX.next();
+            self.seen = UNKNOWN_END;
         }
         self.holes.push(Hole::new(newest, end, self.seen, chain));
         self.corruptions.push(lost_tail(&segment.path, offset, end, watermark.durable));

@@ -95,11 +95,19 @@ pub struct Salvage {
 #[derive(Debug, Default)]
 struct Steps {
     /// The files that are moved out of the log, with their old and new names.
-    away: Vec<(PathBuf, PathBuf)>,
+    set_aside: Vec<(PathBuf, PathBuf)>,
     rewrites: Vec<Rewrite>,
-    /// The segment that cuts the log. The flag is set if its predecessor is repacked, which changes
-    /// the hash chain, so that the header must take its chain from the last rewrite.
-    cut: Option<(SegmentId, SegmentHeader, bool)>,
+    cut: Option<Cut>,
+}
+
+/// The new segment whose header cuts the log.
+#[derive(Clone, Copy, Debug)]
+struct Cut {
+    id: SegmentId,
+    header: SegmentHeader,
+    /// Whether its predecessor is repacked. That changes the hash chain, so the header must take
+    /// its chain from the last rewrite.
+    follows_repacked: bool,
 }
 
 impl Salvage {
@@ -161,20 +169,30 @@ impl Salvage {
         for (from, to) in &salvage.backups {
             rewrite::copy(disk, dir, from, to)?;
         }
-        for (from, to) in &salvage.steps.away {
+        for (from, to) in &salvage.steps.set_aside {
             disk.rename(from, to)?;
             disk.sync_dir(dir)?;
         }
 
         let mut chain = 0;
         for rewrite in &salvage.steps.rewrites {
+            assert!(
+                salvage.backups.iter().any(|(original, _)| *original == rewrite.segment.path),
+                "a file is copied before it is replaced"
+            );
             chain = rewrite.perform(disk, dir)?;
         }
         // The cut comes last, because its header names a surviving segment as its predecessor, and
         // may continue that segment's new hash chain. The segment must be durable in its final form
         // first.
-        if let Some((id, header, is_behind_rewrite)) = salvage.steps.cut {
-            let header = if is_behind_rewrite { SegmentHeader { chain, ..header } } else { header };
+        if let Some(Cut { id, header, follows_repacked }) = salvage.steps.cut {
+            assert!(
+                salvage.lost.is_empty() || lose_from.is_some_and(|from| from <= header.first),
+                "needed records are cut off only with consent"
+            );
+            assert!(header.trimmed < header.first, "recovery accepts the new header");
+
+            let header = if follows_repacked { SegmentHeader { chain, ..header } } else { header };
             begin_segment(disk, dir, id, &header)?;
         }
 
@@ -184,7 +202,9 @@ impl Salvage {
 
     /// Whether the plan changes anything.
     pub fn is_needed(&self) -> bool {
-        !self.steps.away.is_empty() || !self.steps.rewrites.is_empty() || self.steps.cut.is_some()
+        !self.steps.set_aside.is_empty()
+            || !self.steps.rewrites.is_empty()
+            || self.steps.cut.is_some()
     }
 
     /// Keeps the findings but drops the plan, because an operator must intervene for this `reason`.
@@ -204,16 +224,24 @@ impl Salvage {
                 self.discard(found, at);
             }
         }
-        let away = found.away.iter().map(|segment| (segment.path.clone(), PathBuf::new()));
-        self.steps.away.extend(away);
+        let set_aside =
+            found.set_aside.iter().map(|segment| (segment.path.clone(), PathBuf::new()));
+        self.steps.set_aside.extend(set_aside);
         for (_, segment) in &found.unplaced {
             self.keep_copy(segment);
         }
+
         if extent.is_new() {
             let base = extent.base.map(|base| found.parts[base].segment.id);
             let last = self.steps.rewrites.last().filter(|rewrite| rewrite.is_repacked);
-            let is_behind = last.is_some_and(|rewrite| Some(rewrite.segment.id) == base);
-            self.steps.cut = Some((SegmentId(found.id_max + 1), extent.header(), is_behind));
+            let follows_repacked = last.is_some_and(|rewrite| Some(rewrite.segment.id) == base);
+            let header = extent.header();
+            assert!(
+                found.parts.iter().all(|part| part.header.sequence < header.sequence),
+                "a cut takes effect only as the newest segment"
+            );
+            self.steps.cut =
+                Some(Cut { id: SegmentId(found.id_max + 1), header, follows_repacked });
         }
         self.describe(found, &extent, needed);
     }
@@ -305,7 +333,7 @@ impl Salvage {
     /// Chooses an unused name for each backup copy.
     fn name_backup_copies(&mut self, disk: &dyn Disk, dir: &Path) -> Result<()> {
         let names = disk.list(dir)?;
-        for (from, to) in self.backups.iter_mut().chain(&mut self.steps.away) {
+        for (from, to) in self.backups.iter_mut().chain(&mut self.steps.set_aside) {
             let free = (1_u64..)
                 .map(|number| from.with_extension(format!("{ASIDE}-{number}")))
                 .find(|path| names.iter().all(|name| path.file_name() != Some(name.as_ref())));

@@ -8,14 +8,14 @@
 //! number of writers and the rest of the machine, so it is found by experiment.
 //!
 //! Throughput is measured in acknowledged bytes per second, over *windows* of at least 48 completed
-//! writes and 8 ms. A *trial* compares the current depth with a *candidate*, which is half or
+//! writes and 8 ms. A *comparison* tests the current depth against a *candidate*, which is half or
 //! double that depth:
 //!
 //! 1. Run one window with the candidate, and compare it with the last window of the current depth.
 //! 2. Add 1 to the candidate's *lead* if it was faster, and otherwise subtract 1.
 //! 3. At a lead of [`LEAD`], adopt the candidate. Below 0, reject it. Otherwise run one window with
 //!    the current depth, and repeat.
-//! 4. Pause for some windows before the next trial. Each rejection lengthens the pause.
+//! 4. Pause for some windows before the next comparison. Each rejection lengthens the pause.
 //!
 //! ```text
 //! depth 2 | 4  2  4  2  4 | won three times: 4  4  4 | 8 | lost: 4  4  4  4 ... (longer pause)
@@ -54,18 +54,18 @@ const WINDOW_SYNCS: u32 = 48;
 const WINDOW_TIME: Duration = Duration::from_millis(8);
 
 /// The lead in wins that a candidate needs. A candidate that wins 30% of its windows gets there in
-/// one trial of 22, and one that wins 80% in three trials of four.
+/// one comparison of 22, and one that wins 80% in three comparisons of four.
 const LEAD: u32 = 3;
 
-/// The shortest and the longest pause between two trials of the depth, or two of yielding, in
+/// The shortest and the longest pause between two comparisons of the depth, or two of yielding, in
 /// windows. The pause doubles whenever the candidate is rejected.
 const PAUSE_MIN: u32 = 3;
 const PAUSE_MAX: u32 = 192;
 
 /// If `candidate's throughput < current throughput /
-/// FAR_PART`, the pause is multiplied by `FAR_FACTOR` instead of 2, because such a trial is
-/// expensive. On a busy machine, one trial of yielding costs as much as four windows.
-const FAR_PART: u64 = 3;
+/// FAR_DIVISOR`, the pause is multiplied by `FAR_FACTOR` instead of 2, because such a comparison is
+/// expensive. On a busy machine, one comparison of yielding costs as much as four windows.
+const FAR_DIVISOR: u64 = 3;
 const FAR_FACTOR: u32 = 8;
 
 /// The percentage by which a candidate must be better to win a window. A smaller depth needs no
@@ -81,7 +81,7 @@ const CONTENDED_DEPTH_INITIAL: usize = 1;
 /// is idle, and yielding takes longer than parking.
 const CONTENTION_MIN: u64 = 12;
 /// The fixed-point scale of the smoothed record count.
-const PARTS: u64 = 256;
+const RECORDS_SCALE: u64 = 256;
 
 /// The reason why a group was submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub(crate) struct Load {
     pub outstanding: usize,
 }
 
-/// The parameters that trials compare.
+/// The parameters that are tuned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Setting {
     depth: usize,
@@ -111,36 +111,36 @@ struct Setting {
     yields: bool,
 }
 
-/// The current setting, the measurements behind it, and the running trial.
+/// The current setting, the measurements behind it, and the running comparison.
 #[derive(Debug)]
 pub(crate) struct IoDepthTuner {
     /// The most concurrent writes that the disk supports.
     depth_max: usize,
     /// Whether the depth is fixed by an option.
     is_fixed: bool,
-    /// The setting in use. During a trial it may be the candidate.
+    /// The setting in use. During a comparison it may be the candidate.
     setting: Setting,
     /// The smoothed latency of a write.
     sync: Duration,
     /// The smoothed bytes in flight and pending.
     outstanding: u64,
-    /// The smoothed records per write, scaled by [`PARTS`].
+    /// The smoothed records per write, scaled by [`RECORDS_SCALE`].
     records: u64,
     /// When the last write was submitted.
     submitted: Duration,
     window: Window,
-    trial: Option<Trial>,
-    /// The pauses until the next trial of the depth and of yielding.
+    comparison: Option<Comparison>,
+    /// The pauses until the next comparison of the depth and of yielding.
     depth_pause: Pause,
     yield_pause: Pause,
-    /// Whether the next trial tries a greater depth.
+    /// Whether the next comparison tries a greater depth.
     up: bool,
     /// The throughput of the current setting's last window, in bytes per second.
     rate: u64,
     /// Whether the last window's throughput was more than twice `rate`, or less than half of it.
     /// One such window is ignored as a brief stall of the disk. Two in a row mean that the load has
     /// changed.
-    was_other: bool,
+    was_outlier: bool,
     /// Whether threads have ever contended for the log.
     has_seen_contention: bool,
 }
@@ -159,8 +159,8 @@ struct Window {
 }
 
 #[derive(Debug)]
-struct Trial {
-    /// The setting from before the trial.
+struct Comparison {
+    /// The setting from before the comparison.
     present: Setting,
     /// The candidate.
     other: Setting,
@@ -170,7 +170,7 @@ struct Trial {
     took: Duration,
 }
 
-/// The result of a trial for the candidate.
+/// The result of a comparison for the candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Won,
@@ -178,7 +178,7 @@ enum Outcome {
     LostByFar,
 }
 
-/// The number of windows between two trials.
+/// The number of windows between two comparisons.
 #[derive(Clone, Copy, Debug)]
 struct Pause {
     left: u32,
@@ -200,12 +200,12 @@ impl IoDepthTuner {
             records: 0,
             submitted: Duration::ZERO,
             window: Window::default(),
-            trial: None,
+            comparison: None,
             depth_pause: Pause::SHORTEST,
             yield_pause: Pause::SHORTEST,
             up: false,
             rate: 0,
-            was_other: false,
+            was_outlier: false,
             has_seen_contention: false,
         }
     }
@@ -228,7 +228,7 @@ impl IoDepthTuner {
 
     /// Whether there are enough writers to keep all processors busy.
     fn is_contended(&self) -> bool {
-        self.records >= CONTENTION_MIN * PARTS
+        self.records >= CONTENTION_MIN * RECORDS_SCALE
     }
 
     /// Whether another write may be submitted.
@@ -288,13 +288,16 @@ impl IoDepthTuner {
     pub(crate) fn completed(&mut self, now: Duration, took: Duration, bytes: u64, records: u32) {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.sync = Duration::from_nanos(smoothed(nanos(self.sync), nanos(took)));
-        self.records = smoothed(self.records, u64::from(records) * PARTS);
+        self.records = smoothed(self.records, u64::from(records) * RECORDS_SCALE);
         self.window.bytes += bytes;
         self.window.syncs += 1;
         let lasted = now.saturating_sub(self.window.start);
         // A candidate that is this much slower needs no full window.
-        let is_slow = |trial: &Trial| self.setting == trial.other && lasted > 4 * trial.took;
-        let is_over = self.window.syncs >= WINDOW_SYNCS || self.trial.as_ref().is_some_and(is_slow);
+        let is_slow = |comparison: &Comparison| {
+            self.setting == comparison.other && lasted > 4 * comparison.took
+        };
+        let is_over =
+            self.window.syncs >= WINDOW_SYNCS || self.comparison.as_ref().is_some_and(is_slow);
         if is_over && lasted >= WINDOW_TIME {
             let micros = u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX).max(1);
             let rate = self.window.bytes.saturating_mul(1_000_000) / micros;
@@ -310,15 +313,15 @@ impl IoDepthTuner {
         if !self.has_seen_contention && window.waits >= u64::from(window.syncs) * CONTENTION_MIN {
             return self.restart_for_contention(rate);
         }
-        if let Some(trial) = self.trial.take() {
-            return self.continue_trial(trial, rate, lasted);
+        if let Some(comparison) = self.comparison.take() {
+            return self.continue_comparison(comparison, rate, lasted);
         }
-        let is_other = rate > self.rate.saturating_mul(2) || rate < self.rate / 2;
-        let was_other = std::mem::replace(&mut self.was_other, is_other);
-        if is_other && !was_other {
+        let is_outlier = rate > self.rate.saturating_mul(2) || rate < self.rate / 2;
+        let was_outlier = std::mem::replace(&mut self.was_outlier, is_outlier);
+        if is_outlier && !was_outlier {
             return;
         }
-        if is_other {
+        if is_outlier {
             // The load has changed, so earlier results are less reliable.
             self.depth_pause = Pause::SHORTEST;
             self.yield_pause = Pause::SHORTEST;
@@ -328,7 +331,8 @@ impl IoDepthTuner {
         self.depth_pause.pass();
         self.yield_pause.pass();
         if let Some(other) = self.next_to_try(window) {
-            self.trial = Some(Trial { present: self.setting, other, lead: 0, took: lasted });
+            self.comparison =
+                Some(Comparison { present: self.setting, other, lead: 0, took: lasted });
             self.setting = other;
         }
     }
@@ -337,15 +341,16 @@ impl IoDepthTuner {
     fn restart_for_contention(&mut self, rate: u64) {
         let depth = if self.is_fixed { self.depth() } else { CONTENDED_DEPTH_INITIAL };
         self.setting = Setting { depth, yields: false };
-        self.trial = None;
+        self.comparison = None;
         self.depth_pause = Pause::SHORTEST;
         self.yield_pause = Pause::OVER;
         self.rate = rate;
-        self.was_other = false;
+        self.was_outlier = false;
         self.has_seen_contention = true;
     }
 
-    /// The next candidate, if a trial is due and the last window suggests that it could matter.
+    /// The next candidate, if a comparison is due and the last window suggests that it could
+    /// matter.
     fn next_to_try(&self, seen: &Window) -> Option<Setting> {
         let present = self.setting;
         if self.yield_pause.left == 0 && seen.waits > 0 && self.is_contended() {
@@ -371,37 +376,40 @@ impl IoDepthTuner {
         }
     }
 
-    /// Evaluates a window of the running trial.
-    fn continue_trial(&mut self, mut trial: Trial, rate: u64, lasted: Duration) {
-        if self.setting == trial.present {
-            self.setting = trial.other;
+    /// Evaluates a window of the running comparison.
+    fn continue_comparison(&mut self, mut comparison: Comparison, rate: u64, lasted: Duration) {
+        if self.setting == comparison.present {
+            self.setting = comparison.other;
             self.rate = rate;
-            trial.took = lasted;
+            comparison.took = lasted;
         } else {
-            let percent = if trial.other.depth < trial.present.depth { 0 } else { GAIN_PERCENT };
+            let percent =
+                if comparison.other.depth < comparison.present.depth { 0 } else { GAIN_PERCENT };
             let has_won = rate > self.rate.saturating_add(self.rate / 100 * percent);
-            match trial.lead.checked_add_signed(if has_won { 1 } else { -1 }) {
-                None if rate < self.rate / FAR_PART => return self.end(&trial, Outcome::LostByFar),
-                None => return self.end(&trial, Outcome::Lost),
-                Some(LEAD) => return self.end(&trial, Outcome::Won),
+            match comparison.lead.checked_add_signed(if has_won { 1 } else { -1 }) {
+                None if rate < self.rate / FAR_DIVISOR => {
+                    return self.end(&comparison, Outcome::LostByFar);
+                }
+                None => return self.end(&comparison, Outcome::Lost),
+                Some(LEAD) => return self.end(&comparison, Outcome::Won),
                 Some(lead) => {
-                    self.setting = trial.present;
-                    trial.lead = lead;
+                    self.setting = comparison.present;
+                    comparison.lead = lead;
                 }
             }
         }
-        self.trial = Some(trial);
+        self.comparison = Some(comparison);
     }
 
-    fn end(&mut self, trial: &Trial, outcome: Outcome) {
+    fn end(&mut self, comparison: &Comparison, outcome: Outcome) {
         let is_better = outcome == Outcome::Won;
-        self.setting = if is_better { trial.other } else { trial.present };
-        if trial.other.depth == trial.present.depth {
+        self.setting = if is_better { comparison.other } else { comparison.present };
+        if comparison.other.depth == comparison.present.depth {
             return self.yield_pause.begin(outcome);
         }
         self.depth_pause.begin(outcome);
         // Continue in the same direction after a win, and reverse after a loss.
-        self.up = (trial.other.depth > trial.present.depth) == is_better;
+        self.up = (comparison.other.depth > comparison.present.depth) == is_better;
     }
 }
 
@@ -409,7 +417,7 @@ impl Pause {
     const SHORTEST: Self = Self { left: PAUSE_MIN, len: PAUSE_MIN };
     const OVER: Self = Self { left: 0, len: PAUSE_MIN };
 
-    /// Starts the pause after a trial.
+    /// Starts the pause after a comparison.
     fn begin(&mut self, outcome: Outcome) {
         self.len = match outcome {
             Outcome::Won => PAUSE_MIN,

@@ -29,8 +29,8 @@ fn finds_the_depth_with_the_highest_throughput() {
             200_000_000 - u64::from(distance) * 30_000_000
         };
         run(&mut tuner, 20, rate);
-        assert!(tuner.trial.is_some() || tuner.depth() == best, "{best}: {tuner:?}");
-        let present = tuner.trial.map_or(tuner.setting, |trial| trial.present).depth;
+        assert!(tuner.comparison.is_some() || tuner.depth() == best, "{best}: {tuner:?}");
+        let present = tuner.comparison.map_or(tuner.setting, |comparison| comparison.present).depth;
         assert_eq!(present, best);
     }
 }
@@ -63,10 +63,13 @@ fn noise_does_not_mislead_the_search() {
 }
 
 #[test]
-fn trials_become_rare_if_the_depth_makes_no_difference() {
+fn comparisons_become_rare_if_the_depth_makes_no_difference() {
     let mut tuner = IoDepthTuner::new(16, 0);
     let changes = run(&mut tuner, 60, |_| 100_000_000).len();
-    assert_eq!(tuner.trial.map_or(tuner.setting, |trial| trial.present).depth, DEPTH_INITIAL);
+    assert_eq!(
+        tuner.comparison.map_or(tuner.setting, |comparison| comparison.present).depth,
+        DEPTH_INITIAL
+    );
     assert!(changes < 400, "{changes} changes in 7,500 windows");
 }
 
@@ -122,14 +125,14 @@ fn processor_bound_threads_settle_within_seven_windows() {
         100 + 20 * u64::from(depth == 1) + 20 * u64::from(yields)
     });
     assert_eq!(tuner.setting, Setting { depth: 1, yields: true });
-    assert!(tuner.trial.is_none());
+    assert!(tuner.comparison.is_none());
 }
 
 #[test]
 fn disk_bound_threads_get_a_greater_depth() {
     let mut tuner = IoDepthTuner::new(8, 0);
     run_threads(&mut tuner, 64, 60, |setting| 100 + 20 * u64::from(setting.depth.ilog2()));
-    assert_eq!(tuner.trial.map_or(tuner.setting, |trial| trial.present).depth, 8);
+    assert_eq!(tuner.comparison.map_or(tuner.setting, |comparison| comparison.present).depth, 8);
 }
 
 /// Regression: on a busy machine, yielding was tried six times in the first two seconds, which cost
@@ -167,7 +170,7 @@ fn contention_does_not_change_a_fixed_depth() {
 fn yielding_applies_only_under_contention() {
     let mut tuner = IoDepthTuner::new(16, 0);
     tuner.setting.yields = true;
-    tuner.records = 64 * PARTS;
+    tuner.records = 64 * RECORDS_SCALE;
     let mut now = Duration::ZERO;
     for write in 0..3 {
         tuner.submitted(now, Load { in_flight: 1, outstanding: 512 });
@@ -184,7 +187,7 @@ fn yielding_applies_only_under_contention() {
 }
 
 #[test]
-fn a_single_writer_causes_no_trials() {
+fn a_single_writer_causes_no_comparisons() {
     let mut tuner = IoDepthTuner::new(16, 0);
     let mut now = Duration::ZERO;
     for _ in 0..100_000 {

@@ -39,7 +39,7 @@ fn on_every_sync_method(test: impl Fn(&RealDisk, &Path)) {
             match RealDisk::open(dir.path(), sync_method) {
                 Ok(disk) => {
                     assert!(sync_method.is_none_or(|wanted| wanted == disk.profile().sync_method));
-                    assert!(disk.list(dir.path()).unwrap().is_empty(), "a trial left a file");
+                    assert!(disk.list(dir.path()).unwrap().is_empty(), "the probe left a file");
                     let _case = Case(format!("{sync_method:?} in {}", parent.display()));
                     test(&disk, dir.path());
                 }

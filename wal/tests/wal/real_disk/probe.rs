@@ -12,7 +12,7 @@ fn probing_chooses_a_sync_method_and_leaves_no_files() {
         let disk = RealDisk::open(&dir, None).unwrap();
         eprintln!("{}: {} because {}", place.display(), disk.profile().sync_method, disk.why());
         assert!(!disk.why().is_empty());
-        assert!(disk.list(&dir).unwrap().is_empty(), "the trials left a file");
+        assert!(disk.list(&dir).unwrap().is_empty(), "the probe left a file");
         let report = probe(&dir).unwrap();
         eprintln!("{report}");
         assert!(report.sync_methods.iter().map(|one| one.sync_method).eq(PREFERENCE_ORDER));
