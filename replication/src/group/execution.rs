@@ -92,6 +92,9 @@ const PARKINGS_MAX: u32 = 3;
 const SLOW_ENTRY_LEN: usize = 1 << 20;
 const INSTALL_US_MAX: u64 = 60_000_000;
 
+/// A value that `Pipeline::generation` never reaches.
+const INVALID_GENERATION: u64 = u64::MAX;
+
 /// Receives the broadcasts of a group on one of its replicas. It must not block.
 pub type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
 
@@ -890,9 +893,9 @@ impl Execution {
         pipeline.held_len_max = Some(executor.held_len_max().min(HELD_LEN_MAX));
         if round.entries.is_err() {
             // The executor's state is unusable, but the generation increases only when the driver
-            // accepts this round. No generation is `u64::MAX`, so this forces a restart even if the
-            // next round would start before that.
-            pipeline.started = Some((term, u64::MAX));
+            // accepts this round. This forces a restart even if the next round would start before
+            // that.
+            pipeline.started = Some((term, INVALID_GENERATION));
         }
         pipeline.assert_invariants();
         drop(pipeline);
@@ -960,6 +963,16 @@ impl Execution {
         if let Some(open) = pipeline.open.take() {
             return Some((Round { serial, ..open }, term));
         }
+
+        // A restart forgets the uncommitted changes. If an earlier round were committed afterwards,
+        // the next ones would have run without seeing its writes.
+        assert!(
+            pipeline.is_executor_current()
+                || pipeline.held.is_empty()
+                || canary!("group/executor-starts-early"),
+            "the executor restarts only when all its rounds are settled"
+        );
+
         let before = pipeline.started.replace((term, generation));
         let first_dropped = pipeline.first_dropped.take();
         let lost_nodes = std::mem::take(&mut pipeline.lost_nodes);
@@ -1179,7 +1192,7 @@ impl Running<'_> {
         // space.
         self.executor.set_disk_full(self.db.check_space(&[[]]).is_err() || is_quorum_full);
         let view = self.executor.begin_round(self.db, self.round.serial, began.wall_ms);
-        let view = view.inspect_err(|_| self.blame_next())?;
+        let view = view.inspect_err(|_| self.fail_next())?;
         self.round.base = view.index();
 
         let mut now = began;
@@ -1208,7 +1221,7 @@ impl Running<'_> {
 
     /// Adds the next proposal to a round that has failed. It receives the error, so that the queue
     /// empties even if every round fails.
-    fn blame_next(&mut self) {
+    fn fail_next(&mut self) {
         if let Some(Queued { proposal: Proposal { waiter, .. }, .. }) = self.next(false) {
             self.round.answers.push(Answered::failed(waiter));
         }

@@ -83,7 +83,8 @@ pub(super) struct Fragmenter {
     /// The indexes of the fragments that may not be committed, oldest first.
     uncommitted: VecDeque<Index>,
     /// The last fragment or join in this replica's log, and when it was first seen there.
-    last_seen: (Index, u64),
+    last_seen: Index,
+    last_seen_us: u64,
     /// The first tick at which an entry was waiting to be appended. Each append resets it.
     waiting_since_us: Option<u64>,
 }
@@ -96,7 +97,8 @@ impl Fragmenter {
             joins: Vec::new(),
             abandoned_in: None,
             uncommitted: VecDeque::new(),
-            last_seen: (Index(0), 0),
+            last_seen: Index(0),
+            last_seen_us: 0,
             waiting_since_us: None,
         }
     }
@@ -230,6 +232,10 @@ impl Fragmenter {
         }
         join.count += 1;
         join.len += len;
+        assert!(
+            self.uncommitted.back().is_none_or(|earlier| *earlier < index),
+            "the fragments of a command are logged in their order"
+        );
         self.uncommitted.push_back(index);
     }
 
@@ -246,6 +252,8 @@ impl Fragmenter {
     /// Removes the first proposal after a [`Step::Finish`], with a `JOIN` for each large entry. Also
     /// returns whether it has fragments, which must be [abandoned](Self::abandon) if it is refused.
     pub(super) fn finish(&mut self) -> (Proposal, Source, bool) {
+        assert!(self.abandoned_in.is_none(), "abandoned fragments are discarded before a `JOIN`");
+
         let Waiting { mut proposal, source, .. } =
             self.queue.pop_front().expect("one has finished");
         self.waiting_since_us = None;
@@ -271,15 +279,16 @@ impl Fragmenter {
             (!self.is_idle()).then_some(self.waiting_since_us.unwrap_or(now_us));
 
         let last = replica.last_fragmented();
-        if last != self.last_seen.0 {
-            self.last_seen = (last, now_us);
+        if last != self.last_seen {
+            self.last_seen = last;
+            self.last_seen_us = now_us;
             return true;
         }
 
         let is_applying = replica.applied() < last.min(replica.committed());
         let is_flushing = replica.engine().flushed() < last && replica.engine().stalled();
         let is_waiting = self.waiting_since_us.is_some_and(|since| now_us < since + APPLY_US_MAX);
-        is_waiting || (is_applying || is_flushing) && now_us < self.last_seen.1 + APPLY_US_MAX
+        is_waiting || (is_applying || is_flushing) && now_us < self.last_seen_us + APPLY_US_MAX
     }
 }
 

@@ -18,9 +18,9 @@ use crate::{RaftReplica, Status};
 /// A stopping member closes at the latest after `max(STOP_TIMEOUT_US_MIN, 2 * election timeout)`.
 const STOP_TIMEOUT_US_MIN: u64 = 500_000;
 
-/// This bit marks the token of a *probe*: a linearizable read with which a deposed leader tests the
-/// connection to the new one. The other bits count the probes.
-const PROBE_TOKEN: u64 = 1 << 61;
+/// This bit marks the token of a *link check*: a linearizable read with which a deposed leader
+/// tests the connection to the new one. The other bits count the checks.
+const LINK_CHECK_TOKEN: u64 = 1 << 61;
 
 #[derive(Debug)]
 pub(super) struct Handover {
@@ -38,12 +38,12 @@ pub(super) struct Handover {
     /// Whether this node has led, and does not know yet whether its successor hears it.
     has_led: bool,
     /// The last term in which this node has transferred its leadership. That term did not end
-    /// because of a broken connection, so no probe follows it.
+    /// because of a broken connection, so no link check follows it.
     transferred_in: u64,
-    /// The number of reads that have probed a successor.
-    probes: u64,
+    /// The number of reads that have checked the link to a successor.
+    link_checks: u64,
     /// When the last of them started, while its result is awaited.
-    probed_at_us: Option<u64>,
+    checked_at_us: Option<u64>,
 }
 
 /// A shutdown in progress.
@@ -74,7 +74,7 @@ impl Duties {
 
 /// The next step of a deposed leader that checks the connection to its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Probe {
+pub(super) enum LinkCheck {
     /// Start a linearizable read with this token. Its result needs messages in both directions.
     Start(u64),
     /// That read has had no result for an election timeout.
@@ -93,8 +93,8 @@ impl Handover {
             is_node_leaving: false,
             has_led: false,
             transferred_in: 0,
-            probes: 0,
-            probed_at_us: None,
+            link_checks: 0,
+            checked_at_us: None,
         }
     }
 
@@ -197,30 +197,30 @@ impl Handover {
     /// A leader is often deposed because its connections have silently failed, which keepalives
     /// reveal only after seconds. Until then, the requests of its clients would get no answer from
     /// the new leader.
-    pub(super) fn probe(
+    pub(super) fn check_link(
         &mut self,
         led_term: Option<u64>,
         follows: bool,
         now_us: u64,
-    ) -> Option<Probe> {
+    ) -> Option<LinkCheck> {
         if let Some(term) = led_term {
             self.has_led = term != self.transferred_in;
         }
         if !self.has_led || !follows {
-            self.probed_at_us = None;
+            self.checked_at_us = None;
             return None;
         }
 
-        let Some(probed_at_us) = self.probed_at_us else {
-            self.probes += 1;
-            self.probed_at_us = Some(now_us);
-            return Some(Probe::Start(PROBE_TOKEN | self.probes));
+        let Some(checked_at_us) = self.checked_at_us else {
+            self.link_checks += 1;
+            self.checked_at_us = Some(now_us);
+            return Some(LinkCheck::Start(LINK_CHECK_TOKEN | self.link_checks));
         };
-        (now_us >= probed_at_us + self.election_us).then_some(Probe::Overdue)
+        (now_us >= checked_at_us + self.election_us).then_some(LinkCheck::Overdue)
     }
 
-    /// Returns whether the connection must be replaced after [`Probe::Overdue`]. That happens at
-    /// most once for each loss of the leadership, and only while proposals are waiting.
+    /// Returns whether the connection must be replaced after [`LinkCheck::Overdue`]. That happens
+    /// at most once for each loss of the leadership, and only while proposals are waiting.
     pub(super) fn decide_redial(&mut self, duties: Duties, status: &Status) -> bool {
         // The connection is not to blame while this node is busy with its own disk.
         let must_redial = (duties.has_pending || duties.has_forwarded)
@@ -231,15 +231,15 @@ impl Handover {
         must_redial
     }
 
-    /// Whether `token` belongs to a probe. The caller must check the other kinds of internal token
-    /// first, because they are marked by higher bits and may have this one set too.
+    /// Whether `token` belongs to a link check. The caller must check the other kinds of internal
+    /// token first, because they are marked by higher bits and may have this one set too.
     pub(super) fn owns(token: u64) -> bool {
-        token & PROBE_TOKEN != 0
+        token & LINK_CHECK_TOKEN != 0
     }
 
-    /// Receives the result of a probe. One that an election has interrupted is repeated.
-    pub(super) fn finish_probe(&mut self, token: u64, result: &Result<(), Refusal>) {
-        if token == PROBE_TOKEN | self.probes && self.probed_at_us.take().is_some() {
+    /// Receives the result of a link check. One that an election has interrupted is repeated.
+    pub(super) fn finish_link_check(&mut self, token: u64, result: &Result<(), Refusal>) {
+        if token == LINK_CHECK_TOKEN | self.link_checks && self.checked_at_us.take().is_some() {
             self.has_led &= result.as_ref().is_err_and(Refusal::is_due_to_election);
         }
     }

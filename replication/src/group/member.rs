@@ -27,11 +27,11 @@ use strandline_engine::{Entry, EntryHeader};
 use super::broadcasts::Broadcasts;
 use super::forwarding::Forwarding;
 use super::fragments::{APPLY_US_MAX, Fragmenter, Source, Step};
-use super::handover::{Duties, Handover, Probe};
+use super::handover::{Duties, Handover, LinkCheck};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::notices::Notices;
 use super::proposals::Forwarded;
-use super::reconciler::{self, PlanFollower};
+use super::reconciler::{self, Reconciler};
 use super::throttle::GroupThrottle;
 use super::time::LeaderClock;
 use super::{
@@ -208,7 +208,7 @@ pub struct GroupMember {
     suspected: BTreeSet<NodeId>,
     mode: ModeLayer,
     /// Makes the replica follow the cluster map. It is used in every Raft role.
-    follower: PlanFollower,
+    reconciler: Reconciler,
     forwarding: Forwarding,
     broadcasts: Broadcasts,
     notices: Notices,
@@ -218,7 +218,7 @@ pub struct GroupMember {
     term: u64,
     leader: Option<NodeId>,
     /// The term in which this leader last proposed the machine's missing keyspaces.
-    prepared_term: u64,
+    keyspaces_term: u64,
     /// The last term in which a request has [triggered](super::Executor::trigger) the executor.
     triggered_term: Option<u64>,
     clock: LeaderClock,
@@ -238,7 +238,8 @@ pub struct GroupMember {
     rounds: VecDeque<Round>,
     fragmenter: Fragmenter,
     /// The progress of the ingestion that is being applied, and when it last changed.
-    ingestion: (Option<u64>, u64),
+    ingestion_progress: Option<u64>,
+    ingestion_moved_us: u64,
     /// The bytes that the current step has appended.
     appended_len: usize,
     /// Reads that wait for the end of the pass or for the leader's time.
@@ -272,7 +273,7 @@ impl GroupMember {
         let timing =
             Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
         let mode = ModeLayer::new(options.db.group, timing);
-        let follower = PlanFollower::new(options.db.group, options.election_ticks);
+        let reconciler = Reconciler::new(options.db.group, options.election_ticks);
         let needs_map = options.starts_dormant;
         let fragmenter = Fragmenter::new(options.fragment_len);
 
@@ -291,7 +292,7 @@ impl GroupMember {
             map: None,
             suspected: BTreeSet::new(),
             mode,
-            follower,
+            reconciler,
             broadcasts: Broadcasts::default(),
             notices: Notices::default(),
             handover: Handover::new(group_id, election_us),
@@ -299,7 +300,7 @@ impl GroupMember {
             role: status.role,
             term: status.term.0,
             leader: status.leader.map(NodeId::hosting),
-            prepared_term: 0,
+            keyspaces_term: 0,
             triggered_term: None,
             clock: LeaderClock::default(),
             throttle: GroupThrottle::default(),
@@ -310,7 +311,8 @@ impl GroupMember {
             held: Vec::new(),
             rounds: VecDeque::new(),
             fragmenter,
-            ingestion: (None, 0),
+            ingestion_progress: None,
+            ingestion_moved_us: 0,
             appended_len: 0,
             reads: Vec::new(),
             error: None,
@@ -382,13 +384,13 @@ impl GroupMember {
             Input::Received(from, message) => self.receive(from, message, effects),
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
-                self.follower.note_suspected(&nodes);
+                self.reconciler.note_suspected(&nodes);
                 for node in nodes.difference(&self.suspected) {
                     self.forget_clients(*node);
                 }
                 self.suspected = nodes;
             }
-            Input::Advice(advice) => self.follower.set_advice(advice),
+            Input::Advice(advice) => self.reconciler.set_advice(advice),
             Input::Map(map) => {
                 self.adopt_map(map, effects);
                 self.follow_map(effects);
@@ -493,7 +495,7 @@ impl GroupMember {
         self.mode.set_election_ticks(ticks);
         self.forwarding.set_election_us(ticks * self.tick_us);
         self.handover.set_election_us(ticks * self.tick_us);
-        self.follower.set_election_ticks(ticks);
+        self.reconciler.set_election_ticks(ticks);
 
         // Heartbeats are late because of load. An election would not help, because the next leader
         // would have the same load.
@@ -635,7 +637,7 @@ impl GroupMember {
         }
         if self.is_leader() {
             // A refusal is retried in the next pass.
-            let _ = self.prepare(effects);
+            let _ = self.propose_keyspaces(effects);
         }
         self.append_fragments(effects);
         self.append_rounds(effects);
@@ -705,7 +707,7 @@ impl GroupMember {
                 }
                 Some(Accepted::Append { entries, waiter, .. }) => {
                     let proposal = Proposal { entries, waiter };
-                    match self.mode.check_in_sync().and_then(|()| self.prepare(effects)) {
+                    match self.mode.check_in_sync().and_then(|()| self.propose_keyspaces(effects)) {
                         Err(refusal) => self.refuse(proposal.waiter, Source::Executor, refusal),
                         Ok(()) if !is_whole => {
                             self.queue_fragmented(proposal, Source::Executor, effects);
@@ -837,14 +839,14 @@ impl GroupMember {
 
     /// Passes the result of a read or of a membership change to the part that asked for it.
     fn finish_request(&mut self, token: u64, result: Result<(), Refusal>, effects: &mut Effects) {
-        if PlanFollower::owns(token) {
-            self.follower.finish(token, result.is_ok());
+        if Reconciler::owns(token) {
+            self.reconciler.finish(token, result.is_ok());
         } else if token & ROUND_TOKEN != 0 {
             if let Some(execution) = self.execution() {
                 execution.confirm(token & !ROUND_TOKEN, result);
             }
         } else if Handover::owns(token) {
-            self.handover.finish_probe(token, &result);
+            self.handover.finish_link_check(token, &result);
         } else {
             effects.results.push((token, result));
         }
@@ -871,12 +873,12 @@ impl GroupMember {
         self.report_busy(effects);
         self.refuse_stuck_fragmented();
 
-        if self.follower.tick() {
+        if self.reconciler.tick() {
             self.follow_map(effects);
         }
 
         self.check_departure();
-        self.probe_successor(effects);
+        self.check_link_to_successor(effects);
         if self.handover.is_transfer_due(self.is_leader()) || self.forwarding.is_full() {
             self.step_down(effects);
         }
@@ -908,10 +910,11 @@ impl GroupMember {
     /// Returns whether an ingestion is being applied, and its disk has not hung.
     fn is_ingesting(&mut self) -> bool {
         let progress = self.replica.engine().ingestion_progress();
-        if progress != self.ingestion.0 {
-            self.ingestion = (progress, self.now.steady_us);
+        if progress != self.ingestion_progress {
+            self.ingestion_progress = progress;
+            self.ingestion_moved_us = self.now.steady_us;
         }
-        progress.is_some() && self.now.steady_us < self.ingestion.1 + APPLY_US_MAX
+        progress.is_some() && self.now.steady_us < self.ingestion_moved_us + APPLY_US_MAX
     }
 
     fn note_congested(&mut self) {
@@ -975,12 +978,12 @@ impl GroupMember {
         patient
     }
 
-    fn probe_successor(&mut self, effects: &mut Effects) {
+    fn check_link_to_successor(&mut self, effects: &mut Effects) {
         let successor = self.followed();
-        match self.handover.probe(self.led_term(), successor.is_some(), self.now.steady_us) {
+        match self.handover.check_link(self.led_term(), successor.is_some(), self.now.steady_us) {
             None => {}
-            Some(Probe::Start(token)) => self.reads.push(token),
-            Some(Probe::Overdue) => {
+            Some(LinkCheck::Start(token)) => self.reads.push(token),
+            Some(LinkCheck::Overdue) => {
                 let is_needed = self.handover.decide_redial(self.duties(), &self.replica.status());
                 if is_needed {
                     effects.redial = successor;
@@ -1002,7 +1005,8 @@ impl GroupMember {
         }
 
         let changes = &mut effects.map_changes;
-        let events = match self.follower.review(&mut self.replica, map, &self.suspected, changes) {
+        let events = match self.reconciler.review(&mut self.replica, map, &self.suspected, changes)
+        {
             Ok(events) => events,
             Err(error) => return self.note(Err(error)),
         };
@@ -1087,7 +1091,7 @@ impl GroupMember {
                 if matches!(envelope.message.body, Body::TimeoutNow)
                     && let Some(map) = &self.map
                 {
-                    self.follower.note_resignation(map, from);
+                    self.reconciler.note_resignation(map, from);
                 }
                 self.mode.observe(&envelope);
                 self.step_replica(Event::Received(envelope), effects);
@@ -1238,7 +1242,7 @@ impl GroupMember {
         let checked = match (term, self.leader) {
             _ if !is_well_formed => Err(Refusal::Invalid("malformed log entry".into())),
             _ if self.is_leader() && term.is_none_or(|term| term == self.term) => {
-                self.mode.check_in_sync().and_then(|()| self.prepare(effects))
+                self.mode.check_in_sync().and_then(|()| self.propose_keyspaces(effects))
             }
             (None, Some(leader)) if leader != self.nodes.own => {
                 self.forward(leader, proposal, effects);
@@ -1285,14 +1289,14 @@ impl GroupMember {
     }
 
     /// Proposes the machine's missing keyspaces, once per term and before any command.
-    fn prepare(&mut self, effects: &mut Effects) -> Result<(), Refusal> {
-        if self.prepared_term != self.term {
+    fn propose_keyspaces(&mut self, effects: &mut Effects) -> Result<(), Refusal> {
+        if self.keyspaces_term != self.term {
             let entries = keyspace_entries(self.replica.engine(), &self.keyspaces)
                 .map_err(|error| Refusal::Invalid(error.to_string()))?;
             if !entries.is_empty() {
                 self.append(entries, effects)?;
             }
-            self.prepared_term = self.term;
+            self.keyspaces_term = self.term;
         }
         Ok(())
     }
@@ -1335,6 +1339,9 @@ impl GroupMember {
         let len: usize = entries.iter().map(Vec::len).sum();
         let refusal = match self.replica.offer(entries) {
             Ok(Ok(first)) => {
+                // Rounds, fragments and forwarded proposals are valid in only one term, and have
+                // been checked against `self.term`.
+                assert_eq!(first.term, self.term, "the member knows the term in which it appends");
                 self.appended_len += len;
                 return Ok(first);
             }
@@ -1420,7 +1427,7 @@ impl GroupMember {
         }
         let to = reconciler::successor(command, &self.replica.status())?;
         if let Some(map) = &self.map {
-            self.follower.note_manual_transfer(map, NodeId::hosting(to));
+            self.reconciler.note_manual_transfer(map, NodeId::hosting(to));
         }
         self.step_replica(Event::Transfer { to }, effects);
         effects.results.push((token, Ok(())));

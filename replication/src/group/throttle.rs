@@ -158,7 +158,8 @@ pub(super) struct GroupThrottle {
     paused: Duration,
     /// A count of the engine's flush and compaction work, and when the count last changed or no
     /// work was needed. It reveals hung compaction.
-    work: (u64, u64),
+    work: u64,
+    worked_us: u64,
     applied: Position,
     /// The applied index when [`has_applied_bulk`](Self::has_applied_bulk) last returned true.
     bulk_end: Index,
@@ -224,7 +225,7 @@ impl GroupThrottle {
         let rate = db.write_rate();
         if rate.is_none() {
             // An engine without a backlog has no work to do, so it must not count as hung.
-            self.work.1 = self.reviewed_us;
+            self.worked_us = self.reviewed_us;
         }
         if rate.is_none() && self.limit.is_none() {
             return Backlog::default();
@@ -232,8 +233,9 @@ impl GroupThrottle {
 
         let stats = db.stats().0;
         let work = stats.slices + stats.flushes + stats.compactions + stats.rewrites;
-        if work != self.work.0 {
-            self.work = (work, self.reviewed_us);
+        if work != self.work {
+            self.work = work;
+            self.worked_us = self.reviewed_us;
         }
 
         // The writers count as waiting if they paused for a tenth of the interval. A light writer
@@ -248,7 +250,7 @@ impl GroupThrottle {
     fn follow(&mut self, review: &Review<'_>, own: Backlog, effects: &mut Effects) -> Option<u64> {
         self.matched.clear();
 
-        let is_hung = self.reviewed_us - self.work.1 > HUNG_AFTER_US;
+        let is_hung = self.reviewed_us - self.worked_us > HUNG_AFTER_US;
         let of_compaction = if is_hung { None } else { own.rate };
         let of_applying = self.applied.advance(review.status.applied, review);
         let backlog = Backlog { rate: of_compaction.into_iter().chain(of_applying).min(), ..own };

@@ -192,12 +192,12 @@ fn create(
     }
 
     map.databases.insert(name.to_owned(), database);
-    spread(map, name, &leaders, avoid);
+    divide_slots(map, name, &leaders, avoid);
     Ok(())
 }
 
 /// Creates a group for each of the `leaders`, and divides all slots evenly among them.
-fn spread(map: &mut ClusterMap, name: &str, leaders: &[NodeId], avoid: &BTreeSet<NodeId>) {
+fn divide_slots(map: &mut ClusterMap, name: &str, leaders: &[NodeId], avoid: &BTreeSet<NodeId>) {
     // Group `at` starts at slot round(SLOT_COUNT * at / leaders): 0, 5461 and 10923 for three.
     let bound = |at: usize| {
         let slot = (usize::from(SLOT_COUNT) * at + leaders.len() / 2) / leaders.len();
@@ -281,7 +281,7 @@ impl ClusterMap {
         let mut map = Self::founding_without_slots(nodes, copies);
         let leaders: Vec<NodeId> =
             nodes.all().filter(|node| !node.is_witness).map(|node| node.id).collect();
-        spread(&mut map, DEFAULT_DATABASE, &leaders, &BTreeSet::new());
+        divide_slots(&mut map, DEFAULT_DATABASE, &leaders, &BTreeSet::new());
         for database in map.databases.values_mut() {
             database.is_balanced = true;
         }

@@ -288,6 +288,18 @@ impl ClusterMap {
         if next == *self {
             return Ok(None);
         }
+
+        // Directories may still exist that have the old ids, or data in the newer formats.
+        assert!(
+            next.last_node >= self.last_node && next.last_group >= self.last_group,
+            "the id of a node or a group is never used again"
+        );
+        assert!(
+            next.formats.required >= self.formats.required
+                && next.formats.active >= self.formats.active,
+            "the cluster version never falls"
+        );
+
         groups::check_replica_counts(&next)?;
         next.version += 1;
         next.acceptors = next.choose_acceptors(suspected);

@@ -58,7 +58,14 @@ pub(super) fn claim(
     if is_taken && !canary!("cluster/empty-disk-votes") {
         replace_lost(map, group, at)?;
     }
-    map.plan_mut(group)?.replicas[at].directory = Some(directory);
+
+    let placement = &mut map.plan_mut(group)?.replicas[at];
+    assert!(
+        placement.directory.is_none_or(|owner| owner == directory)
+            || canary!("cluster/empty-disk-votes"),
+        "a replica id never passes to a second directory"
+    );
+    placement.directory = Some(directory);
     Ok(())
 }
 

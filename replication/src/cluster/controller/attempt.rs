@@ -65,6 +65,8 @@ impl Attempt {
         let (Reply::Promise { ballot, .. }
         | Reply::Accepted { ballot }
         | Reply::Rejected { ballot, .. }) = reply;
+
+        // A late reply to an earlier ballot must not count toward the majority of this one.
         if ballot != current || !self.acceptors.contains(&from) {
             return Progress::Waiting(self);
         }
@@ -77,6 +79,7 @@ impl Attempt {
                 if !proposer.is_prepared() {
                     return Progress::Waiting(Attempt { phase: Phase::Prepare(proposer), ..self });
                 }
+                assert!(2 * self.answers.len() > self.acceptors.len(), "a majority has promised");
                 let Some(proposal) = proposer.propose(own) else {
                     return Progress::Finished;
                 };
@@ -87,7 +90,13 @@ impl Attempt {
                 self.answers.insert(from);
                 learner.on_accepted(from, ballot);
                 match learner.chosen() {
-                    Some(value) => Progress::Chosen(value.clone()),
+                    Some(value) => {
+                        assert!(
+                            2 * self.answers.len() > self.acceptors.len(),
+                            "a majority has accepted a chosen map"
+                        );
+                        Progress::Chosen(value.clone())
+                    }
                     None => Progress::Waiting(Attempt { phase: Phase::Accept(learner), ..self }),
                 }
             }

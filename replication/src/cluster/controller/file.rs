@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_disk::{Disk, Lock, OpenMode, replace_file, twice};
+use strandline_disk::{Disk, Lock, OpenMode, canary, replace_file, twice};
 
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
 use crate::cluster::paxos::Acceptor;
@@ -125,6 +125,17 @@ impl MapFile {
         if self.copy_len.is_some() && record == self.record {
             return Ok(());
         }
+
+        // An acceptor that forgets a promise lets Paxos choose two maps for one version. The
+        // simulator must find the canary by that effect.
+        let old = &self.record;
+        assert!(record.map.version >= old.map.version, "the saved map never goes back");
+        assert!(
+            record.map.version > old.map.version
+                || record.acceptor.promised() >= old.acceptor.promised()
+                || canary!("cluster/promise-broken"),
+            "an acceptor keeps its promise until the next version is chosen"
+        );
 
         let copy = encode(&record);
 

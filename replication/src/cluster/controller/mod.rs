@@ -373,7 +373,7 @@ impl Controller {
             self.run_proposer(effects);
         }
 
-        self.lease.review(&self.map, self.newest(), &self.detector, effects);
+        self.lease.review(&self.map, self.confirmed_version(), &self.detector, effects);
         self.publish_liveness(effects);
         result
     }
@@ -448,7 +448,8 @@ impl Controller {
 
             // An acceptor with an undecided proposal may confirm no leases. If its proposer has
             // failed, finish the ballot now, because the leases would end before `maintain` does.
-            self.must_finish |= self.lease.is_running_out() && self.newest() > Some(self.version());
+            self.must_finish |=
+                self.lease.is_running_out() && self.confirmed_version() > Some(self.version());
         }
         if is_due(&mut self.due.spread, now_us, SPREAD_US) {
             let behind = self.detector.peers().filter(|peer| self.detector.may_lack_map(*peer));
@@ -611,7 +612,11 @@ impl Controller {
     /// Acts as an acceptor. The reply is returned only once the state behind it is durable.
     fn answer(&mut self, request: Request<Value>) -> Result<Reply<Value>> {
         let mut record = self.file.get().clone();
+        assert_eq!(record.map.version, self.version(), "the acceptor belongs to the current map");
         let reply = record.acceptor.handle(request);
+
+        // A program that saved a proposal for a newer cluster version could not open its file
+        // again.
         record.check_version(self.config.supported)?;
         if canary!("cluster/acceptor-not-saved") {
             self.file.set_without_saving(record);
@@ -762,7 +767,7 @@ impl Controller {
     }
 
     /// The version that a map needs in order to be confirmed by this node, if it is an acceptor.
-    fn newest(&self) -> Option<u64> {
+    fn confirmed_version(&self) -> Option<u64> {
         let accepted = self.file.get().acceptor.accepted();
         let is_pending = accepted.is_some_and(|next| ends_confirmations(&self.map, &next.value));
         self.is_acceptor().then(|| self.version() + u64::from(is_pending))
@@ -788,7 +793,11 @@ impl Controller {
     }
 
     fn report_to(&self, to: NodeId) -> LeaseReport {
-        self.lease.report(self.detector.latest(to), self.meter.held_us(to), self.newest())
+        self.lease.report(
+            self.detector.latest(to),
+            self.meter.held_us(to),
+            self.confirmed_version(),
+        )
     }
 
     fn send_heartbeats(&mut self, effects: &mut ControlEffects) {

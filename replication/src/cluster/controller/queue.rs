@@ -115,6 +115,7 @@ impl Queue {
         while let Some(first) = self.waiting.front_mut().filter(|first| first.serial <= serial) {
             match map.apply_avoiding(&first.change, suspected) {
                 Ok(Some(next)) => {
+                    assert_eq!(next.version, map.version + 1, "a proposal is for the next version");
                     if !first.proposed.contains(&next) {
                         first.proposed.push(next.clone());
                     }
@@ -131,6 +132,8 @@ impl Queue {
     pub(super) fn on_chosen(&mut self, map: &Arc<ClusterMap>, results: &mut Results) -> bool {
         let Some(first) = self.waiting.front_mut() else { return false };
         let proposed = std::mem::take(&mut first.proposed);
+
+        // If this node has skipped the version that it proposed, that may have had the change.
         first.has_unseen_outcome |= proposed.iter().any(|value| value.version != map.version);
         let has_won = proposed.contains(map);
         if has_won {

@@ -1,3 +1,5 @@
+//! Tests of the rules for founding a cluster, admitting a node and fencing one.
+
 use std::collections::BTreeSet;
 
 use super::*;

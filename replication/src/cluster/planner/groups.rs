@@ -70,7 +70,7 @@ fn promote_follower(scope: &Scope<'_>, plan: &GroupPlan, primary: NodeId) -> Opt
 /// This applies only to groups whose owner was their only initial member, as the first node of a
 /// restored cluster is for all groups. The owners of other groups were chosen by the planner or by
 /// an operator, and are left as they are.
-pub(super) fn spread(scope: &Scope<'_>) -> Option<Step> {
+pub(super) fn balance_owners(scope: &Scope<'_>) -> Option<Step> {
     let cluster = scope.cluster;
     let wanted = scope.owners.len() * cluster.groups_per_node;
     if !scope.is_balanced() || !scope.surplus.is_empty() || scope.groups.len() < wanted {

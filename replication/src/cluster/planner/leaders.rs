@@ -1,6 +1,6 @@
 //! Decides when a group's leader should hand over to a node with better network links.
 //!
-//! Once a second, in a *round*, the nodes report their round-trip times to the peers that they
+//! Once a second, in a *survey*, the nodes report their round-trip times to the peers that they
 //! hear. A node's *distance* is the time within which a majority of the group answers it. Node A is
 //! *clearly better* than node B in either of these cases:
 //!
@@ -10,8 +10,8 @@
 //! A node is *poor* while another is clearly better. The node that runs the planner may be at one
 //! end of a cut link, so each replica's node judges for itself, and the map does not change.
 //!
-//! Three rules prevent flapping: the difference must be large, it must last for [`POOR_ROUNDS`],
-//! and the poor node is then avoided until it has been good for [`AVOIDED_ROUNDS`].
+//! Three rules prevent flapping: the difference must be large, it must last for [`POOR_SURVEYS`],
+//! and the poor node is then avoided until it has been good for [`AVOIDED_SURVEYS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,16 +20,16 @@ use super::holders;
 use crate::cluster::{GroupPlan, RoundTrips};
 use crate::ids::NodeId;
 
-/// The pause between two rounds.
+/// The pause between two surveys.
 pub const LINKS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A leader hands over after this many poor rounds in a row. That outlasts the time in which the
+/// A leader hands over after this many poor surveys in a row. That outlasts the time in which the
 /// nodes notice that a peer has stopped or started.
-const POOR_ROUNDS: u32 = 5;
-/// A node that was poor is avoided until it has been good for this many rounds.
-const AVOIDED_ROUNDS: u32 = 60;
+const POOR_SURVEYS: u32 = 5;
+/// A node that was poor is avoided until it has been good for this many surveys.
+const AVOIDED_SURVEYS: u32 = 60;
 
-/// `AVOIDED_ROUNDS` doubles whenever a node becomes poor again, at most this often. A leader's own
+/// `AVOIDED_SURVEYS` doubles whenever a node becomes poor again, at most this often. A leader's own
 /// load can make it seem far away, and the leadership must not keep rotating because of that.
 const DOUBLINGS_MAX: u32 = 6;
 
@@ -46,7 +46,7 @@ pub struct LeaderAdvice {
     pub avoided: BTreeSet<NodeId>,
 }
 
-/// Follows the links of one group's nodes from round to round.
+/// Follows the links of one group's nodes from survey to survey.
 #[derive(Debug, Default)]
 pub struct LeaderAdvisor {
     records: BTreeMap<NodeId, Record>,
@@ -54,16 +54,16 @@ pub struct LeaderAdvisor {
 
 #[derive(Debug, Default)]
 struct Record {
-    /// The consecutive rounds in which another node was clearly better.
-    poor_rounds: u32,
-    /// The rounds for which the node is still avoided.
-    avoided_rounds: u32,
-    /// How often `avoided_rounds` has run out, up to `DOUBLINGS_MAX`.
+    /// The consecutive surveys in which another node was clearly better.
+    poor_surveys: u32,
+    /// The surveys for which the node is still avoided.
+    avoided_surveys: u32,
+    /// How often `avoided_surveys` has run out, up to `DOUBLINGS_MAX`.
     doublings: u32,
 }
 
 impl LeaderAdvisor {
-    /// Takes the round trips that the nodes have reported in one round, and advises the node `own`.
+    /// Takes the round trips that the nodes reported in one survey, and advises the node `own`.
     pub fn review(
         &mut self,
         own: NodeId,
@@ -81,14 +81,14 @@ impl LeaderAdvisor {
         let mut advice = LeaderAdvice::default();
         for node in holders(plan) {
             let record = self.records.entry(node).or_default();
-            record.add_round(candidates.iter().any(|one| one.node == node && is_poor(one)));
-            if record.avoided_rounds > 0 {
+            record.add_survey(candidates.iter().any(|one| one.node == node && is_poor(one)));
+            if record.avoided_surveys > 0 {
                 advice.avoided.insert(node);
             }
         }
 
         if let Some(this) = candidates.iter().find(|one| one.node == own)
-            && self.records[&own].poor_rounds == POOR_ROUNDS
+            && self.records[&own].poor_surveys == POOR_SURVEYS
         {
             // An avoided node is no successor if it is merely nearer. It is one if it hears more
             // nodes, because a cut link makes requests fail.
@@ -104,15 +104,15 @@ impl LeaderAdvisor {
 }
 
 impl Record {
-    fn add_round(&mut self, is_poor: bool) {
-        self.poor_rounds = if is_poor { POOR_ROUNDS.min(self.poor_rounds + 1) } else { 0 };
-        if self.avoided_rounds == 1 {
+    fn add_survey(&mut self, is_poor: bool) {
+        self.poor_surveys = if is_poor { POOR_SURVEYS.min(self.poor_surveys + 1) } else { 0 };
+        if self.avoided_surveys == 1 {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         }
-        self.avoided_rounds = self.avoided_rounds.saturating_sub(1);
+        self.avoided_surveys = self.avoided_surveys.saturating_sub(1);
 
-        if self.poor_rounds == POOR_ROUNDS || is_poor && self.avoided_rounds > 0 {
-            self.avoided_rounds = AVOIDED_ROUNDS << self.doublings;
+        if self.poor_surveys == POOR_SURVEYS || is_poor && self.avoided_surveys > 0 {
+            self.avoided_surveys = AVOIDED_SURVEYS << self.doublings;
         }
     }
 }

@@ -148,7 +148,7 @@ pub fn next_step(map: &ClusterMap, seen: &Observations, groups_per_node: usize) 
         groups::tidy,
         replicas::repair,
         groups::create,
-        groups::spread,
+        groups::balance_owners,
         slots::balance,
         replicas::balance,
     ];

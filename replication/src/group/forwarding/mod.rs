@@ -164,6 +164,9 @@ impl Forwarding {
             is_traceable,
             canary_entries: canary!("group/forward-resent").then(|| entries.clone()),
         };
+
+        // Register before sending. If the applying thread saw the entry first, it would not
+        // recognize it, and a later term would report the executed proposal as lost.
         self.registry.with_forwarded(|all| all.insert(id, sent));
         effects.messages.push((leader, PeerMessage::Forward { id, number, term, format, entries }));
     }

@@ -90,6 +90,7 @@ impl Chain {
             self.empty_append = Some(envelope);
             return None;
         }
+        assert!(end.index > self.sent.index, "each entry is sent down the chain once");
         self.sent = end;
         self.empty_append = None;
         ModeMessage::relay(envelope, &self.members)

@@ -78,6 +78,14 @@ impl InSyncTracker {
         if self.undecided.is_none() {
             let members = self.next_set(plan, view);
             if members != plan.in_sync || plan.in_sync_term != view.term {
+                // Rule 3. A member that commits do not wait for could lack an entry by the time
+                // that the map lists it.
+                let mut added = members.difference(&plan.in_sync);
+                assert!(
+                    added.all(|id| *id == view.id || self.joining.contains(id)),
+                    "the leader waits for a replica before it adds it to the in-sync set"
+                );
+
                 let epoch = plan.in_sync_epoch;
                 let term = view.term;
                 self.undecided = Some(InSyncChange { epoch, term, members });

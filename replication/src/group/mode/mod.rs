@@ -36,6 +36,9 @@ use super::{Effects, GroupId, NodeId, PeerMessage, Refusal};
 use crate::cluster::{ClusterMap, CommitRule, GroupPlan, InSyncChange, MapChange};
 use crate::{Body, Envelope, RaftReplica, Term};
 
+/// Stands for the version of the cluster map while there is none. Versions start at 1.
+const NO_MAP: u64 = 0;
+
 /// The length of a tick, and the election timeout in ticks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timing {
@@ -50,7 +53,7 @@ pub(super) struct ModeLayer {
     timing: Timing,
     ticks: u64,
     /// The group's entry in the newest map that had one, and the version of that map. The version
-    /// is 0 until such a map has arrived.
+    /// is [`NO_MAP`] until such a map has arrived.
     plan: GroupPlan,
     map_version: u64,
     suspected: BTreeSet<NodeId>,
@@ -72,7 +75,7 @@ impl ModeLayer {
             timing,
             ticks: 0,
             plan: GroupPlan::new(Vec::new()),
-            map_version: 0,
+            map_version: NO_MAP,
             suspected: BTreeSet::new(),
             term: Term(0),
             followed: None,
@@ -90,6 +93,8 @@ impl ModeLayer {
     /// Records a newer map. [`review`](Self::review) must follow.
     pub(super) fn set_map(&mut self, map: &ClusterMap) {
         if let Some(plan) = map.groups.get(&self.group) {
+            // An older in-sync set may lack a member that commits must wait for.
+            assert!(map.version >= self.map_version, "the cluster map never goes back");
             self.plan = plan.clone();
             self.map_version = map.version;
         }
@@ -124,7 +129,7 @@ impl ModeLayer {
     pub(super) fn review(&mut self, replica: &mut RaftReplica, effects: &mut Effects) {
         match self.leader {
             Some(_) => self.review_as_leader(replica, false, effects),
-            None if self.map_version == 0 => {}
+            None if self.map_version == NO_MAP => {}
             // A follower sets the commit gate in advance. The gate names an earlier term, so if
             // this replica is elected, it commits nothing until the map records its term.
             None => replica.set_commit_gate(InSyncTracker::default().gate(&self.plan)),
@@ -157,7 +162,7 @@ impl ModeLayer {
         let is_repeat_due = is_tick && self.ticks.is_multiple_of(self.timing.election_ticks);
 
         let change = leader.review_in_sync(facts).cloned();
-        if self.map_version > 0 {
+        if self.map_version != NO_MAP {
             replica.set_commit_gate(leader.in_sync.gate(&self.plan));
         }
         if let Some(change) =

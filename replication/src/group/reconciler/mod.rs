@@ -8,7 +8,7 @@ mod identity;
 mod review;
 mod steps;
 
-pub(super) use self::review::PlanFollower;
+pub(super) use self::review::Reconciler;
 use super::{NodeId, Refusal};
 use crate::{MemberRole, ReplicaId, Status};
 

@@ -1,12 +1,10 @@
-//! [`PlanFollower`]: makes a replica, and on the leader the whole group, follow the cluster map.
+//! [`Reconciler`]: makes a replica, and on the leader the whole group, follow the cluster map.
 //! Every replica runs a *review* every few ticks and after each new map:
 //!
 //! 1. It takes the id that the map gives it, or is fenced (see `identity`).
 //! 2. A leader reports the replicas that have left Raft's membership, so that they can be deleted.
 //! 3. A leader takes the next step toward the wanted membership (see `steps`).
 //! 4. If there is no such step, it hands over to a better placed or preferred leader.
-//!
-//! "Follower" in this module means following the map, and has nothing to do with the Raft role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +49,7 @@ const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
 
 /// Compares a replica with the map, and decides what the replica and the map should do about it.
 #[derive(Debug)]
-pub(in crate::group) struct PlanFollower {
+pub(in crate::group) struct Reconciler {
     group: GroupId,
     election_ticks: u64,
     ticks: u64,
@@ -82,7 +80,7 @@ struct Leadership {
     removable_since: BTreeMap<ReplicaId, u64>,
 }
 
-impl PlanFollower {
+impl Reconciler {
     pub(in crate::group) fn new(group: GroupId, election_ticks: u32) -> Self {
         Self {
             group,
@@ -110,7 +108,7 @@ impl PlanFollower {
         self.ticks.is_multiple_of(REVIEW_TICKS)
     }
 
-    /// Whether `token` belongs to a request of the follower rather than of the driver.
+    /// Whether `token` belongs to a request of the reconciler rather than of the driver.
     pub(in crate::group) fn owns(token: u64) -> bool {
         matches!(token, CHANGE_TOKEN | READ_TOKEN)
     }
@@ -214,6 +212,13 @@ impl PlanFollower {
         let read = self.report_departures(plan, status, changes);
         let step = match steps::next(plan, status, suspected) {
             Some(Step::Change(mut changes)) => {
+                for change in &changes {
+                    if let MembershipChange::Remove(id) = *change {
+                        assert!(!plan.wants(id), "replica {id} would be removed, but is wanted");
+                        assert_ne!(id, status.id, "a leader is removed only by its successor");
+                    }
+                }
+
                 self.postpone_removals(map, status, suspected, &mut changes);
                 let has_changes = !changes.is_empty();
                 has_changes.then_some(Event::ChangeMembership { token: CHANGE_TOKEN, changes })
@@ -274,6 +279,11 @@ impl PlanFollower {
         let Leadership { departed, are_confirmed, .. } = &mut self.leadership;
         let is_out = |id: &ReplicaId| !status.membership.contains(*id);
         if std::mem::take(are_confirmed) {
+            // Until a change has ended, an election can still need the vote of a removed replica.
+            assert!(
+                status.role == Role::Leader && !status.is_changing,
+                "only a leader with a settled membership lets a directory be deleted"
+            );
             let confirmed = std::mem::take(departed).into_iter().filter(is_out);
             let group = self.group;
             changes.extend(confirmed.map(|replica| MapChange::ReplicaLeft { group, replica }));

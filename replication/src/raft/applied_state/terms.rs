@@ -16,6 +16,9 @@ use crate::{Result, Term};
 /// needs a term.
 pub(crate) const RUNS_MAX: usize = 1024;
 
+/// The mark of a term whose first entry has not been seen. No leader draws this number.
+pub(crate) const UNKNOWN_MARK: u64 = 0;
+
 /// The terms of consecutive entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Terms {
@@ -25,14 +28,14 @@ pub(crate) struct Terms {
 
 impl Terms {
     /// Records the term of the next entry, whose header is unknown. If the entry starts a term,
-    /// that term gets the mark 0, which means unknown.
+    /// that term gets [`UNKNOWN_MARK`].
     pub(crate) fn push(&mut self, index: u64, term: u64) {
-        self.push_marked(index, term, 0);
+        self.push_marked(index, term, UNKNOWN_MARK);
     }
 
     /// Records the next entry. The empty entry that starts a term has the mark of that term.
     pub(crate) fn push_entry(&mut self, index: u64, header: &EntryHeader) {
-        let mark = if header.kind == EntryKind::NOOP { header.seed } else { 0 };
+        let mark = if header.kind == EntryKind::NOOP { header.seed } else { UNKNOWN_MARK };
         self.push_marked(index, header.term, mark);
     }
 
@@ -103,7 +106,7 @@ impl Terms {
         for _ in 0..input.take::<u32>()? {
             let first = input.take()?;
             let term = input.take()?;
-            let mark = if has_marks { input.take()? } else { 0 };
+            let mark = if has_marks { input.take()? } else { UNKNOWN_MARK };
             runs.push(TermStart { first, term, mark });
         }
         Ok((Terms { runs }, input.rest()))

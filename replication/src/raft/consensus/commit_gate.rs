@@ -68,6 +68,7 @@ impl Consensus {
         let raft = &mut self.node.raft;
         let before = self.gate.passed;
         let wanted = raft.raft_log.committed;
+        assert!(wanted >= before, "the commit index has fallen from {before} to {wanted}");
         self.gate.passed = wanted;
         let is_rising = raft.state == StateRole::Leader && wanted > before;
 

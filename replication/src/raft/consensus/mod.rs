@@ -108,6 +108,9 @@ pub(crate) struct Consensus {
     gate: GateState,
 }
 
+/// The id by which raft-rs says that it knows no leader.
+const NO_LEADER: u64 = raft_rs::INVALID_ID;
+
 /// The ticks between the campaigns of replicas that suspect their leader. This lets one save its
 /// vote and request others before the next starts.
 const STAGGER_TICKS: u64 = 2;
@@ -217,7 +220,7 @@ impl Consensus {
         self.run_canaries();
         self.enforce_commit_gate();
         let raft = &self.node.raft;
-        let is_following = raft.state == StateRole::Follower && raft.leader_id != 0;
+        let is_following = raft.state == StateRole::Follower && raft.leader_id != NO_LEADER;
         let suspicion = self.suspicion.filter(|(term, _)| {
             *term == raft.term && raft.state == StateRole::Follower && !self.is_witness
         });
@@ -228,7 +231,7 @@ impl Consensus {
             (false, None) if is_following && self.is_distant => self.stagger_ticks(),
             (false, None) => timeout_jitter(self.seed, raft.term, raft.state) % self.base_ticks,
         };
-        if raft.leader_id != 0 {
+        if raft.leader_id != NO_LEADER {
             self.last_led_term = raft.term;
         }
         let doublings = match raft.state {
@@ -311,7 +314,7 @@ impl Consensus {
 
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
         let leader = self.node.raft.leader_id;
-        (leader != 0).then_some(ReplicaId(leader))
+        (leader != NO_LEADER).then_some(ReplicaId(leader))
     }
 
     pub(crate) fn role(&self) -> Role {
@@ -371,7 +374,7 @@ impl Consensus {
         // that it can vote for another.
         let raft = &mut self.node.raft;
         if !may_campaign && raft.election_elapsed + 1 >= raft.randomized_election_timeout() {
-            raft.leader_id = 0;
+            raft.leader_id = NO_LEADER;
             return;
         }
 
@@ -436,7 +439,7 @@ impl Consensus {
 
     /// Becomes a follower with no known leader, in the same term.
     pub(crate) fn step_down(&mut self) {
-        self.follow(ReplicaId(0));
+        self.follow(ReplicaId(NO_LEADER));
     }
 
     /// Becomes a follower of `leader`, which must be known to lead the current term.
@@ -449,7 +452,7 @@ impl Consensus {
     /// Becomes a follower in `term`, if that is higher than the current term.
     pub(crate) fn raise_term(&mut self, term: Term) {
         if self.node.raft.term < term.0 {
-            self.node.raft.become_follower(term.0, 0);
+            self.node.raft.become_follower(term.0, NO_LEADER);
             self.reset_election_timeout();
         }
     }
@@ -573,6 +576,9 @@ impl Consensus {
     /// Hands `ready` back once its hard state is saved and its entries are in the log, durable or
     /// not. Returns its messages.
     pub(crate) fn finish_ready(&mut self, mut ready: Ready) -> Vec<(ReplicaId, Message)> {
+        // raft-rs drops its own copy of the entries below, and reads them from the log afterwards.
+        assert!(ready.entries.is_empty(), "the log has taken every entry of a finished `Ready`");
+
         let mut raw = ready.inner.take_messages();
         raw.extend(ready.inner.take_persisted_messages());
         let messages = raw.into_iter().filter_map(|message| self.encode(message)).collect();

@@ -41,6 +41,7 @@ impl Pipeline {
     }
 
     pub(crate) fn stall(&mut self, ready: Ready) {
+        assert!(self.stalled.is_none(), "the entries of an earlier `Ready` would be lost");
         self.stalled = Some(ready);
     }
 
@@ -59,6 +60,9 @@ impl Pipeline {
         if ready.entries.is_empty() {
             return Ok(true);
         }
+
+        // An entry's index is its position in the WAL, so a gap would renumber the entries.
+        assert!(ready.first <= log.last() + 1, "entry {} would leave a gap", ready.first);
         if ready.first <= log.last() && canary!("raft/conflict-not-truncated") {
             let kept = usize::try_from(log.last() + 1 - ready.first).expect("it is in memory");
             ready.entries.drain(..kept.min(ready.entries.len()));
@@ -72,6 +76,9 @@ impl Pipeline {
             }
             log.truncate(ready.first - 1)?;
         }
+
+        // The log may take only some of the entries. The retry must start after those, or it would
+        // take them for a conflict and truncate them.
         if log.append_some(&mut ready.entries)? {
             ready.first = log.last() + 1;
         }
@@ -80,6 +87,11 @@ impl Pipeline {
 
     /// Holds `messages` back until the log is durable up to `last`.
     pub(crate) fn push(&mut self, number: u64, last: u64, messages: Vec<(ReplicaId, Message)>) {
+        // Raft takes the report of one number to mean that all lower ones are durable too.
+        assert!(
+            self.unpersisted.back().is_none_or(|earlier| earlier.number < number),
+            "`Ready` {number} is out of order"
+        );
         self.unpersisted.push_back(Unpersisted { number, last, messages });
     }
 

@@ -267,6 +267,13 @@ impl Applier {
             return None;
         }
 
+        assert!(
+            self.limit.0 <= log.last() || !has_entries,
+            "entry {} would be applied, but the log ends at {}",
+            self.limit,
+            log.last()
+        );
+
         let is_in_memory = !is_stalled && self.applied.0 + 1 >= log.first_in_memory();
         let is_predictable = is_in_memory && !log.has_slow_entry_after(self.applied.0);
         let unapplied_len = is_predictable.then(|| log.bytes_after(self.applied.0));

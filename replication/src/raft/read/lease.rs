@@ -107,6 +107,7 @@ impl Lease {
         // The lease counts from the start of the batch, not from its confirmation. A follower's
         // quiet period may have begun at any time in between.
         if is_same_leadership && is_allowed && start.at_us >= self.not_before_us {
+            assert!(start.at_us <= core.now_us(), "a lease starts in the past");
             self.until = self.until.max(Some((term, start.at_us.saturating_add(self.len_us))));
         }
     }

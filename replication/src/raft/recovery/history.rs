@@ -39,7 +39,7 @@ use strandline_disk::{Disk, File, OpenMode, canary};
 use strandline_engine::{GroupId, Index};
 
 use crate::ids::NodeId;
-use crate::raft::applied_state::terms::Terms;
+use crate::raft::applied_state::terms::{Terms, UNKNOWN_MARK};
 use crate::raft::core::Core;
 use crate::raft::message::{Body, Envelope, History, TermStart};
 use crate::{Result, Term};
@@ -196,6 +196,14 @@ impl HistoryGuard {
             return;
         }
 
+        // A leader may replace an uncommitted entry. If the file named one, the replica would take
+        // that for a second history, and stop.
+        assert!(
+            point.index <= core.consensus.committed().0 || canary!("raft/applied-before-committed"),
+            "entry {} would be recorded, but is not committed",
+            point.index
+        );
+
         if self.file.is_none() {
             self.file = open_or_create(disk, &self.path);
         }
@@ -278,10 +286,11 @@ fn committed_up_to(core: &Core, limit: Index) -> Option<CommitPoint> {
     Some(CommitPoint { index: index.0, term, mark })
 }
 
-/// Whether two logs have the same term from different elections. A mark of 0 is unknown, and proves
-/// nothing.
+/// Whether two logs have the same term from different elections. An unknown mark proves nothing.
 fn is_other_election(one: TermStart, other: TermStart) -> bool {
-    let are_marked = one.mark != 0 && other.mark != 0 && !canary!("raft/second-leader-unnoticed");
+    let are_marked = one.mark != UNKNOWN_MARK
+        && other.mark != UNKNOWN_MARK
+        && !canary!("raft/second-leader-unnoticed");
     one.term == other.term && are_marked && one.mark != other.mark
 }
 

@@ -22,7 +22,8 @@ use strandline_engine::{Entry, Index};
 
 use super::Next;
 use crate::raft::core::Core;
-use crate::{HardState, RecoveryStatus, ReplicaId, Result, Term};
+use crate::raft::storage::hard_state::NO_VOTE;
+use crate::{HardState, RecoveryStatus, Result, Term};
 
 /// The tail is fetched after this many election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u64 = 20;
@@ -61,7 +62,7 @@ impl TailRepair {
         let term = log.term(log.last()).map_or(Term(0), Term);
         let state = core.hard_state.get();
         if state.term < term {
-            core.hard_state.save(HardState { term, vote: ReplicaId(0), ..state })?;
+            core.hard_state.save(HardState { term, vote: NO_VOTE, ..state })?;
         }
         *self = Self::default();
         core.reset_leaderless_ticks();
@@ -101,6 +102,8 @@ impl TailRepair {
             }
             term = header.term;
         }
+
+        assert_eq!(first, last.max(1), "a fetched tail starts at the end of the log");
 
         // The first entry is the overlap, which the log already has. An empty log has no overlap.
         if first == last {

@@ -92,6 +92,7 @@ impl Identity {
             return Ok(Next::Continue);
         }
         let committed = Index(core.log().last());
+        assert!(core.log().is_membership(committed.0), "a seed's log ends with its new membership");
         let committed_in = state.term;
         core.hard_state.save(HardState { must_seed: false, committed, committed_in, ..state })?;
         Ok(Next::RestartRaft)
@@ -103,6 +104,8 @@ impl Identity {
 /// The vote and the recovery status are reset. Under its new id the replica has neither voted nor
 /// acknowledged entries, so it cannot have lost any.
 fn take_id(core: &mut Core, Assignment { id, is_seed }: Assignment) -> Result<()> {
+    assert!(!core.consensus.is_leader(), "a leader steps down before it forgets its vote");
+
     let HardState { cluster, directory, term, open_count, .. } = core.hard_state.get();
     let term = Term(term.0 + if is_seed { SEED_TERM_GAP } else { 0 });
     let blank = HardState { must_seed: is_seed, ..HardState::default() };

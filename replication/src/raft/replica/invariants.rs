@@ -1,4 +1,5 @@
-//! Asserts the invariants of a replica after each step.
+//! Asserts the invariants of a replica before it overwrites entries or sends a message, and after
+//! each step. The indexes are then in this order:
 //!
 //! ```text
 //! trimmed <= flushed <= applied <= committed <= last        durable <= last
@@ -18,8 +19,9 @@
 use strandline_disk::canary;
 use strandline_engine::Index;
 
-use crate::Term;
+use crate::raft::consensus::Ready;
 use crate::raft::core::Core;
+use crate::{Body, Message, ReplicaId, Term, VoteKind};
 
 /// The values after the previous step, which the next one must not lower.
 #[derive(Debug, Default)]
@@ -54,6 +56,52 @@ impl Invariants {
         assert!(
             committed <= last || core.pipeline.is_stalled() || is_log_corrupt,
             "entry {committed} is committed, but the log ends at {last}"
+        );
+    }
+}
+
+/// Asserts that the entries of `ready` replace none that the applier has been told to apply.
+pub(super) fn assert_keeps_committed(core: &Core, ready: &Ready) {
+    let committed = core.applier.committed();
+    // The tests must find these canaries by comparing the replicas.
+    assert!(
+        ready.entries.is_empty()
+            || ready.first > committed.0
+            || canary!("raft/applied-before-committed")
+            || canary!("raft/conflict-not-truncated"),
+        "entry {} would be overwritten, but {committed} is committed",
+        ready.first
+    );
+}
+
+/// Asserts that the hard state and the log contain what a message of Raft promises to `to`. The
+/// pipeline then holds an acknowledgement back until the log is durable.
+pub(super) fn assert_may_send(core: &Core, to: ReplicaId, message: &Message) {
+    let saved = core.hard_state.get();
+    let term = message.term;
+
+    // Once a later term is saved, the replica can never vote in `term` again.
+    let has_voted_for = |id| saved.term > term || saved.term == term && saved.vote == id;
+    let is_saved = match message.body {
+        Body::VoteAnswer { kind: VoteKind::Real, granted: true, .. } => has_voted_for(to),
+        Body::VoteRequest { kind: VoteKind::Real, .. } => has_voted_for(core.id()),
+        Body::Append { .. } | Body::Appended { .. } => saved.term >= term,
+        _ => true,
+    };
+
+    // The tests must find these canaries by their effects, without the assertions.
+    assert!(
+        is_saved
+            || canary!("raft/vote-not-persisted")
+            || canary!("raft/vote-answered-before-sync")
+            || canary!("raft/term-not-persisted"),
+        "a message of term {term} to replica {to} is ahead of the saved {saved:?}"
+    );
+    if let Body::Appended { last, .. } = message.body {
+        assert!(
+            last.0 <= core.log().last() || canary!("raft/conflict-not-truncated"),
+            "entry {last} would be acknowledged, but the log ends at {}",
+            core.log().last()
         );
     }
 }

@@ -1,12 +1,12 @@
 //! Backpressure that bounds how far voters may lag.
 //!
 //! With [`lag_bytes_max`](crate::Options::lag_bytes_max) set, a leader rejects proposals while a
-//! voter that is *in sync* lags by more than the limit. Voters that are not in sync are ignored, so
+//! voter that is *tracked* lags by more than the limit. Voters that are not tracked are ignored, so
 //! neither a dead voter nor one that is catching up stops writes.
 //!
 //! ```text
 //!                lag <= half the limit
-//!   not in sync ------------------------> in sync (lag > limit: reject proposals)
+//!   not tracked ------------------------> tracked (lag > limit: reject proposals)
 //!               <------------------------
 //!    no progress for two election timeouts, or needs a snapshot
 //! ```
@@ -16,50 +16,48 @@
 //!
 //! Without a limit, no proposal is rejected for a voter's lag. A [group](crate::group) still slows
 //! its writers for a slow voter, and one that falls behind the retained log gets a snapshot.
-//!
-//! "In sync" here is unrelated to the in-sync set of the commit rule `all`.
 
 use std::collections::BTreeMap;
 
 use crate::raft::consensus::{Consensus, Progress};
 use crate::{Options, PeerState, ReplicaId};
 
-/// A voter stays in sync for this many election timeouts without progress.
+/// A voter stays tracked for this many election timeouts without progress.
 const STALL_TIMEOUTS: u64 = 2;
 
-/// Tracks which voters are in sync.
+/// The voters for which the leader waits.
 #[derive(Debug, Default)]
 pub(super) struct LagLimit {
-    /// The match index of each voter in sync, and the ticks for which it has lagged without
+    /// The match index of each tracked voter, and the ticks for which it has lagged without
     /// progress.
-    in_sync: BTreeMap<ReplicaId, (u64, u64)>,
+    tracked: BTreeMap<ReplicaId, (u64, u64)>,
 }
 
 impl LagLimit {
-    /// Updates the set of voters in sync. It is empty unless this replica leads and has a limit.
+    /// Updates the set of tracked voters. It is empty unless this replica leads and has a limit.
     pub(super) fn tick(&mut self, consensus: &Consensus, options: &Options) {
         let Some(bound) = options.lag_bytes_max.filter(|_| consensus.is_leader()) else {
-            self.in_sync.clear();
+            self.tracked.clear();
             return;
         };
         let stall_ticks_max = STALL_TIMEOUTS * consensus.election_ticks();
         let voters: Vec<Progress> = consensus.progress().into_iter().filter(|p| p.votes).collect();
-        self.in_sync.retain(|id, _| voters.iter().any(|peer| peer.id == *id));
+        self.tracked.retain(|id, _| voters.iter().any(|peer| peer.id == *id));
         for Progress { id, matched, state, .. } in voters {
             let is_near = consensus.log().bytes_after(matched) <= bound / 2;
 
             // Count the ticks without progress. A voter enters the set only when it lags by at most
             // half the limit, so that it does not block writes as soon as it has entered.
-            let ticks = match self.in_sync.get(&id) {
+            let ticks = match self.tracked.get(&id) {
                 _ if is_near => 0,
                 Some((before, ticks)) if *before == matched => ticks + 1,
                 Some(_) => 0,
                 None => continue,
             };
             if state == PeerState::Snapshotting || ticks > stall_ticks_max {
-                self.in_sync.remove(&id);
+                self.tracked.remove(&id);
             } else {
-                self.in_sync.insert(id, (matched, ticks));
+                self.tracked.insert(id, (matched, ticks));
             }
         }
     }
@@ -68,7 +66,7 @@ impl LagLimit {
     pub(super) fn is_exceeded(&self, consensus: &Consensus, bound: Option<u64>) -> bool {
         let Some(bound) = bound else { return false };
         let lags = |peer: &Progress| {
-            self.in_sync.contains_key(&peer.id) && consensus.log().bytes_after(peer.matched) > bound
+            self.tracked.contains_key(&peer.id) && consensus.log().bytes_after(peer.matched) > bound
         };
         consensus.progress().iter().any(lags)
     }

@@ -54,6 +54,7 @@ use crate::raft::recovery::{self, Next};
 use crate::raft::snapshot::receive::{Installed, Receiver};
 use crate::raft::snapshot::retention::Retention;
 use crate::raft::snapshot::send::{ChunkRequest, Sender};
+use crate::raft::storage::hard_state::NO_VOTE;
 use crate::{
     Envelope, Error, Event, HardState, Member, MemberRole, Options, Outcome, Output, Participation,
     PeerStatus, RecoveryStatus, Refusal, ReplicaId, Result, SetAside, Status, Term,
@@ -79,9 +80,9 @@ pub struct RaftReplica {
     log_repair: LogRepair,
     state_repair: StateRepair,
     disk: Arc<dyn Disk>,
-    /// The store's number of scrub passes when the hard state was last scrubbed, and that time in
-    /// microseconds.
-    hard_state_scrubbed: (u64, u64),
+    /// The store's number of scrub passes when the hard state was last scrubbed.
+    hard_state_scrub_passes: u64,
+    hard_state_scrubbed_us: u64,
     /// The hard state that the canary `raft/vote-answered-before-sync` saves one step too late.
     unsaved: Option<HardState>,
     /// The error that stopped the replica.
@@ -125,7 +126,8 @@ impl RaftReplica {
             log_repair,
             state_repair: StateRepair::default(),
             disk,
-            hard_state_scrubbed: (0, 0),
+            hard_state_scrub_passes: 0,
+            hard_state_scrubbed_us: 0,
             unsaved: None,
             failure: None,
             core,
@@ -565,12 +567,14 @@ impl RaftReplica {
 
         let passes = self.engine().scrub_passes();
         let now_us = self.core.now_us();
-        let (known_passes, scrubbed_at_us) = self.hard_state_scrubbed;
-        if passes == known_passes || now_us < scrubbed_at_us + INTERVAL_MIN_US {
+        if passes == self.hard_state_scrub_passes
+            || now_us < self.hard_state_scrubbed_us + INTERVAL_MIN_US
+        {
             return Ok(());
         }
 
-        self.hard_state_scrubbed = (passes, now_us);
+        self.hard_state_scrub_passes = passes;
+        self.hard_state_scrubbed_us = now_us;
         if self.core.hard_state.scrub(&*self.disk)? {
             self.engine().count_scrub_repair();
         }
@@ -705,6 +709,9 @@ impl RaftReplica {
         self.core.restart_raft()?;
         self.invariants.raft_restarted();
         self.log_repair.raft_started(&self.core);
+
+        // Answers that are still in the network refer to the old log. A new run id keeps them from
+        // counting as votes, or from ending a recovery.
         self.rejoin.start_new_run();
         self.reads.lease.invalidate(self.core.now_us());
         Ok(())
@@ -920,6 +927,7 @@ impl RaftReplica {
     /// Carries out the effects of an event until none remain, then reports what has changed.
     fn advance(&mut self, output: &mut Output) -> Result<()> {
         if !self.log_repair.is_log_corrupt() {
+            // A dropped apply task never reports back, and reads would wait for it for ever.
             self.core.applier.check()?;
             while self.advance_once(output)? {}
             if self.core.consensus.log_mut().take_full() {
@@ -1002,6 +1010,7 @@ impl RaftReplica {
         }
         let core = &mut self.core;
         self.rejoin.finish_if_leader(core)?;
+        invariants::assert_keeps_committed(core, &ready);
         if !core.pipeline.append(&mut ready, core.consensus.log_mut(), core.applier.is_idle())? {
             core.pipeline.stall(ready);
             return Ok(());
@@ -1036,7 +1045,7 @@ impl RaftReplica {
         let saved = self.core.hard_state.get();
         let mut state = HardState { term, vote, ..saved };
         if canary!("raft/vote-not-persisted") {
-            state.vote = ReplicaId(0);
+            state.vote = NO_VOTE;
         }
         if canary!("raft/term-not-persisted") {
             return Ok(());
@@ -1045,6 +1054,13 @@ impl RaftReplica {
             self.unsaved = Some(state);
             return Ok(());
         }
+
+        // A second vote in one term could elect two leaders (Raft paper, section 5.2).
+        assert!(
+            term > saved.term || saved.vote == NO_VOTE || saved.vote == vote,
+            "the vote of term {term} went to replica {}, and cannot go to {vote}",
+            saved.vote
+        );
         if state == saved { Ok(()) } else { self.core.hard_state.save(state) }
     }
 
@@ -1054,6 +1070,10 @@ impl RaftReplica {
         let sends_now = ready.sends_now;
         let mut messages = self.core.consensus.finish_ready(ready);
         self.rejoin.stamp_run_ids(&mut messages);
+        for (to, message) in &messages {
+            invariants::assert_may_send(&self.core, *to, message);
+        }
+
         let skips_sync = if self.core.consensus.is_leader() {
             canary!("raft/leader-counts-unsynced")
         } else {

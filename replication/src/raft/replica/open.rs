@@ -202,6 +202,9 @@ fn open_hard_state(
     }
 
     if is_suspect {
+        let saved = hard.get();
+        assert_eq!(saved, saved.without_tail(), "the hard state records that a tail may be lost");
+
         // The tail is cut only after the status is saved. In the other order, a crash would leave a
         // log that looks complete and a normal status.
         wal.fence().map_err(strandline_engine::Error::from)?;

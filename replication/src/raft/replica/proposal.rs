@@ -89,6 +89,10 @@ fn append(
     payloads: &[Bytes],
     changes: Option<&[MembershipChange]>,
 ) -> Result<Placed> {
+    // The log gets the entries first, so Raft can no longer refuse them.
+    assert!(core.consensus.is_leader(), "only a leader appends entries of its own");
+    assert!(!core.pipeline.is_stalled(), "a proposal would take the index of a stalled entry");
+
     let first = LogId { index: Index(core.log().last() + 1), term: core.consensus.term().0 };
     match core.consensus.log_mut().append(payloads)? {
         Appended::Done => core.consensus.propose(payloads, changes).map(|()| Ok(first)),

@@ -75,6 +75,13 @@ fn save_committed(core: &mut Core, committed: Index) -> Result<()> {
     if committed <= core.hard_state.get().committed || canary!("raft/members-forgotten") {
         return Ok(());
     }
+
+    // After a restart, the replica applies the entries up to this index without asking a leader.
+    assert!(
+        committed <= core.consensus.committed() || canary!("raft/applied-before-committed"),
+        "entry {committed} would be saved as committed, but is not"
+    );
+
     // The term lets a restarted replica recognize the entry without asking a leader.
     let committed_in = Term(core.log().term(committed.0).unwrap_or(0));
     core.hard_state.save(HardState { committed, committed_in, ..core.hard_state.get() })

@@ -43,6 +43,9 @@ const STALL_TIMEOUTS: u64 = 20;
 /// The most election timeouts for which the offers of an incompatible sender are declined.
 const DECLINE_TIMEOUTS_MAX: u64 = 1024;
 
+/// The first value of `Receiver::leftovers_until`. The next tick lowers it to the end of the log.
+const LOG_END_UNKNOWN: u64 = u64::MAX;
+
 /// A position in a snapshot: the number of a file in the offer, and an offset in it.
 type Position = (u32, u64);
 
@@ -52,8 +55,7 @@ pub(crate) struct Receiver {
     dir: PathBuf,
     current: Option<Incoming>,
     /// Set while an abandoned transfer may have left files. They are removed once the log grows
-    /// past this index, which shows that no snapshot is needed. `u64::MAX` means that the next tick
-    /// sets it to the end of the log.
+    /// past this index, which shows that no snapshot is needed.
     leftovers_until: Option<u64>,
     /// The offered tables that this process has already verified.
     verified: BTreeSet<String>,
@@ -225,7 +227,7 @@ impl Receiver {
             disk,
             dir: group_dir.join(INCOMING_DIR),
             current: None,
-            leftovers_until: Some(u64::MAX),
+            leftovers_until: Some(LOG_END_UNKNOWN),
             verified: BTreeSet::new(),
             lacks_room: false,
             unusable: None,
@@ -307,6 +309,7 @@ impl Receiver {
             return Ok(());
         }
 
+        // The names come from a peer and become paths, so they are checked before any is used.
         validate_files(&files)?;
         if !self.has_room_for(core, &files)? {
             // A partial snapshot is useless, and would take the reserved space that the other
@@ -517,6 +520,7 @@ impl Receiver {
                 return Ok(None);
             }
             let (installed, install) = self.take_verified(meta.index)?;
+            assert!(core.applier.is_idle(), "no task applies entries while the state is replaced");
             core.engine().install_under_log(&install)?;
             return Ok(Some(installed));
         }
@@ -540,6 +544,12 @@ impl Receiver {
     /// that it forgets the snapshot, and the leader will offer it again.
     pub(crate) fn install(&mut self, core: &mut Core, index: Index) -> Result<Option<Installed>> {
         let (installed, install) = self.take_verified(index)?;
+
+        // The installation discards the whole log and the old state.
+        let committed = core.applier.committed();
+        assert!(index >= committed, "snapshot {index} lacks the committed entry {committed}");
+        assert!(core.applier.is_idle(), "no task applies entries while the state is replaced");
+
         match core.engine().install(&install) {
             Err(error) if error.is_full() && core.engine().applied() < index => {
                 drop(install);
@@ -550,6 +560,9 @@ impl Receiver {
             }
             result => result?,
         }
+
+        // The applied index, the terms and the cached entries in memory still describe the old
+        // state and the discarded log.
         core.applier.reload();
         core.applier.commit(index);
         let terms = core.applier.terms();
@@ -559,6 +572,7 @@ impl Receiver {
     }
 
     fn take_verified(&mut self, index: Index) -> Result<(Installed, CheckpointInstall)> {
+        let is_verified = self.is_verified();
         let Some(Incoming { from, id, index: offered, install: Some(install), .. }) =
             self.current.take()
         else {
@@ -566,6 +580,7 @@ impl Receiver {
                 format!("cannot install the snapshot at index {index}: it was not received");
             return Err(Error::Stopped { reason });
         };
+        assert!(is_verified, "every table of a snapshot is verified before it is installed");
         assert!(install.index() == index && offered <= index, "this is the verified snapshot");
         Ok((Installed { from, id, index }, install))
     }
@@ -615,7 +630,7 @@ impl Receiver {
     /// Ends the transfer and leaves its files for the next one.
     pub(crate) fn abandon(&mut self) {
         self.current = None;
-        self.leftovers_until = Some(u64::MAX);
+        self.leftovers_until = Some(LOG_END_UNKNOWN);
     }
 
     fn wait_for_room(&mut self) {

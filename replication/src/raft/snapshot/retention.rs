@@ -168,6 +168,7 @@ impl Retention {
 
         // Unflushed entries are needed to rebuild the memtables after a crash.
         let unneeded = unneeded.min(core.applier.flushed());
+        assert!(unneeded <= core.consensus.committed(), "only committed entries are trimmed");
         core.engine().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
         core.log().close_trimmed_readers();
     }

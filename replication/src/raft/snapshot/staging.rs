@@ -55,7 +55,7 @@ pub struct Staging {
 struct Staged {
     offer: FileOffer,
     /// The bytes received so far.
-    here: u64,
+    received: u64,
     /// The bytes that are recorded in the progress file.
     noted: u64,
     /// The checksum of the received bytes.
@@ -141,13 +141,13 @@ impl Staging {
             }
 
             if staged.is_complete {
-                staged.here = staged.offer.len;
+                staged.received = staged.offer.len;
             }
             files.push(staged);
         }
 
         let progress = begin_progress(&*disk, dir, &files)?;
-        let reused = files.iter().map(|file| file.here).sum();
+        let reused = files.iter().map(|file| file.received).sum();
         let dir = dir.to_path_buf();
         let pacer = Pacer::new(&*disk).urgent();
         Ok(Self { disk, dir, files, progress, pacer, reused, note_every: NOTE_EVERY })
@@ -161,7 +161,7 @@ impl Staging {
     /// If the disk is full or fails.
     pub fn reserve(&mut self) -> Result<()> {
         for at in 0..self.files.len() {
-            if self.files[at].here == 0 && !self.files[at].is_complete {
+            if self.files[at].received == 0 && !self.files[at].is_complete {
                 self.disk
                     .open(&self.part_path(at), OpenMode::Create)?
                     .allocate(self.files[at].offer.len)?;
@@ -178,7 +178,7 @@ impl Staging {
 
     /// Returns the total and the received length of the file at position `at`.
     pub fn extent(&self, at: usize) -> Option<(u64, u64)> {
-        self.files.get(at).map(|file| (file.offer.len, file.here))
+        self.files.get(at).map(|file| (file.offer.len, file.received))
     }
 
     /// Returns the first incomplete file at or after position `at`.
@@ -192,7 +192,7 @@ impl Staging {
         Transfer {
             files: self.files.iter().filter(|file| file.is_complete).count() as u64,
             files_total: self.files.len() as u64,
-            bytes: self.files.iter().map(|file| file.here).sum(),
+            bytes: self.files.iter().map(|file| file.received).sum(),
             bytes_total: self.files.iter().map(len).sum(),
             bytes_reused: self.reused,
         }
@@ -235,7 +235,7 @@ impl Staging {
         let part = match &file.part {
             Some(part) => part,
             None => {
-                let mode = if file.here > 0 || file.is_reserved {
+                let mode = if file.received > 0 || file.is_reserved {
                     OpenMode::Write
                 } else {
                     OpenMode::Create
@@ -244,13 +244,16 @@ impl Staging {
             }
         };
 
-        part.write_at(bytes, file.here)?;
+        let end = file.received + bytes.len() as u64;
+        assert!(end <= file.offer.len, "no more is written than was offered");
+        part.write_at(bytes, file.received)?;
         file.checksum.update(bytes);
-        file.here += bytes.len() as u64;
-        assert!(file.here <= file.offer.len, "no more is written than was offered");
+        file.received = end;
 
-        if file.here < file.offer.len {
-            if file.here - file.noted >= self.note_every {
+        if file.received < file.offer.len {
+            if file.received - file.noted >= self.note_every {
+                // If the progress line survived a power failure without its bytes, its checksum
+                // would not match, and the whole file would be fetched again.
                 part.sync()?;
                 self.note(at)?;
             }
@@ -282,7 +285,7 @@ impl Staging {
             self.disk.sync_dir(&self.dir)?;
         }
         let line = progress_line(file);
-        file.noted = file.here;
+        file.noted = file.received;
         let (progress, len) = &mut self.progress;
         progress.write_at(line.as_bytes(), *len)?;
         *len += line.len() as u64;
@@ -349,7 +352,7 @@ impl Staged {
             at += count as u64;
         }
         if at == len && hasher.clone().finalize() == checksum {
-            self.here = len;
+            self.received = len;
             self.noted = len;
             self.checksum = hasher;
             return Ok(());
@@ -368,7 +371,7 @@ pub(crate) fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
 
 fn progress_line(file: &Staged) -> String {
     let checksum = file.checksum.clone().finalize();
-    let line = format!("{} {checksum:08x} {}", file.here, file.offer.name);
+    let line = format!("{} {checksum:08x} {}", file.received, file.offer.name);
     let own = crc32fast::hash(line.as_bytes());
     format!("{line} {own:08x}\n")
 }

@@ -26,6 +26,9 @@ use crate::{Error, ReplicaId, Result, Term};
 /// The name of the file in the group's directory.
 pub(crate) const HARD_STATE_FILE: &str = "hard-state";
 
+/// The value of [`HardState::vote`] in a term in which the replica has not voted.
+pub(crate) const NO_VOTE: ReplicaId = ReplicaId(0);
+
 const MAGIC: [u8; 4] = *b"SLHS";
 const VERSION: u16 = 2;
 /// A slot is one page and is always written whole, because a partial write to an unreadable page
@@ -251,6 +254,8 @@ impl HardStateFile {
     /// Creates the file in `dir` atomically.
     pub(crate) fn create(disk: &dyn Disk, dir: &Path, state: HardState) -> Result<Self> {
         let path = dir.join(HARD_STATE_FILE);
+
+        // Slot 0 holds the even sequence numbers, so the first save starts with slot 1.
         replace_file(disk, &path, &[encode(&state, 2), encode(&state, 1)].concat())?;
         let file = disk.open(&path, OpenMode::Write)?;
         Ok(Self { file, path, state, sequence: 2 })
@@ -263,6 +268,12 @@ impl HardStateFile {
     /// Writes and syncs a new state. After an error the replica must stop.
     pub(crate) fn save(&mut self, state: HardState) -> Result<()> {
         assert!(state.term >= self.state.term, "the term never decreases");
+        assert_eq!(
+            (state.cluster, state.directory),
+            (self.state.cluster, self.state.directory),
+            "a directory keeps its cluster and its id"
+        );
+
         let slots = if canary!("raft/hard-state-written-once") { 1 } else { 2 };
         for _ in 0..slots {
             // The older or invalid slot is written first, and is synced before the other is

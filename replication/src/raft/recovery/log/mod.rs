@@ -343,7 +343,9 @@ impl LogRepair {
             // A replica without a state keeps the segment. A peer may need its other entries, and
             // corrupt tables can be rebuilt from a complete log.
             if !core.lacks_state() || self.is_log_corrupt {
-                core.engine().trim(Index(trim_end - 1));
+                let last = Index(trim_end - 1);
+                assert!(last <= core.consensus.committed(), "only committed entries are trimmed");
+                core.engine().trim(last);
                 return Ok(self.restart_if_repaired(core));
             }
             self.postponed.insert(first);
@@ -411,6 +413,9 @@ impl LogRepair {
         from: ReplicaId,
         output: &mut Output,
     ) -> Result<Next> {
+        assert!(!fetch.is_tail, "a tail may be uncommitted, and must not replace corrupt entries");
+        assert_eq!(fetch.next(), fetch.end, "exactly the requested entries are written back");
+
         let record = |payload| Record { kind: Kind::ENTRY, payload };
         let records: Vec<Record<'_>> = fetch.entries.iter().map(|entry| record(entry)).collect();
 
@@ -444,6 +449,9 @@ impl LogRepair {
     /// Discards a log that `leader` has shown to be beyond repair. This is safe because a leader
     /// has every committed entry and the replica becomes `RecoveringTail` first.
     fn discard_log(&mut self, core: &mut Core, leader: ReplicaId, term: Term) -> Result<Next> {
+        assert!(self.is_log_corrupt, "a log that Raft can use is never discarded");
+
+        // A late answer to an earlier repair says nothing about the range that is corrupt now.
         let was_asked = |fetch: &Fetch| {
             fetch.asked.is_some_and(|(peer, _)| peer == leader)
                 || fetch.leader == Some((leader, term))

@@ -61,7 +61,7 @@ pub(crate) struct Log {
     bytes: u64,
     /// Sparse samples of an index and the value of `bytes` there, for entries that are no longer
     /// cached.
-    marks: VecDeque<(u64, u64)>,
+    samples: VecDeque<(u64, u64)>,
     /// Whether *holes*, which are ranges of unreadable entries, were found when the log was opened.
     has_holes: bool,
     /// Whether a read has failed, so that log repair should look for corruption.
@@ -136,7 +136,7 @@ impl Log {
         self.last = self.db.log().last().0;
         self.terms = terms;
         self.cache.clear();
-        self.marks.clear();
+        self.samples.clear();
         self.fragments_len = 0;
         self.memberships.clear();
         self.cursors.borrow_mut().clear();
@@ -276,13 +276,15 @@ impl Log {
         self.last = index;
         self.bytes += u64::try_from(payload.len()).expect("a length fits 64 bits");
         self.cache.push_back(Cached { payload, end: self.bytes });
-        self.mark();
+        self.sample_size();
         Ok(())
     }
 
     /// Evicts the oldest durable entries from the cache.
     fn shrink(&mut self) {
         let durable = self.durable();
+
+        // WAL readers see only durable records, so the cache has the only readable copy of others.
         while let Some(oldest) = self.cache.front()
             && self.bytes - oldest.end > CACHE_LEN_MAX
             && self.first_in_memory() <= durable
@@ -302,13 +304,15 @@ impl Log {
         let kept = (last + 1).saturating_sub(self.first_in_memory());
         self.cache.truncate(usize::try_from(kept).expect("it is in memory"));
         self.terms.truncate(last);
-        self.marks.truncate(self.marks.partition_point(|(index, _)| *index <= last));
-        let marked = self.marks.back().map_or(self.bytes, |(_, end)| *end);
-        self.bytes = self.cache.back().map_or(marked, |newest| newest.end);
+        self.samples.truncate(self.samples.partition_point(|(index, _)| *index <= last));
+        let sampled = self.samples.back().map_or(self.bytes, |(_, end)| *end);
+        self.bytes = self.cache.back().map_or(sampled, |newest| newest.end);
         self.last = self.last.min(last);
         self.last_fragmented = self.last_fragmented.min(last);
         self.last_reading = self.last_reading.min(last);
         self.memberships.retain(|index, _| *index <= last);
+
+        // A reader may have read ahead, and would send the removed entries to a peer.
         self.cursors.borrow_mut().clear();
         Ok(self.db.truncate(Index(last))?)
     }
@@ -424,7 +428,7 @@ impl Log {
         Index(high)
     }
 
-    /// The approximate size of the entries after `index`. It is accurate to [`MARK_EVERY`] for
+    /// The approximate size of the entries after `index`. It is accurate to [`SAMPLE_EVERY`] for
     /// entries seen since the log was opened. Older entries are assumed to have the average size.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
         let cached = index.checked_sub(self.first_in_memory());
@@ -438,11 +442,11 @@ impl Log {
 
         // The entry is not cached, so use the nearest sample at or before it. Before the first
         // sample, extrapolate with the mean size of the entries since.
-        let at = self.marks.partition_point(|(marked, _)| *marked <= index);
-        match at.checked_sub(1).and_then(|at| self.marks.get(at)) {
+        let at = self.samples.partition_point(|(sampled, _)| *sampled <= index);
+        match at.checked_sub(1).and_then(|at| self.samples.get(at)) {
             Some((_, end)) => self.bytes - end,
             None => {
-                let (known, end) = self.marks.front().copied().unwrap_or((self.last, self.bytes));
+                let (known, end) = self.samples.front().copied().unwrap_or((self.last, self.bytes));
                 let seen = (self.last - known).max(1);
                 let mean = ((self.bytes - end) / seen).max(ENTRY_LEN_MIN);
                 (self.bytes - end).saturating_add((known - index).saturating_mul(mean))
@@ -450,20 +454,20 @@ impl Log {
         }
     }
 
-    /// Adds a sample to `marks` if one is due, and drops those for trimmed entries.
-    fn mark(&mut self) {
-        if self.marks.back().is_none_or(|(_, end)| self.bytes - end >= MARK_EVERY) {
-            self.marks.push_back((self.last, self.bytes));
+    /// Adds a sample to `samples` if one is due, and drops those for trimmed entries.
+    fn sample_size(&mut self) {
+        if self.samples.back().is_none_or(|(_, end)| self.bytes - end >= SAMPLE_EVERY) {
+            self.samples.push_back((self.last, self.bytes));
         }
         let first = self.db.log().first().0;
-        while self.marks.get(1).is_some_and(|(index, _)| *index < first) {
-            self.marks.pop_front();
+        while self.samples.get(1).is_some_and(|(index, _)| *index < first) {
+            self.samples.pop_front();
         }
     }
 }
 
-/// The bytes of entries between two samples in `marks`.
-const MARK_EVERY: u64 = 1 << 20;
+/// The bytes of entries between two samples in `samples`.
+const SAMPLE_EVERY: u64 = 1 << 20;
 
 /// The size of the smallest entry, which is only a header.
 const ENTRY_LEN_MIN: u64 = ENTRY_HEADER_LEN as u64;
@@ -524,7 +528,7 @@ mod tests {
         for (index, end) in (0..).zip(&ends).step_by(50) {
             let (reported, right) = (log.bytes_after(index), all - end);
             assert!(
-                reported.abs_diff(right) <= MARK_EVERY + (64 << 10),
+                reported.abs_diff(right) <= SAMPLE_EVERY + (64 << 10),
                 "{index}: {reported}, {right}"
             );
         }

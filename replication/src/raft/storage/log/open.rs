@@ -38,13 +38,15 @@ impl Log {
             fragments_len: 0,
             last_reading: 0,
             bytes: 0,
-            marks: VecDeque::new(),
+            samples: VecDeque::new(),
             has_holes: false,
             was_full: false,
             has_failed_read: Cell::new(false),
             db,
         };
 
+        // When Raft restarts in a running process, `terms` reaches to the applied index. The
+        // entries after the flushed one are loaded again below, and must not be recorded twice.
         log.terms.truncate(log.last);
         log.discard_if_diverged()?;
 
