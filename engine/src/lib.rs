@@ -84,6 +84,11 @@ pub use types::read::{Direction, Pair, Range, Read, ScanItem, Value};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Index(pub u64);
 
+impl Index {
+    /// Above the index of every entry. A seek with it finds the newest version of a key.
+    pub(crate) const NEWEST: Index = Index(u64::MAX);
+}
+
 impl std::fmt::Display for Index {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.fmt(out)

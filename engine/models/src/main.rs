@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use loom::sync::Mutex;
 use loom::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use pipeline::{Pipeline, Slot};
+use pipeline::{Pipeline, QueueItem};
 use strandline_disk::canary;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +44,7 @@ const MODELS: &[(&[Writer], &[&str])] = &[
 
 /// Fragments of the messages for an entry that was applied too early. Either the applier or the
 /// entry's writer notices it first.
-const DETECTIONS: [&str; 2] = ["would not survive", "a slot stays until it is prepared"];
+const DETECTIONS: [&str; 2] = ["would not survive", "an item stays until it is prepared"];
 
 /// The flags are relaxed, so only the pipeline can make the applier see them.
 #[derive(Default)]
@@ -105,19 +105,19 @@ impl Store {
     }
 
     fn apply_early(&self) {
-        while let Some(slot) = self.pipeline.take_early(self.applied()) {
-            let entry = &self.entries[slot.index.0 as usize];
+        while let Some(item) = self.pipeline.take_early(self.applied()) {
+            let entry = &self.entries[item.index.0 as usize];
             let survives = entry.is_in_journal.load(Ordering::Relaxed);
             assert!(survives, "an applied entry would not survive the death of the process");
-            self.apply(slot.index, Some(slot));
+            self.apply(item.index, Some(item));
         }
     }
 
-    fn apply(&self, index: Index, slot: Option<Slot<()>>) {
+    fn apply(&self, index: Index, item: Option<QueueItem<()>>) {
         assert_eq!(index.0, self.applied().0 + 1, "entries are applied in order");
-        let slot = slot.expect("every batch has a slot");
+        let item = item.expect("every batch has an item");
         let has_rows = self.entries[index.0 as usize].has_rows.load(Ordering::Relaxed);
-        assert!(has_rows || !slot.is_inserted, "an entry is visible without its rows");
+        assert!(has_rows || !item.is_inserted, "an entry is visible without its rows");
         self.applied.store(index.0, Ordering::Release);
     }
 

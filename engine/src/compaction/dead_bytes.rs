@@ -115,5 +115,5 @@ fn older_version(
         return version.get(key, before, ReadMode::Background);
     }
     let below = version.sorted_tables_for(key, level + 1);
-    below.map(|table| table.get(key, Index(u64::MAX))).find_map(Result::transpose).transpose()
+    below.map(|table| table.get(key, Index::NEWEST)).find_map(Result::transpose).transpose()
 }

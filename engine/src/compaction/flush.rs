@@ -101,17 +101,17 @@ pub(crate) struct Flush {
 }
 
 impl Flush {
-    /// Prepares to flush the oldest sealed memtable on up to `slots` threads.
+    /// Prepares to flush the oldest sealed memtable on up to `workers` threads.
     pub(crate) fn new(
         id: u64,
         sealed: Arc<Sealed>,
         version: Arc<Version>,
         storage: Storage,
         options: &Options,
-        slots: usize,
+        workers: usize,
     ) -> Flush {
         let part_len_min = options.table_size.div_ceil(4);
-        let count = (sealed.memtable.size() as u64 / part_len_min).clamp(1, slots as u64);
+        let count = (sealed.memtable.size() as u64 / part_len_min).clamp(1, workers as u64);
 
         let mut waiting = VecDeque::new();
         let mut start = Vec::new();
@@ -128,7 +128,7 @@ impl Flush {
             storage,
             large_value_len_min: options.large_value_len_min,
             part_len_min,
-            parts_max: slots as u64,
+            parts_max: workers as u64,
             waiting,
             parts: Parts::default(),
             has_planned_values: false,
@@ -141,10 +141,10 @@ impl Flush {
         self.id
     }
 
-    /// Takes a part for one slice, and returns it with its number. It prefers a part that `slot`
-    /// has paused, then a new part, and then a part that another slot has paused.
-    pub(crate) fn take(&mut self, slot: usize) -> Option<(usize, FlushPart)> {
-        if let Some(own) = self.parts.resume(Some(slot)) {
+    /// Takes a part for one slice, and returns it with its number. It prefers a part that `worker`
+    /// has paused, then a new part, and then a part that another worker has paused.
+    pub(crate) fn take(&mut self, worker: usize) -> Option<(usize, FlushPart)> {
+        if let Some(own) = self.parts.resume(Some(worker)) {
             return Some(own);
         }
         let Some(share) = self.waiting.pop_front() else { return self.parts.resume(None) };
@@ -175,10 +175,10 @@ impl Flush {
         &mut self,
         number: usize,
         part: FlushPart,
-        slot: usize,
+        worker: usize,
         is_done: bool,
     ) -> bool {
-        let refused = self.parts.put_back(number, part, slot, is_done);
+        let refused = self.parts.put_back(number, part, worker, is_done);
         assert!(refused.is_none(), "an abandoned flush is dropped at once");
 
         while let Some(part) = self.parts.pop_done() {
@@ -221,7 +221,17 @@ impl Flush {
     pub(crate) fn take_edit(&mut self) -> Option<Edit> {
         let is_done = self.parts.is_empty() || canary!("engine/flush-installed-in-part");
         let is_done = is_done && self.waiting.is_empty();
-        is_done.then(|| std::mem::take(&mut self.edit))
+        if !is_done {
+            return None;
+        }
+
+        // The two phases have counted the large values separately. One that is missing from the
+        // value files would be lost when the WAL is trimmed.
+        if !canary!("engine/flush-installed-in-part") {
+            let stored: u64 = self.edit.usage.iter().map(|(_, usage)| usage.bytes).sum();
+            assert_eq!(stored, self.totals.large_bytes, "every pointer has its value");
+        }
+        Some(std::mem::take(&mut self.edit))
     }
 
     /// Removes the output of all parts that are not running. The thread that runs a part removes
@@ -266,7 +276,7 @@ impl FlushPart {
             Share::Values(indexes) => (&[][..], None, Some(indexes)),
         };
         if !self.is_started {
-            self.cursor.seek(start, Index(u64::MAX))?;
+            self.cursor.seek(start, Index::NEWEST)?;
             self.is_started = true;
         }
 

@@ -168,7 +168,7 @@ impl Merge {
     /// If an input is corrupt or the disk fails. The compaction must then be abandoned.
     pub(crate) fn step(&mut self, budget: usize) -> Result<Progress> {
         if !self.is_started {
-            self.cursor.seek(&self.start, Index(u64::MAX))?;
+            self.cursor.seek(&self.start, Index::NEWEST)?;
             self.is_started = true;
         }
 
@@ -182,6 +182,7 @@ impl Merge {
             progress.bytes += cell.key.len() + cell.value.len() + CELL_COST;
             progress.cells += 1;
 
+            // Trimming takes this pointer out of its input, whether or not the output keeps it.
             if cell.kind == CellKind::Pointer
                 && let Some(input) = &mut self.continuing[self.cursor.current_child()]
                 && cell.key >= &input.table.meta().smallest[..]
@@ -233,6 +234,13 @@ impl Merge {
         let written = edit.tables();
         self.record_garbage(&mut edit, values);
 
+        // The inputs keep their cells from `end` on, and earlier steps have written those before
+        // `start`. Output outside that range would put a cell into two tables.
+        let is_within = |table: &TableMeta| {
+            self.start <= table.smallest && self.end.as_ref().is_none_or(|end| table.largest < *end)
+        };
+        assert!(written.iter().all(is_within), "a part writes only its own key range");
+
         // The metadata comes from the manifest, because an earlier step may have trimmed the same
         // table since this part was planned.
         let current = |level: u8, id: TableId| contents.levels[usize::from(level)][&id].clone();
@@ -249,6 +257,7 @@ impl Merge {
             let meta = current(level, table.meta().id);
             let smallest = self.end.clone().expect("nothing continues after the last part");
             assert!(meta.smallest <= smallest, "the steps of a compaction ascend by key");
+            assert!(smallest <= meta.largest, "a trimmed table keeps its last key");
             let pointed = meta.pointed.saturating_sub(pointed);
             edit.removed.push((level, meta.id));
             edit.added.push((level, TableMeta { smallest, pointed, trimmed, ..meta }));

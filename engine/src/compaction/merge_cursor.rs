@@ -27,14 +27,14 @@ pub(crate) struct MergeCursor {
 /// A child that is on a cell.
 #[derive(Clone, Copy)]
 struct HeapEntry {
-    /// The [`head`] of the cell.
-    head: u128,
+    /// The [`abbreviation`] of the cell.
+    abbreviation: u128,
     /// The position in `children`.
     child: usize,
 }
 
 /// Returns the first 16 bytes of the key of `cell`, as a number with the same order.
-fn head(cell: &Cell<'_>) -> u128 {
+fn abbreviation(cell: &Cell<'_>) -> u128 {
     u128::from_le_bytes(padded(cell.key, 0)).swap_bytes()
 }
 
@@ -67,7 +67,9 @@ impl MergeCursor {
         }
 
         for (child, cursor) in self.children.iter().enumerate() {
-            self.heap.extend(cursor.cell().map(|cell| HeapEntry { head: head(&cell), child }));
+            self.heap.extend(
+                cursor.cell().map(|cell| HeapEntry { abbreviation: abbreviation(&cell), child }),
+            );
         }
         for parent in (0..self.heap.len() / 2).rev() {
             self.sift_down(parent);
@@ -79,7 +81,8 @@ impl MergeCursor {
     /// direction.
     #[inline]
     fn comes_before(&self, a: &HeapEntry, b: &HeapEntry) -> bool {
-        let order = a.head.cmp(&b.head).then_with(|| self.compare_cells(a.child, b.child));
+        let order =
+            a.abbreviation.cmp(&b.abbreviation).then_with(|| self.compare_cells(a.child, b.child));
         debug_assert_ne!(order, Ordering::Equal, "a cell is in only one input");
         match self.direction {
             Direction::Forward => order == Ordering::Less,
@@ -125,7 +128,7 @@ impl MergeCursor {
         moved.inspect_err(|_| self.heap.clear())?;
 
         if let Some(cell) = self.children[top].cell() {
-            self.heap[0].head = head(&cell);
+            self.heap[0].abbreviation = abbreviation(&cell);
         } else {
             self.heap.swap_remove(0);
         }

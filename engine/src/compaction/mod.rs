@@ -28,8 +28,8 @@
 //!   subcompaction in RocksDB.
 //! - A *slice* is a few milliseconds of work on one part. Afterwards the part is paused, and the
 //!   thread is free for other work.
-//! - A *slot* is the number of a background worker. A paused part prefers the slot that ran it
-//!   last.
+//! - A *worker* is one of the numbered background jobs that run slices. A paused part prefers the
+//!   worker that ran it last.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,14 +66,14 @@ use plan::{Plan, Run, Share, Sizes};
 /// addition to its key and value, which keeps slices short when cells are tiny.
 pub(crate) const CELL_COST: usize = 32;
 
-/// A compaction aims at this many parts for each slot, so that few threads are idle at its end:
+/// A compaction aims at this many parts for each worker, so that few threads are idle at its end:
 ///
 /// ```text
-/// part size = input bytes / (4 * slots), limited to table_size / 4 ..= table_size
+/// part size = input bytes / (4 * workers), limited to table_size / 4 ..= table_size
 /// ```
 ///
-/// For example, 256 MiB of inputs on 4 slots are divided into parts of 16 MiB.
-const PARTS_PER_SLOT: u64 = 4;
+/// For example, 256 MiB of inputs on 4 workers are divided into parts of 16 MiB.
+const PARTS_PER_WORKER: u64 = 4;
 
 /// The work that one slice of a part has done.
 #[derive(Clone, Copy, Debug, Default)]
@@ -116,24 +116,25 @@ pub(crate) enum Taken {
 }
 
 impl Compaction {
-    /// Prepares to merge `inputs` of `version` on up to `slots` threads, into tables of up to
+    /// Prepares to merge `inputs` of `version` on up to `workers` threads, into tables of up to
     /// `keys_max` keys.
     pub(crate) fn new(
         version: &Version,
         inputs: &Inputs,
         claim: Claim,
         options: &Options,
-        slots: usize,
+        workers: usize,
         keys_max: u64,
     ) -> Compaction {
         let runs = input_runs(version, inputs);
         let tables = || runs.iter().flat_map(|run| &run.tables).map(|table| table.meta());
         let input_bytes: u64 = tables().map(|table| table.live_size()).sum();
+        assert_eq!(tables().count(), inputs.tables.len(), "the version has every input");
 
         // Value files and the tables of level 0 are ordered by index, so they are replaced whole.
         let is_divided = inputs.method != Method::Discard && ![0, VALUES].contains(&inputs.to);
         let table_size = options.table_size;
-        let part_len = input_bytes / (PARTS_PER_SLOT * slots as u64);
+        let part_len = input_bytes / (PARTS_PER_WORKER * workers as u64);
         let may_skip = is_divided && inputs.method == Method::Overlapping;
         let sizes = Sizes {
             part_len: is_divided.then(|| part_len.clamp(table_size.div_ceil(4), table_size)),
@@ -163,18 +164,18 @@ impl Compaction {
     /// Takes a part for one slice, or returns `None` if no part is available. In order of
     /// preference, that is:
     ///
-    /// 1. A part that this `slot` has paused.
+    /// 1. A part that this `worker` has paused.
     /// 2. A new part, if fewer than `open_max` parts are started but not installed. This limit
     ///    bounds the disk space that the output of those parts takes.
-    /// 3. A part that another slot has paused.
+    /// 3. A part that another worker has paused.
     ///
     /// # Errors
     ///
     /// If the index of an input is corrupt or cannot be read.
-    pub(crate) fn take(&self, slot: usize, open_max: usize) -> Result<Option<Taken>> {
+    pub(crate) fn take(&self, worker: usize, open_max: usize) -> Result<Option<Taken>> {
         let Queue { parts, plan } = &mut *self.queue();
         let paused = |(number, part)| Taken::Paused(number, Box::new(part));
-        if let Some(own) = parts.resume(Some(slot)) {
+        if let Some(own) = parts.resume(Some(worker)) {
             return Ok(Some(paused(own)));
         }
 
@@ -190,11 +191,11 @@ impl Compaction {
         &self,
         number: usize,
         part: Merge,
-        slot: usize,
+        worker: usize,
         progress: Progress,
     ) -> bool {
         self.read_cells.fetch_add(progress.cells, Ordering::Relaxed);
-        let refused = self.queue().parts.put_back(number, part, slot, progress.is_done);
+        let refused = self.queue().parts.put_back(number, part, worker, progress.is_done);
         let Some(part) = refused else { return true };
         part.abandon();
         false

@@ -13,10 +13,10 @@ use std::collections::VecDeque;
 use strandline_disk::canary;
 
 enum State<P> {
-    /// The part waits for its next slice. `slot` ran the last one, and is preferred.
+    /// The part waits for its next slice. `worker` ran the last one, and is preferred.
     Paused {
         part: P,
-        slot: usize,
+        worker: usize,
     },
     Running,
     Done(P),
@@ -60,10 +60,10 @@ impl<P> Parts<P> {
         self.first + self.states.len() - 1
     }
 
-    /// Takes the first part that `slot` has paused, or with `None` that any slot has.
-    pub(crate) fn resume(&mut self, slot: Option<usize>) -> Option<(usize, P)> {
+    /// Takes the first part that `worker` has paused, or with `None` that any worker has.
+    pub(crate) fn resume(&mut self, worker: Option<usize>) -> Option<(usize, P)> {
         let position = self.states.iter().position(|state| match state {
-            State::Paused { slot: last, .. } => slot.is_none_or(|slot| slot == *last),
+            State::Paused { worker: last, .. } => worker.is_none_or(|worker| worker == *last),
             _ => false,
         })?;
 
@@ -79,7 +79,7 @@ impl<P> Parts<P> {
         &mut self,
         number: usize,
         part: P,
-        slot: usize,
+        worker: usize,
         is_done: bool,
     ) -> Option<P> {
         if self.is_abandoned {
@@ -88,7 +88,7 @@ impl<P> Parts<P> {
 
         let state = &mut self.states[number - self.first];
         assert!(matches!(state, State::Running), "only a running part is put back");
-        *state = if is_done { State::Done(part) } else { State::Paused { part, slot } };
+        *state = if is_done { State::Done(part) } else { State::Paused { part, worker } };
         None
     }
 

@@ -68,6 +68,9 @@ const OBSOLETE_DIVISOR: u64 = 16;
 /// `bytes freed > bytes read / 4`. For example, reading 100 MiB must free more than 25 MiB.
 const DEAD_BYTES_DIVISOR: u64 = 4;
 
+/// Rule 4 merges a table downward if `its tombstones >= live cells below it / 2`.
+const DELETIONS_DIVISOR: u64 = 2;
+
 /// The most runs of level 0 in one merge, which bounds its buffers and the work for each cell.
 const LEVEL_0_RUNS_MAX: usize = 32;
 
@@ -160,7 +163,7 @@ pub(crate) fn pick(
 
     urgent
         .or_else(|| claims.admit(shape, around_corruption(shape, load.size_ratio, claims)))
-        .or_else(|| claims.admit(shape, pick_deletions(shape, 2, claims)))
+        .or_else(|| claims.admit(shape, pick_deletions(shape, DELETIONS_DIVISOR, claims)))
 }
 
 /// Returns whether level 0 has enough runs, or the tables of enough flushes, to be merged.
@@ -534,145 +537,4 @@ fn number(level: usize) -> u8 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::KeyspaceId;
-    use crate::compaction::claims::Claim;
-    use crate::compaction::speed::{SIZE_RATIO_MAX, SIZE_RATIO_MIN};
-    use crate::types::key::full_key;
-
-    const QUIET: Load = Load {
-        size_ratio: SIZE_RATIO_MAX,
-        obsolete_cells: 0,
-        is_short_of_space: false,
-        is_mostly_read: false,
-    };
-    const BUSY: Load = Load {
-        size_ratio: SIZE_RATIO_MIN,
-        obsolete_cells: 0,
-        is_short_of_space: false,
-        is_mostly_read: false,
-    };
-
-    /// A table with its level.
-    type Placed = (usize, TableMeta);
-
-    /// Returns a table with as many cells as it has MiB.
-    fn table(level: usize, id: u64, [smallest, largest]: &[u8; 2], cells: u64) -> Placed {
-        let [smallest, largest] = [smallest, largest].map(|key| full_key(KeyspaceId(1), &[*key]));
-        let size = cells << 20;
-        let meta = TableMeta { size, smallest, largest, cells, ..TableMeta::default() };
-        (level, TableMeta { id: TableId(id), purged: Index(id), ..meta })
-    }
-
-    /// Returns one table over all keys for each of the last levels, numbered like its level.
-    fn levels(sizes: &[u64]) -> Vec<Placed> {
-        let placed = (LEVELS - sizes.len()..).zip(sizes);
-        placed.map(|(level, size)| table(level, level as u64, b"az", *size)).collect()
-    }
-
-    fn level_0() -> Vec<Placed> {
-        vec![table(0, 21, b"az", 5), table(0, 20, b"az", 5)]
-    }
-
-    fn listed(tables: &[(u8, u64)]) -> Vec<(u8, TableId)> {
-        tables.iter().map(|(level, id)| (*level, TableId(*id))).collect()
-    }
-
-    fn merge(tables: &[(u8, u64)], to: u8) -> Option<Task> {
-        Some(Task::Merge(Inputs { tables: listed(tables), to, method: Method::Overlapping }))
-    }
-
-    fn picked(tables: &[Placed], load: Load) -> Option<Task> {
-        picked_beside(None, tables, load)
-    }
-
-    fn picked_beside(running: Option<Task>, tables: &[Placed], load: Load) -> Option<Task> {
-        let mut shape = Shape::default();
-        for (level, table) in tables {
-            shape[*level].push(table);
-        }
-        let options = Options { level_0_trigger: 2, table_size: 1 << 20, ..Options::default() };
-        let running = running.iter().map(|task| Claim::of(task, &shape).into());
-        pick(&shape, load, &options, &mut Claims::new(running.collect()))
-    }
-
-    #[test]
-    fn levels_are_merged_at_a_tenth_when_quiet_and_at_three_equal_ones_when_busy() {
-        assert_eq!(picked(&levels(&[9, 100]), QUIET), None);
-        assert_eq!(picked(&levels(&[10, 100]), QUIET), merge(&[(10, 10), (11, 11)], 11));
-        assert_eq!(picked(&levels(&[5, 50, 1000]), QUIET), merge(&[(9, 9), (10, 10)], 10));
-
-        assert_eq!(picked(&levels(&[10, 10, 30, 30]), BUSY), None);
-        let all = [(7, 7), (8, 8), (9, 9), (10, 10), (11, 11)];
-        assert_eq!(picked(&levels(&[10, 10, 10, 30, 30]), BUSY), merge(&all, 11));
-        assert_eq!(picked(&levels(&[10, 10, 10, 30, 90]), BUSY), merge(&all[..3], 9));
-    }
-
-    #[test]
-    fn too_many_levels_are_merged_where_that_costs_least() {
-        let sizes = [1, 2, 2, 9, 27, 81, 243];
-        assert_eq!(picked(&levels(&sizes[1..]), BUSY), None);
-        assert_eq!(picked(&levels(&sizes), BUSY), merge(&[(5, 5), (6, 6), (7, 7)], 7));
-    }
-
-    #[test]
-    fn level_0_joins_only_a_short_merge_and_never_waits_for_a_long_one() {
-        let own = [(0, 21), (0, 20)];
-        assert_eq!(picked(&level_0(), BUSY), merge(&own, 11));
-
-        let tables = [level_0(), levels(&[10, 10])].concat();
-        assert_eq!(picked(&tables, BUSY), merge(&[own, [(10, 10), (11, 11)]].concat(), 11));
-
-        let tables = [level_0(), levels(&[100, 100])].concat();
-        assert_eq!(picked(&tables, QUIET), merge(&own, 9));
-        assert_eq!(picked_beside(merge(&[(10, 10), (11, 11)], 11), &tables, QUIET), merge(&own, 9));
-    }
-
-    #[test]
-    fn obsolete_cells_are_merged_away_sooner_when_quiet() {
-        let with = |obsolete_cells, load| Load { obsolete_cells, ..load };
-        let all = merge(&[(10, 10), (11, 11)], 11);
-        assert_eq!(picked(&levels(&[90, 1000]), with(60, QUIET)), None);
-        assert_eq!(picked(&levels(&[90, 1000]), with(70, QUIET)), all);
-        assert_eq!(picked(&levels(&[600, 1000]), with(500, BUSY)), None);
-        assert_eq!(picked(&levels(&[600, 1000]), with(600, BUSY)), all);
-
-        let tables = [table(0, 20, b"az", 5), table(11, 11, b"az", 5)];
-        assert_eq!(picked(&tables, with(5, QUIET)), merge(&[(0, 20), (11, 11)], 11));
-    }
-
-    #[test]
-    fn only_two_levels_are_merged_at_a_time_while_space_is_scarce() {
-        let scarce = Load { is_short_of_space: true, ..BUSY };
-        assert_eq!(picked(&levels(&[10, 10, 10]), scarce), merge(&[(9, 9), (10, 10)], 10));
-    }
-
-    #[test]
-    fn levels_move_down_into_a_gap() {
-        let tables = [table(7, 1, b"az", 1), table(11, 2, b"az", 100)];
-        assert_eq!(picked(&tables, BUSY), Some(Task::Move { tables: listed(&[(7, 1)]), to: 10 }));
-    }
-
-    /// Regression: a load of 15 GiB left 7 GiB in level 1 above nine empty levels, and rewrote them
-    /// for every few flushes.
-    #[test]
-    fn level_1_moves_down_although_level_0_is_due() {
-        let tables = [level_0(), vec![table(1, 1, b"az", 100), table(11, 2, b"az", 100)]].concat();
-        assert_eq!(picked(&tables, BUSY), Some(Task::Move { tables: listed(&[(1, 1)]), to: 10 }));
-    }
-
-    /// Regression: deleted data was never reclaimed, because the tombstones were too small to
-    /// trigger a compaction.
-    #[test]
-    fn table_that_deletes_half_of_the_data_below_is_compacted() {
-        let data = |level| table(level, 1, b"az", 10);
-        let deleting = |level, tombstones| {
-            (level, TableMeta { size: 1, tombstones, ..table(level, 2, b"bc", 8).1 })
-        };
-
-        assert_eq!(picked(&[deleting(10, 4), data(11)], BUSY), None);
-        assert_eq!(picked(&[deleting(10, 7), data(11)], BUSY), merge(&[(10, 2), (11, 1)], 11));
-        assert_eq!(picked(&[deleting(0, 7), data(11)], BUSY), merge(&[(0, 2)], 10));
-    }
-}
+mod tests;

@@ -77,8 +77,13 @@ struct Boundary {
     key: Vec<u8>,
     /// The bytes of its run since that run's previous boundary.
     len: u64,
-    /// If a table starts at this key: whether it is in the output level, and its largest key.
-    table: Option<(bool, Vec<u8>)>,
+    /// The table that starts at this key, if there is one.
+    table: Option<TableStart>,
+}
+
+struct TableStart {
+    is_in_output_level: bool,
+    largest: Vec<u8>,
 }
 
 impl Plan {
@@ -163,7 +168,7 @@ impl Plan {
 
         // If this read fails, the merge reads the same block and reports the error.
         let mut cursor = table.cursor(ReadMode::Uncached);
-        cursor.seek(&self.start, Index(u64::MAX)).is_ok()
+        cursor.seek(&self.start, Index::NEWEST).is_ok()
             && cursor.cell().is_some_and(|cell| cell.key > key)
     }
 
@@ -183,15 +188,16 @@ impl Plan {
             // Two kinds of key are accepted from half the target size on: the start of a table in
             // the output level, which trims no input of that level, and the start of a table after
             // the end of all earlier ones, which trims no input at all.
-            let is_preferred = |(is_output, _): &(bool, _)| *is_output || largest < boundary.key;
+            let is_preferred =
+                |table: &TableStart| table.is_in_output_level || largest < boundary.key;
             let is_preferred = boundary.table.as_ref().is_some_and(is_preferred);
             let len_min = if is_preferred { part_len / 2 } else { part_len };
             if len >= len_min && boundary.key > self.start {
                 return Ok(Some(boundary.key));
             }
 
-            if let Some((_, last)) = boundary.table {
-                largest = largest.max(last);
+            if let Some(table) = boundary.table {
+                largest = largest.max(table.largest);
             }
         }
         Ok(None)
@@ -207,7 +213,10 @@ impl Plan {
 
         for table in &run.tables {
             let meta = table.meta();
-            let starts = Some((run.level == self.to, meta.largest.clone()));
+            let starts = Some(TableStart {
+                is_in_output_level: run.level == self.to,
+                largest: meta.largest.clone(),
+            });
             into.push(Boundary { key: meta.smallest.clone(), len: carried, table: starts });
             if left == 0 {
                 break;

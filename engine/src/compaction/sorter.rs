@@ -156,6 +156,7 @@ impl Sorter {
         let buffer = std::mem::take(&mut self.buffer);
         let mut items = std::mem::take(&mut self.items);
         let key = |item: &Item| item.cell(&buffer).key;
+        // The sort must be stable, so that the last operation on a key is the one that is kept.
         items.sort_by(|a, b| key(a).cmp(key(b)));
         items.dedup_by(|later, kept| {
             let is_same = key(later) == key(kept);
@@ -245,7 +246,8 @@ impl Sorter {
 
         let _guard = self.storage.lock_for_changes()?;
         for input in runs.iter().copied().flatten() {
-            self.tables.remove(&input.id);
+            let is_own = self.tables.remove(&input.id).is_some();
+            assert!(is_own, "a released table is never removed");
             // If this fails, the next opening removes the file.
             let _ = self.storage.remove(input.id);
         }

@@ -1,9 +1,9 @@
 //! Runs the flushes and compactions of a store as jobs on the [pool](strandline_disk::pool).
 //!
 //! A *job* is a function that the pool calls repeatedly. Each call is a *turn*, which does one
-//! bounded *slice* of work and says when to run again. The tree has one *slot* for each thread that
-//! may work on it, and each slot has one job for flushes and one for compactions. One more job runs
-//! the [scrub](super::scrub).
+//! bounded *slice* of work and says when to run again. The tree has one *worker* for each thread
+//! that may work on it, and each worker has one job for flushes and one for compactions. One more
+//! job runs the [scrub](super::scrub).
 //!
 //! The jobs for flushes and compactions sleep until they are woken, mostly because a memtable has
 //! been sealed. Writers do not normally do this work. They are [throttled](super::throttle)
@@ -47,6 +47,9 @@ const STOP_RECHECK: Duration = Duration::from_millis(50);
 /// without a break.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// The value of `Background::kept` while the owner of the store retains no flushed entry.
+const NOTHING_KEPT: u64 = u64::MAX;
+
 /// Schedules flushes and compactions for one store.
 pub(crate) struct Background {
     tree: Arc<Tree>,
@@ -55,7 +58,7 @@ pub(crate) struct Background {
     /// Whether the WAL is trimmed after each flush. It is false in a replica, where Raft decides
     /// that.
     trims: bool,
-    /// The WAL is retained from this index on. `u64::MAX` means that nothing is retained this way.
+    /// The WAL is retained from this index on, unless it is `NOTHING_KEPT`.
     kept: AtomicU64,
     pub(crate) holds: LogHolds,
     /// The number of most recent durable entries that are retained as well.
@@ -74,9 +77,9 @@ pub(crate) struct Background {
 }
 
 struct Jobs {
-    /// One job for each slot of the tree. The first also does the periodic work.
+    /// One job for each worker of the tree. The first also does the periodic work.
     flushes: Vec<Job>,
-    /// One job for each slot of the tree.
+    /// One job for each worker of the tree.
     compactions: Vec<Job>,
     scrub: Option<Job>,
 }
@@ -123,7 +126,7 @@ impl Background {
         trims: bool,
         retained_entries: u64,
     ) -> Arc<Self> {
-        let kept = AtomicU64::new(u64::MAX);
+        let kept = AtomicU64::new(NOTHING_KEPT);
         let holds = LogHolds::default();
         Arc::new(Self {
             tree,
@@ -145,7 +148,7 @@ impl Background {
     /// Retains the WAL from `index` on. With `None`, only entries that are not flushed are
     /// retained.
     pub(crate) fn keep_from(&self, index: Option<Index>) {
-        let kept = index.map_or(u64::MAX, |index| index.0);
+        let kept = index.map_or(NOTHING_KEPT, |index| index.0);
         if self.kept.swap(kept, Ordering::AcqRel) != kept {
             self.trim();
         }
@@ -173,6 +176,7 @@ impl Background {
         let kept = self.kept.load(Ordering::Acquire);
         let last = Index(self.tree.trimmable().0.min(kept.saturating_sub(1)).min(last.0));
         let last = self.holds.limit(last, &self.wal, &self.tree);
+        assert!(last <= self.tree.flushed(), "only flushed entries are trimmed");
         Lsn(if self.is_closing() { self.holds.limit_at_close(last) } else { last }.0)
     }
 
@@ -216,11 +220,12 @@ impl Background {
 
         let mut flushes = vec![first];
         let mut compactions = Vec::new();
-        for slot in 0..self.tree.slots {
-            if slot > 0 {
-                flushes.push(self.job(Lane::Flush, move |this, pace| this.flush_turn(pace, slot))?);
+        for worker in 0..self.tree.workers {
+            if worker > 0 {
+                flushes
+                    .push(self.job(Lane::Flush, move |this, pace| this.flush_turn(pace, worker))?);
             }
-            let turn = move |this: &Self, pace: &mut Pace| this.compaction_turn(pace, slot);
+            let turn = move |this: &Self, pace: &mut Pace| this.compaction_turn(pace, worker);
             compactions.push(self.job(Lane::Compaction, turn)?);
         }
 
@@ -284,43 +289,45 @@ impl Background {
         }
     }
 
-    fn flush_turn(&self, pace: &mut Pace, slot: usize) -> Next {
-        if self.tree.state().sealed.is_empty() || self.leaves_retry_to_first(slot) {
+    fn flush_turn(&self, pace: &mut Pace, worker: usize) -> Next {
+        if self.tree.state().sealed.is_empty() || self.leaves_retry_to_first(worker) {
             return Next::WhenWoken;
         }
-        self.paced(pace, || self.flush_slice(slot))
+        self.paced(pace, || self.flush_slice(worker))
     }
 
-    pub(super) fn compaction_turn(&self, pace: &mut Pace, slot: usize) -> Next {
-        if self.leaves_retry_to_first(slot) {
+    pub(super) fn compaction_turn(&self, pace: &mut Pace, worker: usize) -> Next {
+        if self.leaves_retry_to_first(worker) {
             return Next::WhenWoken;
         }
 
         let offers = self.tree.work_offers();
-        let next = self.paced(pace, || self.tree.compact_in(slot, None, SLICE_LEN));
+        let next = self.paced(pace, || self.tree.compact_in(worker, None, SLICE_LEN));
 
-        // The other slots may have been waiting for a part, for this one's claim or for its output.
+        // The other workers may have been waiting for a part, for this one's claim or for its
+        // output.
         if self.tree.work_offers() != offers {
             self.wake_compactions();
         }
 
         // The size ratio rises as writes slow down, which makes more merges due. No event signals
-        // that, so the first slot checks again after each window until the ratio is at its maximum.
+        // that, so the first worker checks again after each window until the ratio is at its
+        // maximum.
         let may_calm_down = || {
             self.tree.state().version.cells != [0; LEVELS]
                 && self.tree.load().size_ratio < SIZE_RATIO_MAX
                 && self.lock().error.is_none()
         };
-        if next == Next::WhenWoken && slot == 0 && may_calm_down() {
+        if next == Next::WhenWoken && worker == 0 && may_calm_down() {
             return Next::After(WINDOW);
         }
         next
     }
 
-    /// Returns whether `slot` must stay idle. After a failure, only the first slot tries again.
-    /// Otherwise the slots would keep waking each other for work that fails.
-    fn leaves_retry_to_first(&self, slot: usize) -> bool {
-        slot > 0 && self.lock().error.is_some()
+    /// Returns whether `worker` must stay idle. After a failure, only the first worker tries again.
+    /// Otherwise the workers would keep waking each other for work that fails.
+    fn leaves_retry_to_first(&self, worker: usize) -> bool {
+        worker > 0 && self.lock().error.is_some()
     }
 
     /// Runs one slice for a job, unless a failure or the I/O budget requires a pause first.
@@ -382,7 +389,7 @@ impl Background {
             poll.applied_at_last_estimate = applied;
         }
 
-        // If this slot finds work, it wakes the others.
+        // If this worker finds work, it wakes the others.
         if let Some(jobs) = self.jobs.get() {
             jobs.compactions[0].wake();
         }
@@ -515,7 +522,7 @@ impl Background {
 
     /// Runs one slice of a flush on the calling thread.
     pub(crate) fn flush(&self) -> Result<Worked> {
-        self.hand_back(self.flush_slice(self.tree.next_slot()))
+        self.hand_back(self.flush_slice(self.tree.next_worker()))
     }
 
     /// Wakes the jobs after a thread other than theirs has run a slice. They may have gone to sleep
@@ -528,12 +535,12 @@ impl Background {
     }
 
     /// Runs one slice of a flush, and trims the WAL if the flush completed.
-    fn flush_slice(&self, slot: usize) -> Result<Worked> {
+    fn flush_slice(&self, worker: usize) -> Result<Worked> {
         let before = self.tree.trimmable();
         let offers = self.tree.work_offers();
         let durable = Index(self.wal.durable().0);
 
-        let worked = self.tree.flush_in(slot, durable, SLICE_LEN)?;
+        let worked = self.tree.flush_in(worker, durable, SLICE_LEN)?;
         if self.tree.trimmable() > before {
             self.trim();
         }

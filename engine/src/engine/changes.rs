@@ -69,7 +69,7 @@ impl Overlay {
             let key = key.clone();
             self.writes.remove(&key);
         }
-        self.deleted.set(RangeTombstone { range, index: Index(u64::MAX) });
+        self.deleted.set(RangeTombstone { range, index: Index::NEWEST });
     }
 }
 

@@ -35,7 +35,7 @@ use strandline_disk::canary;
 use strandline_wal::{Lsn, Reader, Records, Wal};
 
 use crate::engine::changes::{Changes, Deferred};
-use crate::engine::pipeline::{Pipeline, Slot};
+use crate::engine::pipeline::{Pipeline, QueueItem};
 use crate::memtable::Memtable;
 use crate::table::ReadMode;
 use crate::tree::lsm::Tree;
@@ -67,6 +67,9 @@ const REUSED_BATCH_LEN_MAX: usize = 64 << 10;
 /// too, so attempts must take only a small share of the time.
 const INGESTION_PAUSE: Duration = Duration::from_secs(1);
 const INGESTION_PAUSE_FACTOR: u32 = 4;
+
+/// The limit of a standalone store, in which every durable entry is committed.
+pub(super) const NO_LIMIT: Index = Index(u64::MAX);
 
 /// An ingestion that waits for disk space. The state machine has executed its entry already.
 struct Postponed {
@@ -100,7 +103,7 @@ pub(super) struct Applier {
     /// Records that were read from the WAL but not all applied.
     unfinished: Option<Records>,
     /// Entries after this index are not applied, even if they are durable. In a replica it is the
-    /// commit index. In a standalone store it is `u64::MAX`, which means no limit.
+    /// commit index. In a standalone store it is [`NO_LIMIT`].
     limit: Index,
     /// False in a witness, which discards the writes of entries.
     keeps_state: bool,
@@ -277,7 +280,7 @@ impl Committer {
         applier.unfinished = None;
         applier.reader = None;
         applier.postponed = None;
-        if applier.limit != Index(u64::MAX) {
+        if applier.limit != NO_LIMIT {
             // The replica reports its commit index again, which may at first be lower.
             applier.limit = install.index();
         }
@@ -460,8 +463,8 @@ impl Applier {
 
             // This waits for a writer that is still inserting the entry's rows. Otherwise readers
             // could see half of its batch (invariant E2a).
-            let slot = self.pipeline.take_durable(Index(lsn.0));
-            let applied = self.apply(tree, Index(lsn.0), record.payload, slot.as_ref());
+            let item = self.pipeline.take_durable(Index(lsn.0));
+            let applied = self.apply(tree, Index(lsn.0), record.payload, item.as_ref());
             // The reader has moved past these records, and the next attempt needs them again.
             if applied.is_err() && self.postponed.is_some() {
                 self.unfinished = Some(records.clone());
@@ -506,9 +509,9 @@ impl Applier {
     /// Applies the early entries that are next in log order. Returns true if it stopped because the
     /// memtables are over their limit.
     fn apply_early(&mut self, tree: &Tree) -> Result<bool> {
-        while let Some(slot) = self.pipeline.take_early(tree.applied()) {
-            let payload = slot.early.as_ref().expect("an early entry has a copy");
-            if self.apply(tree, slot.index, payload, Some(&slot))? && tree.is_overrun() {
+        while let Some(item) = self.pipeline.take_early(tree.applied()) {
+            let payload = item.early.as_ref().expect("an early entry has a copy");
+            if self.apply(tree, item.index, payload, Some(&item))? && tree.is_overrun() {
                 return Ok(true);
             }
         }
@@ -521,12 +524,22 @@ impl Applier {
         tree: &Tree,
         index: Index,
         payload: &[u8],
-        slot: Option<&Slot<Arc<Memtable>>>,
+        item: Option<&QueueItem<Arc<Memtable>>>,
     ) -> Result<bool> {
         // An early entry arrives a second time from the WAL, once it is durable.
-        if index <= tree.applied() {
+        let applied = tree.applied();
+        if index <= applied {
             return Ok(false);
         }
+        // An entry that fails on a corrupt table does not stop a replica, but the reader has passed
+        // it. If compaction then removes that table before a checkpoint arrives, the next entry
+        // gets here. Applying it would make this replica differ from the others.
+        if index.0 != applied.0 + 1 {
+            let reason =
+                format!("entry {} has failed; reopen the store to retry it", applied.0 + 1);
+            return Err(Error::Stopped { reason });
+        }
+
         // The state machine has executed a postponed entry already, so only its ingestion is
         // repeated.
         if let Some(postponed) = self.postponed.take() {
@@ -542,7 +555,7 @@ impl Applier {
         // first, so that the entry is applied to the memtable that has its rows. Otherwise later
         // writes could go to the older memtable, and these rows would hide them, because a lookup
         // stops at the newest memtable that has the key (invariant E2b).
-        let memtable = slot.and_then(|slot| slot.memtable.as_ref());
+        let memtable = item.and_then(|item| item.memtable.as_ref());
         let mut is_active = memtable.is_some_and(|memtable| tree.is_active(memtable));
         let starts_next = !is_active
             && memtable.is_some_and(|memtable| tree.is_next(memtable))
@@ -559,7 +572,7 @@ impl Applier {
         let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
         catch_panic(index, || self.machine.observe(&entry))?;
         let has_rows = is_active || canary!("engine/inserted-in-sealed-memtable");
-        if has_rows && slot.is_some_and(|slot| slot.is_inserted) {
+        if has_rows && item.is_some_and(|item| item.is_inserted) {
             tree.publish(index, entry.command);
         } else {
             let end_len = self.execute(tree, &entry, deletions)?;
@@ -576,6 +589,7 @@ impl Applier {
             self.apply_batch(tree, index);
         }
         self.is_mid_entry = false;
+        debug_assert_eq!(tree.applied(), index, "the entry has taken effect");
         self.log_len += payload.len();
 
         let seals = tree.wants_seal() && !self.defers_seal(tree, index);
@@ -707,7 +721,7 @@ impl Applier {
     ) -> Result<()> {
         self.sealed = true;
         self.log_len = 0;
-        let is_replica = self.limit != Index(u64::MAX);
+        let is_replica = self.limit != NO_LIMIT;
         let began = tree.storage.disk.now();
 
         match tree.ingest(index, source, &writes, self.machine.state()) {
@@ -741,6 +755,7 @@ impl Applier {
     }
 
     fn seal(&mut self, tree: &Tree) {
+        debug_assert!(!self.is_mid_entry, "the saved state is that of the applied index");
         tree.seal(self.machine.state());
         self.sealed = true;
         self.log_len = 0;

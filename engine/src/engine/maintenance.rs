@@ -41,8 +41,11 @@ impl Engine {
         disk.open(&mark, OpenMode::Create)?;
         disk.sync_dir(dir)?;
 
+        // The copy gets no WAL entries, so all earlier writes must be in tables.
+        let applied = self.applied();
         self.flush()?;
         let checkpoint = self.checkpoint();
+        assert!(checkpoint.index() >= applied, "the copy has every write from before the call");
         checkpoint.write_state(&*disk, &state_dir(dir), may_link)?;
         let wal_options = strandline_wal::Options { background: false, ..wal_options };
         let (wal, _) = Wal::open(Arc::clone(&disk), &log_dir(dir), wal_options)?;

@@ -170,7 +170,7 @@ pub(crate) struct Inner {
     shrink_on_close: bool,
     /// The result of [`StateMachine::has_commands`](crate::StateMachine::has_commands).
     has_commands: bool,
-    claim: space::Claim,
+    registration: space::Registration,
     /// The mounts of the WAL and of the tables, which need not be the same.
     mounts: [Option<Mount>; 2],
 }
@@ -194,7 +194,7 @@ impl Inner {
         self.background.stop();
         self.tree.close();
 
-        let source = self.claim.close();
+        let source = self.registration.close();
         // Closing the WAL releases the directory lock.
         let closed = if shrinks {
             if let Some((reserve, source)) = self.tree.reserve().zip(source) {

@@ -17,7 +17,7 @@ use strandline_wal::{Error as WalError, Lsn, Options as WalOptions, Recovery, Wa
 
 use super::{Commit, Engine, EngineOptions, Inner, space};
 use crate::engine::background::Background;
-use crate::engine::commit::{Committer, panicked};
+use crate::engine::commit::{Committer, NO_LIMIT, panicked};
 use crate::engine::ingest::needed_tables;
 use crate::engine::throttle::Throttle;
 use crate::{
@@ -191,8 +191,8 @@ impl Engine {
         };
         let mut tree = tree?;
         if options.background {
-            tree.slots = Lane::Compaction.width();
-            tree.threads = tree.slots;
+            tree.workers = Lane::Compaction.width();
+            tree.threads = tree.workers;
         }
         let tree = Arc::new(tree);
         let is_replica = options.commit != Commit::WhenDurable;
@@ -201,11 +201,13 @@ impl Engine {
             // manifest is made durable first, or a power cut could bring back the older state
             // without its log.
             tree.confirm()?;
-            wal.reset(Lsn(tree.flushed().0 + 1))?;
+            let first = Index(tree.flushed().0 + 1);
+            tree.assert_log_may_start_at(first);
+            wal.reset(Lsn(first.0))?;
         }
         // A replica's WAL may end with entries that are not committed. Only the flushed ones are
         // known to be.
-        let limit = if is_replica { tree.flushed() } else { Index(u64::MAX) };
+        let limit = if is_replica { tree.flushed() } else { NO_LIMIT };
         let keeps_state = options.commit != Commit::WithoutState;
         let has_commands = machine.has_commands();
         let growth_check = machine.growth_check();
@@ -233,7 +235,8 @@ impl Engine {
                 can_flush = flushed.is_ok() && (compacted.is_ok() || tree.is_compaction_corrupt());
             }
         })?;
-        let claim = space::Claim::new(&tree, growth_check);
+        let registration = space::Registration::new(&tree, growth_check);
+        // The WAL owns the hook, so strong references would form a cycle and never be dropped.
         let hook = (Arc::downgrade(&committer), Arc::downgrade(&background));
         if !is_replica {
             wal.set_hook(Box::new(move |lsn| on_durable(&hook.0, &hook.1, Index(lsn.0))));
@@ -254,7 +257,7 @@ impl Engine {
             commit,
             shrink_on_close,
             has_commands,
-            claim,
+            registration,
             mounts,
         };
         Ok(Engine { inner: Arc::new(inner) })

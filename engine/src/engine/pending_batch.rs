@@ -38,7 +38,7 @@ impl<'a> PendingBatch<'a> {
         let early = (durability == Durability::Memory).then(|| batch.as_entry().to_vec());
 
         // The batch enters the pipeline under the WAL's lock. That keeps the pipeline in log order,
-        // and the applier cannot reach the entry before its slot exists.
+        // and the applier cannot reach the entry before its item exists.
         let mut preparation = None;
         let (_, was_wal_full) = engine.append_to_wal(&[batch.as_entry()], |index| {
             then(index);

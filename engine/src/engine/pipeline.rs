@@ -3,11 +3,11 @@
 //!
 //! A batch goes through three steps, of which only the first and the last are serial:
 //!
-//! 1. Under the WAL's lock, it gets an index and a *slot* in this queue.
+//! 1. Under the WAL's lock, it gets an index and an *item* in this queue.
 //! 2. Its writer *prepares* it, while other writers prepare theirs. The writer inserts the rows
 //!    into a memtable, where no reader sees them yet. The `strandline` crate also copies the batch
 //!    to its journal in this step.
-//! 3. Once it is committed, the applier takes its slot and makes the rows visible.
+//! 3. Once it is committed, the applier takes its item and makes the rows visible.
 //!
 //! ```text
 //!           applied                                      last index of the WAL
@@ -22,7 +22,7 @@
 //! entry must not wait for the WAL or for the applier, because they may be waiting for it.
 //!
 //! An entry at level `Memory` is *early*: it is committed as soon as all earlier entries are. The
-//! applier cannot read it from the WAL yet, so its slot has a copy.
+//! applier cannot read it from the WAL yet, so its item has a copy.
 //!
 //! No other lock is taken under the lock of the pipeline. `engine/models` compiles this file with
 //! the types of the model checker loom, which is why the type of a memtable is a parameter.
@@ -39,7 +39,7 @@ use strandline_disk::canary;
 use crate::Index;
 
 /// The value of `first_unprepared` while no entry is being prepared.
-const NONE: u64 = u64::MAX;
+const ALL_PREPARED: u64 = u64::MAX;
 
 /// How often a thread checks for earlier entries before it sleeps. A put is prepared in a few
 /// microseconds, which is less than it takes to sleep and be woken.
@@ -55,8 +55,8 @@ pub(crate) struct Pipeline<M> {
 }
 
 struct Queue<M> {
-    /// In log order. An entry that is neither early nor a batch has no slot.
-    slots: VecDeque<Slot<M>>,
+    /// In log order. An entry that is neither early nor a batch has no item.
+    items: VecDeque<QueueItem<M>>,
     last_batch: Index,
     /// The last entry before `last_batch` that was not added as a batch.
     last_other: Index,
@@ -65,7 +65,7 @@ struct Queue<M> {
 }
 
 /// The state of one entry, for the applier.
-pub(crate) struct Slot<M> {
+pub(crate) struct QueueItem<M> {
     pub index: Index,
     /// A copy of the entry, if it is early.
     pub early: Option<Vec<u8>>,
@@ -79,14 +79,14 @@ pub(crate) struct Slot<M> {
 impl<M: Clone> Pipeline<M> {
     pub(crate) fn new() -> Self {
         let queue = Queue {
-            slots: VecDeque::new(),
+            items: VecDeque::new(),
             last_batch: Index(0),
             last_other: Index(0),
             sleepers: 0,
         };
         Self {
             queue: Mutex::new(queue),
-            first_unprepared: AtomicU64::new(NONE),
+            first_unprepared: AtomicU64::new(ALL_PREPARED),
             advanced: Condvar::new(),
         }
     }
@@ -98,8 +98,9 @@ impl<M: Clone> Pipeline<M> {
         let mut queue = self.lock();
         for (index, payload) in (last.0 + 1 - count..).map(Index).zip(payloads) {
             let early = Some(payload);
-            let slot = Slot { index, early, memtable: None, is_inserted: false, is_prepared: true };
-            queue.slots.push_back(slot);
+            let item =
+                QueueItem { index, early, memtable: None, is_inserted: false, is_prepared: true };
+            queue.items.push_back(item);
         }
     }
 
@@ -134,9 +135,9 @@ impl<M: Clone> Pipeline<M> {
             is_inserted: false,
             stays_early: false,
         };
-        let slot = Slot { index, early, memtable, is_inserted: false, is_prepared: false };
-        queue.slots.push_back(slot);
-        if self.first_unprepared.load(Ordering::Relaxed) == NONE {
+        let item = QueueItem { index, early, memtable, is_inserted: false, is_prepared: false };
+        queue.items.push_back(item);
+        if self.first_unprepared.load(Ordering::Relaxed) == ALL_PREPARED {
             self.first_unprepared.store(index.0, Ordering::Release);
         }
         preparation
@@ -153,36 +154,36 @@ impl<M: Clone> Pipeline<M> {
         drop(self.lock_when_prepared(index));
     }
 
-    /// Removes the slot of a durable entry, if it has one. Waits until that entry is prepared.
-    pub(crate) fn take_durable(&self, index: Index) -> Option<Slot<M>> {
+    /// Removes the item of a durable entry, if it has one. Waits until that entry is prepared.
+    pub(crate) fn take_durable(&self, index: Index) -> Option<QueueItem<M>> {
         let is_hasty = canary!("engine/applied-while-prepared");
         let mut queue = if is_hasty { self.lock() } else { self.lock_when_prepared(index) };
 
         // A checkpoint may have replaced earlier entries.
-        while queue.slots.front().is_some_and(|slot| slot.index < index) {
-            queue.slots.pop_front();
+        while queue.items.front().is_some_and(|item| item.index < index) {
+            queue.items.pop_front();
         }
-        if queue.slots.front()?.index == index { queue.slots.pop_front() } else { None }
+        if queue.items.front()?.index == index { queue.items.pop_front() } else { None }
     }
 
-    /// Removes the first slot if it is early and prepared, and all entries before it are applied.
-    pub(crate) fn take_early(&self, applied: Index) -> Option<Slot<M>> {
+    /// Removes the first item if it is early and prepared, and all entries before it are applied.
+    pub(crate) fn take_early(&self, applied: Index) -> Option<QueueItem<M>> {
         let mut queue = self.lock();
-        let first = queue.slots.front()?;
+        let first = queue.items.front()?;
         let is_prepared = first.is_prepared || canary!("engine/early-while-prepared");
         let is_committed = first.early.is_some() && first.index.0 <= applied.0 + 1;
-        if is_prepared && is_committed { queue.slots.pop_front() } else { None }
+        if is_prepared && is_committed { queue.items.pop_front() } else { None }
     }
 
     pub(crate) fn has_early(&self) -> bool {
-        self.lock().slots.iter().any(|slot| slot.early.is_some())
+        self.lock().items.iter().any(|item| item.early.is_some())
     }
 
     /// Returns the first entry that may have rows in a memtable that `is_sought` accepts.
     pub(crate) fn first_with_rows(&self, is_sought: impl Fn(&M) -> bool) -> Option<Index> {
         let queue = self.lock();
-        let first = queue.slots.iter().find(|slot| slot.memtable.as_ref().is_some_and(&is_sought));
-        first.map(|slot| slot.index)
+        let first = queue.items.iter().find(|item| item.memtable.as_ref().is_some_and(&is_sought));
+        first.map(|item| item.index)
     }
 
     fn is_prepared(&self, index: Index) -> bool {
@@ -237,14 +238,14 @@ impl<M: Clone> Drop for Preparation<'_, M> {
     fn drop(&mut self) {
         let pipeline = self.pipeline;
         let mut queue = pipeline.lock();
-        let position = queue.slots.binary_search_by_key(&self.index, |slot| slot.index);
-        let position = position.expect("a slot stays until it is prepared");
+        let position = queue.items.binary_search_by_key(&self.index, |item| item.index);
+        let position = position.expect("an item stays until it is prepared");
 
-        let slot = &mut queue.slots[position];
-        slot.is_prepared = true;
-        slot.is_inserted = self.is_inserted;
+        let item = &mut queue.items[position];
+        item.is_prepared = true;
+        item.is_inserted = self.is_inserted;
         if !self.stays_early && !canary!("engine/early-without-journal") {
-            slot.early = None;
+            item.early = None;
         }
         // If an earlier entry is still being prepared, its writer advances `first_unprepared` past
         // this one.
@@ -252,8 +253,10 @@ impl<M: Clone> Drop for Preparation<'_, M> {
             return;
         }
 
-        let next = queue.slots.range(position..).find(|slot| !slot.is_prepared);
-        pipeline.first_unprepared.store(next.map_or(NONE, |slot| slot.index.0), Ordering::Release);
+        let next = queue.items.range(position..).find(|item| !item.is_prepared);
+        pipeline
+            .first_unprepared
+            .store(next.map_or(ALL_PREPARED, |item| item.index.0), Ordering::Release);
         let has_sleepers = queue.sleepers > 0;
         drop(queue);
         if has_sleepers {

@@ -70,6 +70,7 @@ impl Engine {
         // If a power cut brought back an older manifest, that state would need the discarded
         // entries.
         self.confirm()?;
+        self.inner.tree.assert_log_may_start_at(first);
         let reset = self.inner.wal.reset(Lsn(first.0));
         self.inner.committer.restart_reader(&self.inner.wal);
         Ok(reset?)
@@ -88,7 +89,9 @@ impl Engine {
     /// Trims the WAL up to `index`, but not beyond the flushed index or a [hold](Engine::hold_log).
     pub fn trim(&self, index: Index) {
         let Inner { wal, tree, background, .. } = &*self.inner;
-        wal.trim(Lsn(background.holds.limit(index.min(tree.trimmable()), wal, tree).0));
+        let last = background.holds.limit(index.min(tree.trimmable()), wal, tree);
+        assert!(last <= tree.flushed(), "only flushed entries are trimmed");
+        wal.trim(Lsn(last.0));
     }
 
     /// Starts a flush of all memtables in the background.
@@ -142,7 +145,11 @@ impl Engine {
         assert_eq!(index, self.applied(), "the state is flushed");
         let edit = Edit { flushed: Some(Flushed { index, machine_state }), ..Edit::default() };
         self.confirm()?;
+
+        // If the store is closed already, another process may own the manifest (invariant E7a).
+        let guard = self.inner.tree.storage.lock_for_changes()?;
         self.inner.tree.install(edit, &[], |_| ())?;
+        drop(guard);
         self.close()
     }
 

@@ -60,8 +60,11 @@ pub(super) fn fit_to_volume(options: &mut Options, disk: &dyn Disk) {
     options.table_size = options.table_size.min(share(32));
 }
 
-/// A store's registration with the reserve of its disk. It is unrelated to a compaction's claim.
-pub(crate) struct Claim {
+/// The value of `Registration::asked_at` before the disk has first been full.
+const NEVER: u64 = u64::MAX;
+
+/// A store's registration with the reserve of its disk.
+pub(crate) struct Registration {
     /// Reports the store's usage to the reserve until the store is closed.
     source: Mutex<Option<Arc<UsageSource>>>,
     growth_check: GrowthCheck,
@@ -69,15 +72,19 @@ pub(crate) struct Claim {
     asked_at: AtomicU64,
 }
 
-impl Claim {
-    pub(super) fn new(tree: &Arc<Tree>, growth_check: GrowthCheck) -> Claim {
+impl Registration {
+    pub(super) fn new(tree: &Arc<Tree>, growth_check: GrowthCheck) -> Registration {
         let weak = Arc::downgrade(tree);
         let source: Arc<UsageSource> =
             Arc::new(move || weak.upgrade().map(|tree| tree.usage()).unwrap_or_default());
         if let Some(reserve) = tree.reserve() {
             reserve.register(&source);
         }
-        Claim { source: Mutex::new(Some(source)), growth_check, asked_at: AtomicU64::new(u64::MAX) }
+        Registration {
+            source: Mutex::new(Some(source)),
+            growth_check,
+            asked_at: AtomicU64::new(NEVER),
+        }
     }
 
     /// Ends the registration. Returns the source of usage figures, unless it had ended before.
@@ -142,7 +149,7 @@ impl Engine {
         // Try to free space, but at most once per second. A flush for every write would fill level
         // 0 with tiny tables.
         let second = self.inner.tree.storage.disk.now().as_secs();
-        if self.inner.claim.asked_at.swap(second, Ordering::Relaxed) != second {
+        if self.inner.registration.asked_at.swap(second, Ordering::Relaxed) != second {
             self.inner.background.trim();
             if self.inner.commit == Commit::WhenDurable {
                 // A failure of the store is reported when the entries are appended.
@@ -174,7 +181,7 @@ impl Engine {
     /// Returns whether an entry may add data, so that it is refused while the disk is full.
     pub fn may_grow(&self, payload: &[u8]) -> bool {
         let entry = Entry::decode(Index(0), payload);
-        entry.map_or(true, |entry| entry.may_grow(&self.inner.claim.growth_check))
+        entry.map_or(true, |entry| entry.may_grow(&self.inner.registration.growth_check))
     }
 }
 

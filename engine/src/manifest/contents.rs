@@ -69,8 +69,7 @@ impl Contents {
         let mut added = BTreeSet::new();
         for (_, TableMeta { id, .. }) in &edit.added {
             let is_moved = removed.contains(id);
-            let is_there = self.levels.iter().any(|tables| tables.contains_key(id));
-            if is_there && !is_moved || !added.insert(id) {
+            if self.has_table(*id) && !is_moved || !added.insert(id) {
                 return Err(format!("an edit that adds table {id}, which is there already"));
             }
             if id.0 >= next_table.max(self.next_table) {
@@ -138,20 +137,37 @@ impl Contents {
     ///
     /// A description of the overlap, for a corruption report.
     pub(crate) fn check_levels(&self) -> Result<(), String> {
-        for (level, tables) in self.levels.iter().enumerate().take(LEVELS).skip(1) {
-            let mut tables: Vec<&TableMeta> = tables.values().collect();
+        self.check_levels_after(&Edit::default())
+    }
+
+    /// Like [`check_levels`](Self::check_levels), for the contents that `edit` would leave.
+    pub(crate) fn check_levels_after(&self, edit: &Edit) -> Result<(), String> {
+        let removed: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
+        let kept = self.tables().filter(|(_, table)| !removed.contains(&table.id));
+        let mut levels: [Vec<&TableMeta>; LEVELS + 1] = Default::default();
+        for (level, table) in kept.chain(edit.added.iter().map(|(level, table)| (*level, table))) {
+            levels[usize::from(level)].push(table);
+        }
+
+        let [_level_0, sorted @ .., files] = &mut levels;
+        for (level, tables) in (1..).zip(sorted) {
             tables.sort_by(|a, b| a.smallest.cmp(&b.smallest));
             if let Some(pair) = tables.windows(2).find(|pair| pair[0].largest >= pair[1].smallest) {
                 let [a, b] = [pair[0].id, pair[1].id];
                 return Err(format!("tables {a} and {b} of level {level} overlap"));
             }
         }
-        let mut files: Vec<&TableMeta> = self.levels[usize::from(VALUES)].values().collect();
+
         files.sort_by_key(|file| file.index_min);
         match files.windows(2).find(|pair| pair[0].index_max >= pair[1].index_min) {
             Some(pair) => Err(format!("value files {} and {} overlap", pair[0].id, pair[1].id)),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether the manifest names this table or value file.
+    pub(crate) fn has_table(&self, id: TableId) -> bool {
+        self.levels.iter().any(|tables| tables.contains_key(&id))
     }
 
     /// Removes all tables and keeps the rest.
@@ -166,6 +182,7 @@ impl Contents {
     /// A description of the inconsistency, for a corruption report. The contents are then unusable.
     pub(crate) fn apply(&mut self, edit: &Edit) -> Result<(), String> {
         self.check(edit)?;
+        // Removals come first, because an edit moves or trims a table by removing and adding it.
         for (level, id) in &edit.removed {
             self.levels[usize::from(*level)].remove(id);
             self.usage.remove(id);
@@ -189,6 +206,7 @@ impl Contents {
     /// Returns edits that build these contents from an empty manifest.
     pub(crate) fn as_edits(&self) -> Vec<Edit> {
         let next_table = self.next_table;
+        // The flushed index comes first, because replay refuses anything that is newer than it.
         let flushed = Flushed { index: self.flushed, machine_state: self.machine_state.clone() };
         let mut edits = vec![Edit { next_table, flushed: Some(flushed), ..Edit::default() }];
 

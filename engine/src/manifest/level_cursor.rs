@@ -140,7 +140,7 @@ impl Cursor for LevelCursor {
                     .take_while(|at| self.tables[*at].meta().smallest < range.end);
                 match ahead.find(|at| is_newer(&self.tables[*at])) {
                     Some(newer) => self.enter(Some(newer), Cursor::first),
-                    None => self.seek(&range.end, Index(u64::MAX)),
+                    None => self.seek(&range.end, Index::NEWEST),
                 }
             }
             Direction::Backward => {
@@ -149,7 +149,7 @@ impl Cursor for LevelCursor {
                     .take_while(|at| self.tables[*at].meta().largest >= range.start);
                 match ahead.find(|at| is_newer(&self.tables[*at])) {
                     Some(newer) => self.enter(Some(newer), TableCursor::last),
-                    None => self.seek_before(&range.start, Index(u64::MAX)),
+                    None => self.seek_before(&range.start, Index::NEWEST),
                 }
             }
         }

@@ -59,6 +59,8 @@ pub(crate) const CURRENT: &str = "CURRENT";
 /// The temporary file that [`replace_file`] may leave behind.
 pub(crate) const CURRENT_TEMPORARY: &str = "CURRENT.tmp";
 const NAME_PREFIX: &str = "MANIFEST-";
+/// The number of a manifest that exists only in memory. Files are numbered from 1.
+const NO_FILE: u64 = 0;
 
 /// A new manifest is started when `file length > 2 * base length + limit`, where:
 ///
@@ -112,7 +114,7 @@ enum Health {
 pub(crate) struct Manifest {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// The number of the current file, or 0 if there is none yet.
+    /// The number of the current file, or `NO_FILE`.
     number: u64,
     /// A number above that of every manifest ever written.
     next_number: u64,
@@ -188,7 +190,7 @@ impl Manifest {
         Manifest {
             disk: Arc::clone(disk),
             dir: dir.to_path_buf(),
-            number: 0,
+            number: NO_FILE,
             next_number: numbers.max().unwrap_or(0) + 1,
             file: None,
             offset: 0,
@@ -291,8 +293,12 @@ impl Manifest {
             self.begin()?;
         }
 
+        // Replay refuses a record that declares itself or a later one durable.
+        assert!(self.durable < self.next_sequence, "only earlier records are durable");
         let payload = edit.encode(self.position(), self.durable);
         let synced = self.write(&payload).and_then(|file| Ok(file.sync()?));
+        // A failed fsync is not retried. The kernel may have dropped the dirty pages, and a second
+        // fsync would then succeed without writing them.
         synced.inspect_err(|error| self.fail(error))?;
         self.durable = self.next_sequence;
         self.next_sequence += 1;
@@ -345,6 +351,9 @@ impl Manifest {
 
     /// Writes the contents to a new file and makes that file current.
     fn begin(&mut self) -> Result<()> {
+        assert!(self.check().is_ok(), "a failed manifest is replaced only by reopening");
+        assert!(self.next_number > self.number, "the new manifest is not the one to be removed");
+
         // Retire the old file first. Once `CURRENT` has been touched, a power cut may leave it
         // naming either file.
         self.health = Health::Retired;
@@ -353,8 +362,9 @@ impl Manifest {
 
         let (bytes, next_sequence) = encode_base(&self.contents, number, self.next_sequence);
         let file = self.write_base(number, &bytes).inspect_err(|error| self.fail(error))?;
-        // If removal fails, the next opening removes the file as an orphan.
-        if self.number != 0 {
+        // `CURRENT` durably names the new file, so no power cut can need the old one again. If
+        // removal fails, the next opening removes it as an orphan.
+        if self.number != NO_FILE {
             let _ = self.disk.remove(&self.path());
         }
 

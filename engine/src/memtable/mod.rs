@@ -85,7 +85,7 @@ struct Readers {
 pub(crate) struct Memtable {
     directory: ShardedLock<Directory>,
     filter: Filter,
-    /// The index of the last entry, or the highest index while the memtable is active.
+    /// The index of the last entry, or [`Index::NEWEST`] while the memtable is active.
     last: AtomicU64,
     /// Estimated memory, in bytes.
     size: CachePadded<AtomicUsize>,
@@ -173,7 +173,7 @@ impl Memtable {
         Arc::new(Self {
             directory: ShardedLock::new(Directory { bounds: SortedCells::default(), leaves }),
             filter: Filter::default(),
-            last: AtomicU64::new(u64::MAX),
+            last: AtomicU64::new(Index::NEWEST.0),
             size: CachePadded::default(),
             budget,
             puts: CachePadded::default(),
@@ -189,6 +189,7 @@ impl Memtable {
 
     /// Hides the cells of the entries after `last`. No reader may be above that index yet.
     pub(crate) fn seal(&self, last: Index) {
+        assert_eq!(self.last(), Index::NEWEST, "a memtable is sealed once");
         if !canary!("engine/sealed-memtable-shows-later-rows") {
             self.last.store(last.0, Ordering::Release);
         }
@@ -373,7 +374,7 @@ impl Memtable {
     /// Returns the numbers of the leaves that overlap `range`. Inserts can raise them.
     pub(crate) fn leaves_of(&self, range: &FullRange) -> std::ops::Range<usize> {
         let directory = self.directory();
-        let leaf_of = |key: &[u8]| directory.leaf_of(&SearchKey::new(key, Index(u64::MAX)));
+        let leaf_of = |key: &[u8]| directory.leaf_of(&SearchKey::new(key, Index::NEWEST));
         leaf_of(&range.start)..leaf_of(&range.end) + 1
     }
 
@@ -559,7 +560,7 @@ impl Cursor for MemtableCursor {
 
     fn first(&mut self) -> Result<()> {
         // The empty key at the highest index is the first position.
-        self.seek(&[], Index(u64::MAX))
+        self.seek(&[], Index::NEWEST)
     }
 
     fn next(&mut self) -> Result<()> {

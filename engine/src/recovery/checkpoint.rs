@@ -168,6 +168,7 @@ impl Tree {
             contents.flushed = self.applied();
         }
         let version = Arc::clone(&self.state().version);
+        assert_eq!(version.flushed, manifest.contents().flushed, "the tables match the manifest");
         let (bytes, _) = encode_base(&contents, 1, 1);
         let by_id: BTreeMap<TableId, &Arc<Table>> =
             version.tables().map(|table| (table.meta().id, table)).collect();

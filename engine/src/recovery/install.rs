@@ -48,12 +48,12 @@ pub struct CheckpointInstall {
     storage: Storage,
     /// Whether a manifest edit may name the linked tables. Dropping this must then leave their
     /// files alone.
-    is_owned_by_engine: AtomicBool,
+    is_owned_by_tree: AtomicBool,
 }
 
 impl Drop for CheckpointInstall {
     fn drop(&mut self) {
-        if *self.is_owned_by_engine.get_mut() {
+        if *self.is_owned_by_tree.get_mut() {
             return;
         }
         // If the store is closed or removal fails, the next opening removes the files.
@@ -119,7 +119,7 @@ impl Tree {
             linked: Vec::new(),
             usage: Vec::new(),
             storage: self.storage.clone(),
-            is_owned_by_engine: AtomicBool::new(false),
+            is_owned_by_tree: AtomicBool::new(false),
         })
     }
 
@@ -141,6 +141,8 @@ impl Tree {
         for _ in 0..LINKS_PER_SLICE {
             let Some((_, meta)) = install.waiting.front() else { return Ok(InstallProgress::All) };
             let name = meta.content_name();
+            // A staged file may be a hard link to a table of this tree. Once one of those has
+            // turned out corrupt, an earlier verification proves nothing.
             let is_checked = self.corruption().is_none() && checked.contains(&name);
             if let Some(error) = self.link_table(install, &name, is_checked)? {
                 checked.remove(&name);
@@ -162,6 +164,7 @@ impl Tree {
         is_checked: bool,
     ) -> Result<Option<Error>> {
         let Some((level, meta)) = install.waiting.front() else { return Ok(None) };
+        // The sender's number may belong to a table of the old state, which must stay intact.
         let here = TableMeta { id: self.storage.next_id(), ..meta.clone() };
         self.storage.disk.link(&install.staging.join(name), &self.storage.path(here.id))?;
 
@@ -193,6 +196,7 @@ impl Tree {
         assert!(install.waiting.is_empty(), "all tables are written");
         let index = install.index();
         assert!(index >= self.applied(), "a checkpoint is not older than the state");
+        let compactions = self.compactions.suspend();
         let _guard = self.storage.lock_for_changes()?;
         let corruption = self.corruption();
         let was_without_tables = self.is_without_tables();
@@ -200,7 +204,7 @@ impl Tree {
         // A flush or compaction that finished later would add tables of the old state to the new
         // one.
         let _flushes = self.flushes.suspend();
-        let _compactions = self.suspend_compactions();
+        self.abandon_compactions(&compactions);
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);
         }
@@ -224,6 +228,7 @@ impl Tree {
             range_tombstones: cleared.chain(new.range_tombstones.iter().cloned()).collect(),
             ..Edit::default()
         };
+        assert_eq!(edit.added.len(), new.tables().count(), "the checkpoint is installed whole");
         drop(manifest);
 
         let tables = edit.tables();
@@ -232,7 +237,7 @@ impl Tree {
         let postponed = self.state().ingested().map(|ingested| ingested.tables.clone());
         // This is set before the edit is written. An append that fails may still have reached the
         // disk, and the tables must then exist at the next opening.
-        install.is_owned_by_engine.store(true, Ordering::Relaxed);
+        install.is_owned_by_tree.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
             state.active = self.new_memtable();

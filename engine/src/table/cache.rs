@@ -1,9 +1,9 @@
 //! The block cache: a bounded cache of verified, decompressed blocks and pieces of metadata.
 //!
-//! The cache is split into shards, each with its own lock and its share of the capacity. A shard
-//! evicts with the CLOCK algorithm: a hit marks the block, and the hand clears marks until it finds
-//! an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so a
-//! large scan mostly evicts its own blocks.
+//! The cache is split into shards, each with its own lock and an equal part of the capacity. A
+//! shard evicts with the CLOCK algorithm: a hit marks the block, and the hand clears marks until it
+//! finds an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so
+//! a large scan mostly evicts its own blocks.
 //!
 //! Each [priority](CachePriority) has a clock of its own in every shard. A block is evicted from
 //! the lowest priority that holds more than an eighth of the shard, so that no keyspace is left
@@ -31,12 +31,12 @@ const SHARD_SIZE_MIN: usize = 512 << 10;
 /// The memory charged per block besides its bytes: the slot, the map entry and allocation headers.
 const ENTRY_OVERHEAD: usize = 128;
 
-/// The smallest size of `Share::Summaries`. Without it, a tiny cache would force the largest pages
+/// The smallest size of `Quota::Summaries`. Without it, a tiny cache would force the largest pages
 /// and partitions on every table, and so make each read of metadata long.
-const SUMMARIES_SHARE_MIN: usize = 64 << 10;
+const SUMMARIES_QUOTA_MIN: usize = 64 << 10;
 
 /// Eviction spares a priority whose blocks take no more than `shard size / 8`.
-const SHARE_DIVISOR: usize = 8;
+const QUOTA_DIVISOR: usize = 8;
 
 /// The owner number of a table and the number of a block in it.
 type Key = (u64, u64);
@@ -80,13 +80,13 @@ pub(crate) struct SharedBlocks {
     capacity: AtomicUsize,
     /// The total of all reservations, in bytes.
     reserved: AtomicUsize,
-    /// The part of `reserved` that is [`Pinned`] in each [`Share`].
+    /// The part of `reserved` that is [`Pinned`] in each [`Quota`].
     pinned: [AtomicUsize; 3],
 }
 
 /// A part of the capacity for one kind of [metadata](super::metadata). Blocks use what is free.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Share {
+pub(super) enum Quota {
     Indexes,
     Filters,
     Summaries,
@@ -94,7 +94,7 @@ pub(super) enum Share {
 
 /// The reservation for table metadata that stays in memory.
 #[derive(Debug)]
-pub(super) struct Pinned(MemoryReservation, Share);
+pub(super) struct Pinned(MemoryReservation, Quota);
 
 impl Drop for Pinned {
     fn drop(&mut self) {
@@ -194,42 +194,42 @@ impl SharedBlocks {
         MemoryReservation { blocks: Arc::clone(self), bytes }
     }
 
-    /// Reserves `bytes` for table metadata, unless its share of the capacity is used up.
-    pub(super) fn pin(self: &Arc<Self>, share: Share, bytes: usize) -> Option<Pinned> {
-        let limit = self.limit_of(share);
+    /// Reserves `bytes` for table metadata, unless its quota of the capacity is used up.
+    pub(super) fn pin(self: &Arc<Self>, quota: Quota, bytes: usize) -> Option<Pinned> {
+        let limit = self.limit_of(quota);
         let grow = |pinned: usize| pinned.checked_add(bytes).filter(|total| *total <= limit);
-        let pinned = &self.pinned[share as usize];
+        let pinned = &self.pinned[quota as usize];
         pinned.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).ok()?;
-        Some(Pinned(self.reserve(bytes), share))
+        Some(Pinned(self.reserve(bytes), quota))
     }
 
-    /// Reserves `bytes` for table metadata, even beyond its share.
-    pub(super) fn pin_anyway(self: &Arc<Self>, share: Share, bytes: usize) -> Pinned {
-        self.pinned[share as usize].fetch_add(bytes, Ordering::Relaxed);
-        Pinned(self.reserve(bytes), share)
+    /// Reserves `bytes` for table metadata, even beyond its quota.
+    pub(super) fn pin_anyway(self: &Arc<Self>, quota: Quota, bytes: usize) -> Pinned {
+        self.pinned[quota as usize].fetch_add(bytes, Ordering::Relaxed);
+        Pinned(self.reserve(bytes), quota)
     }
 
-    /// Returns whether three quarters of a share would be free after pinning `bytes`.
-    pub(super) fn has_plenty(&self, share: Share, bytes: usize) -> bool {
-        self.pinned[share as usize].load(Ordering::Relaxed) + bytes <= self.limit_of(share) / 4
+    /// Returns whether three quarters of a quota would be free after pinning `bytes`.
+    pub(super) fn has_plenty(&self, quota: Quota, bytes: usize) -> bool {
+        self.pinned[quota as usize].load(Ordering::Relaxed) + bytes <= self.limit_of(quota) / 4
     }
 
-    /// Returns `size of the share / its free bytes`. That is 1 while more than half is free, 4 when
+    /// Returns `size of the quota / its free bytes`. That is 1 while more than half is free, 4 when
     /// a quarter is free, and `usize::MAX` when nothing is.
-    pub(super) fn scarcity(&self, share: Share) -> usize {
-        let limit = self.limit_of(share);
-        let free = limit.saturating_sub(self.pinned[share as usize].load(Ordering::Relaxed));
+    pub(super) fn scarcity(&self, quota: Quota) -> usize {
+        let limit = self.limit_of(quota);
+        let free = limit.saturating_sub(self.pinned[quota as usize].load(Ordering::Relaxed));
         limit.checked_div(free).unwrap_or(usize::MAX)
     }
 
-    /// Returns the size of a share. The three shares take 9/16 of the capacity. Under a memory
+    /// Returns the size of a quota. The three quotas take 9/16 of the capacity. Under a memory
     /// budget, WAL buffers take another 4/16, which leaves at least 3/16 for blocks.
-    fn limit_of(&self, share: Share) -> usize {
+    fn limit_of(&self, quota: Quota) -> usize {
         let sixteenth = self.capacity.load(Ordering::Relaxed) / 16;
-        match share {
-            Share::Indexes => 4 * sixteenth,
-            Share::Filters => 3 * sixteenth,
-            Share::Summaries => SUMMARIES_SHARE_MIN.max(2 * sixteenth),
+        match quota {
+            Quota::Indexes => 4 * sixteenth,
+            Quota::Filters => 3 * sixteenth,
+            Quota::Summaries => SUMMARIES_QUOTA_MIN.max(2 * sixteenth),
         }
     }
 
@@ -324,8 +324,8 @@ impl Shard {
 
     fn shrink_to(&mut self, size_max: usize) {
         while self.size() > size_max {
-            let share = self.size() / SHARE_DIVISOR;
-            let clock = self.clocks.iter_mut().find(|clock| clock.size > share);
+            let quota = self.size() / QUOTA_DIVISOR;
+            let clock = self.clocks.iter_mut().find(|clock| clock.size > quota);
             let evicted = clock.expect("one of three has more than an eighth").evict_one();
             self.places.remove(&evicted);
         }

@@ -196,7 +196,7 @@ impl Cursor for TableCursor {
             return self.enter_first_of(0);
         }
         let table = Arc::clone(&self.table);
-        self.seek(&table.meta().smallest, Index(u64::MAX))
+        self.seek(&table.meta().smallest, Index::NEWEST)
     }
 
     fn next(&mut self) -> Result<()> {

@@ -14,7 +14,7 @@ use super::format::block::{Block, EncodedCell, Malformed};
 use super::format::corruption::Corruption;
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_header};
 use super::format::trailer::{self, Extent, TRAILER_LEN};
-use super::reader::{Parts, read_file};
+use super::reader::{Sections, read_file};
 use crate::Result;
 
 /// The maximum number of cells printed. All blocks are still verified.
@@ -66,15 +66,15 @@ impl Dump<'_> {
             "0 header ({HEADER_LEN} bytes): magic, format version {version}, table {id}"
         ));
 
-        match Parts::decode(self.file, 0, self.header) {
-            Ok(parts) => {
-                let entries = parts.index.entries();
+        match Sections::decode(self.file, 0, self.header) {
+            Ok(sections) => {
+                let entries = sections.index.entries();
                 for number in 0..entries.count() {
                     self.block(entries.block(number).extent);
                     let (key, index) = entries.separator(number);
                     self.line(format_args!("  separator {} @{index}", shown(key)));
                 }
-                self.sections(&parts);
+                self.sections(&sections);
             }
             Err(corruption) => {
                 self.corruption(&corruption);
@@ -153,26 +153,26 @@ impl Dump<'_> {
         Ok(())
     }
 
-    fn sections(&mut self, parts: &Parts) {
-        if let (Some(filter), Some(extent)) = (&parts.filter, parts.footer.filter) {
+    fn sections(&mut self, sections: &Sections) {
+        if let (Some(filter), Some(extent)) = (&sections.filter, sections.footer.filter) {
             let Extent { offset, len } = extent;
             let shape = filter.describe();
             self.line(format_args!("{offset} filter ({len} + {TRAILER_LEN} bytes): {shape}"));
         }
-        let Extent { offset, len } = parts.footer.index;
-        let count = parts.footer.block_count;
+        let Extent { offset, len } = sections.footer.index;
+        let count = sections.footer.block_count;
         self.line(format_args!(
             "{offset} block index ({len} + {TRAILER_LEN} bytes): {count} blocks"
         ));
-        let Extent { offset, len } = parts.footer.properties;
-        let meta = &parts.meta;
+        let Extent { offset, len } = sections.footer.properties;
+        let meta = &sections.meta;
         self.line(format_args!("{offset} properties ({len} + {TRAILER_LEN} bytes):"));
         self.line(format_args!("  {} cells, {} of them tombstones", meta.cells, meta.tombstones));
         self.line(format_args!("  indexes {} to {}", meta.index_min, meta.index_max));
         let smallest = shown(&meta.smallest);
         let largest = shown(&meta.largest);
         self.line(format_args!("  keys {smallest} to {largest}"));
-        self.footer(&parts.footer);
+        self.footer(&sections.footer);
     }
 
     fn footer(&mut self, footer: &Footer) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use strandline_disk::Disk;
 
 use super::format::footer::decode_header;
-use super::reader::{Parts, read_file};
+use super::reader::{Sections, read_file};
 use crate::table::{self, BlockCache, ReadMode, TableCursor, TableId, TableOptions, TableWriter};
 use crate::types::cursor::Cursor;
 use crate::types::key::{self, CellKind};
@@ -69,8 +69,8 @@ impl Table {
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, id: u64) -> Result<Table> {
         let path = dir.join(table_name(id));
         let file = read_file(&**disk, &path)?;
-        let parts = Parts::decode(&file, 0, decode_header(&file, &path)?);
-        let meta = parts.map_err(|corruption| corruption.of(&path))?.meta;
+        let sections = Sections::decode(&file, 0, decode_header(&file, &path)?);
+        let meta = sections.map_err(|corruption| corruption.of(&path))?.meta;
 
         let id = TableId(id);
         let meta =

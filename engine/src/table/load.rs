@@ -42,7 +42,7 @@ impl ReadMode {
 
 /// A part of a table that is loaded, verified and cached as a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum CacheUnit {
     /// A data block.
     Block { number: usize, extent: Extent, compression: Compression },
     /// A piece of the [metadata](super::metadata).
@@ -57,7 +57,7 @@ pub(super) enum Part {
 pub struct Miss {
     pub(super) table: Arc<Table>,
     /// `None` if the table has yet to read its metadata as a whole.
-    pub(super) part: Option<Part>,
+    pub(super) unit: Option<CacheUnit>,
 }
 
 impl std::fmt::Debug for Miss {
@@ -84,7 +84,7 @@ impl Miss {
     pub fn load_all(misses: &[Miss]) -> Result<()> {
         // Neighbouring keys miss the same block.
         let place = |miss: &&Miss| {
-            (Arc::as_ptr(&miss.table), miss.part.map(|part| miss.table.cache_key(part)))
+            (Arc::as_ptr(&miss.table), miss.unit.map(|unit| miss.table.cache_key(unit)))
         };
         let mut misses: Vec<_> = misses.iter().collect();
         let mut seen = std::collections::BTreeSet::new();
@@ -92,20 +92,20 @@ impl Miss {
 
         // The metadata of many tables would take too much memory at once.
         let mut outcome = Ok(());
-        let mut parts = Vec::new();
-        for Miss { table, part } in misses {
-            match part {
-                Some(part) => parts.push((table, *part)),
+        let mut units = Vec::new();
+        for Miss { table, unit } in misses {
+            match unit {
+                Some(unit) => units.push((table, *unit)),
                 None => outcome = outcome.and(table.load_metadata()),
             }
         }
 
         let reads: Vec<ReadRequest<'_>> =
-            parts.iter().map(|(table, part)| table.request(table.range_of(*part))).collect();
-        for ((table, part), read) in parts.iter().zip(read_together(&reads)) {
+            units.iter().map(|(table, unit)| table.request(table.range_of(*unit))).collect();
+        for ((table, unit), read) in units.iter().zip(read_together(&reads)) {
             let stored = read.map_err(|error| table.refused(error));
-            match stored.and_then(|stored| table.decode(*part, stored)) {
-                Ok(bytes) => table.admit(*part, &bytes, Usage::Awaited),
+            match stored.and_then(|stored| table.decode(*unit, stored)) {
+                Ok(bytes) => table.admit(*unit, &bytes, Usage::Awaited),
                 Err(error) => outcome = outcome.and(Err(error)),
             }
         }
@@ -118,6 +118,6 @@ impl Miss {
     }
 
     fn range(&self) -> Range<usize> {
-        self.part.map_or_else(|| self.table.metadata_range(), |part| self.table.range_of(part))
+        self.unit.map_or_else(|| self.table.metadata_range(), |unit| self.table.range_of(unit))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! These sections take about 2% of a table, so those of a large store do not fit in memory. They
 //! are read and verified as a whole once. Then each section is *pinned* (kept in memory) if its
-//! [share](Share) of the block cache has room. Otherwise it is read in [pieces](Piece) when needed:
+//! [quota](Quota) of the block cache has room. Otherwise it is read in [pieces](Piece) when needed:
 //!
 //! - A *page* is 4 KiB of the metadata, such as a part of the filter.
 //! - A *partition* is the part of the block index for 64 blocks.
@@ -10,7 +10,7 @@
 //! Pieces go through the block cache. The *summary* of the table, which always stays in memory, is
 //! used to find and to verify them.
 //!
-//! | share | contents | if the share has no room |
+//! | quota | contents | if the quota has no room |
 //! |---|---|---|
 //! | indexes | the separator and the location of each block | a lookup reads a partition |
 //! | filters | the filter | a lookup reads a page |
@@ -21,12 +21,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::cache::{Pinned, Share, SharedBlocks};
+use super::cache::{Pinned, Quota, SharedBlocks};
 use super::format::filter::Filter;
 use super::format::footer::HEADER_LEN;
 use super::format::index::{self, BlockEntry, ENTRY_LEN, Entries, GROUP_LEN};
 use super::format::trailer::{Compression, Extent, TRAILER_LEN};
-use super::reader::{Parts, to_usize};
+use super::reader::{Sections, to_usize};
 use super::separators::Separators;
 use crate::{Index, Result};
 
@@ -79,26 +79,27 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    /// Takes the verified `bytes` after the last block, and the `parts` that they were decoded to.
-    pub(super) fn new(bytes: &[u8], parts: &Parts, cache: &Arc<SharedBlocks>) -> Self {
-        let start = to_usize(parts.footer.blocks_end());
-        let index_start = to_usize(parts.footer.index.offset);
+    /// Takes the verified `bytes` after the last block, and the `sections` that they were decoded
+    /// to.
+    pub(super) fn new(bytes: &[u8], sections: &Sections, cache: &Arc<SharedBlocks>) -> Self {
+        let start = to_usize(sections.footer.blocks_end());
+        let index_start = to_usize(sections.footer.index.offset);
         let filter = &bytes[..index_start - start];
-        let pinned_filter = cache.pin(Share::Filters, filter.len()).map(|pin| (filter.into(), pin));
+        let pinned_filter = cache.pin(Quota::Filters, filter.len()).map(|pin| (filter.into(), pin));
 
-        let entries = parts.index.entries();
+        let entries = sections.index.entries();
         let block_count = entries.count();
         let blocks = (0..block_count).map(|n| (entries.separator(n), mark_of(entries.block(n))));
-        let lead = parts.index.lead();
-        let saves_memory = !cache.has_plenty(Share::Indexes, to_usize(parts.footer.index.len));
+        let lead = sections.index.lead();
+        let saves_memory = !cache.has_plenty(Quota::Indexes, to_usize(sections.footer.index.len));
         let all =
             Separators::new(lead, saves_memory, (HEADER_LEN as u64) << COMPRESSION_BITS, blocks);
-        let pinned_index = cache.pin(Share::Indexes, all.memory()).map(|pin| (all, pin));
+        let pinned_index = cache.pin(Quota::Indexes, all.memory()).map(|pin| (all, pin));
 
         // The size of pages and partitions doubles each time that the free part of the summaries'
-        // share halves. For example, with a quarter free they are 4 times as large. The summaries
-        // of new tables shrink accordingly, so the share lasts for much more data.
-        let coarseness = 1 << cache.scarcity(Share::Summaries).min(COARSENESS_MAX).ilog2();
+        // quota halves. For example, with a quarter free they are 4 times as large. The summaries
+        // of new tables shrink accordingly, so the quota lasts for much more data.
+        let coarseness = 1 << cache.scarcity(Quota::Summaries).min(COARSENESS_MAX).ilog2();
         let page_len = coarseness * PAGE_LEN;
         let (first, rest) = bytes.split_at((page_len - start % page_len).min(bytes.len()));
         let pages = std::iter::once(first).chain(rest.chunks(page_len));
@@ -115,15 +116,15 @@ impl Metadata {
             range: start..start + bytes.len(),
             page_len,
             checksums,
-            filter: parts.filter.clone(),
+            filter: sections.filter.clone(),
             pinned_filter,
             pinned_index,
             partitions,
             partition_len,
             block_count,
             index_start,
-            is_grouped: parts.index.is_grouped(),
-            _summary_memory: cache.pin_anyway(Share::Summaries, summary_len),
+            is_grouped: sections.index.is_grouped(),
+            _summary_memory: cache.pin_anyway(Quota::Summaries, summary_len),
         }
     }
 

@@ -128,7 +128,7 @@ pub(crate) struct TableMeta {
 impl TableMeta {
     /// Describes table `id` before its first cell.
     fn empty(id: TableId) -> Self {
-        Self { id, written_as: id, index_min: Index(u64::MAX), ..Self::default() }
+        Self { id, written_as: id, index_min: Index::NEWEST, ..Self::default() }
     }
 
     /// Accounts for the next cell, except in `largest` and `pointed`.

@@ -21,7 +21,7 @@ use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_heade
 use super::format::index::{BlockEntry, BlockIndex, check_count};
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
-use super::load::{Miss, Part, ReadMode};
+use super::load::{CacheUnit, Miss, ReadMode};
 use super::lookup::{Lookup, Successes};
 use super::metadata::{Fetched, Metadata, Piece, relative};
 use super::read_ahead::ReadAhead;
@@ -185,15 +185,15 @@ impl Table {
 
     /// Verifies the `bytes` after the last block, and keeps what the cache has room for.
     fn keep_metadata(&self, bytes: &[u8]) -> std::result::Result<&Metadata, Corruption> {
-        let parts = Parts::decode(bytes, self.blocks_end, self.header)?;
-        let Parts { footer, meta, .. } = &parts;
+        let sections = Sections::decode(bytes, self.blocks_end, self.header)?;
+        let Sections { footer, meta, .. } = &sections;
         let has_same_blocks = to_usize(footer.block_count) == self.block_count
             && to_usize(footer.blocks_end()) == self.blocks_end;
-        if !has_same_blocks || !parts.matches(&self.meta) {
+        if !has_same_blocks || !sections.matches(&self.meta) {
             let expected = format!("as in the manifest: {:?}", self.meta);
             return Err(Corruption::new(footer.properties.offset, expected, format!("{meta:?}")));
         }
-        Ok(self.metadata.get_or_init(|| Metadata::new(bytes, &parts, &self.cache.blocks)))
+        Ok(self.metadata.get_or_init(|| Metadata::new(bytes, &sections, &self.cache.blocks)))
     }
 
     /// Returns this table without the cells before the smallest key of `meta`. Both share the file
@@ -359,7 +359,7 @@ impl Table {
         if !range.overlaps(&self.meta.smallest, &self.meta.largest) {
             return Ok(0);
         }
-        let first = self.find_block(&self.meta.smallest, Index(u64::MAX), ReadMode::Cached)?;
+        let first = self.find_block(&self.meta.smallest, Index::NEWEST, ReadMode::Cached)?;
         let live = self.block_count() - first.unwrap_or(0);
         Ok(self.meta.weight() / live.max(1) as u64 * self.blocks_of(range)?.len() as u64)
     }
@@ -372,7 +372,7 @@ impl Table {
     /// Returns the numbers of the blocks that may overlap `range`.
     pub(crate) fn blocks_of(&self, range: &FullRange) -> Result<Range<usize>> {
         let count = self.block_count();
-        let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
+        let find = |key| self.find_block(key, Index::NEWEST, ReadMode::Cached);
         Ok(find(&range.start)?.unwrap_or(count)..find(&range.end)?.map_or(count, |last| last + 1))
     }
 
@@ -409,7 +409,7 @@ impl Table {
     ///
     /// If the block index is corrupt.
     pub(crate) fn len_before(&self, key: &[u8]) -> Result<u64> {
-        match self.find_block(key, Index(u64::MAX), ReadMode::Cached)? {
+        match self.find_block(key, Index::NEWEST, ReadMode::Cached)? {
             Some(number) => Ok(self.block_entry(number, ReadMode::Cached)?.extent.offset),
             None => Ok(self.meta.size),
         }
@@ -437,7 +437,7 @@ impl Table {
 
         let mut pieces = Vec::new();
         let mut total = 0;
-        let mut first = self.find_block(start, Index(u64::MAX), ReadMode::Cached)?.unwrap_or(count);
+        let mut first = self.find_block(start, Index::NEWEST, ReadMode::Cached)?.unwrap_or(count);
         while first < count && total < len_max {
             let end = first.saturating_add(stride).min(count);
             let mut key = metadata.separator_key(end - 1, &self.meta.largest, fetch)?;
@@ -459,7 +459,7 @@ impl Table {
     /// If the block index is corrupt.
     pub(crate) fn hidden_blocks(&self, tombstones: &RangeTombstones) -> Result<Vec<Range<usize>>> {
         let meta = &self.meta;
-        let find = |key| self.find_block(key, Index(u64::MAX), ReadMode::Cached);
+        let find = |key| self.find_block(key, Index::NEWEST, ReadMode::Cached);
 
         // Adjacent tombstones form one range, because a block can span several of them.
         let mut ranges: Vec<(&[u8], &[u8])> = Vec::new();
@@ -497,7 +497,7 @@ impl Table {
         if key < self.meta.smallest.as_slice() {
             return match self.meta.trimmed {
                 0 => Ok(Some(0)),
-                _ => self.find_block(&self.meta.smallest, Index(u64::MAX), mode),
+                _ => self.find_block(&self.meta.smallest, Index::NEWEST, mode),
             };
         }
         if key > self.meta.largest.as_slice() {
@@ -554,7 +554,7 @@ impl Table {
 
         let BlockEntry { extent, compression } = self.block_entry(number, mode)?;
         self.read_ahead_of(number, extent, read_ahead);
-        let block = self.load(Part::Block { number, extent, compression }, mode)?;
+        let block = self.load(CacheUnit::Block { number, extent, compression }, mode)?;
         Ok((read(&block), false))
     }
 
@@ -573,18 +573,20 @@ impl Table {
 
     fn fetch(&self, piece: Piece, mode: ReadMode) -> Fetched {
         // One piece serves many blocks, so even a compaction keeps it.
-        self.cached(piece).map_or_else(|| self.load(Part::Metadata(piece), mode), Ok)
+        self.cached(piece).map_or_else(|| self.load(CacheUnit::Metadata(piece), mode), Ok)
     }
 
     fn cached(&self, piece: Piece) -> Option<Arc<Vec<u8>>> {
-        self.cache.blocks.get(self.cache_key(Part::Metadata(piece)))
+        self.cache.blocks.get(self.cache_key(CacheUnit::Metadata(piece)))
     }
 
-    /// Returns the key of `part` in the cache. Pieces of metadata are numbered after the blocks.
-    pub(super) fn cache_key(&self, part: Part) -> (u64, u64) {
-        let number = match part {
-            Part::Block { number, .. } => number,
-            Part::Metadata(piece) => self.block_count + self.loaded_metadata().number_of(piece),
+    /// Returns the key of `unit` in the cache. Pieces of metadata are numbered after the blocks.
+    pub(super) fn cache_key(&self, unit: CacheUnit) -> (u64, u64) {
+        let number = match unit {
+            CacheUnit::Block { number, .. } => number,
+            CacheUnit::Metadata(piece) => {
+                self.block_count + self.loaded_metadata().number_of(piece)
+            }
         };
         (self.owner, number as u64)
     }
@@ -593,35 +595,35 @@ impl Table {
         self.metadata.get().expect("only the metadata itself asks for a piece")
     }
 
-    fn miss(&self, part: Option<Part>) -> Error {
+    fn miss(&self, unit: Option<CacheUnit>) -> Error {
         let table = self.this.upgrade().expect("the caller holds the table");
-        Error::NotInMemory(Miss { table, part })
+        Error::NotInMemory(Miss { table, unit })
     }
 
-    /// Reads `part` from the file, verifies it and adds it to the cache if `mode` allows.
-    fn load(&self, part: Part, mode: ReadMode) -> Result<Arc<Vec<u8>>> {
-        let range = self.range_of(part);
+    /// Reads `unit` from the file, verifies it and adds it to the cache if `mode` allows.
+    fn load(&self, unit: CacheUnit, mode: ReadMode) -> Result<Arc<Vec<u8>>> {
+        let range = self.range_of(unit);
         let stored = if mode == ReadMode::InMemory {
             let mut stored = vec![0; range.len()];
             if !self.file.read_cached(&mut stored, range.start as u64) {
-                return Err(self.miss(Some(part)));
+                return Err(self.miss(Some(unit)));
             }
             stored
         } else {
             self.read(range)?
         };
 
-        let bytes = self.decode(part, stored)?;
-        if mode != ReadMode::Uncached || matches!(part, Part::Metadata(_)) {
-            self.admit(part, &bytes, Usage::Unmarked);
+        let bytes = self.decode(unit, stored)?;
+        if mode != ReadMode::Uncached || matches!(unit, CacheUnit::Metadata(_)) {
+            self.admit(unit, &bytes, Usage::Unmarked);
         }
         Ok(bytes)
     }
 
-    /// Verifies the `stored` bytes of `part` and decompresses them.
-    pub(super) fn decode(&self, part: Part, mut stored: Vec<u8>) -> Result<Arc<Vec<u8>>> {
-        match part {
-            Part::Metadata(piece) => {
+    /// Verifies the `stored` bytes of `unit` and decompresses them.
+    pub(super) fn decode(&self, unit: CacheUnit, mut stored: Vec<u8>) -> Result<Arc<Vec<u8>>> {
+        match unit {
+            CacheUnit::Metadata(piece) => {
                 let metadata = self.loaded_metadata();
                 let range = metadata.stored_range(piece);
                 for page in metadata.pages_of(&range) {
@@ -630,13 +632,13 @@ impl Table {
                 }
                 stored = metadata.extract(piece, &stored);
             }
-            Part::Block { number, extent, compression: Compression::None } => {
+            CacheUnit::Block { number, extent, compression: Compression::None } => {
                 if !self.canary_skips_check(number) {
                     self.check_block(&stored, extent, Compression::None)?;
                 }
                 stored.truncate(to_usize(extent.len));
             }
-            Part::Block { extent, compression, .. } => {
+            CacheUnit::Block { extent, compression, .. } => {
                 let decoded = self.check_block(&stored, extent, compression)?.decode();
                 return Ok(Arc::new(decoded.map_err(|corruption| self.corrupt(corruption))?));
             }
@@ -644,20 +646,20 @@ impl Table {
         Ok(Arc::new(stored))
     }
 
-    /// Adds the decoded bytes of `part` to the cache.
-    pub(super) fn admit(&self, part: Part, bytes: &Arc<Vec<u8>>, usage: Usage) {
+    /// Adds the decoded bytes of `unit` to the cache.
+    pub(super) fn admit(&self, unit: CacheUnit, bytes: &Arc<Vec<u8>>, usage: Usage) {
         // Every lookup reads the CPU cache line of this flag, so it is written only once.
         if !self.has_cached.load(Ordering::Relaxed) {
             self.has_cached.store(true, Ordering::Relaxed);
         }
-        let priority = self.priority_of(part, bytes).unwrap_or_default();
-        self.cache.blocks.insert(self.cache_key(part), bytes, usage, priority);
+        let priority = self.priority_of(unit, bytes).unwrap_or_default();
+        self.cache.blocks.insert(self.cache_key(unit), bytes, usage, priority);
     }
 
-    fn priority_of(&self, part: Part, bytes: &[u8]) -> Option<CachePriority> {
+    fn priority_of(&self, unit: CacheUnit, bytes: &[u8]) -> Option<CachePriority> {
         let tuning = self.cache.tuning.get().filter(|tuning| tuning.rules().may_prioritize)?;
         // The reads of all keyspaces need the metadata, so no keyspace may crowd it out.
-        if matches!(part, Part::Metadata(_)) {
+        if matches!(unit, CacheUnit::Metadata(_)) {
             return Some(CachePriority::High);
         }
 
@@ -670,11 +672,11 @@ impl Table {
             && !self.read_before.lock().unwrap_or_else(PoisonError::into_inner).insert(number)
     }
 
-    /// Returns the range of the file that holds `part`, including the trailer of a block.
-    pub(super) fn range_of(&self, part: Part) -> Range<usize> {
-        match part {
-            Part::Block { extent, .. } => extent.with_trailer(),
-            Part::Metadata(piece) => self.loaded_metadata().stored_range(piece),
+    /// Returns the range of the file that holds `unit`, including the trailer of a block.
+    pub(super) fn range_of(&self, unit: CacheUnit) -> Range<usize> {
+        match unit {
+            CacheUnit::Block { extent, .. } => extent.with_trailer(),
+            CacheUnit::Metadata(piece) => self.loaded_metadata().stored_range(piece),
         }
     }
 
@@ -825,20 +827,20 @@ pub(super) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
 pub(crate) fn may_be_ingested(disk: &dyn Disk, path: &Path) -> bool {
     let Ok(bytes) = read_file(disk, path) else { return true };
     let header = decode_header(&bytes[..HEADER_LEN.min(bytes.len())], path).ok();
-    let parts = header.and_then(|header| Parts::decode(&bytes, 0, header).ok());
-    parts.is_some_and(|parts| parts.meta.index_max == INGESTED)
+    let sections = header.and_then(|header| Sections::decode(&bytes, 0, header).ok());
+    sections.is_some_and(|sections| sections.meta.index_max == INGESTED)
 }
 
 /// The decoded and verified metadata sections of a table.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct Sections {
     pub(super) footer: Footer,
     pub(super) filter: Option<Filter>,
     pub(super) index: BlockIndex,
     pub(super) meta: TableMeta,
 }
 
-impl Parts {
+impl Sections {
     /// Returns whether the table's properties match `meta`, ignoring the fields that the file does
     /// not store.
     pub(super) fn matches(&self, meta: &TableMeta) -> bool {

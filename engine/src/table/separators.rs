@@ -9,9 +9,9 @@
 //! marks: | mark before the restart point, varint | increase varint | increase varint | ...
 //! ```
 //!
-//! Keys are stored without the *lead*, the prefix that all keys of the table share. The *head* of a
-//! restart point is the first eight bytes after the lead, as a number. A search is a binary search
-//! over the heads, followed by a scan from that restart point.
+//! Keys are stored without the *lead*, the prefix that all keys of the table share. The
+//! *abbreviation* of a restart point is the first eight bytes after the lead, as a number. A search
+//! is a binary search over the abbreviations, followed by a scan from that restart point.
 //!
 //! Where memory is plentiful, every separator is a restart point. That takes three times as much
 //! memory, and saves the scan.
@@ -40,7 +40,7 @@ pub(super) struct Separators {
     /// The number of separators from one restart point to the next.
     interval: usize,
     /// One for each restart point.
-    heads: Vec<u64>,
+    abbreviations: Vec<u64>,
     restarts: Vec<Restart>,
     keys: Vec<u8>,
     marks: Vec<u8>,
@@ -75,7 +75,7 @@ impl Separators {
         for ((key, index), mark) in separators {
             let key = &key[lead..];
             if all.count.is_multiple_of(interval) {
-                all.heads.push(head(key));
+                all.abbreviations.push(abbreviation(key));
                 all.restarts.push(Restart { key: offset(&all.keys), mark: offset(&all.marks) });
                 push_varint(&mut all.marks, mark_before);
                 previous = &[];
@@ -95,7 +95,7 @@ impl Separators {
             all.count += 1;
         }
 
-        all.heads.shrink_to_fit();
+        all.abbreviations.shrink_to_fit();
         all.restarts.shrink_to_fit();
         all.keys.shrink_to_fit();
         all.marks.shrink_to_fit();
@@ -110,21 +110,22 @@ impl Separators {
 
     /// Returns the bytes that are allocated.
     pub(super) fn memory(&self) -> usize {
-        let restarts = size_of_val(&self.heads[..]) + size_of_val(&self.restarts[..]);
+        let restarts = size_of_val(&self.abbreviations[..]) + size_of_val(&self.restarts[..]);
         restarts + self.keys.len() + self.marks.len() + size_of_val(&self.indexes[..])
     }
 
     /// Returns the number of separators before a position, whose key must start with the lead.
     pub(super) fn count_before(&self, key: &[u8], index: Index) -> usize {
         let key = &key[self.lead..];
-        let wanted = head(key);
-        let mut below = self.heads.partition_point(|&head| head < wanted);
+        let wanted = abbreviation(key);
+        let mut below = self.abbreviations.partition_point(|&abbreviation| abbreviation < wanted);
 
-        // Keys are compared only where the heads are equal.
+        // Keys are compared only where the abbreviations are equal.
         let key_of = |restart: &Restart| self.next_key(&mut (restart.key as usize)).1;
         let mut is_separator = false;
-        if self.heads.get(below) == Some(&wanted) {
-            let tied = self.heads[below..].partition_point(|&head| head == wanted);
+        if self.abbreviations.get(below) == Some(&wanted) {
+            let tied =
+                self.abbreviations[below..].partition_point(|&abbreviation| abbreviation == wanted);
             below += self.restarts[below..][..tied].partition_point(|one| key_of(one) < key);
             is_separator = self.restarts.get(below).is_some_and(|one| key_of(one) == key);
         }
@@ -201,7 +202,7 @@ fn varint(bytes: &[u8], at: &mut usize) -> u64 {
 }
 
 /// Returns the first eight bytes of `key`, as a number with the same order.
-fn head(key: &[u8]) -> u64 {
+fn abbreviation(key: &[u8]) -> u64 {
     u64::from_le_bytes(padded(key, 0)).swap_bytes()
 }
 

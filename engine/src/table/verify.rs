@@ -15,7 +15,7 @@ use super::format::partition_point;
 use super::format::trailer::Section;
 use super::load::ReadMode;
 use super::metadata::relative;
-use super::reader::{Parts, Table};
+use super::reader::{Sections, Table};
 use super::window::Window;
 use crate::types::key::compare;
 use crate::{Index, Result};
@@ -25,7 +25,7 @@ struct Tail {
     /// The file offset of `bytes`.
     start: usize,
     bytes: Vec<u8>,
-    parts: Parts,
+    sections: Sections,
 }
 
 impl Tail {
@@ -34,7 +34,7 @@ impl Tail {
     }
 
     fn separator(&self, number: usize) -> (&[u8], Index) {
-        self.parts.index.entries().separator(number)
+        self.sections.index.entries().separator(number)
     }
 }
 
@@ -47,17 +47,17 @@ impl Table {
     /// The first corruption found.
     pub(crate) fn verify(&self) -> Result<u64> {
         let tail = self.read_tail()?;
-        let parts = &tail.parts;
-        let mut seen = TableMeta { size: parts.meta.size, ..TableMeta::empty(parts.meta.id) };
+        let sections = &tail.sections;
+        let mut seen = TableMeta { size: sections.meta.size, ..TableMeta::empty(sections.meta.id) };
         let mut last_index = Index(0);
         self.check_sections(&tail, |number, section| {
             self.verify_block(&tail, number, section, &mut seen, &mut last_index)
         })?;
 
         let meta = self.meta();
-        if seen != parts.meta || !parts.matches(meta) {
-            let offset = parts.footer.properties.offset;
-            let found = format!("{:?} and {seen:?}", parts.meta);
+        if seen != sections.meta || !sections.matches(meta) {
+            let offset = sections.footer.properties.offset;
+            let found = format!("{:?} and {seen:?}", sections.meta);
             return Err(self.corrupt(Corruption::new(offset, format!("{meta:?}"), found)));
         }
         Ok(seen.cells)
@@ -147,8 +147,12 @@ impl Table {
         }
 
         let (start, bytes) = self.read_verified(self.metadata_range())?;
-        let parts = Parts::decode(&bytes, start, self.header());
-        Ok(Tail { start, parts: parts.map_err(|corruption| self.corrupt(corruption))?, bytes })
+        let sections = Sections::decode(&bytes, start, self.header());
+        Ok(Tail {
+            start,
+            sections: sections.map_err(|corruption| self.corrupt(corruption))?,
+            bytes,
+        })
     }
 
     /// Passes each block to `visit` with its number, and checks the file's checksum and digest.
@@ -162,7 +166,7 @@ impl Table {
 
         let mut digest = Digest::default();
         let mut window = Window::default();
-        let index = tail.parts.index.entries();
+        let index = tail.sections.index.entries();
         for number in 0..index.count() {
             let entry = index.block(number);
             let stored = window.read(self, entry.extent.with_trailer())?;
@@ -224,7 +228,7 @@ impl Table {
                 let mut hashes = prefix.into_iter().chain([&key[..]]).map(filter::hash);
                 hashes.all(|hash| filter.may_contain(tail.get(&filter.line(hash)), hash))
             };
-            if !tail.parts.filter.as_ref().is_none_or(passes) {
+            if !tail.sections.filter.as_ref().is_none_or(passes) {
                 return corruption(format!("the filter to contain the key {}", key.escape_ascii()));
             }
 

@@ -99,14 +99,14 @@ impl Tree {
         if !self.state().keyspaces.is_live(staging) || self.is_restoring.load(Ordering::Acquire) {
             return Ok(());
         }
-        let slot = Arc::clone(all.entry(staging).or_default());
+        let preparation = Arc::clone(all.entry(staging).or_default());
         drop(all);
 
-        let mut slot = lock(&slot);
-        if slot.is_none() {
+        let mut preparation = lock(&preparation);
+        if preparation.is_none() {
             let mut prepared = self.sort_staged(staging)?;
             prepared.sorter.finish()?;
-            *slot = Some(prepared);
+            *preparation = Some(prepared);
         }
         Ok(())
     }
@@ -120,8 +120,8 @@ impl Tree {
 
     /// Returns the sorted rows of `staging`. If they are being prepared, it waits for them.
     fn take_sorted(&self, staging: KeyspaceId, keyspaces: &Keyspaces) -> Result<Sorter> {
-        let slot = lock(&self.preparations).remove(&staging);
-        let prepared = slot.and_then(|slot| lock(&slot).take());
+        let preparation = lock(&self.preparations).remove(&staging);
+        let prepared = preparation.and_then(|preparation| lock(&preparation).take());
 
         // The tables must not bring rows into a keyspace that has been dropped meanwhile.
         match prepared.filter(|one| one.keyspaces.iter().all(|id| keyspaces.is_live(*id))) {

@@ -19,9 +19,9 @@
 //! yet. Once the active memtable is full, they insert into the *next* memtable. That becomes the
 //! active one when the full one is *sealed* (made immutable).
 //!
-//! Lock order: the directory (`Storage::lock_for_changes`), the locks of `flushes` and of
-//! `compactions`, `applier`, `next_memtable`, `manifest`, `replacing`, and last the lists, under
-//! which no other lock is taken.
+//! Lock order: the gate of `compactions`, the directory (`Storage::lock_for_changes`), the locks of
+//! `flushes` and the other locks of `compactions`, `applier`, `next_memtable`, `manifest`,
+//! `replacing`, and last the lists, under which no other lock is taken.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ use crate::table::{
 };
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
-use crate::tree::work::SLOTS_DEFAULT;
+use crate::tree::work::WORKERS_DEFAULT;
 use crate::tree::work::backlog::Gauges;
 use crate::tree::work::compactions::Compactions;
 use crate::tree::work::flushes::Flushes;
@@ -115,12 +115,12 @@ pub struct Tree {
     pub(crate) compactions: Compactions,
     pub(crate) gauges: Gauges,
     /// The number of threads that may work on a flush, and on compactions.
-    pub(crate) slots: usize,
+    pub(crate) workers: usize,
     /// The number of threads that really run at once, for the estimate of their capacity. It is 1
     /// if the owner drives the work.
     pub(crate) threads: usize,
-    /// Counts the calls without a slot of their own, which use the slots in turn.
-    pub(crate) next_slot: AtomicUsize,
+    /// Counts the calls without a worker number of their own, which use the numbers in turn.
+    pub(crate) next_worker: AtomicUsize,
     /// See [`work_offers`](Tree::work_offers).
     pub(crate) work_offers: AtomicU64,
     pub(crate) has_work_panicked: AtomicBool,
@@ -187,7 +187,7 @@ impl Tree {
 
         // A table that the manifest does not name is usually the output of a job that a crash has
         // interrupted. But it may also belong to an ingestion whose entry is still to be replayed.
-        let is_unnamed = |id: &TableId| contents.levels.iter().all(|level| !level.contains_key(id));
+        let is_unnamed = |id: &TableId| !contents.has_table(*id);
         let unnamed: Vec<_> =
             names.iter().filter_map(|name| table_of_name(name)).filter(is_unnamed).collect();
         let kept =
@@ -292,9 +292,9 @@ impl Tree {
             flushes: Flushes::default(),
             compactions: Compactions::default(),
             gauges,
-            slots: SLOTS_DEFAULT,
+            workers: WORKERS_DEFAULT,
             threads: 1,
-            next_slot: AtomicUsize::new(0),
+            next_worker: AtomicUsize::new(0),
             work_offers: AtomicU64::new(0),
             has_work_panicked: AtomicBool::new(false),
             is_compaction_corrupt: AtomicBool::new(false),
@@ -332,6 +332,13 @@ impl Tree {
         }
         let _guard = self.storage.lock_for_changes()?;
         self.install(Edit::default(), &[], |_| ())
+    }
+
+    /// Asserts that the state needs no entry before `first`, even after a power cut (invariant E5).
+    /// A tree without tables needs none, because only a checkpoint can make it usable.
+    pub(crate) fn assert_log_may_start_at(&self, first: Index) {
+        let is_flushed = first.0 <= self.trimmable().0 + 1 || self.is_without_tables();
+        assert!(is_flushed, "the entries before {first} are durably flushed");
     }
 
     /// Returns the state machine's state as of [`flushed`](Tree::flushed).
@@ -426,6 +433,8 @@ impl Tree {
 
     /// Makes the entry at `index` visible, and starts a new generation if one is due.
     fn advance(&self, state: &State, index: Index, generation: &mut usize) {
+        debug_assert!(index >= state.last_sealed(), "no entry is added to a sealed memtable");
+        // `Release` makes the rows of the entry visible to every reader that sees its index.
         self.applied.store(index.0, Ordering::Release);
 
         let generation_len = (self.options.memtable_size / GENERATIONS_PER_MEMTABLE).max(1);
@@ -714,6 +723,8 @@ impl Tree {
             tuning.set_catalogue(&changed.keyspaces);
         }
 
+        // The state is published before the index. Otherwise a reader could combine the new index
+        // with the old state, and see only a part of the entry.
         let applied_min = changed.applied_min;
         let old = self.state.swap(Arc::new(changed));
         self.applied.fetch_max(applied_min.0, Ordering::AcqRel);

@@ -25,9 +25,6 @@ const LOOKUP_AFTER: usize = 4;
 /// pieces lets a long scan contribute before concurrent writes make its index too old.
 const RECORD_EVERY: usize = 32;
 
-/// A seek with this index finds the newest version of a key.
-const NEWEST: Index = Index(u64::MAX);
-
 /// Turns a full key and its newest cell into the value or its length, or into `None` if the key is
 /// deleted.
 trait Resolve<T>: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>> {}
@@ -168,8 +165,8 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
         self.run_len = 0;
         self.run_from = bound;
         match self.direction {
-            Direction::Forward => self.cursor.seek(&self.run_from, NEWEST),
-            Direction::Backward => self.cursor.seek_before(&self.run_from, NEWEST),
+            Direction::Forward => self.cursor.seek(&self.run_from, Index::NEWEST),
+            Direction::Backward => self.cursor.seek_before(&self.run_from, Index::NEWEST),
         }
     }
 
@@ -208,7 +205,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
                 return Ok(newest);
             }
         }
-        self.cursor.seek(&successor(&self.key), NEWEST)?;
+        self.cursor.seek(&successor(&self.key), Index::NEWEST)?;
         Ok(newest)
     }
 
@@ -224,7 +221,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
         }
         self.cursor.seek(&self.key, self.at)?;
         newest = self.version().and_then(|cell| self.found(cell));
-        self.cursor.seek_before(&self.key, NEWEST)?;
+        self.cursor.seek_before(&self.key, Index::NEWEST)?;
         Ok(newest)
     }
 

@@ -213,11 +213,11 @@ pub enum Decoded<'a> {
 /// [`Error::Malformed`] if it is invalid.
 pub fn decode(command: &[u8]) -> Result<Decoded<'_>> {
     let malformed = |reason: &str| Error::malformed("keyspace entry", reason);
-    let Some((head, name)) = command.split_first_chunk::<5>() else {
+    let Some((header, name)) = command.split_first_chunk::<5>() else {
         return Err(malformed("it is shorter than 5 bytes"));
     };
-    let keyspace = KeyspaceId(u32::from_le_bytes([head[1], head[2], head[3], head[4]]));
-    match head[0] {
+    let keyspace = KeyspaceId(u32::from_le_bytes([header[1], header[2], header[3], header[4]]));
+    match header[0] {
         TAG_CREATE => {
             let name = std::str::from_utf8(name).map_err(|_| malformed("the name is not UTF-8"))?;
             match name.len() {

@@ -1,4 +1,4 @@
-//! Workloads that keep several compactions of one engine, and several parts of each, in progress.
+//! Workloads that keep several compactions of one tree, and several parts of each, in progress.
 
 use std::path::Path;
 

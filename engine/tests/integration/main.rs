@@ -1,4 +1,4 @@
-//! Tests of the whole store, WAL and engine together, through the public API.
+//! Tests of the whole store, WAL and tree together, through the public API.
 
 #![allow(clippy::unwrap_used)]
 

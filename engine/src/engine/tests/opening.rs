@@ -158,3 +158,14 @@ fn closing_loses_no_write() {
         assert_eq!(setup.open().applied(), Index(count as u64), "seed {seed}");
     }
 }
+
+/// Regression: it appended to the manifest, although another process may own the directory.
+#[test]
+fn a_closed_store_saves_no_machine_state() {
+    let setup = flushed();
+    let engine = setup.open();
+    engine.close().unwrap();
+
+    assert!(matches!(engine.close_with_machine_state(vec![7]), Err(Error::Closed)));
+    assert_eq!(setup.open().machine_state(), [0]);
+}

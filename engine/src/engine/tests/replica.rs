@@ -254,25 +254,25 @@ fn a_job_rests_between_failures_however_often_it_is_woken() {
     assert!(began.elapsed() >= 2 * RETRY_PAUSE);
 }
 
-/// Regression: each slot that failed woke the others, so they repeated the merge without a pause.
+/// Regression: each worker that failed woke the others, so they repeated the merge without a pause.
 #[test]
-fn only_the_first_slot_retries_a_failed_merge() {
+fn only_the_first_worker_retries_a_failed_merge() {
     let setup = Setup::replica();
     let disk = Arc::clone(&setup.disk);
     let engine = flushed_each(setup, &[b"1", b"2", b"3", b"4"]);
-    let operations_of_slot = |slot| {
+    let operations_of_worker = |worker| {
         let mut pace = Pace::new(engine.pacer());
         let before = disk.operations();
-        while engine.inner.background.compaction_turn(&mut pace, slot) == Next::Now {}
+        while engine.inner.background.compaction_turn(&mut pace, worker) == Next::Now {}
         disk.operations() - before
     };
 
     disk.fail_writes_from(disk.operations(), u64::MAX);
-    assert!(operations_of_slot(1) > 0 && engine.inner.background.is_failing_or_closing());
-    assert_eq!(operations_of_slot(1), 0);
+    assert!(operations_of_worker(1) > 0 && engine.inner.background.is_failing_or_closing());
+    assert_eq!(operations_of_worker(1), 0);
 
     disk.clear_faults();
-    assert!(operations_of_slot(0) > 0 && !engine.inner.background.is_failing_or_closing());
+    assert!(operations_of_worker(0) > 0 && !engine.inner.background.is_failing_or_closing());
     assert!(engine.stats().0.compactions > 0);
 }
 
@@ -330,4 +330,27 @@ fn after_any_single_failure_the_store_resumes_or_reports_an_error() {
         });
     }
     assert!(refusals > 0);
+}
+
+/// Regression: once compaction had replaced the corrupt table, the replica went on after the entry
+/// that had failed.
+#[test]
+fn an_entry_that_failed_during_corruption_is_never_skipped() {
+    let engine = flushed_each(
+        Setup::replica().with(|options| options.engine.level_0_trigger = 2),
+        &[b"1", b"2"],
+    );
+    // The error is recorded, but the next read of the table succeeds.
+    let _ = engine.inner.tree.state().version.levels[0][0].check_file(0);
+    engine.log().append(&command("fails")).unwrap();
+    engine.log().sync().unwrap();
+    assert!(engine.commit(Index(3)).is_err() && engine.check_running().is_ok());
+
+    work_all(&engine);
+    assert!(engine.corruption().is_none());
+    let last = append(&engine, &[b"4"]);
+    engine.log().sync().unwrap();
+    let committed = engine.commit(last);
+    assert!(matches!(committed, Err(Error::Stopped { .. })), "{committed:?}");
+    assert_eq!(engine.applied(), Index(2));
 }

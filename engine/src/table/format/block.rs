@@ -3,8 +3,8 @@
 //! ```text
 //! cell:   | kind | shared | suffix length | value length | index | suffix | value |
 //!           u8     varint   varint          varint         varint
-//! block:  | cell | cell | ... | heads | restart offsets | lead | count of restarts |
-//!                                u32     u32               u32    u32
+//! block:  | cell | cell | ... | abbreviations | restart offsets | lead | count of restarts |
+//!                                u32             u32               u32    u32
 //! ```
 //!
 //! A varint stores seven bits per byte, least significant first, and the top bit marks a
@@ -13,9 +13,10 @@
 //! and then scans. Elsewhere `shared` is always the longest common prefix, which lets
 //! [`Block::seek`] compare keys without reconstructing them.
 //!
-//! All keys in a block share their first `lead` bytes. The *head* of a restart point is the next
-//! four bytes of its key, as a number. The binary search reads the contiguous heads instead of the
-//! scattered cells, because cache misses dominate the cost of a lookup.
+//! All keys in a block share their first `lead` bytes. The *abbreviation* of a restart point is the
+//! next four bytes of its key, as a number, like an abbreviated key in PostgreSQL. The binary
+//! search reads the contiguous abbreviations instead of the scattered cells, because cache misses
+//! dominate the cost of a lookup.
 //!
 //! Every length is bounds-checked before use. Blocks are checksummed, so a malformed one indicates
 //! a writer bug or faulty memory, but it still causes an error and never a panic.
@@ -34,7 +35,7 @@ const RESTART_INTERVAL: usize = 4;
 /// The length of each number in the arrays and the tail.
 const NUMBER_LEN: usize = size_of::<u32>();
 
-/// The length of a restart point's head and offset.
+/// The length of a restart point's abbreviation and offset.
 const RESTART_LEN: usize = 2 * NUMBER_LEN;
 
 /// The length of the lead and count fields.
@@ -129,8 +130,8 @@ impl BlockBuilder {
         for restart in &self.restarts {
             let offset = usize::try_from(*restart).expect("an offset in memory");
             let cell = decode_cell(&self.bytes, offset).expect("a cell that was just encoded");
-            let head = head(cell.suffix, lead);
-            self.bytes.extend_from_slice(&head.to_le_bytes());
+            let abbreviation = abbreviation(cell.suffix, lead);
+            self.bytes.extend_from_slice(&abbreviation.to_le_bytes());
         }
         for restart in &self.restarts {
             self.bytes.extend_from_slice(&restart.to_le_bytes());
@@ -169,8 +170,8 @@ impl EncodedCell<'_> {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::table) struct Block<'a> {
     cells: &'a [u8],
-    heads: &'a [[u8; NUMBER_LEN]],
-    /// Invariant: there are as many restart points as heads, and at least one.
+    abbreviations: &'a [[u8; NUMBER_LEN]],
+    /// Invariant: there are as many restart points as abbreviations, and at least one.
     restarts: &'a [[u8; NUMBER_LEN]],
     /// The length of the prefix that all keys share.
     lead: usize,
@@ -194,8 +195,8 @@ impl<'a> Block<'a> {
         let lead = usize::try_from(u32::from_le_bytes(*lead)).ok()?;
         let cells_len = rest.len().checked_sub(count.checked_mul(RESTART_LEN)?)?;
         let (cells, numbers) = rest.split_at(cells_len);
-        let (heads, restarts) = numbers.as_chunks().0.split_at(count);
-        (count > 0 && !cells.is_empty()).then_some(Self { cells, heads, restarts, lead })
+        let (abbreviations, restarts) = numbers.as_chunks().0.split_at(count);
+        (count > 0 && !cells.is_empty()).then_some(Self { cells, abbreviations, restarts, lead })
     }
 
     /// Returns the offset at which the cells end.
@@ -311,12 +312,17 @@ impl<'a> Block<'a> {
         key: &[u8],
         index: Index,
     ) -> Result<Option<(usize, EncodedCell<'a>)>, Malformed> {
-        let wanted = head(key, self.lead);
-        let number = |head: &[u8; NUMBER_LEN]| u32::from_le_bytes(*head);
-        let first = self.heads.partition_point(|head| number(head) < wanted);
+        let wanted = abbreviation(key, self.lead);
+        let number = |abbreviation: &[u8; NUMBER_LEN]| u32::from_le_bytes(*abbreviation);
+        let first =
+            self.abbreviations.partition_point(|abbreviation| number(abbreviation) < wanted);
 
-        // The heads usually decide. Keys are compared only where the heads are equal.
-        let equal = self.heads[first..].iter().take_while(|head| number(head) == wanted).count();
+        // The abbreviations usually decide. Keys are compared only where the abbreviations are
+        // equal.
+        let equal = self.abbreviations[first..]
+            .iter()
+            .take_while(|abbreviation| number(abbreviation) == wanted)
+            .count();
         let low = partition_point(first..first + equal, |restart| {
             let cell = self.restart_cell(restart)?;
             Ok(compare((cell.suffix, cell.index), (key, index)).is_lt())
@@ -365,7 +371,7 @@ fn decode_cell(bytes: &[u8], offset: usize) -> Option<EncodedCell<'_>> {
 }
 
 /// Returns four bytes of `key` after `lead`, as a number with the same order.
-fn head(key: &[u8], lead: usize) -> u32 {
+fn abbreviation(key: &[u8], lead: usize) -> u32 {
     u32::from_le_bytes(padded(key, lead)).swap_bytes()
 }
 

@@ -285,7 +285,7 @@ mod tests {
                 if next == last {
                     assert!(compare(found, (next, Index(3))).is_lt());
                 } else {
-                    assert!(compare(found, (next, Index(u64::MAX))).is_lt());
+                    assert!(compare(found, (next, Index::NEWEST)).is_lt());
                 }
                 assert!(found.0.len() <= last.len());
             }

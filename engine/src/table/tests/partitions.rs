@@ -1,7 +1,7 @@
 //! Tests of tables whose filter and index do not stay in memory.
 
 use super::*;
-use crate::table::cache::Share;
+use crate::table::cache::Quota;
 use crate::table::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, encode_header};
 use crate::table::format::{index, trailer};
 
@@ -44,9 +44,9 @@ fn summaries_shrink_as_their_share_fills_and_both_layouts_stay_readable() {
         let summaries = [0, 100 << 10, 128 << 10].map(|used| {
             let cache = BlockCache::new(1 << 20);
             let _taken = [
-                (Share::Indexes, 256 << 10),
-                (Share::Filters, 192 << 10),
-                (Share::Summaries, used),
+                (Quota::Indexes, 256 << 10),
+                (Quota::Filters, 192 << 10),
+                (Quota::Summaries, used),
             ]
             .map(|(share, bytes)| cache.blocks.pin(share, bytes).unwrap());
             let before = cache.blocks.reserved();

@@ -1,6 +1,6 @@
 //! Checks that corrupt bytes and unreadable sectors never cause a wrong result, and that they are
-//! reported. Every byte and every sector of a small engine is damaged in turn, before or after the
-//! engine is opened. A read error counts as corruption only if it persists.
+//! reported. Every byte and every sector of a small tree is damaged in turn, before or after the
+//! tree is opened. A read error counts as corruption only if it persists.
 
 use strandline_wal::Lsn;
 
@@ -8,7 +8,7 @@ use super::*;
 
 const SECTOR: usize = 512;
 
-/// Returns the disk of an engine that has flushed 60 entries and was killed, and its state.
+/// Returns the disk of a tree that has flushed 60 entries and was killed, and its state.
 fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
     let mut store = Store::new(seed);
     for _ in 0..3 {
@@ -19,13 +19,13 @@ fn filled(seed: u64) -> (Arc<SimulatedDisk>, Model) {
     (store.disk, store.model)
 }
 
-/// Opens the engine of a standalone store, without reading its data.
+/// Opens the tree of a standalone store, without reading its data.
 fn open(disk: &SimulatedDisk) -> Result<Tree> {
     switch_on_canary();
     Tree::open(disk.mount(), Path::new(DIR), tiny())
 }
 
-/// Opens the engine of a replica whose log starts at `log_first`.
+/// Opens the tree of a replica whose log starts at `log_first`.
 fn open_replica(disk: &SimulatedDisk, log_first: u64) -> Result<Tree> {
     Tree::open_allowing_corruption(disk.mount(), Path::new(DIR), tiny(), Lsn(log_first))
 }
@@ -207,7 +207,7 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
     }
 }
 
-/// Regression: the old tables stayed until the engine was reopened.
+/// Regression: the old tables stayed until the tree was reopened.
 #[test]
 fn first_flush_after_a_rebuild_removes_the_old_tables() {
     let (disk, _) = filled(24);
@@ -232,11 +232,11 @@ fn a_sector_that_is_bad_before_opening_is_named_or_opens_without_tables() {
         let fork = disk.fork(sector);
         fork.make_unreadable(&path, sector);
 
-        // A standalone engine fails to open, or finds the sector later.
+        // A standalone tree fails to open, or finds the sector later.
         let find = |tree| read_all(&tree, &model).err().or_else(|| scrub(&tree));
         check_named(&open(&fork).map_or_else(Some, find).expect("it is detected"), &path, sector);
 
-        // A replica's engine opens anyway.
+        // A replica's tree opens anyway.
         fork.kill();
         let tree = open_replica(&fork, 61).unwrap();
         if tree.is_without_tables() {

@@ -1,8 +1,8 @@
-//! Checks that no fault makes the engine lose flushed data, show data that was not applied, or fail
+//! Checks that no fault makes the tree lose flushed data, show data that was not applied, or fail
 //! to open.
 //!
 //! A workload runs once to count its disk operations, and then once for each operation and each
-//! kind of fault. After a restart and a further power cut, the engine must match the model at its
+//! kind of fault. After a restart and a further power cut, the tree must match the model at its
 //! flushed index, and after replay at the last index.
 
 use super::*;
@@ -30,7 +30,7 @@ fn tolerate<T>(disk: &SimulatedDisk, result: Result<T>) -> Option<T> {
 }
 
 /// Runs the workload until it ends or crashes, and returns the index that it has flushed. Failed
-/// background work is retried later, as the owner of an engine would do.
+/// background work is retried later, as the owner of a tree would do.
 fn run(disk: &Arc<SimulatedDisk>, log: &[Logged]) -> Index {
     let opened = (0..3).find_map(|_| tolerate(disk, Store::open(disk, tiny(), &[])));
     let Some(mut store) = opened else { return Index(0) };
@@ -47,7 +47,7 @@ fn run(disk: &Arc<SimulatedDisk>, log: &[Logged]) -> Index {
     store.tree.flushed()
 }
 
-/// Opens the engine as after a crash and compares it with the model.
+/// Opens the tree as after a crash and compares it with the model.
 fn check(disk: &Arc<SimulatedDisk>, log: &[Logged], flushed: Index) {
     let store = Store::open(disk, tiny(), log).unwrap();
     assert!(store.tree.flushed() >= flushed, "{flushed} was flushed");
@@ -109,7 +109,7 @@ fn a_full_disk_stops_work_and_nothing_else() {
     store.disk.set_full(true);
     store.model.check(&store.tree.view());
 
-    // The engine also opens on a full disk.
+    // The tree also opens on a full disk.
     let flushed = store.tree.flushed();
     store.disk.power_cut();
     store.reopen();

@@ -182,3 +182,32 @@ fn files_that_the_store_already_has_are_recognized() {
         source = store;
     }
 }
+
+/// Regression: both calls kept the directory locked while they waited. With a closing thread and a
+/// writer that flushes on a full disk, that was a deadlock (see `Compactions::suspend`).
+#[test]
+fn waiting_to_suspend_compactions_does_not_hold_up_closing() {
+    for installs in [false, true] {
+        let tree = receiver(&SimulatedDisk::new(2)).unwrap().tree;
+        let install = prepare_install(&tree, &source().tree.checkpoint()).unwrap();
+        std::thread::scope(|scope| {
+            let gate = tree.compactions.gate.read().unwrap();
+            let waiter = scope.spawn(|| {
+                if installs {
+                    tree.finish_install(&install)
+                } else {
+                    tree.with_space_of_compactions(|| ())
+                }
+            });
+            // The lock refuses new readers once a writer waits for it.
+            while tree.compactions.gate.try_read().is_ok() {
+                std::thread::yield_now();
+            }
+
+            assert!(tree.storage.is_closed.try_write().is_ok(), "the directory is locked");
+            tree.close();
+            drop(gate);
+            assert!(matches!(waiter.join().unwrap(), Err(Error::Closed)));
+        });
+    }
+}

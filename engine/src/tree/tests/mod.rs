@@ -1,4 +1,4 @@
-//! Tests of the whole engine: against a model, with crashes, with corruption and with concurrent
+//! Tests of the whole tree: against a model, with crashes, with corruption and with concurrent
 //! readers. Most of them use a [`Store`].
 
 use std::path::{Path, PathBuf};
@@ -93,7 +93,7 @@ impl Model {
     }
 }
 
-/// An engine and its model. A list of entries stands in for the WAL, and never loses anything.
+/// A tree and its model. A list of entries stands in for the WAL, and never loses anything.
 struct Store {
     disk: Arc<SimulatedDisk>,
     tree: Tree,
@@ -113,7 +113,7 @@ impl Store {
         Store::open(&SimulatedDisk::new(1), options, &[]).unwrap()
     }
 
-    /// Opens the engine, checks that it has the state of `log` at its flushed index, and replays
+    /// Opens the tree, checks that it has the state of `log` at its flushed index, and replays
     /// the rest of the log.
     fn open(disk: &Arc<SimulatedDisk>, options: Options, log: &[Logged]) -> Result<Store> {
         switch_on_canary();
@@ -141,7 +141,7 @@ impl Store {
         *self = Store::open(&self.disk, self.tree.options.clone(), &self.log).unwrap();
     }
 
-    /// Applies an entry to the engine, as the apply loop does, and to the model.
+    /// Applies an entry to the tree, as the apply loop does, and to the model.
     fn append(&mut self, entry: Logged) {
         let index = Index(self.log.len() as u64 + 1);
         let mut writes = &Batch::new();
@@ -208,7 +208,7 @@ impl Store {
         work_all(&self.tree).unwrap();
     }
 
-    /// Compares the engine with the model, and verifies its files and its garbage totals.
+    /// Compares the tree with the model, and verifies its files and its garbage totals.
     fn check(&self) {
         self.model.check(&self.tree.view());
         let report = self.tree.verify();

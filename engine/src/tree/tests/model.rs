@@ -1,6 +1,6 @@
 //! Checks that every reader sees what a sorted map would show at its index, whatever the order of
 //! applying, sealing, flushing, compacting, dropping, installing and reopening. Random steps run on
-//! both the engine and the map, and each view is kept with a copy of the map.
+//! both the tree and the map, and each view is kept with a copy of the map.
 
 use super::*;
 use crate::Value;
@@ -52,8 +52,8 @@ fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) 
             // Parts start and finish in any order, as they do on several threads.
             for _ in 0..random.below(40) {
                 let budget = 1 + random.index(400);
-                tree.flush_in(random.index(tree.slots), tree.applied(), budget).unwrap();
-                tree.compact_in(random.index(tree.slots), None, budget).unwrap();
+                tree.flush_in(random.index(tree.workers), tree.applied(), budget).unwrap();
+                tree.compact_in(random.index(tree.workers), None, budget).unwrap();
             }
         }
         60..75 => {
@@ -162,7 +162,7 @@ fn obsolete_tables_are_removed_between_compactions() {
     let mut store = Store::new(3);
     let mut random = Random::new(3);
     // Each flush writes one table.
-    store.tree.slots = 1;
+    store.tree.workers = 1;
     for _ in 0..150 {
         for _ in 0..10 {
             store.write(random_batch(&mut random, 1, 4));

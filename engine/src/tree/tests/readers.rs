@@ -96,7 +96,7 @@ fn reads_do_not_wait_while_the_state_is_replaced() {
 fn statistics_wait_for_no_background_work() {
     let tree = Store::new(1).tree;
     let _flushing = (tree.flushes.suspend(), tree.flushes.job());
-    let _compacting = (tree.suspend_compactions(), tree.compactions.picking());
+    let _compacting = (tree.compactions.suspend(), tree.compactions.picking());
     let manifest = tree.manifest();
     assert_eq!(tree.stats().manifest, manifest.number());
 }

@@ -10,10 +10,12 @@
 //! The running compactions get slices in turn, so a merge of level 0 never waits for a merge of the
 //! whole store, and cannot starve it either.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockWriteGuard, Weak};
 use std::time::Duration;
+
+use strandline_disk::canary;
 
 use super::{SLICE_LEN, Worked};
 use crate::compaction::claims::{Claim, Claims};
@@ -31,10 +33,10 @@ use crate::{Error, Index, Result, Tree};
 /// How long a manual compaction sleeps while other threads run the parts that it waits for.
 const MANUAL_PAUSE: Duration = Duration::from_millis(1);
 
-/// The most compactions at a time. Each may have `2 * slots` parts that are started but not
+/// The most compactions at a time. Each may have `2 * workers` parts that are started but not
 /// installed.
 const RUNNING_MAX: usize = 8;
-const OPEN_PARTS_PER_SLOT: usize = 2;
+const OPEN_PARTS_PER_WORKER: usize = 2;
 
 /// The most compactions at a time while disk space is scarce. Each then runs one part at a time, so
 /// that their output fits into the reserve.
@@ -54,7 +56,7 @@ const COMPACTION_LOCK: &str = "no earlier compaction panicked";
 #[derive(Default)]
 pub(crate) struct Compactions {
     /// Shared by the slices that are running, and taken exclusively to suspend them.
-    gate: RwLock<()>,
+    pub(in crate::tree) gate: RwLock<()>,
     /// Locked to start a compaction and to install a part, so the claims always match the version.
     picking: Mutex<Picking>,
     /// Changed only under `picking`. Slices need only this lock, which is never held for long.
@@ -68,10 +70,9 @@ pub(crate) struct Compactions {
 
 #[derive(Default)]
 pub(in crate::tree) struct Picking {
-    /// The conditions under which the scheduler last found nothing to start: the version number,
-    /// the size ratio rounded down, and whether the store was mostly read. Picking is skipped until
-    /// one of them changes. `None` forces the next pick.
-    idle_at: Option<(u64, u64, bool)>,
+    /// The conditions under which the scheduler last found nothing to start. Picking is skipped
+    /// until one of them changes. `None` forces the next pick.
+    idle_at: Option<Conditions>,
     /// The number of manual compactions in progress.
     manual: usize,
     /// The last merge that a manual compaction has started.
@@ -80,6 +81,15 @@ pub(in crate::tree) struct Picking {
     /// compaction began. Later compactions avoid them.
     corrupt: BTreeMap<TableId, Index>,
     scheduler: Scheduler,
+}
+
+/// The facts whose change can make a compaction due.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Conditions {
+    version: u64,
+    /// Rounded down to a whole number, because it varies a little all the time.
+    size_ratio: u64,
+    is_mostly_read: bool,
 }
 
 impl Picking {
@@ -106,6 +116,17 @@ impl Compactions {
         self.running.lock().expect(LIST_LOCK).clone()
     }
 
+    /// Waits for the running slices. No other runs until the result is dropped.
+    ///
+    /// The caller must not hold `Storage::lock_for_changes`, because that allows a deadlock:
+    ///
+    /// 1. A writer has suspended compactions, and needs that lock to flush.
+    /// 2. The caller holds that lock, and waits here for the writer.
+    /// 3. `Tree::close` waits for the caller, and meanwhile keeps the writer from the lock.
+    pub(crate) fn suspend(&self) -> RwLockWriteGuard<'_, ()> {
+        self.gate.write().expect(COMPACTION_LOCK)
+    }
+
     fn claims(&self) -> Claims {
         Claims::new(self.running().iter().map(|job| Arc::clone(&job.claim)).collect())
     }
@@ -125,7 +146,7 @@ impl Tree {
     ///
     /// The same as [`work`](Tree::work).
     pub fn compact_work(&self) -> Result<Worked> {
-        self.compact_in(self.next_slot(), None, SLICE_LEN)
+        self.compact_in(self.next_worker(), None, SLICE_LEN)
     }
 
     /// Runs a manual compaction to its end. Other threads may help with its parts, and `wake` is
@@ -137,7 +158,7 @@ impl Tree {
     ) -> Result<()> {
         let run = || loop {
             let offers = self.work_offers();
-            let worked = self.compact_in(self.slots, Some(manual), SLICE_LEN)?;
+            let worked = self.compact_in(self.workers, Some(manual), SLICE_LEN)?;
             if self.work_offers() != offers {
                 wake();
             }
@@ -164,11 +185,11 @@ impl Tree {
         result
     }
 
-    /// Runs a slice of about `budget` bytes in `slot`, or a task that only edits the manifest. It
+    /// Runs a slice of about `budget` bytes as `worker`, or a task that only edits the manifest. It
     /// is idle if nothing is due, or if other threads have all parts.
     pub(crate) fn compact_in(
         &self,
-        slot: usize,
+        worker: usize,
         manual: Option<&ManualCompaction>,
         budget: usize,
     ) -> Result<Worked> {
@@ -178,6 +199,7 @@ impl Tree {
         if self.remove_obsolete() == Worked::Done {
             return Ok(Worked::Done);
         }
+        // This must not wait, because the gate precedes the directory in the lock order.
         let Ok(_gate) = self.compactions.gate.try_read() else { return Ok(Worked::Idle) };
         let _slice = self.begin_slice();
 
@@ -188,32 +210,32 @@ impl Tree {
                 return Ok(Worked::Done);
             }
             drop(picking);
-            return self.run_part(slot, budget);
+            return self.run_part(worker, budget);
         }
 
-        if self.run_part(slot, budget)? == Worked::Done
+        if self.run_part(worker, budget)? == Worked::Done
             || self.start_next(&mut self.compactions.picking(), manual)? == Worked::Done
         {
             return Ok(Worked::Done);
         }
-        self.run_part(slot, budget)
+        self.run_part(worker, budget)
     }
 
     /// Runs one slice of the next compaction that has a part to spare. If no compaction is
     /// running, it reads metadata that opening has skipped.
-    fn run_part(&self, slot: usize, budget: usize) -> Result<Worked> {
+    fn run_part(&self, worker: usize, budget: usize) -> Result<Worked> {
         let mut jobs = self.compactions.running();
         if jobs.is_empty() {
-            // Only a manual compaction uses the slot number `self.slots`. Its caller should not
+            // Only a manual compaction uses the worker number `self.workers`. Its caller should not
             // have to wait for this unrelated work.
-            let has_read = slot < self.slots && self.load_next_metadata();
+            let has_read = worker < self.workers && self.load_next_metadata();
             return Ok(if has_read { Worked::Done } else { Worked::Idle });
         }
         let first = self.compactions.turn.fetch_add(1, Ordering::Relaxed) % jobs.len();
         jobs.rotate_left(first);
 
         for job in &jobs {
-            match self.run_part_of(job, slot, budget) {
+            match self.run_part_of(job, worker, budget) {
                 Ok(Worked::Idle) => {}
                 Ok(Worked::Done) => return Ok(Worked::Done),
                 Err(error) => {
@@ -228,9 +250,10 @@ impl Tree {
         Ok(Worked::Idle)
     }
 
-    fn run_part_of(&self, job: &Arc<Compaction>, slot: usize, budget: usize) -> Result<Worked> {
-        let open_max = if self.is_short_of_space() { 1 } else { OPEN_PARTS_PER_SLOT * self.slots };
-        let (number, mut part) = match job.take(slot, open_max)? {
+    fn run_part_of(&self, job: &Arc<Compaction>, worker: usize, budget: usize) -> Result<Worked> {
+        let open_max =
+            if self.is_short_of_space() { 1 } else { OPEN_PARTS_PER_WORKER * self.workers };
+        let (number, mut part) = match job.take(worker, open_max)? {
             None => return Ok(Worked::Idle),
             Some(Taken::Paused(number, part)) => (number, *part),
             Some(Taken::New(number, share)) => {
@@ -251,7 +274,7 @@ impl Tree {
         };
         // Another part has failed and ended the compaction. Returning `Done` would make this thread
         // start the same task again at once.
-        if !job.put_back(number, part, slot, progress) {
+        if !job.put_back(number, part, worker, progress) {
             return Ok(Worked::Idle);
         }
         self.gauges.note_progress(&self.compactions.running.lock().expect(LIST_LOCK));
@@ -326,11 +349,11 @@ impl Tree {
 
             // Picking examines all tables, so it is skipped after a step where possible. A step
             // releases no claim. It can make a new task due only by adding garbage to value files.
-            if let Some((idle_number, ..)) = &mut picking.idle_at
-                && *idle_number + 1 == number
+            if let Some(idle_at) = &mut picking.idle_at
+                && idle_at.version + 1 == number
                 && !has_garbage
             {
-                *idle_number = number;
+                idle_at.version = number;
             }
         }
         self.gauges.note_dropped(dropped, &self.state().version);
@@ -399,8 +422,9 @@ impl Tree {
     /// Abandons all compactions, frees their disk space, and then runs `write` before any can start
     /// again. That space is their unfinished output, and the replaced inputs that no reader uses.
     pub(crate) fn with_space_of_compactions<T>(&self, write: impl FnOnce() -> T) -> Result<T> {
+        let gate = self.compactions.suspend();
         let guard = self.storage.lock_for_changes()?;
-        let _gate = self.suspend_compactions();
+        self.abandon_compactions(&gate);
         while self.remove_obsolete() == Worked::Done {}
 
         // The write may flush, which takes this lock too.
@@ -408,14 +432,12 @@ impl Tree {
         Ok(write())
     }
 
-    /// Abandons all compactions. None starts until the result is dropped.
-    pub(crate) fn suspend_compactions(&self) -> RwLockWriteGuard<'_, ()> {
-        let gate = self.compactions.gate.write().expect(COMPACTION_LOCK);
+    /// Ends the [suspended](Compactions::suspend) compactions, and removes their unfinished output.
+    pub(crate) fn abandon_compactions(&self, _suspended: &RwLockWriteGuard<'_, ()>) {
         let mut picking = self.compactions.picking();
         for job in self.compactions.running() {
             self.end_compaction(&mut picking, &job);
         }
-        gate
     }
 
     /// Starts the most urgent task that does not overlap a running one. A task that only edits the
@@ -435,7 +457,11 @@ impl Tree {
         }
 
         let load = self.load();
-        let now = Some((version.number, load.size_ratio / 100, load.is_mostly_read));
+        let now = Some(Conditions {
+            version: version.number,
+            size_ratio: load.size_ratio / 100,
+            is_mostly_read: load.is_mostly_read,
+        });
         let has_room = running.len() < if is_short { SCARCE_RUNNING_MAX } else { RUNNING_MAX };
 
         if self.is_compaction_corrupt() && picking.idle_at != now {
@@ -495,14 +521,20 @@ impl Tree {
     ) -> Result<Weak<Compaction>> {
         self.manifest().check()?;
         let claim = Claim::of(&task, &version.shape());
+        if !canary!("engine/compactions-overlap") {
+            let claims = self.compactions.claims();
+            let is_shared = claim.inputs().iter().any(|id| claims.is_input(*id));
+            assert!(!is_shared, "no table is an input of two tasks");
+        }
+
         let mut started = Weak::new();
         let edited = match task {
-            Task::Remove(removed) => self.install(Edit { removed, ..Edit::default() }, &[], |_| ()),
+            Task::Remove(removed) => self.remove_unread(version, removed),
             Task::Move { tables, to } => self.move_down(tables, to),
             Task::Merge(inputs) => {
                 let keys_max = self.table_keys_max();
                 let job =
-                    Compaction::new(version, &inputs, claim, &self.options, self.slots, keys_max);
+                    Compaction::new(version, &inputs, claim, &self.options, self.workers, keys_max);
                 let job = Arc::new(job);
                 started = Arc::downgrade(&job);
                 self.compactions.running.lock().expect(LIST_LOCK).push(job);
@@ -516,8 +548,21 @@ impl Tree {
         Ok(started)
     }
 
+    /// Removes tables and value files that hold no visible data.
+    fn remove_unread(&self, version: &Version, removed: Vec<(u8, TableId)>) -> Result<()> {
+        // A live value may go only together with its pointer (invariant E15).
+        let ids: BTreeSet<TableId> = removed.iter().map(|(_, id)| *id).collect();
+        let tables = version.shape().into_iter().flatten().filter(|table| ids.contains(&table.id));
+        let pointed: u64 = tables.map(|table| table.pointed).sum();
+        let live = version.values.usage_of(&removed).live();
+        assert_eq!(pointed, live, "no remaining table points into a removed value file");
+
+        self.install(Edit { removed, ..Edit::default() }, &[], |_| ())
+    }
+
     fn move_down(&self, removed: Vec<(u8, TableId)>, to: u8) -> Result<()> {
         assert!(usize::from(to) < LEVELS, "tables move between levels");
+        assert!(removed.iter().all(|(from, _)| *from < to), "older data never rises above newer");
         let manifest = self.manifest();
         let levels = &manifest.contents().levels;
         let moved = |(from, id): &(u8, TableId)| (to, levels[usize::from(*from)][id].clone());

@@ -56,11 +56,12 @@ impl Tree {
     ///
     /// The same as [`work`](Tree::work).
     pub fn flush_work(&self, synced: Index) -> Result<Worked> {
-        self.flush_in(self.next_slot(), synced, SLICE_LEN)
+        self.flush_in(self.next_worker(), synced, SLICE_LEN)
     }
 
-    /// Runs a slice of about `budget` bytes in `slot`. It is idle if other threads have all parts.
-    pub(crate) fn flush_in(&self, slot: usize, synced: Index, budget: usize) -> Result<Worked> {
+    /// Runs a slice of about `budget` bytes as `worker`. It is idle if other threads have all
+    /// parts.
+    pub(crate) fn flush_in(&self, worker: usize, synced: Index, budget: usize) -> Result<Worked> {
         let _guard = self.storage.lock_for_changes()?;
         let Ok(_gate) = self.flushes.gate.try_read() else { return Ok(Worked::Idle) };
         let _slice = self.begin_slice();
@@ -70,7 +71,7 @@ impl Tree {
             *job = self.next_flush(synced)?;
         }
         let Some(flush) = job.as_mut() else { return Ok(Worked::Idle) };
-        let Some((number, mut part)) = flush.take(slot) else { return Ok(Worked::Idle) };
+        let Some((number, mut part)) = flush.take(worker) else { return Ok(Worked::Idle) };
         let id = flush.id();
         drop(job);
 
@@ -92,9 +93,11 @@ impl Tree {
             }
         };
 
-        if flush.put_back(number, part, slot, progress.is_done) {
+        if flush.put_back(number, part, worker, progress.is_done) {
             self.offer_work();
         }
+        // `job` stays locked until the memtable has left the state. Otherwise another thread would
+        // start to flush it a second time.
         if let Some(edit) = flush.take_edit() {
             self.install_flush(&job.take().expect("a flush is running"), edit)?;
         }
@@ -130,7 +133,7 @@ impl Tree {
         let id = self.offer_work();
         let version = Arc::clone(&state.version);
         let storage = self.storage.clone();
-        Ok(Some(Flush::new(id, Arc::clone(oldest), version, storage, &self.options, self.slots)))
+        Ok(Some(Flush::new(id, Arc::clone(oldest), version, storage, &self.options, self.workers)))
     }
 
     fn install_flush(&self, flush: &Flush, added: Edit) -> Result<()> {
@@ -143,6 +146,12 @@ impl Tree {
             keyspaces: sealed.keyspaces.changed_since(&self.manifest().contents().keyspaces),
             ..added
         };
+
+        // The edit lets the WAL be trimmed up to `index`, which would lose the entries of any older
+        // memtable that is still unflushed.
+        let is_oldest = self.state().sealed.last().is_some_and(|last| Arc::ptr_eq(last, sealed));
+        assert!(is_oldest, "no older memtable waits for its flush");
+        assert!(sealed.last <= self.applied(), "only applied entries are flushed");
 
         let mut ingested_tables = &[][..];
         if let Some(ingested) = &sealed.ingested {

@@ -5,9 +5,10 @@
 //! for an fsync.
 //!
 //! One [flush](flushes) and several [compactions] can be in progress at once. Each is divided into
-//! *parts* that different threads can run. A thread passes its *slot*, a worker number whose only
-//! purpose is to keep a part on the same thread where possible. A caller without a slot of its own
-//! uses the slots in turn, so that a single-threaded simulation has several parts in progress too.
+//! *parts* that different threads can run. A thread passes its *worker* number, whose only
+//! purpose is to keep a part on the same thread where possible. A caller without a number of its
+//! own uses the numbers in turn, so that a single-threaded simulation has several parts in progress
+//! too.
 //!
 //! Every result is *installed* the same way: its tables are opened, one edit is appended to the
 //! manifest, and the state that readers see is replaced. Obsolete files are removed once no reader
@@ -43,9 +44,9 @@ pub(crate) const SLICE_LEN: usize = 256 << 10;
 /// The maximum number of files that one slice removes.
 const REMOVALS_PER_SLICE: usize = 8;
 
-/// The number of slots of a tree whose owner drives it. It does not depend on the machine, so that
-/// a simulation runs the same everywhere.
-pub(crate) const SLOTS_DEFAULT: usize = 3;
+/// The number of workers of a tree whose owner drives it. It does not depend on the machine, so
+/// that a simulation runs the same everywhere.
+pub(crate) const WORKERS_DEFAULT: usize = 3;
 
 /// A guard that records a panic during a slice. The slice's part is then lost, and other threads
 /// must not wait for it.
@@ -78,9 +79,9 @@ impl Tree {
         self.compact_work()
     }
 
-    /// Returns the slot for a caller that has none of its own.
-    pub(crate) fn next_slot(&self) -> usize {
-        self.next_slot.fetch_add(1, Ordering::Relaxed) % self.slots
+    /// Returns the worker number for a caller that has none of its own.
+    pub(crate) fn next_worker(&self) -> usize {
+        self.next_worker.fetch_add(1, Ordering::Relaxed) % self.workers
     }
 
     fn begin_slice(&self) -> Option<Slice<'_>> {
@@ -152,6 +153,10 @@ impl Tree {
         // Versions change only under the manifest's lock, so this one stays current.
         let old = Arc::clone(&self.state().version);
         old.forget_range_tombstones(&mut edit);
+        assert_eq!(old.flushed, manifest.contents().flushed, "the version matches the manifest");
+        // Opening refuses overlapping tables, so such an edit must never reach the disk.
+        assert_eq!(manifest.contents().check_levels_after(&edit), Ok(()), "levels stay sorted");
+
         let appended = manifest.append(&edit);
         self.counters().manifest = manifest.number();
         if let Err(error) = appended {
@@ -163,6 +168,7 @@ impl Tree {
         }
 
         let version = Arc::new(old.after(&opened, manifest.contents()));
+        // A table that is moved or trimmed is both removed and added, and keeps its file.
         let kept: BTreeSet<TableId> = edit.added.iter().map(|(_, table)| table.id).collect();
         let gone: BTreeSet<TableId> = edit.removed.iter().map(|(_, id)| *id).collect();
         let is_gone = |table: &&Arc<Table>| {
@@ -178,6 +184,7 @@ impl Tree {
         });
         // The WAL may now be trimmed up to this index, because the manifest that records it is
         // durable (invariant E5).
+        assert!(self.trimmable() <= flushed, "the tables hold all that the WAL may have trimmed");
         self.confirmed.store(flushed.0, Ordering::Release);
         self.obsolete.lock().expect(LIST_LOCK).extend(obsolete);
 
@@ -186,7 +193,7 @@ impl Tree {
         let uncertain = std::mem::take(&mut *self.uncertain.lock().expect(LIST_LOCK));
         for id in uncertain {
             // A retried checkpoint installation adds the same tables again.
-            if !kept.contains(&id) {
+            if !manifest.contents().has_table(id) {
                 let _ = self.storage.remove(id);
             }
         }
@@ -212,6 +219,10 @@ impl Tree {
         }
         for table in removed {
             let id = table.meta().id;
+            let is_live = self.state().version.tables().any(|live| live.meta().id == id);
+            assert!(!is_live, "table {id} is removed while the current version has it");
+
+            // The file is closed first, because the system frees no space while it is open.
             drop(table);
             if self.storage.remove(id).is_ok() {
                 self.counters().tables_removed += 1;
