@@ -129,6 +129,7 @@ impl Source for GroupSource {
         if let Some(failure) = self.group.failure() {
             return Err(failure.into());
         }
+        // Without a majority no confirmation can come, and waiting would only delay the shutdown.
         let has_given_up = || self.node.iter().any(|node| node.has_given_up_on(self.group.id()));
         if has_given_up() {
             return Err("this node is stopping, and has no majority".into());

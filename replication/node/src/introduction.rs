@@ -19,6 +19,7 @@ use crate::logins::Attempt;
 use crate::platform::clock::Randomness;
 use crate::platform::net;
 use crate::sync::lock;
+use crate::transport::NO_NODE;
 use crate::transport::link::Error;
 use crate::transport::{Security, calls};
 use crate::{NodeOptions, Secret};
@@ -95,7 +96,7 @@ impl Caller {
     /// `local`, this machine's address on a trusted connection.
     pub(crate) fn learn_host(&self, local: IpAddr) {
         let mut entry = lock(&self.entry);
-        let is_guess = self.is_host_unknown && entry.info(NodeId(0)).is_loopback();
+        let is_guess = self.is_host_unknown && entry.info(NO_NODE).is_loopback();
         if is_guess && local != Ipv4Addr::LOCALHOST {
             let host = if local.is_ipv6() { format!("[{local}]") } else { local.to_string() };
             set_host(&mut entry, &host);

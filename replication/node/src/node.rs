@@ -7,6 +7,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `host` | opens and deletes replicas as the map says |
+//! | `histories` | checks that a removed replica has no committed entry that its group lacks |
 //! | `named` | finds or creates a group by its name |
 //! | `planner` | repairs and balances the placement of replicas |
 //! | `leaders` | measures round trips, for the choice of leaders |
@@ -226,6 +227,7 @@ impl Node {
     pub async fn change_map(&self, change: MapChange) -> Result<Arc<ClusterMap>> {
         let warned = departure::announce(self, &change).await;
         let changed = self.inner.network.control.change(change).await;
+        // After an error that is not a refusal, the removal may still take effect.
         if let Some(warned) = warned
             && matches!(changed, Err(ChangeError::Refused(_)))
         {
@@ -593,6 +595,7 @@ impl Node {
     ///
     /// As for [`GroupHandle::close`].
     pub fn close(&self) -> Result<()> {
+        // The groups need the network to transfer their leadership.
         let closed = self.close_groups();
         closed.and(self.inner.network.stop())
     }
@@ -612,6 +615,7 @@ impl Node {
     }
 
     fn close_groups(&self) -> Result<()> {
+        // Stop the host thread first. It would reopen the groups, and it needs the lock below.
         let host = lock(&self.inner.host).take().map(HostThread::stop);
         let mut storage = lock(&self.inner.storage);
         *storage = Storage { disk: None, is_closed: true };
@@ -646,11 +650,12 @@ impl Node {
     ) -> Result<GroupHandle> {
         let Inner { dir, network, groups, .. } = &*self.inner;
         let id = options.db.group;
+        // Hold the lock to the end, so that no group is opened twice or is missed by `close`.
         let mut storage = lock(&self.inner.storage);
         if self.hosted(id).is_some() {
             return Err(Error::InvalidInput(format!("group {id} is already open on this node")));
         }
-        if network.routes.count() >= NODE_REPLICAS_MAX {
+        if network.mailboxes.count() >= NODE_REPLICAS_MAX {
             let reason = format!("a node is limited to {NODE_REPLICAS_MAX} open groups");
             return Err(Error::InvalidInput(reason));
         }
@@ -689,6 +694,7 @@ impl Node {
         network.calls.fence_if_rolled_back();
         self.current_map()?;
 
+        assert!(self.hosted(id).is_none(), "a node runs one replica of group {id}");
         let group = GroupHandle::start_replicated(replica, network.clone(), options)?;
         groups.send_modify(|groups| drop(Arc::make_mut(groups).insert(id, group.clone())));
         Ok(group)

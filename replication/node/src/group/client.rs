@@ -55,6 +55,8 @@ impl GroupHandle {
         let timeout = self.inner.request_timeout;
         let mut deadline = Delay::new(timeout);
         loop {
+            // The same read continues through all extensions. A new one would get a later read
+            // index, and could wait behind further large entries.
             let mut read = pin!(self.confirm_read());
             let confirmed = loop {
                 if let Some(confirmed) = until(&mut deadline, &mut read).await {
@@ -170,6 +172,7 @@ impl GroupHandle {
         loop {
             let result = block_on(until(&mut deadline, self.admin(AdminCommand::Transfer(to))));
             let result = result.ok_or(Error::Unknown)?;
+            // Once a transfer has started, a later refusal does not prove that it has failed.
             was_accepted |= result.is_ok();
 
             let is_late =

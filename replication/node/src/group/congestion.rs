@@ -3,12 +3,12 @@
 //! Such a write is slow but not lost, so its proposer should wait instead of timing out. While a
 //! replica has uncommitted or forwarded writes, it does this on each tick:
 //!
-//! 1. It records a *mark* for each peer: the current end of the send queue to that peer.
-//! 2. If frames before a mark are still queued after `FULL_AFTER`, the link is *full*. It does not
-//!    matter to which group those frames belong.
-//! 3. When all frames before the marks have been sent, it sets new marks, but only if the group's
-//!    log has advanced. Otherwise the traffic of other groups could keep extending the timeout of a
-//!    write that is really waiting for a hung disk.
+//! 1. It takes a *sample*, which records the current end of the send queue to each peer.
+//! 2. If frames before such an end are still queued after `FULL_AFTER`, the link is *full*. It does
+//!    not matter to which group those frames belong.
+//! 3. When all those frames have been sent, it takes a new sample, but only if the group's log has
+//!    advanced. Otherwise the traffic of other groups could keep extending the timeout of a write
+//!    that is really waiting for a hung disk.
 //!
 //! A dead peer does not count as a full link for long, because its queue is dropped when its
 //! connection closes.
@@ -26,11 +26,11 @@ const FULL_AFTER: Duration = Duration::from_millis(100);
 
 /// Watches the links of one replica.
 #[derive(Default)]
-pub(super) struct Congestion(Option<Marks>);
+pub(super) struct Congestion(Option<Sample>);
 
-/// The state of the replica and of its send queues when the marks were set.
-struct Marks {
-    set_at: Instant,
+/// The state of the replica and of its send queues at one time.
+struct Sample {
+    taken_at: Instant,
     term: Term,
     committed: Index,
     last: Index,
@@ -56,22 +56,22 @@ impl Congestion {
         };
 
         let is_leader = status.role == Role::Leader;
-        if let Some(marks) = self.0.as_ref().filter(|marks| marks.term == status.term) {
-            // If a leader has committed everything that was in its log when the marks were set, its
+        if let Some(sample) = self.0.as_ref().filter(|sample| sample.term == status.term) {
+            // If a leader has committed everything that was in its log at the last sample, its
             // quorum does not need the slow peer, and that link delays no write.
-            let is_waiting = !(is_leader && status.committed >= marks.last)
-                && marks.ends.iter().any(|(node, end)| peers.is_sending(*node, *end));
-            if is_waiting && marks.set_at.elapsed() >= FULL_AFTER {
-                return marks.ends.iter().map(|(node, _)| *node).collect();
+            let is_waiting = !(is_leader && status.committed >= sample.last)
+                && sample.ends.iter().any(|(node, end)| peers.is_sending(*node, *end));
+            if is_waiting && sample.taken_at.elapsed() >= FULL_AFTER {
+                return sample.ends.iter().map(|(node, _)| *node).collect();
             }
 
-            // A new leader commits nothing until its quorum has caught up. It sets its first marks
+            // A new leader commits nothing until its quorum has caught up. It takes a sample
             // before it knows what a peer lacks, and thus before it has queued those entries.
             let is_probed = |peer: &PeerStatus| peer.is_active && peer.state == PeerState::Probing;
             let is_catching_up =
-                status.peers.iter().any(is_probed) || lag_behind_commit(status) < marks.lag;
-            let has_progressed = status.committed > marks.committed
-                || if is_leader { is_catching_up } else { status.last > marks.last };
+                status.peers.iter().any(is_probed) || lag_behind_commit(status) < sample.lag;
+            let has_progressed = status.committed > sample.committed
+                || if is_leader { is_catching_up } else { status.last > sample.last };
             if is_waiting || !has_progressed {
                 return Vec::new();
             }
@@ -81,7 +81,7 @@ impl Congestion {
         let ends = others.map(NodeId::hosting).map(|node| (node, peers.queue_end(node))).collect();
         let Status { term, committed, last, .. } = *status;
         let lag = lag_behind_commit(status);
-        self.0 = Some(Marks { set_at: Instant::now(), term, committed, last, lag, ends });
+        self.0 = Some(Sample { taken_at: Instant::now(), term, committed, last, lag, ends });
         Vec::new()
     }
 }

@@ -32,6 +32,12 @@ use crate::sync::{join, lock};
 /// write, without waiting for the end of the event loop's iteration.
 const HELPER_ENTRIES_MIN: u64 = 256;
 
+/// A local group has no elections, so all its entries have this term.
+const LOCAL_TERM: u64 = 0;
+
+/// The value of `Local::stalled_at` while the disk makes progress. No entry has this index.
+const NOT_STALLED: u64 = 0;
+
 pub(super) struct Local {
     db: Engine,
     shared: Arc<Shared>,
@@ -44,7 +50,7 @@ pub(super) struct Local {
     acknowledges_early: AtomicBool,
     /// Entries that were appended but not yet submitted to the disk.
     unsubmitted: AtomicU64,
-    /// The first entry that was not durable when a write timed out. It is 0 if there is no stall.
+    /// The first entry that was not durable when a write timed out, or `NOT_STALLED`.
     stalled_at: AtomicU64,
     /// The index of the executor's last entry.
     last_round: AtomicU64,
@@ -93,7 +99,7 @@ impl Local {
             has_keyspaces: AtomicBool::new(false),
             acknowledges_early: AtomicBool::new(false),
             unsubmitted: AtomicU64::new(0),
-            stalled_at: AtomicU64::new(0),
+            stalled_at: AtomicU64::new(NOT_STALLED),
             last_round: AtomicU64::new(0),
             executor: OnceLock::new(),
             helper,
@@ -118,8 +124,8 @@ impl Local {
             }
         });
         self.executor.get_or_init(|| thread.expect("a thread can be started at startup"));
-        // A local group is always its own leader, and has only the term 0.
-        execution.lead(Some(0), &Refusal::Closed);
+        // A local group is always its own leader.
+        execution.lead(Some(LOCAL_TERM), &Refusal::Closed);
     }
 
     /// Appends the entry that a round of the executor has produced, if any. Returns whether the log
@@ -156,7 +162,7 @@ impl Local {
         let register = |index: Index| {
             self.last_round.store(index.0, Ordering::Relaxed);
             let waiter = waiter.take().expect("it is called once");
-            self.shared.register(LogId { index, term: 0 }, 1, waiter);
+            self.shared.register(LogId { index, term: LOCAL_TERM }, 1, waiter);
         };
         let appended = self
             .create_keyspaces()
@@ -169,6 +175,7 @@ impl Local {
     }
 
     pub(super) fn submit(&self, entries: &[&[u8]], waiter: Waiter) -> bool {
+        // More appends would fill the log's buffer, and then block the caller's event loop.
         if self.is_stalled() {
             waiter.fail(Failure::Refused(Refusal::Overloaded));
             return false;
@@ -186,7 +193,7 @@ impl Local {
         // The callback runs under the log's lock, before the entries can be applied. Registering
         // the waiter later could miss its replies, because another thread may apply the entries.
         let register = |last: Index| {
-            let first = LogId { index: Index(last.0 + 1 - count), term: 0 };
+            let first = LogId { index: Index(last.0 + 1 - count), term: LOCAL_TERM };
             self.shared.register(first, count, waiter.take().expect("it is called once"));
         };
         let appended = self
@@ -219,6 +226,8 @@ impl Local {
         if self.has_keyspaces.load(Ordering::Acquire) {
             return Ok(());
         }
+        // Hold the lock through the append, so that a concurrent first write neither creates the
+        // keyspaces again nor enters the log before them.
         let mut names = lock(&self.keyspaces);
         let entries = keyspace_entries(&self.db, &names)?;
         if !entries.is_empty() {
@@ -251,6 +260,7 @@ impl Local {
         if let Some(execution) = self.shared.execution() {
             execution.wake();
         }
+        // Raise the target before the wake-up, or the helper could read the old one and sleep.
         self.helper.target.fetch_max(self.db.log().last().0, Ordering::Release);
         self.wake_helper();
     }
@@ -288,14 +298,14 @@ impl Local {
     fn is_stalled(&self) -> bool {
         let stalled_at = self.stalled_at.load(Ordering::Relaxed);
         // A failed log refuses appends itself, with a more useful error.
-        if stalled_at == 0 || self.shared.failure().is_some() {
+        if stalled_at == NOT_STALLED || self.shared.failure().is_some() {
             return false;
         }
         let is_stalled = self.db.durable().0 < stalled_at && self.db.log().last().0 >= stalled_at;
         if is_stalled {
             self.wake_helper()
         } else {
-            self.stalled_at.store(0, Ordering::Relaxed)
+            self.stalled_at.store(NOT_STALLED, Ordering::Relaxed)
         }
         is_stalled
     }

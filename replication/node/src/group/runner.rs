@@ -102,6 +102,7 @@ impl Slot {
         let mut turn = self.turn();
         while !turn.run(|driver| driver.is_idle())? {
             if turn.run(|driver| driver.must_stop())? {
+                // Empty the slot, so that all inputs during the shutdown go through the queue.
                 let driver = turn.driver.take()?;
                 drop(turn);
                 driver.shut_down();
@@ -153,7 +154,8 @@ impl Runner {
     }
 
     pub(super) fn start(&self, driver: Driver) {
-        *lock(&self.slot.driver) = Some(Box::new(driver));
+        let previous = lock(&self.slot.driver).replace(Box::new(driver));
+        assert!(previous.is_none(), "a runner has one driver");
         self.wake();
     }
 

@@ -116,6 +116,7 @@ impl ExecutorThread {
     /// Refuses the queued proposals, and waits for the running round.
     pub(super) fn close(&self) -> Result<()> {
         self.execution.lead(None, &Refusal::Closed);
+        // Set the flag before the signal, or the worker could wait for another `LINGER`.
         self.is_closed.store(true, Ordering::Release);
         let _ = self.wake.try_send(());
 

@@ -127,6 +127,8 @@ impl Directory {
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
+        // An unreadable replica must not pass for an empty directory, which may found a new
+        // cluster.
         first_error.map_or(Ok(None), |error| Err(error.into()))
     }
 
@@ -137,6 +139,11 @@ impl Directory {
         outcome: Outcome,
         local: Option<&LocalData>,
     ) -> Result<Controller> {
+        if let Outcome::Founded(own, map, _) = &outcome {
+            assert!(map.nodes.contains_key(own), "a founder is a member of its cluster");
+        }
+
+        // Convert the data before saving the map. A start that finds a map converts nothing.
         let (own, map, verb) = match outcome {
             Outcome::Founded(own, map, holders) if contents.has_data => {
                 (own, self.bring_data(map, own, &holders, local)?, "founded")
@@ -159,6 +166,8 @@ impl Directory {
         let controller =
             Controller::create(disk, &self.path, control_config(), own, contents.id, map)?;
 
+        // The markers go last. After a crash, data with neither a marker nor a map could not found
+        // its cluster.
         self.remove_markers()?;
         tracing::info!("this node has {verb} cluster {cluster} as node {own}");
         Ok(controller)
@@ -263,6 +272,7 @@ fn add_other_founders(mut map: ClusterMap, own: NodeId) -> Result<ClusterMap> {
     for node in others {
         let next =
             map.apply(&MapChange::KeepMember(node)).map_err(|error| Error::Map(error.into()))?;
+        // No other node has seen this map yet, so it is still the first version.
         map = ClusterMap { version: map.version, ..next.unwrap_or(map) };
     }
     Ok(map)

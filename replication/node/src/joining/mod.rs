@@ -53,7 +53,7 @@ const MEET_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Joining {
     caller: Arc<Caller>,
-    result: Arc<Outlet>,
+    result: Arc<StartResult>,
     /// `None` if the directory had a map from the start.
     waiting: Option<Arc<Waiting>>,
     /// Dropping the sender stops the thread.
@@ -62,7 +62,7 @@ pub struct Joining {
 
 /// The node once it is open, or why it could not be opened.
 #[derive(Debug)]
-struct Outlet {
+struct StartResult {
     node: Mutex<Option<std::result::Result<Node, String>>>,
     /// Disconnects once `node` is set.
     filled: Receiver<()>,
@@ -84,7 +84,7 @@ impl Joining {
 
         let directory = Directory::open(dir.as_ref())?;
         let (filling, filled) = channel::bounded(1);
-        let result = Arc::new(Outlet { node: Mutex::default(), filled });
+        let result = Arc::new(StartResult { node: Mutex::default(), filled });
         if let Some(controller) = directory.resume()? {
             let node =
                 Node::start(directory.path(), &options, caller.clone(), listener, controller)?;
@@ -112,6 +112,8 @@ impl Joining {
             let caller = caller.clone();
             move || {
                 let decided = waiting.clone().run(requests, options.must_init);
+                // The port stays bound until the node takes it over, so no other program can get
+                // it.
                 let answering = listener.try_clone().map_err(Error::System)?;
                 let answering = answer_calls(answering, caller.security().clone(), waiting);
                 let outcome = wait_for_outcome(decided, answering, stopped)?;
@@ -122,10 +124,11 @@ impl Joining {
             }
         };
 
-        let outlet = result.clone();
+        let shared = result.clone();
         let thread = thread::spawn("joining", move || {
             let node = open();
-            *lock(&outlet.node) = Some(node.map_err(|error| error.to_string()));
+            *lock(&shared.node) = Some(node.map_err(|error| error.to_string()));
+            // This wakes `wait`, which must find the result.
             drop(filling);
         });
         let thread = Mutex::new(Some((thread.map_err(Error::System)?, stop)));
@@ -145,7 +148,7 @@ impl Joining {
     /// [`Error::Waiting`] says for whom or for what the node is still waiting. After
     /// [`Error::NotJoined`], it never will belong to one.
     pub fn wait(&self, timeout: Duration) -> Result<Node> {
-        let Outlet { node, filled } = &*self.result;
+        let StartResult { node, filled } = &*self.result;
         if !timeout.is_zero() {
             let _ = filled.recv_timeout(timeout);
         }

@@ -29,6 +29,7 @@ use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
 use crate::platform::clock::{self, Instant, Randomness};
 use crate::platform::task::JoinSet;
 use crate::sync::lock;
+use crate::transport::NO_NODE;
 use crate::transport::{Greeter, Greeting, link};
 use crate::{ClusterId, NodeId, NodeInfo};
 
@@ -230,7 +231,7 @@ impl Waiting {
             sleep(FOUNDING_DELAY.saturating_sub(self.started.elapsed())).await;
         }
         let may_found = self.started.elapsed() >= FOUNDING_DELAY;
-        let mut replies = self.look_around().await;
+        let mut replies = self.call_known_nodes().await;
 
         // The contact may have expired during the calls. Its cluster has then stopped calling this
         // address, so ignore its reply unless it is a listed node.
@@ -273,7 +274,7 @@ impl Waiting {
         self.caller.join().is_empty() && replies.is_empty() && may_found(&lock(&self.notes))
     }
 
-    async fn look_around(self: &Arc<Self>) -> Replies {
+    async fn call_known_nodes(self: &Arc<Self>) -> Replies {
         let contact = lock(&self.notes).contact().map(|contact| contact.address.clone());
         let own = self.caller.entry().peer_address;
 
@@ -298,7 +299,7 @@ impl Waiting {
         purpose: Purpose,
         within: Duration,
     ) -> Result<Answer, link::Error> {
-        self.caller.call(address, NodeId(0), purpose, within, || self.standing()).await
+        self.caller.call(address, NO_NODE, purpose, within, || self.standing()).await
     }
 
     /// Asks the members in turn, because one may be cut off from the others.
@@ -309,7 +310,7 @@ impl Waiting {
 
         let mut first_setback = None;
         for address in members {
-            match self.apply(address, purpose.clone()).await {
+            match self.request_admission(address, purpose.clone()).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(setback) => first_setback = first_setback.or(Some(setback)),
             }
@@ -324,11 +325,12 @@ impl Waiting {
         if lock(&self.notes).applicant.has_data {
             return Err(Setback::Refused("joining would discard the data of the new node".into()));
         }
-        self.apply(address, Purpose::Meet).await
+        self.request_admission(address, Purpose::Meet).await
     }
 
     /// Asks the node at `address` to admit this one to its cluster.
-    async fn apply(&self, address: &str, purpose: Purpose) -> Result<Outcome, Setback> {
+    async fn request_admission(&self, address: &str, purpose: Purpose) -> Result<Outcome, Setback> {
+        // During the call, the node must not agree to found a cluster or change its slots.
         lock(&self.notes).is_applying = true;
         let answer = self.call(address, purpose, ADMISSION_TIMEOUT).await;
 
@@ -355,6 +357,7 @@ impl Waiting {
         let position = founders.iter().position(|founder| {
             founder.directory == own.directory && founder.peer_address == own.peer_address
         });
+        // `first_map` numbers the founders from 1, in this order.
         let own = NodeId(1 + position.expect("this node is a founder") as u64);
 
         let holders = (1..).map(NodeId).zip(founders).filter_map(|(id, founder)| {

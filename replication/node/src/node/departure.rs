@@ -22,6 +22,10 @@ use crate::sync::until;
 /// How long a removal waits for the node. One that hangs must still be removable.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
+// The bodies of a `DEPARTURE` request.
+const ANNOUNCED: u8 = 1;
+const WITHDRAWN: u8 = 0;
+
 /// Lets a running node finish its requests, if `change` may remove it from the map. Returns that
 /// node.
 pub(super) async fn announce(node: &Node, change: &MapChange) -> Option<NodeId> {
@@ -46,12 +50,12 @@ pub(super) async fn announce(node: &Node, change: &MapChange) -> Option<NodeId> 
         return None;
     }
 
-    let answer = node.request(leaving, service::DEPARTURE, vec![1]);
+    let answer = node.request(leaving, service::DEPARTURE, vec![ANNOUNCED]);
     until(&mut Delay::new(ANSWER_MAX), answer).await;
     Some(leaving)
 }
 
 /// Tells a node that the removal which was announced has been refused.
 pub(super) fn call_off(node: &Node, staying: NodeId) {
-    node.notify(staying, service::DEPARTURE, vec![0]);
+    node.notify(staying, service::DEPARTURE, vec![WITHDRAWN]);
 }

@@ -1,9 +1,15 @@
 //! Compares a replica that has left its group with that group, before its directory is deleted.
 //!
-//! A group that has continued from another history also replaces the replicas that it does not
-//! reach. No leader ever speaks to such a replica, so it cannot find the [`Conflict`] itself, and
-//! it may hold the only copy of acknowledged writes. Its node therefore asks the group's members
-//! whether they have the last entry that the replica knew to be committed.
+//! If a node is rolled back to an old copy of its disk, a group can elect a leader that lacks
+//! committed entries. The group then has *two histories*. A replica that still has those entries
+//! normally reports the [`Conflict`] when that leader contacts it. But if the replica was down, the
+//! group may have replaced it, and deleting it would destroy the only copy of acknowledged writes.
+//!
+//! 1. The node reads the replica's *commit point*, the last entry that it knew to be committed.
+//! 2. It asks the group's members in turn whether they have that entry.
+//! 3. If one has it, the entry is *covered*, and the directory may be deleted.
+//! 4. If one has a different entry there, the node stops serving and keeps its files.
+//! 5. If none can tell, the node asks again after a pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -43,7 +49,7 @@ pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>
 #[derive(Default)]
 pub(super) struct Comparisons {
     pending: BTreeMap<GroupId, (CommitPoint, oneshot::Receiver<Answer>)>,
-    /// The entries that their groups have confirmed.
+    /// The entries that their groups have confirmed, each with its index and its term's mark.
     covered: BTreeSet<(GroupId, u64, u64)>,
     /// For each group, the number of attempts that have had no result.
     attempts: BTreeMap<GroupId, u32>,

@@ -26,6 +26,7 @@ pub(super) async fn find_or_create(node: &Node, name: &str, timeout: Duration) -
             )));
         }
 
+        // Another node may create the group at the same time, so decide again from each new map.
         let change = match map.groups_of(name).next() {
             Some((group, _)) if map.hosts(group, node.id()) => return Ok(group),
             Some((group, _)) => MapChange::JoinGroup(group, node.id()),

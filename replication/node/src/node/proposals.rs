@@ -107,6 +107,7 @@ fn decode(response: Vec<u8>) -> Outcome {
         Ok((_, PeerMessage::ForwardReply { failure, replies, .. })) => {
             failure.map_or(Ok(replies), Err)
         }
+        // The peer may have executed the entry, although its answer cannot be read.
         _ => Err(Failure::Unknown),
     }
 }

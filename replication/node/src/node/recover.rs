@@ -97,6 +97,7 @@ impl Node {
     /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidInput`] if `lost` differs
     /// from the nodes that do not answer, and [`Error::Map`]. It is safe to call this again.
     pub async fn recover(&self, lost: &BTreeSet<NodeId>) -> Result<RecoveryPlan> {
+        // Ask the nodes again, because one may have returned since the operator saw the plan.
         let (map, plan) = self.survey().await?;
         if plan.is_empty() {
             return Ok(plan);
@@ -133,6 +134,7 @@ impl Node {
             (peer, self.run(async move { node.request(peer, service::RECOVERY, Vec::new()).await }))
         };
         let mut reports = BTreeMap::new();
+        // Start all requests before awaiting any, so that the timeouts of lost nodes overlap.
         for (peer, answer) in Vec::from_iter(map.nodes.keys().map(ask)) {
             let bytes = answer.await.map_err(|_| Refusal::Closed)?;
             // This node is running but cannot report all its replicas. Counting it as lost could
@@ -143,6 +145,7 @@ impl Node {
             let report = bytes.ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
             reports.extend(report.map(|report: NodeReport| (peer, report)));
         }
+        // A newer map can have replicas and acceptors that this plan would overlook.
         if reports.values().any(|report| report.map_version > map.version) {
             return Err(not_ready("the cluster map has just changed; try again"));
         }

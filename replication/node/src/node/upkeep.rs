@@ -1,8 +1,11 @@
 //! The periodic tasks that keep a node's addresses current and detect misuse of its directory.
 //!
-//! The node records its addresses in the map, tells its peers how far its directory has come, and
-//! calls the listed nodes that are not its peers. It also syncs the files in which its replicas
-//! record what is committed. Once it is fenced, it closes its groups.
+//! | task | purpose |
+//! |---|---|
+//! | `report` | Records new addresses in the map, and sends the map's version and the committed log indexes to the peers. Closes the groups once the node is fenced. |
+//! | `save_positions` | Saves those reports of the peers, which later reveal a peer whose disk was rolled back. |
+//! | `sync_commit_points` | Syncs the files in which the replicas record their last committed entry. |
+//! | `call_listed_nodes` | Contacts the addresses in the setting `join` that are not in the map. |
 
 use std::collections::BTreeMap;
 use std::path::Path;

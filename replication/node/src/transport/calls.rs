@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::link::{Error, Identity, Link, io_error};
 use super::{Security, Stripe};
 use crate::platform::net::TcpStream;
+use crate::transport::NO_NODE;
 
 /// The timeout for connecting. It allows for several lost packets.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
@@ -63,7 +64,7 @@ pub(crate) async fn call(
     let local = local_ip(&stream)?;
 
     let identity = Identity::without_cluster(own, security.clone());
-    let mut link = Link::dial(stream, &identity, NodeId(0), Stripe::ONLY).await?;
+    let mut link = Link::dial(stream, &identity, NO_NODE, Stripe::ONLY).await?;
     link.send_message(request(local)).await?;
     link.receive_message(within).await
 }

@@ -50,6 +50,7 @@ pub(crate) use writer::Writer;
 
 use crate::platform::clock::{self, Instant};
 use crate::platform::net::TcpStream;
+use crate::transport::NO_NODE;
 use crate::transport::Stripe;
 use crate::transport::peers::Outgoing;
 use crate::transport::secret::{MAC_LEN, Secret};
@@ -171,10 +172,11 @@ impl Link {
         let mut hello = identity.hello(Role::Acceptor, called_by, status, nonce()?);
         if is_call {
             hello.cluster = NO_CLUSTER;
-            hello.from = NodeId(0);
+            hello.from = NO_NODE;
         }
         let acceptor = hello.encode();
         write(&mut stream, &acceptor, "send a hello").await?;
+        // Fail only after the hello has been sent, so that the dialer can log why it was refused.
         let Hello { from: peer, stripe, is_protected, .. } = checked?;
 
         let transcript = Transcript { dialer, acceptor };

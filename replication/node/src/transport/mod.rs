@@ -21,6 +21,8 @@ mod stripe;
 #[cfg(feature = "tls")]
 pub mod tls;
 
+use strandline_replication::group::NodeId;
+
 pub use calls::{Greeter, Greeting};
 pub use datagrams::DatagramStats;
 pub use link::{Frame, FrameKind};
@@ -28,3 +30,6 @@ pub use peers::{Inbox, Peers, Security};
 pub use secret::Secret;
 pub use stage::{TlsStage, UnknownTlsStage};
 pub use stripe::Stripe;
+
+/// Stands for a node whose id is unknown, irrelevant or not assigned yet. Ids start at 1.
+pub(crate) const NO_NODE: NodeId = NodeId(0);

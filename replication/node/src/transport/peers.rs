@@ -47,6 +47,7 @@ use crate::platform::net::Port;
 use crate::platform::task::{JoinSet, Runtime};
 use crate::platform::thread::{self, JoinHandle};
 use crate::sync::lock;
+use crate::transport::NO_NODE;
 use accept::Incoming;
 pub(crate) use accept::answer_calls;
 use failures::{FailureLog, Subject};
@@ -106,7 +107,7 @@ impl Security {
     /// machine.
     pub(crate) fn allows(&self, address: &str) -> bool {
         let node = NodeEntry { peer_address: address.to_owned(), ..NodeEntry::default() };
-        self.is_authenticated() || node.info(NodeId(0)).is_loopback()
+        self.is_authenticated() || node.info(NO_NODE).is_loopback()
     }
 }
 
@@ -120,7 +121,7 @@ pub struct Peers {
 /// The state shared between the transport's thread and the senders.
 struct Transport {
     identity: Identity,
-    /// One queue per route, each with its own lock. The map is replaced as a whole.
+    /// One queue per link, each with its own lock. The map is replaced as a whole.
     outgoing: ShardedLock<Arc<Queues>>,
     /// The stripes on which this node dials its peers. It is locked while the queues are replaced.
     stripes: Mutex<BTreeSet<Stripe>>,
@@ -139,9 +140,9 @@ struct Transport {
 }
 
 /// A peer, and one of the stripes to or from it.
-type Route = (NodeId, Stripe);
+type LinkId = (NodeId, Stripe);
 
-type Queues = BTreeMap<Route, Arc<Outgoing>>;
+type Queues = BTreeMap<LinkId, Arc<Outgoing>>;
 
 /// Something that has arrived from a peer, or has happened to a connection with it.
 #[derive(Debug, PartialEq, Eq)]
@@ -168,7 +169,7 @@ pub enum Direction {
 }
 
 impl Transport {
-    fn has_ended(&self, (peer, stripe): Route, direction: Direction) {
+    fn has_ended(&self, (peer, stripe): LinkId, direction: Direction) {
         if stripe.is_first() && direction == Direction::To {
             self.datagrams.stop_sending(peer);
         }
@@ -244,7 +245,7 @@ impl Peers {
         Peers { shared: self.shared.clone(), stripe }
     }
 
-    /// Calls `action` with this stripe's queue for a peer, unless the peer is unknown.
+    /// Dialers `action` with this stripe's queue for a peer, unless the peer is unknown.
     fn with_queue<T: Default>(&self, to: NodeId, action: impl FnOnce(&Outgoing) -> T) -> T {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(&(to, self.stripe)).map(|outgoing| action(outgoing)).unwrap_or_default()
@@ -303,7 +304,7 @@ impl Peers {
 
     /// Closes this stripe's connection to the peer, which is then dialed again.
     pub(crate) fn redial(&self, to: NodeId) {
-        self.with_queue(to, |outgoing| outgoing.distrusted.notify_waiters());
+        self.with_queue(to, |outgoing| outgoing.must_redial.notify_waiters());
     }
 
     /// Returns the current end of the peer's queue, as a position in the stream of all frames that
@@ -343,12 +344,14 @@ impl Peers {
         let mut queues = Queues::new();
         for node in nodes.others().filter(|node| security.allows(&node.peer_address)) {
             let is_same = old.get(node.id).is_some_and(|old| old.peer_address == node.peer_address);
-            for route in stripes.iter().map(|stripe| (node.id, *stripe)) {
-                let kept = before.get(&route).filter(|_| is_same).cloned();
-                queues.insert(route, kept.unwrap_or_default());
+            for link_id in stripes.iter().map(|stripe| (node.id, *stripe)) {
+                let kept = before.get(&link_id).filter(|_| is_same).cloned();
+                queues.insert(link_id, kept.unwrap_or_default());
             }
         }
 
+        // Publish the list before the queues. `dial_all` reads them in the opposite order, so it
+        // never dials an old address for a new queue.
         *lock(&self.shared.identity.nodes) = nodes;
         *self.shared.outgoing.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(queues);
         self.shared.changed.notify_one();
@@ -377,9 +380,9 @@ impl Drop for Closing {
 async fn run(shared: &Arc<Transport>, listener: Port) -> io::Result<()> {
     let listener = listener.attach()?;
     let mut tasks = JoinSet::new();
-    let mut calls = BTreeMap::new();
+    let mut dialers = BTreeMap::new();
     let incoming = Arc::new(Incoming::default());
-    dial_all(shared, &mut tasks, &mut calls);
+    dial_all(shared, &mut tasks, &mut dialers);
     tasks.spawn(receive_datagrams(shared.clone()));
 
     loop {
@@ -395,7 +398,7 @@ async fn run(shared: &Arc<Transport>, listener: Port) -> io::Result<()> {
             },
             Some(ended) = tasks.join_next() => pass_on_panic(ended).unwrap_or(()),
             () = shared.changed.notified() => {
-                dial_all(shared, &mut tasks, &mut calls);
+                dial_all(shared, &mut tasks, &mut dialers);
                 let nodes = shared.identity.nodes();
                 let is_gone = |peer| !nodes.may_connect(peer);
                 incoming.dismiss(is_gone);
@@ -413,32 +416,32 @@ async fn receive_datagrams(shared: Arc<Transport>) {
     }
 }
 
-/// The queue and the dialing task of each route.
-type Calls = BTreeMap<Route, (Arc<Outgoing>, AbortHandle)>;
+/// The queue and the dialing task of each link.
+type Dialers = BTreeMap<LinkId, (Arc<Outgoing>, AbortHandle)>;
 
 /// Starts a dialing task for each new queue, and stops the tasks whose queue is gone.
-fn dial_all(shared: &Arc<Transport>, tasks: &mut JoinSet<()>, calls: &mut Calls) {
+fn dial_all(shared: &Arc<Transport>, tasks: &mut JoinSet<()>, dialers: &mut Dialers) {
     let queues = shared.queues();
-    calls.retain(|route, (queue, task)| {
-        let is_kept = queues.get(route).is_some_and(|kept| Arc::ptr_eq(kept, queue));
+    dialers.retain(|link_id, (queue, task)| {
+        let is_kept = queues.get(link_id).is_some_and(|kept| Arc::ptr_eq(kept, queue));
         if !is_kept {
             task.abort();
             queue.close();
-            shared.has_ended(*route, Direction::To);
+            shared.has_ended(*link_id, Direction::To);
         }
         is_kept
     });
 
     let nodes = shared.identity.nodes();
-    for (route @ (peer, stripe), queue) in queues.iter() {
-        if calls.contains_key(route) {
+    for (link_id @ (peer, stripe), queue) in queues.iter() {
+        if dialers.contains_key(link_id) {
             continue;
         }
         // An even newer list may have dropped the node. Another notification follows in that case.
         let Some(node) = nodes.get(*peer).cloned() else { continue };
         let task = keep_connected(shared.clone(), node, *stripe, queue.clone());
         let task = tasks.spawn_on(task, &shared.threads.runtime(*stripe));
-        calls.insert(*route, (queue.clone(), task));
+        dialers.insert(*link_id, (queue.clone(), task));
     }
 }
 
@@ -461,6 +464,7 @@ async fn keep_connected(
     let subject = Subject::To(node.id, stripe);
     let mut pause = PAUSE_MIN;
     loop {
+        // Subscribe before dialing, so that a notification during the attempt is not missed.
         let reached = shared.reached.notified();
         match connect(&shared, &node, stripe).await {
             Ok(Some((link, address))) => {
@@ -476,10 +480,12 @@ async fn keep_connected(
 
                 let error = tokio::select! {
                     error = link.send_from(&outgoing) => error,
-                    () = outgoing.distrusted.notified() => {
+                    () = outgoing.must_redial.notified() => {
                         Error::Timeout { operation: "answer a new leader" }
                     }
                 };
+                // Close the queue before reporting the end, so that a sender which reacts to the
+                // report learns that its frame cannot be sent.
                 outgoing.close();
                 shared.has_ended((node.id, stripe), Direction::To);
                 shared.failures.report(subject, &error);

@@ -346,6 +346,7 @@ impl Calls {
             admission.map_err(|error| Verdict::Refused(error.to_string()))
         };
         let mut admitted = admission(&map)?;
+        // Check the address before the map changes. An unreachable member would stay in it.
         self.check_address(call).await.map_err(Verdict::Refused)?;
 
         // Once the map lists the new node, the same rules find it at its address and return
@@ -361,6 +362,7 @@ impl Calls {
             return Err(Verdict::Busy("the node was removed again".into()));
         };
 
+        // Two processes with one id could vote twice in a Paxos round for the cluster map.
         if node == self.own || lock(&self.processes).has_other(node, from.run, steady_us()) {
             return Err(Verdict::Busy(format!("node {node} is running, so it cannot be replaced")));
         }
@@ -387,7 +389,7 @@ impl Calls {
 
     /// Acts on a peer's answer to a request for a link, and returns whether to open the link.
     /// `asked_us` is when the request was made, on the steady clock.
-    fn heed(&self, peer: NodeId, verdict: Verdict, asked_us: u64) -> bool {
+    fn act_on_verdict(&self, peer: NodeId, verdict: Verdict, asked_us: u64) -> bool {
         let mut duplicates = lock(&self.duplicates);
         let is_clone = duplicates.record(peer, &verdict, asked_us, steady_us());
         if let Some(map) = self.control.map() {
@@ -439,6 +441,8 @@ impl Greeter for Calls {
 
     fn approve(self: Arc<Self>, peer: NodeInfo) -> Greeting<Result<bool, Error>> {
         Box::pin(async move {
+            // A clone must be fenced before its first link, which would replace that of the
+            // original.
             self.fence_if_cloned().await;
             let Standing::Member(own) = self.standing() else { return Ok(false) };
 
@@ -459,7 +463,7 @@ impl Greeter for Calls {
 
             // Two members may have swapped their addresses.
             self.locate_silent_member(&from);
-            let is_approved = self.heed(peer.id, verdict, asked_us);
+            let is_approved = self.act_on_verdict(peer.id, verdict, asked_us);
             match from.affiliation() {
                 Some(other) if other.cluster != own.cluster => {
                     Err(Error::Cluster { found: other.cluster.0, expected: own.cluster.0 })
@@ -544,7 +548,10 @@ mod tests {
         for (objector, is_approved) in [(3, false), (4, true)] {
             let calls = member(dir.path(), map(1), "a:1", "");
             lock(&calls.duplicates).record(NodeId(objector), &Verdict::Duplicate, 0, 0);
-            assert_eq!(calls.heed(NodeId(2), Verdict::Linked(Vec::new()), 0), is_approved);
+            assert_eq!(
+                calls.act_on_verdict(NodeId(2), Verdict::Linked(Vec::new()), 0),
+                is_approved
+            );
         }
     }
 

@@ -31,7 +31,7 @@ use strandline_replication::cluster::{
 use strandline_replication::group::NodeList;
 use tokio::sync::{oneshot, watch};
 
-use super::{Network, Routes};
+use super::{Mailboxes, Network};
 use crate::Result;
 use crate::platform::channel::{self, Receiver, Sender};
 use crate::platform::clock::{Instant, steady_us};
@@ -149,16 +149,16 @@ impl Control {
         controller: Controller,
         requests: Receiver<Request>,
     ) -> io::Result<()> {
-        let Network { control, peers, routes, .. } = network;
-        routes.publish_map(controller.map());
-        let mut driver = Driver {
+        let Network { control, peers, mailboxes, .. } = network;
+        mailboxes.publish_map(controller.map());
+        let mut driver = ControlDriver {
             dir: dir.to_owned(),
             locations: Locations::default(),
             controller,
             control: control.clone(),
             nodes: Arc::new(nodes),
             peers: peers.clone(),
-            routes: routes.clone(),
+            mailboxes: mailboxes.clone(),
             responders: BTreeMap::new(),
             last_token: 0,
             logged_at: None,
@@ -189,6 +189,7 @@ impl Control {
     fn stop_serving(&self, cause: String, is_permanent: bool) {
         if self.fenced.set(cause.clone()).is_ok() {
             tracing::error!("this node is fenced: {cause}");
+            // The control thread may hang with its disk, so this thread withdraws the map itself.
             self.map.send_replace(None);
             let _ = self.send(Request::Fence { is_permanent });
         }
@@ -314,7 +315,7 @@ impl Control {
 }
 
 /// The state that belongs to the control thread.
-struct Driver {
+struct ControlDriver {
     dir: PathBuf,
     /// The addresses at which peers have been seen. They can be newer than those in the map.
     locations: Locations,
@@ -322,18 +323,20 @@ struct Driver {
     control: Arc<Control>,
     nodes: Arc<NodeList>,
     peers: Peers,
-    routes: Arc<Routes>,
+    mailboxes: Arc<Mailboxes>,
     responders: BTreeMap<u64, oneshot::Sender<ChangeResult>>,
     last_token: u64,
     logged_at: Option<Instant>,
 }
 
-impl Driver {
+impl ControlDriver {
     fn run(mut self, requests: &Receiver<Request>) {
         let mut next_tick = Instant::now() + CONTROL_TICK;
         loop {
             if let Ok(request) = requests.recv_deadline(next_tick) {
-                self.control.inbox_bytes.fetch_sub(request.cost(), Ordering::Relaxed);
+                let queued = self.control.inbox_bytes.fetch_sub(request.cost(), Ordering::Relaxed);
+                assert!(queued >= request.cost(), "a request is counted before it is queued");
+
                 match request {
                     Request::Step(input) => self.step(input),
                     Request::Change(change, responder) => {
@@ -361,6 +364,8 @@ impl Driver {
                 }
             }
 
+            // Check the time after every request, so that a flood of them cannot stop the
+            // heartbeats.
             let now = Instant::now();
             if now >= next_tick {
                 next_tick = now + CONTROL_TICK;
@@ -393,6 +398,9 @@ impl Driver {
 
     /// Closes all links of a fenced node. A permanent cause also keeps it from starting again.
     fn isolate(self, is_permanent: bool) {
+        assert!(self.control.map().is_none(), "a fenced node has withdrawn its map");
+
+        // Close the links before writing the file, because the disk may hang.
         let mut alone = NodeList::alone(self.nodes.cluster, self.nodes.own().clone());
         // An id up to `id_last` that is not in the list counts as removed, so this also refuses all
         // incoming links.
@@ -425,6 +433,8 @@ impl Driver {
             self.logged_at = Some(Instant::now());
             tracing::warn!(%error, "cannot update the cluster map");
         }
+        // Drop the other effects. A node that must stop serving neither sends them nor renews its
+        // lease.
         if effects.is_superseded {
             return self.control.fence_superseded();
         }
@@ -455,6 +465,12 @@ impl Driver {
     }
 
     fn publish_map(&mut self, map: Arc<ClusterMap>) {
+        // The host thread deletes replicas that the published map does not list.
+        if let Some(published) = self.control.map() {
+            assert_eq!(published.cluster, map.cluster, "a node never changes its cluster");
+            assert!(published.version <= map.version, "the cluster map must not go back");
+        }
+
         let acceptors: Vec<u64> = map.acceptors.keys().map(|id| id.0).collect();
         tracing::info!(
             version = map.version,
@@ -466,8 +482,9 @@ impl Driver {
             tracing::warn!("this node has been removed from the cluster; stop it");
         }
         self.flush_to_removed_nodes(&map);
+        // The transport gets the map before the replicas, which may send to a new node at once.
         self.update_peers();
-        self.routes.publish_map(&map);
+        self.mailboxes.publish_map(&map);
         // Replace the callers' map only if there is one. Another thread may have fenced the node
         // meanwhile, and its `None` must stay.
         self.control
@@ -489,7 +506,7 @@ impl Driver {
     fn publish_liveness(&mut self, liveness: Arc<Liveness>) {
         let before = self.control.liveness.send_replace(liveness.clone());
         if before.suspected != liveness.suspected {
-            self.routes.publish_suspected(&liveness.suspected);
+            self.mailboxes.publish_suspected(&liveness.suspected);
             self.update_peers();
         }
         for (id, health) in &liveness.nodes {

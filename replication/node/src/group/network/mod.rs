@@ -64,7 +64,7 @@ thread_local! {
 /// threads stop when the last one is dropped.
 pub(crate) struct Network {
     pub(crate) peers: Peers,
-    pub(crate) routes: Arc<Routes>,
+    pub(crate) mailboxes: Arc<Mailboxes>,
     pub(crate) services: Services,
     pub(crate) control: Arc<Control>,
     pub(crate) calls: Arc<Calls>,
@@ -87,13 +87,15 @@ impl Network {
         let index = controller.map().version;
         let map = Position { group: Position::MAP, directory: controller.directory(), index };
         let (control, queued) = Control::new(&controller, security.is_authenticated());
+        // Record what this start has found before any link exists. A newer map from a peer would
+        // hide that the directory was rolled back.
         let positions = Positions::open(dir, caller.run(), map);
         let calls = Arc::new(Calls::new(own, caller, control.clone(), positions));
 
-        let routes = Arc::new(Routes::default());
+        let mailboxes = Arc::new(Mailboxes::default());
         let (exchange, requests) = Exchange::new();
         let dispatcher = Dispatcher {
-            routes: routes.clone(),
+            mailboxes: mailboxes.clone(),
             exchange: exchange.clone(),
             control: control.clone(),
             calls: calls.clone(),
@@ -112,7 +114,8 @@ impl Network {
         let services = Services::start(own, peers.clone(), exchange, requests)
             .inspect_err(|_| peers.stop())?;
         let links = Mutex::new(Some(links));
-        let network = Arc::new(Network { peers, routes, services, control, calls, flusher, links });
+        let network =
+            Arc::new(Network { peers, mailboxes, services, control, calls, flusher, links });
         Control::start(&network, dir, nodes, controller, queued)?;
         Ok(network)
     }
@@ -126,6 +129,7 @@ impl Network {
     /// Sends the queued frames, closes all connections and releases the port.
     pub(crate) fn stop(&self) -> Result<()> {
         let Some(links) = lock(&self.links).take() else { return Ok(()) };
+        // Stop the senders first, so that the queues can drain.
         let services = self.services.stop().and(self.control.stop());
         self.peers.flush();
         self.peers.drain(DRAIN_TIMEOUT);
@@ -144,17 +148,17 @@ impl Drop for Network {
 
 /// The mailboxes of the node's open replicas.
 #[derive(Default)]
-pub(crate) struct Routes {
-    mailboxes: ShardedLock<BTreeMap<GroupId, Arc<Mailbox>>>,
+pub(crate) struct Mailboxes {
+    by_group: ShardedLock<BTreeMap<GroupId, Arc<Mailbox>>>,
     /// The newest map and the suspected nodes, for replicas that open later.
     map: Mutex<Option<Arc<ClusterMap>>>,
     suspected: Mutex<BTreeSet<NodeId>>,
 }
 
-impl Routes {
+impl Mailboxes {
     /// Starts delivering the messages of `group`.
     pub(crate) fn attach(&self, group: GroupId, mailbox: Arc<Mailbox>) {
-        let mut mailboxes = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut mailboxes = self.by_group.write().unwrap_or_else(PoisonError::into_inner);
         // Read the map under the write lock. `publish_map` stores a map before it broadcasts it, so
         // a concurrent map is either read here or sent to this mailbox afterwards.
         if let Some(map) = lock(&self.map).clone() {
@@ -166,18 +170,18 @@ impl Routes {
 
     /// Stops delivering to `mailbox`. A newer replica of the same group is not affected.
     pub(crate) fn detach(&self, mailbox: &Arc<Mailbox>) {
-        let mut mailboxes = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut mailboxes = self.by_group.write().unwrap_or_else(PoisonError::into_inner);
         mailboxes.retain(|_, attached| !Arc::ptr_eq(attached, mailbox));
     }
 
     /// The number of open replicas.
     pub(crate) fn count(&self) -> usize {
-        self.mailboxes.read().unwrap_or_else(PoisonError::into_inner).len()
+        self.by_group.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
     /// Passes to each open replica the input for its group, if there is one.
     fn broadcast(&self, input_for: impl Fn(GroupId) -> Option<Input>) {
-        let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
+        let mailboxes = self.by_group.read().unwrap_or_else(PoisonError::into_inner);
         for (group, mailbox) in mailboxes.iter() {
             if let Some(input) = input_for(*group) {
                 mailbox.step(input);
@@ -186,7 +190,7 @@ impl Routes {
     }
 
     fn mailbox(&self, group: GroupId) -> Option<Arc<Mailbox>> {
-        self.mailboxes.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
+        self.by_group.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }
 
     pub(crate) fn publish_map(&self, map: &Arc<ClusterMap>) {
@@ -202,7 +206,7 @@ impl Routes {
 
 /// Passes the events of the links threads to their destinations.
 struct Dispatcher {
-    routes: Arc<Routes>,
+    mailboxes: Arc<Mailboxes>,
     exchange: Arc<Exchange>,
     control: Arc<Control>,
     calls: Arc<Calls>,
@@ -226,7 +230,7 @@ impl Dispatcher {
                 self.control.step(ControlInput::Datagram(peer, payload.to_vec()));
             }
             PeerEvent::Connected => self.control.step(ControlInput::Connected(peer)),
-            PeerEvent::Congested => self.routes.broadcast(|_| Some(Input::Congested(peer))),
+            PeerEvent::Congested => self.mailboxes.broadcast(|_| Some(Input::Congested(peer))),
             PeerEvent::Ended(stripe, direction) => self.end(peer, stripe, direction),
         }
     }
@@ -234,7 +238,7 @@ impl Dispatcher {
     /// Passes a group's message to its replica, and counts the time against this thread's budget.
     fn deliver(&self, from: NodeId, frame: Frame) {
         let group = PeerMessage::group(&frame.body);
-        let Some(mailbox) = group.and_then(|group| self.routes.mailbox(group)) else {
+        let Some(mailbox) = group.and_then(|group| self.mailboxes.mailbox(group)) else {
             return tracing::debug!(%from, ?group, "dropped a message for a group that is not open");
         };
 
@@ -251,7 +255,7 @@ impl Dispatcher {
 
     /// Reports a closed connection to the groups that use its stripe.
     fn end(&self, peer: NodeId, stripe: Stripe, direction: Direction) {
-        self.routes.broadcast(|group| {
+        self.mailboxes.broadcast(|group| {
             stripe.carries(group).then_some(match direction {
                 Direction::To => Input::Disconnected(peer),
                 Direction::From => Input::Interrupted(peer),

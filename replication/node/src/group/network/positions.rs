@@ -83,6 +83,7 @@ impl Positions {
 
     /// Records the end of a replica's log as it was found on the disk. It can block.
     pub(crate) fn note_opened(&self, group: GroupId, status: &Status) {
+        // While a snapshot is being installed, the state is ahead of the log.
         let index = status.last.max(status.applied).0;
         let end = Position { group: group.0, directory: status.directory, index };
 
@@ -148,6 +149,7 @@ impl Positions {
 
     /// Writes the peers' positions to the file. It can block.
     pub(crate) fn save(&self) {
+        // Clear the flag first, so that a report that arrives during the write causes another.
         self.is_unsaved.store(false, Ordering::Relaxed);
         let bytes = lock(&self.peers).encode();
         if let Some(file) = &self.file

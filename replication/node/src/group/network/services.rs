@@ -197,7 +197,8 @@ impl Exchange {
         }
         pending.last_number += 1;
         let number = pending.last_number;
-        pending.callers.insert((peer, number), caller);
+        let previous = pending.callers.insert((peer, number), caller);
+        assert!(previous.is_none(), "a response must match only one request");
         Some(Call { exchange: self, peer, number })
     }
 }
@@ -262,11 +263,14 @@ impl Endpoint {
         let Some((body, permit)) = body else { return respond(Vec::new(), OVERLOADED) };
         let Some(handler) = handler else { return respond(Vec::new(), NO_SERVICE) };
 
+        // Call the handler outside the task, so that it sees the requests in their order of
+        // arrival.
         let handling = handler(from, body);
         task::spawn(async move {
             match tokio::time::timeout(REQUEST_TIMEOUT, handling).await {
                 Ok(Ok(body)) if body.len() <= REQUEST_LEN_MAX => respond(body, DONE),
                 Ok(Err(reason)) => respond(reason.into_bytes(), FAILED),
+                // The handler has run, so the caller must not conclude that nothing has happened.
                 Ok(Ok(_)) | Err(_) => respond(Vec::new(), UNKNOWN),
             }
             drop(permit);
@@ -321,6 +325,7 @@ impl Services {
                 return Err(RequestError::TooLarge(body.len()));
             }
             let (caller, response) = oneshot::channel();
+            // Register before sending, because the response can arrive at once on another thread.
             let call = endpoint.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
             if !endpoint.send(peer, FrameKind::Request, body, call.number, service) {
                 return Err(RequestError::Unreachable(peer));

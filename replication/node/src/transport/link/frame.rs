@@ -278,6 +278,7 @@ impl Opener {
         let body_len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
         let body_len = usize::try_from(body_len).unwrap_or(usize::MAX);
         let before = if follows_pieces { total_len(&self.leading) + self.pieces.len() } else { 0 };
+        // Refuse a long frame by its header, before its body can fill the memory.
         if body_len > len_max || before + body_len > BODY_LEN_MAX {
             return refused("it is too long");
         }

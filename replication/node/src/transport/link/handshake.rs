@@ -22,6 +22,7 @@ use strandline_replication::group::{ClusterId, NodeId, NodeList};
 
 use super::error::{Error, Result};
 use crate::sync::lock;
+use crate::transport::NO_NODE;
 use crate::transport::secret::{self, MAC_LEN, Secret};
 use crate::transport::{Security, Stripe, TlsStage};
 
@@ -230,7 +231,7 @@ impl Hello {
 
         // A rejection may not know the dialer's id.
         let needs_ids = hello.status == HelloStatus::Accepted && hello.cluster != NO_CLUSTER;
-        if needs_ids && (hello.from.0 == 0 || hello.to.0 == 0) {
+        if needs_ids && (hello.from == NO_NODE || hello.to == NO_NODE) {
             return Err(Error::Hello { reason: "no node has the id 0" });
         }
         Ok(hello)
@@ -296,12 +297,12 @@ impl Identity {
     /// Builds the hello that refuses a dialer which uses TLS and must not, or the reverse. It is
     /// sent unencrypted, so it reveals nothing about this node's cluster or id.
     pub(crate) fn tls_refusal(&self) -> Hello {
-        let own = self.hello(Role::Acceptor, NodeId(0), HelloStatus::TlsStage, [0; NONCE_LEN]);
+        let own = self.hello(Role::Acceptor, NO_NODE, HelloStatus::TlsStage, [0; NONCE_LEN]);
         Hello {
             is_protected: false,
             name: [0; NAME_LEN],
             cluster: NO_CLUSTER,
-            from: NodeId(0),
+            from: NO_NODE,
             ..own
         }
     }

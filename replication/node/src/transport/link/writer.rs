@@ -79,6 +79,10 @@ impl Writer {
     /// Sends queued frames, and keepalives while there are none.
     pub(super) async fn run(mut self: Box<Self>, outgoing: &Outgoing) -> Result<Infallible> {
         loop {
+            assert!(
+                self.buffer.is_empty() && self.leaving == 0,
+                "a lent writer has nothing to send"
+            );
             outgoing.lend(self);
             let mut frames = timeout(KEEPALIVE_INTERVAL, outgoing.take()).await.unwrap_or_default();
             self = outgoing.reclaim().ok_or(Error::Closed { operation: "send frames" })?;
@@ -110,7 +114,7 @@ impl Writer {
             }
 
             if !frames.is_empty() {
-                outgoing.left(std::mem::take(&mut self.leaving));
+                outgoing.mark_sent(std::mem::take(&mut self.leaving));
             }
             if is_long {
                 self.add_urgent(outgoing);
@@ -119,7 +123,7 @@ impl Writer {
 
         self.write_with(&[]).await?;
         self.stream.flush().await.map_err(io_error("send frames"))?;
-        outgoing.left(std::mem::take(&mut self.leaving));
+        outgoing.mark_sent(std::mem::take(&mut self.leaving));
         Ok(())
     }
 

@@ -15,11 +15,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 
 use super::delivery::Delivery;
 use super::failures::{FailureLog, Subject};
-use super::{Direction, EXHAUSTED_PAUSE, PeerEvent, Route, Security, Transport, pass_on_panic};
+use super::{Direction, EXHAUSTED_PAUSE, LinkId, PeerEvent, Security, Transport, pass_on_panic};
 use crate::platform::net::{Port, TcpStream};
 use crate::platform::task;
 use crate::sync::lock;
 use crate::transport::Frame;
+use crate::transport::NO_NODE;
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
 
@@ -29,19 +30,19 @@ pub(super) const UNAUTHENTICATED_MAX: usize = 64;
 
 /// The accepted connections.
 #[derive(Debug, Default)]
-pub(super) struct Incoming(Mutex<Calls>);
+pub(super) struct Incoming(Mutex<Connections>);
 
 /// The tasks of all accepted connections, whether they are links or calls.
 #[derive(Debug, Default)]
-struct Calls {
+struct Connections {
     last_number: u64,
     /// By connection number, so the first is the oldest, with the remote address.
     unauthenticated: BTreeMap<u64, (IpAddr, AbortHandle)>,
     /// By peer and stripe, with the connection number.
-    authenticated: BTreeMap<Route, (u64, AbortHandle)>,
+    authenticated: BTreeMap<LinkId, (u64, AbortHandle)>,
 }
 
-impl Calls {
+impl Connections {
     /// Closes the oldest pending handshake of the address that has the most.
     fn evict(&mut self) {
         let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
@@ -62,34 +63,35 @@ impl Incoming {
     /// Registers a connection that has not authenticated yet. `start` gets its number, and spawns
     /// its task.
     pub(super) fn admit(&self, address: IpAddr, start: impl FnOnce(u64) -> AbortHandle) {
-        let mut calls = lock(&self.0);
-        if calls.unauthenticated.len() >= UNAUTHENTICATED_MAX {
-            calls.evict();
+        let mut connections = lock(&self.0);
+        if connections.unauthenticated.len() >= UNAUTHENTICATED_MAX {
+            connections.evict();
         }
 
-        calls.last_number += 1;
-        let number = calls.last_number;
-        calls.unauthenticated.insert(number, (address, start(number)));
+        connections.last_number += 1;
+        let number = connections.last_number;
+        connections.unauthenticated.insert(number, (address, start(number)));
+        assert!(connections.unauthenticated.len() <= UNAUTHENTICATED_MAX, "eviction makes room");
     }
 
     /// Records that a connection has authenticated, and calls `start` to receive on it. The older
-    /// connection on that route is closed first. A long frame of it that is still being decoded,
+    /// connection of that stripe is closed first. A long frame of it that is still being decoded,
     /// and the frames behind that one, may be delivered after those of the new connection.
     fn prove<T>(
         &self,
         number: u64,
-        route: Route,
+        link_id: LinkId,
         start: impl FnOnce() -> JoinHandle<T>,
     ) -> JoinHandle<T> {
-        let mut calls = lock(&self.0);
+        let mut connections = lock(&self.0);
         // An evicted connection's task was aborted, so it cannot get here.
-        calls.unauthenticated.remove(&number).expect("every caller is admitted first");
-        if let Some((_, older)) = calls.authenticated.remove(&route) {
+        connections.unauthenticated.remove(&number).expect("every caller is admitted first");
+        if let Some((_, older)) = connections.authenticated.remove(&link_id) {
             older.abort();
         }
 
         let task = start();
-        calls.authenticated.insert(route, (number, task.abort_handle()));
+        connections.authenticated.insert(link_id, (number, task.abort_handle()));
         task
     }
 
@@ -106,14 +108,14 @@ impl Incoming {
 
     /// Forgets a connection that has ended.
     fn forget(&self, number: u64) {
-        let mut calls = lock(&self.0);
-        calls.unauthenticated.remove(&number);
-        calls.authenticated.retain(|_, (other, _)| *other != number);
+        let mut connections = lock(&self.0);
+        connections.unauthenticated.remove(&number);
+        connections.authenticated.retain(|_, (other, _)| *other != number);
     }
 }
 
 /// Reports the end of a peer's connection when it is dropped.
-struct Ended(Arc<Transport>, Route);
+struct Ended(Arc<Transport>, LinkId);
 
 impl Ended {
     /// Passes a frame of the connection to the inbox.
@@ -141,7 +143,7 @@ pub(super) async fn answer(
     let ended = match accept_link(stream, &shared.identity, greeter, &mut caller).await {
         Ok(None) => None,
         Ok(Some(link)) => {
-            let route = (link.peer, link.stripe);
+            let link_id = (link.peer, link.stripe);
             if link.stripe.is_first() {
                 shared.datagrams.accept_from(link.peer, &link.datagram_key);
             }
@@ -149,9 +151,9 @@ pub(super) async fn answer(
 
             let runtime = shared.threads.runtime(link.stripe);
             // The guard also runs if the task is aborted in favour of a newer connection.
-            let ended = Ended(shared.clone(), route);
+            let ended = Ended(shared.clone(), link_id);
             let start = || runtime.spawn(receive(link, ended));
-            pass_on_panic(incoming.prove(number, route, start).await)
+            pass_on_panic(incoming.prove(number, link_id, start).await)
         }
         Err(error) => Some(error),
     };
@@ -212,7 +214,7 @@ pub(crate) async fn answer_calls(
 ) -> std::io::Result<Infallible> {
     let listener = listener.attach()?;
 
-    let identity = Identity::without_cluster(NodeId(0), security);
+    let identity = Identity::without_cluster(NO_NODE, security);
     let state = Arc::new((identity, Incoming::default(), FailureLog::default()));
     loop {
         let Ok((stream, remote)) = listener.accept().await else {
@@ -251,23 +253,24 @@ mod tests {
 
     /// Authenticates a connection, and returns the task that receives on it.
     fn prove(incoming: &Incoming, number: u64, node: u64, stripe: u8) -> JoinHandle<()> {
-        let route = (NodeId(node), Stripe::new(stripe, 2).unwrap());
-        incoming.prove(number, route, || tokio::spawn(std::future::pending()))
+        let link_id = (NodeId(node), Stripe::new(stripe, 2).unwrap());
+        incoming.prove(number, link_id, || tokio::spawn(std::future::pending()))
     }
 
     #[tokio::test]
     async fn the_oldest_pending_handshake_is_evicted() {
         let incoming = Incoming::default();
-        let mut calls: Vec<_> = (0..=UNAUTHENTICATED_MAX).map(|_| connect(&incoming)).collect();
-        let (_, first) = calls.remove(0);
+        let mut connections: Vec<_> =
+            (0..=UNAUTHENTICATED_MAX).map(|_| connect(&incoming)).collect();
+        let (_, first) = connections.remove(0);
         assert!(first.await.unwrap_err().is_cancelled());
         assert_eq!(lock(&incoming.0).unauthenticated.len(), UNAUTHENTICATED_MAX);
         // Authenticated and closed connections no longer count towards the limit.
-        drop(prove(&incoming, calls[0].0, 1, 0));
-        incoming.forget(calls[1].0);
+        drop(prove(&incoming, connections[0].0, 1, 0));
+        incoming.forget(connections[1].0);
         let more = [connect(&incoming), connect(&incoming)];
         tokio::task::yield_now().await;
-        assert!(calls.iter().chain(&more).all(|(_, task)| !task.is_finished()));
+        assert!(connections.iter().chain(&more).all(|(_, task)| !task.is_finished()));
     }
 
     #[tokio::test]

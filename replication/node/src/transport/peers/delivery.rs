@@ -43,6 +43,7 @@ impl Delivery {
     /// Delivers a frame, now or later. It must be called on a runtime.
     pub(super) fn push(&self, frame: Frame) {
         let mut waiting = lock(&self.0.waiting);
+        assert!(waiting.is_draining || waiting.len == 0, "no thread delivers the waiting frames");
         let is_next = !waiting.is_draining && frame.leading().is_empty();
         if is_next || frame.kind.is_urgent() {
             drop(waiting);
@@ -72,6 +73,7 @@ impl Shared {
         let mut waiting = lock(&self.waiting);
         let frame = waiting.frames.pop_front();
         waiting.len -= frame.as_ref().map_or(0, Frame::cost);
+        // The flag stays set while the last frame is delivered, so that no new one overtakes it.
         waiting.is_draining = frame.is_some();
         frame
     }

@@ -30,7 +30,7 @@ pub(crate) struct Outgoing {
     filled: Notify,
     /// Notified when the peer does not seem to receive this node's frames, so that the connection
     /// should be replaced.
-    pub(super) distrusted: Notify,
+    pub(super) must_redial: Notify,
 }
 
 #[derive(Default)]
@@ -141,7 +141,8 @@ impl Outgoing {
 
     /// Lets senders use the connection until [`reclaim`](Self::reclaim) or [`close`](Self::close).
     pub(crate) fn lend(&self, writer: Box<Writer>) {
-        lock(&self.queue).writer = Some(writer);
+        let previous = lock(&self.queue).writer.replace(writer);
+        assert!(previous.is_none(), "two connections would reorder the frames of one queue");
     }
 
     /// Takes the writer back. Returns `None` if the queue has been closed.
@@ -155,13 +156,20 @@ impl Outgoing {
     }
 
     /// Releases the cost of frames that have been sent.
-    pub(crate) fn left(&self, cost: usize) {
-        lock(&self.queue).release(cost);
+    pub(crate) fn mark_sent(&self, cost: usize) {
+        let mut queue = lock(&self.queue);
+        // When a peer is removed or moves, the transport's thread closes its queue, which releases
+        // the whole cost. The link's task may be finishing a write on another thread just then.
+        if queue.is_open {
+            queue.release(cost);
+        }
     }
 
     /// Opens the queue for a new connection.
     pub(crate) fn open(&self) {
-        lock(&self.queue).is_open = true;
+        let mut queue = lock(&self.queue);
+        assert_eq!(queue.cost, 0, "frames of an earlier connection must not be sent again");
+        queue.is_open = true;
     }
 
     /// Closes the queue and drops its frames. They would be out of date after a reconnection, and
@@ -220,10 +228,10 @@ mod tests {
         assert!(!outgoing.push(tiny()), "it is full");
         assert!(outgoing.push(Frame::new(Urgent, Vec::new())));
         assert_eq!(outgoing.take_urgent().len(), 1);
-        outgoing.left(FRAME_COST);
+        outgoing.mark_sent(FRAME_COST);
         assert_eq!(taken(&outgoing).len(), 4);
         assert!(!outgoing.push(tiny()), "the taken frames have not been sent");
-        outgoing.left(QUEUE_BYTES_MAX / 4);
+        outgoing.mark_sent(QUEUE_BYTES_MAX / 4);
         assert!(outgoing.push(tiny()) && !outgoing.is_drained());
         outgoing.close();
         assert!(outgoing.is_drained());
@@ -263,7 +271,7 @@ mod tests {
         assert!(outgoing.push(Frame::new(Data, Vec::new())));
         let end = outgoing.end();
         assert!(outgoing.push(Frame::new(Data, Vec::new())) && outgoing.is_sending(end));
-        outgoing.left(FRAME_COST);
+        outgoing.mark_sent(FRAME_COST);
         assert!(!outgoing.is_sending(end) && outgoing.is_sending(outgoing.end()));
     }
 
@@ -276,5 +284,17 @@ mod tests {
         assert!(outgoing.push(Frame::new(Data, Vec::new())));
         assert!(outgoing.push(Frame::new(Reply, vec![0; BODY_LEN_MAX])));
         assert!(!outgoing.push(Frame::new(Data, Vec::new())));
+    }
+
+    #[test]
+    fn a_write_may_finish_after_its_queue_was_closed() {
+        let outgoing = Outgoing::default();
+        outgoing.open();
+        assert!(outgoing.push(Frame::new(FrameKind::Data, "entry")));
+        let sending = pollster::block_on(outgoing.take());
+
+        outgoing.close();
+        outgoing.mark_sent(sending[0].cost());
+        assert!(outgoing.is_drained());
     }
 }
