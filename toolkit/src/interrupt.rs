@@ -10,8 +10,9 @@ use libc::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::error::{Error, Result};
 
-/// The number of the first signal, or 0 before one has arrived.
-static FIRST_SIGNAL: AtomicI32 = AtomicI32::new(0);
+/// The number of the first signal, or `NO_SIGNAL` before one has arrived.
+static FIRST_SIGNAL: AtomicI32 = AtomicI32::new(NO_SIGNAL);
+const NO_SIGNAL: i32 = 0;
 
 /// Installs the signal handlers.
 pub fn watch() -> Result<()> {
@@ -22,7 +23,7 @@ pub fn watch() -> Result<()> {
         }
 
         let record = move || {
-            let _ = FIRST_SIGNAL.compare_exchange(0, signal, Relaxed, Relaxed);
+            let _ = FIRST_SIGNAL.compare_exchange(NO_SIGNAL, signal, Relaxed, Relaxed);
         };
         // SAFETY: The handler only changes an atomic. It does not allocate, lock or panic.
         #[expect(unsafe_code, reason = "the standard library cannot handle signals")]
@@ -43,7 +44,7 @@ fn ignores_hangup() -> bool {
 
 /// Returns [`Error::Interrupted`] if a signal has arrived.
 pub fn check() -> Result<()> {
-    if FIRST_SIGNAL.load(Relaxed) != 0 { Err(Error::Interrupted) } else { Ok(()) }
+    if FIRST_SIGNAL.load(Relaxed) != NO_SIGNAL { Err(Error::Interrupted) } else { Ok(()) }
 }
 
 /// Returns whether the user has asked to finish, with SIGINT or SIGTERM.

@@ -16,7 +16,7 @@ use strandline::{
 };
 use strandline_disk::simulated::{Fault, Survival};
 
-use crate::aim::{self, Recorder, Store};
+use crate::aim::{self, ExpectedStore, Recorder};
 use crate::cursor::check_cursor;
 use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
@@ -61,13 +61,13 @@ pub(crate) fn execute(
         setup: program.setup,
         machine,
         recorder,
-        promise_before_call: Store::new(program.setup, Model::new(), false),
+        promise_before_call: ExpectedStore::new(program.setup, Model::new(), false),
         faults_before_call: 0,
         model: Model::new(),
         db: None,
         snapshots: Vec::new(),
         reader: None,
-        unseen: BTreeSet::new(),
+        internal_commits: BTreeSet::new(),
         checkpoints: Vec::new(),
         had_power_cut: false,
         has_reported_corruption: false,
@@ -93,7 +93,7 @@ struct Runner<'a> {
     /// `None` in a program without aimed crashes.
     recorder: Option<Recorder>,
     /// The promise and the number of injected faults when the running call began.
-    promise_before_call: Store,
+    promise_before_call: ExpectedStore,
     faults_before_call: u64,
     model: Model,
     /// `None` once corruption keeps the store from opening.
@@ -103,7 +103,7 @@ struct Runner<'a> {
     reader: Option<(Db, Rc<Version>)>,
     /// The positions of internal commits, such as those of a keyspace copy or of the deletion of
     /// expired keys. The change feed may omit them.
-    unseen: BTreeSet<u64>,
+    internal_commits: BTreeSet<u64>,
     /// The expected contents of each checkpoint, and whether it was completed.
     checkpoints: Vec<(Rc<Version>, bool)>,
     /// Whether the power was cut since the store was last compared with the model.
@@ -136,6 +136,7 @@ impl Runner<'_> {
             }
         }
 
+        // End with a power cut, so that the durability of the last steps is checked too.
         self.machine.heal();
         let survival = self.machine.disk().survival();
         self.had_power_cut |= self.machine.crash(Fault::PowerCut, survival, self.tally);
@@ -143,6 +144,7 @@ impl Runner<'_> {
         if program.first_fault.is_some() {
             self.machine.verify()?;
         }
+        // A recovered store must also accept writes.
         if let Some(db) = self.db.clone() {
             let outcome = self.write_marker(&db);
             self.tolerate(outcome)?;
@@ -154,8 +156,8 @@ impl Runner<'_> {
     }
 
     /// Returns the check that the store must pass after a crash at this moment.
-    fn promise(&self) -> Store {
-        Store::new(self.setup, self.model.clone(), self.had_power_cut)
+    fn promise(&self) -> ExpectedStore {
+        ExpectedStore::new(self.setup, self.model.clone(), self.had_power_cut)
     }
 
     /// Ends a call to the store, and gives the recorder the checks for crashes during it and after
@@ -163,7 +165,7 @@ impl Runner<'_> {
     ///
     /// A recovery removes from the model the versions that it did not find. A crash during that
     /// recovery may still leave one of them, so `recover` passes the promise from `before` it.
-    fn end_call(&mut self, before: Option<Store>) {
+    fn end_call(&mut self, before: Option<ExpectedStore>) {
         let after = self.promise();
         let Some(recorder) = &mut self.recorder else { return };
         let disk = self.machine.disk();
@@ -218,6 +220,7 @@ impl Runner<'_> {
             }
             Step::Idle => self.idle(&db)?,
             Step::Crash { crash, survival, in_recovery } => {
+                // Crash before dropping the store, which would otherwise close cleanly.
                 self.had_power_cut |= self.machine.crash(*crash, *survival, self.tally);
                 drop(db);
                 self.recover(in_recovery)?;
@@ -282,6 +285,7 @@ impl Runner<'_> {
                 self.tally.crashes_in_recovery += 1;
                 self.db = None;
             } else if has_failed && self.machine.had_faults() {
+                // Only corruption can excuse a failure once the faults have ended.
                 self.machine.heal();
             } else {
                 return Ok(());
@@ -290,6 +294,7 @@ impl Runner<'_> {
     }
 
     fn open_and_compare(&mut self) -> Result {
+        assert!(self.db.is_none(), "the previous store would still hold the directory");
         let db = self.machine.open(STORE)?;
         // Corruption in the journal of unsynced writes looks like the effect of a power cut.
         let may_lose_unsynced = self.had_power_cut || self.machine.is_corrupt();
@@ -341,6 +346,7 @@ impl Runner<'_> {
         let db = self.db.clone().expect("a store without corruption opens");
 
         let bulk = |seed: u64| {
+            // An odd seed gives a value that does not compress.
             let value = Filler { len: BULK_VALUE_LEN, seed: 2 * seed + 1 };
             [Write { keyspace: DEFAULT, edit: Edit::Put(format!("bulk {seed}").into(), value) }]
         };
@@ -374,6 +380,7 @@ impl Runner<'_> {
         let number = self.checkpoints.len();
         let version = Rc::clone(self.model.current());
         let expected = version.position;
+        // Record the checkpoint first, so that the remains of a failed one are checked too.
         self.checkpoints.push((version, false));
 
         let Position(position) = db.checkpoint(checkpoint_path(number))?;
@@ -413,7 +420,7 @@ impl Runner<'_> {
     ///
     /// After `Error::Storage`, the write may or may not have been committed. After any other error,
     /// it must have had no effect.
-    fn settle(
+    fn record_write(
         &mut self,
         db: &Db,
         next: State,
@@ -450,6 +457,7 @@ impl Runner<'_> {
             let created = Handle::open(db, name, self.setup.has_types);
 
             let current = self.model.current();
+            // The first named keyspace takes two commits, and a fault can come between them.
             if current.reservation.is_none() {
                 if db.position().0 > current.position {
                     self.model.reserve(true);
@@ -458,7 +466,7 @@ impl Runner<'_> {
                     return Err(error.into());
                 }
             }
-            self.settle(db, next, Durability::Disk, created.map(drop))?;
+            self.record_write(db, next, Durability::Disk, created.map(drop))?;
         }
 
         let is_refused = matches!(db.typed_keyspace::<u8, u8>(name), Err(Error::WrongType { .. }));
@@ -473,7 +481,7 @@ impl Runner<'_> {
     fn drop_keyspace(&mut self, db: &Db, name: &str) -> Result {
         let keyspace = self.keyspace(db, name)?;
         let next = self.model.state().with(name, None);
-        self.settle(
+        self.record_write(
             db,
             next,
             Durability::Disk,
@@ -493,7 +501,7 @@ impl Runner<'_> {
         ensure(is_found == exists, || format!("the keyspace {b} is found: {is_found}"))?;
 
         let outcome = if exists { db.swap_keyspaces(a, b) } else { db.rename_keyspace(a, b) };
-        self.settle(db, self.model.state().swapped(a, b), Durability::Disk, outcome)
+        self.record_write(db, self.model.state().swapped(a, b), Durability::Disk, outcome)
     }
 
     fn write(&mut self, db: &Db, write: &Write, is_async: bool) -> Result {
@@ -513,7 +521,7 @@ impl Runner<'_> {
             }),
         };
         let next = self.model.state().after(std::slice::from_ref(write));
-        self.settle(db, next, self.setup.durability, outcome)
+        self.record_write(db, next, self.setup.durability, outcome)
     }
 
     fn batch(&mut self, db: &Db, writes: &[Write], durability: Durability) -> Result {
@@ -525,7 +533,7 @@ impl Runner<'_> {
 
         let outcome =
             if self.setup.commits_async { complete(batch.commit_async()) } else { batch.commit() };
-        self.settle(db, self.model.state().after(writes), durability, outcome.map(drop))
+        self.record_write(db, self.model.state().after(writes), durability, outcome.map(drop))
     }
 
     fn burst(&mut self, db: &Db, planned: Planned) -> Result {
@@ -552,8 +560,8 @@ impl Runner<'_> {
         }
 
         let before = self.model.current().position;
-        self.unseen.insert(before + 1);
-        self.settle(
+        self.internal_commits.insert(before + 1);
+        self.record_write(
             db,
             self.model.state().clone(),
             Durability::Disk,
@@ -573,9 +581,9 @@ impl Runner<'_> {
         let has_committed = db.position().0 == next;
 
         if name == EXPIRING && (has_committed || matches!(outcome, Err(Error::Storage(_)))) {
-            self.unseen.insert(next);
+            self.internal_commits.insert(next);
             let written = if has_committed { Ok(()) } else { outcome.clone() };
-            self.settle(db, self.model.state().clone(), Durability::Disk, written)?;
+            self.record_write(db, self.model.state().clone(), Durability::Disk, written)?;
         }
         Ok(outcome?)
     }
@@ -601,12 +609,12 @@ impl Runner<'_> {
 
         // Adding data to an ingestion can make commits, which discard what a failed keyspace copy
         // has left behind.
-        self.settle_hidden(db, None, filled)?;
+        self.record_commits(db, None, filled)?;
         if is_cancelled {
             return Ok(());
         }
         let outcome = ingestion.commit().map(drop);
-        self.settle(db, self.model.state().after(&writes), Durability::Disk, outcome)
+        self.record_write(db, self.model.state().after(&writes), Durability::Disk, outcome)
     }
 
     fn copy(&mut self, db: &Db) -> Result {
@@ -617,13 +625,13 @@ impl Runner<'_> {
         }
 
         let next = self.model.state().with(to, self.model.state().pairs(from).cloned());
-        self.settle_hidden(db, Some(next), db.copy_keyspace(from, to))?;
+        self.record_commits(db, Some(next), db.copy_keyspace(from, to))?;
         self.read_everything(db)
     }
 
-    /// Like [`settle`](Self::settle), for a call that makes any number of commits. Only the last
-    /// may change what can be read, to `next`.
-    fn settle_hidden(
+    /// Like [`record_write`](Self::record_write), for a call that makes any number of commits.
+    /// Only the last may change what can be read, to `next`.
+    fn record_commits(
         &mut self,
         db: &Db,
         next: Option<State>,
@@ -635,13 +643,13 @@ impl Runner<'_> {
             let visible = next.as_ref().filter(|_| position == last && outcome.is_ok());
             self.model.acknowledge(visible.unwrap_or(&before).clone());
             self.model.sync();
-            self.unseen.insert(position);
+            self.internal_commits.insert(position);
         }
 
         // A call that fails tries to clean up with another commit, and does not report whether that
         // succeeded. The store may therefore recover with one more commit.
         if outcome.is_err() && (self.machine.had_faults() || self.machine.is_corrupt()) {
-            self.unseen.insert(last + 1);
+            self.internal_commits.insert(last + 1);
             self.model.attempt(before);
             if let (Err(Error::Storage(_)), Some(next)) = (&outcome, next) {
                 self.model.attempt(next);
@@ -697,7 +705,12 @@ impl Runner<'_> {
             ensure(is_swapped == is_match, || format!("swapping {place} returns {is_swapped}"))?;
         }
         let write = is_match.then_some(Write { keyspace: place.keyspace, edit });
-        self.settle(db, state.after(write.as_slice()), self.setup.durability, outcome.map(drop))
+        self.record_write(
+            db,
+            state.after(write.as_slice()),
+            self.setup.durability,
+            outcome.map(drop),
+        )
     }
 
     /// Runs a transaction while `rival` commits between its read and its commit. It must conflict
@@ -782,7 +795,7 @@ impl Runner<'_> {
         ensure(!has_committed || then == now, || {
             format!("a transaction missed a write of {read}")
         })?;
-        self.settle(db, current.state.after(writes), self.setup.durability, outcome)
+        self.record_write(db, current.state.after(writes), self.setup.durability, outcome)
     }
 }
 
@@ -903,15 +916,15 @@ impl Runner<'_> {
         };
 
         let has_types = self.setup.has_types;
-        let unseen = &self.unseen;
-        let is_unseen = |next: &Version, last: &Version| {
-            unseen.contains(&next.position) && next.state == last.state
+        let internal_commits = &self.internal_commits;
+        let is_internal = |next: &Version, last: &Version| {
+            internal_commits.contains(&next.position) && next.state == last.state
         };
 
         while let Some(commit) = feed.try_next()? {
             let Position(position) = commit.position;
             while versions
-                .pop_if(|next| next.position < position && is_unseen(next, &version))
+                .pop_if(|next| next.position < position && is_internal(next, &version))
                 .is_some()
             {}
 
@@ -931,7 +944,7 @@ impl Runner<'_> {
 
         let durable = self.model.durable();
         let is_missing =
-            |next: &&Rc<Version>| next.position <= durable && !is_unseen(next, &version);
+            |next: &&Rc<Version>| next.position <= durable && !is_internal(next, &version);
         let missing = versions.iter().rev().find(is_missing).map(|next| next.position);
         ensure(missing.is_none(), || {
             format!("the feed ends before commit {}", missing.unwrap_or(0))

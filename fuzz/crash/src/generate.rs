@@ -27,6 +27,10 @@ const LETTERS: [u8; 4] = [b'a', b'b', 0, 0xff];
 /// The chances that an unsynced change survives, in thousandths.
 const CHANCES: [u32; 5] = [0, 100, 500, 900, 1000];
 
+/// The faults that end the process, and those that only fail an operation.
+const CRASHES: &[Fault] = Fault::ALL.split_at(2).0;
+const IO_ERRORS: &[Fault] = Fault::ALL.split_at(2).1;
+
 impl Program {
     /// Returns the program for a seed.
     pub fn from_seed(seed: u64) -> Program {
@@ -84,6 +88,7 @@ struct Generator<'a> {
 
 impl Generator<'_> {
     fn step(&mut self) -> Step {
+        // The width of a range is the weight of its step. A step that is disabled becomes a write.
         match self.choices.below(64) {
             12 => Step::Reader,
             13 => Step::Idle,
@@ -113,8 +118,8 @@ impl Generator<'_> {
             46 if self.choices.any() => Step::Checkpoint,
             47 => Step::Reopen,
             48..51 if self.has_crashes => self.crash(),
-            51..54 if self.has_crashes => Step::Plan(self.planned(&Fault::ALL[..2], 40)),
-            54..57 if self.has_io_errors => Step::Plan(self.planned(&Fault::ALL[2..], 40)),
+            51..54 if self.has_crashes => Step::Plan(self.planned(CRASHES, 40)),
+            54..57 if self.has_io_errors => Step::Plan(self.planned(IO_ERRORS, 40)),
             57 | 58 if self.has_io_errors => Step::FailSyncs {
                 after: self.choices.below(10) as u64,
                 count: 1 + self.choices.below(3) as u64,
@@ -143,9 +148,9 @@ impl Generator<'_> {
     fn crash(&mut self) -> Step {
         let data = self.choices.pick(&CHANCES);
         let names = self.choices.pick(&CHANCES);
-        let faults = if self.has_io_errors { &Fault::ALL[..] } else { &Fault::ALL[..2] };
+        let faults = if self.has_io_errors { &Fault::ALL[..] } else { CRASHES };
         Step::Crash {
-            crash: self.choices.pick(&Fault::ALL[..2]),
+            crash: self.choices.pick(CRASHES),
             survival: Survival { names, ..Survival::of(data) },
             in_recovery: (0..self.choices.below(3)).map(|_| self.planned(faults, 80)).collect(),
         }

@@ -25,11 +25,15 @@ pub(crate) type Pairs = BTreeMap<Vec<u8>, Rc<[u8]>>;
 
 /// The contents of all keyspaces, and the time that each expiring key has left to live.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State(BTreeMap<String, Rc<Pairs>>, BTreeMap<Vec<u8>, Duration>);
+pub(crate) struct State {
+    keyspaces: BTreeMap<String, Rc<Pairs>>,
+    ttls: BTreeMap<Vec<u8>, Duration>,
+}
 
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
-        self.0 == other.0
+        // A state that was read from a store has no times to live.
+        self.keyspaces == other.keyspaces
     }
 }
 
@@ -45,20 +49,20 @@ impl State {
                         .map(|pair| pair.map(|(key, value)| (key, value[..].into())))
                         .collect()
                 });
-            state.0.insert(name, Rc::new(pairs?));
+            state.keyspaces.insert(name, Rc::new(pairs?));
         }
         Ok(state)
     }
 
     pub(crate) fn has_ttl(&self, keyspace: &str, key: &[u8]) -> bool {
-        keyspace == EXPIRING && self.get(keyspace, key).is_some() && self.1.contains_key(key)
+        keyspace == EXPIRING && self.get(keyspace, key).is_some() && self.ttls.contains_key(key)
     }
 
     /// Returns this state with `keyspace` replaced, or without it.
     pub(crate) fn with(&self, keyspace: &str, pairs: Option<Pairs>) -> State {
         let mut next = self.clone();
-        next.0.remove(keyspace);
-        next.0.extend(pairs.map(|pairs| (keyspace.to_owned(), Rc::new(pairs))));
+        next.keyspaces.remove(keyspace);
+        next.keyspaces.extend(pairs.map(|pairs| (keyspace.to_owned(), Rc::new(pairs))));
         next
     }
 
@@ -68,7 +72,7 @@ impl State {
     }
 
     pub(crate) fn pairs(&self, keyspace: &str) -> Option<&Pairs> {
-        self.0.get(keyspace).map(Rc::as_ref)
+        self.keyspaces.get(keyspace).map(Rc::as_ref)
     }
 
     pub(crate) fn get(&self, keyspace: &str, key: &[u8]) -> Option<&[u8]> {
@@ -76,15 +80,15 @@ impl State {
     }
 
     fn pairs_mut(&mut self, keyspace: &str) -> &mut Pairs {
-        Rc::make_mut(self.0.entry(keyspace.to_owned()).or_default())
+        Rc::make_mut(self.keyspaces.entry(keyspace.to_owned()).or_default())
     }
 
     pub(crate) fn after(&self, writes: &[Write]) -> State {
         let mut next = self.clone();
         for Write { keyspace, edit } in writes {
             match edit {
-                Edit::PutWithTtl(key, _, ttl) => drop(next.1.insert(key.clone(), *ttl)),
-                Edit::Put(key, _) if *keyspace == EXPIRING => drop(next.1.remove(key)),
+                Edit::PutWithTtl(key, _, ttl) => drop(next.ttls.insert(key.clone(), *ttl)),
+                Edit::Put(key, _) if *keyspace == EXPIRING => drop(next.ttls.remove(key)),
                 _ => {}
             }
 
@@ -129,8 +133,10 @@ impl State {
                         key < start || end.as_ref().is_some_and(|end| key >= end)
                     })
                 }
-                Change::CreateKeyspace(name) => drop(next.0.insert(name.clone(), Rc::default())),
-                Change::DropKeyspace(name) => drop(next.0.remove(name)),
+                Change::CreateKeyspace(name) => {
+                    drop(next.keyspaces.insert(name.clone(), Rc::default()))
+                }
+                Change::DropKeyspace(name) => drop(next.keyspaces.remove(name)),
                 Change::RenameKeyspace { from, to } => {
                     next = next.with(to, next.pairs(from).cloned()).with(from, None);
                 }
@@ -153,11 +159,14 @@ impl State {
 
     /// Describes the first way in which `found` differs from this state.
     pub(crate) fn difference(&self, found: &State) -> String {
-        let names: BTreeSet<_> = self.0.keys().chain(found.0.keys()).collect();
+        let names: BTreeSet<_> = self.keyspaces.keys().chain(found.keyspaces.keys()).collect();
         for name in names {
             let (Some(expected), Some(pairs)) = (self.pairs(name), found.pairs(name)) else {
-                let fate =
-                    if self.0.contains_key(name) { "is missing" } else { "should not exist" };
+                let fate = if self.keyspaces.contains_key(name) {
+                    "is missing"
+                } else {
+                    "should not exist"
+                };
                 return format!("the keyspace {name} {fate}");
             };
             for key in expected.keys().chain(pairs.keys()) {
@@ -196,11 +205,11 @@ impl Version {
     /// Returns this version and its history as they read once [`IDLE_TIME`] has passed.
     pub(crate) fn aged(&self) -> Rc<Version> {
         let mut state = self.state.clone();
-        for (key, ttl) in &self.state.1 {
+        for (key, ttl) in &self.state.ttls {
             if *ttl < IDLE_TIME && state.has_ttl(EXPIRING, key) {
                 state.pairs_mut(EXPIRING).remove(key);
             }
-            state.1.insert(key.clone(), ttl.saturating_sub(IDLE_TIME));
+            state.ttls.insert(key.clone(), ttl.saturating_sub(IDLE_TIME));
         }
         Rc::new(Version { state, previous: self.previous.as_deref().map(Version::aged), ..*self })
     }
@@ -294,6 +303,7 @@ impl Model {
     }
 
     pub(crate) fn sync_to(&mut self, position: u64) {
+        assert!(position <= self.current.position, "only an acknowledged commit must survive");
         self.durable = self.durable.max(position);
     }
 
@@ -305,7 +315,10 @@ impl Model {
         found: &State,
         may_lose_unsynced: bool,
     ) -> Result<(), Failure> {
+        assert!(self.durable <= self.current.position, "the model has lost a durable commit");
         let required = if may_lose_unsynced { self.durable } else { self.current.position };
+        // A failed call can have several possible results at one position. Prefer the one that
+        // matches.
         let uncertain = || self.uncertain.iter().filter(|known| known.state == *found);
         let at = |position| {
             let mut known = uncertain().chain(&self.uncertain).chain(self.history());
@@ -331,6 +344,7 @@ impl Model {
             return Err(Failure::new(FailureKind::WrongAnswer, message));
         };
 
+        // Forget the later versions. A commit that was missing once must never come back.
         *self = Model { current: Rc::clone(version), durable: position, uncertain: Vec::new() };
         Ok(())
     }

@@ -164,6 +164,7 @@ impl Scheduler {
 
                 let is_killed =
                     link.blocked.send(Arc::clone(&woken)).is_err() || link.resume.recv().is_err();
+                // A destructor can block while the thread unwinds. A second panic would abort.
                 if is_killed && std::thread::panicking() {
                     return None;
                 } else if is_killed {

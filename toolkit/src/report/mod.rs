@@ -12,7 +12,7 @@ use indicatif::HumanCount;
 use crate::error::{Error, Result};
 
 /// The start of every report, by which a later run recognises it.
-const HEAD: &str = "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\">\n\
+const PREAMBLE: &str = "<!DOCTYPE html>\n<html lang=\"en\"><meta charset=\"utf-8\">\n\
                     <meta name=\"generator\" content=\"strandline\">\n";
 
 /// The file of a report. It is written under a temporary name, and renamed when it is complete.
@@ -33,7 +33,9 @@ impl ReportFile {
             return Err(Error::Usage { reason });
         }
 
+        // A temporary file is private by default. A report gets the usual mode, less the umask.
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+        // Use the same directory, because a rename cannot cross file systems.
         let file = tempfile::Builder::new().permissions(mode).tempfile_in(path.with_file_name(""));
         let refused = |source| Error::Path { operation: "create", path: path.into(), source };
         Ok(ReportFile { file: file.map_err(refused)?, path: path.into() })
@@ -44,7 +46,7 @@ impl ReportFile {
         let ReportFile { mut file, path } = self;
         let common_style = include_str!("page.css");
         let page = format!(
-            "{HEAD}<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+            "{PREAMBLE}<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
              <link rel=\"icon\" href=\"data:,\">\n<title>{title}</title>\n\
              <style>\n{common_style}{style}</style>\n<h1>{title}</h1>\n{body}</html>\n"
         );
@@ -56,10 +58,10 @@ impl ReportFile {
 }
 
 fn is_report(path: &Path) -> bool {
-    let mut start = [0; HEAD.len()];
+    let mut start = [0; PREAMBLE.len()];
     path.is_file()
         && std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
-        && start == HEAD.as_bytes()
+        && start == PREAMBLE.as_bytes()
 }
 
 /// Returns an HTML description list of pairs of a label and a text. Only the text is escaped.

@@ -17,11 +17,11 @@ use strandline_engine::GroupId;
 
 use super::copy::{COPY, empty_disk, restore, restore_to};
 use super::recorder::{Moment, Promise, Recorder};
-use super::store::{Store, open_engine};
+use super::store::{ExpectedStore, open_engine};
 use crate::outcome::{OrFail, Result};
 
 struct Backups {
-    store: Store,
+    store: ExpectedStore,
     /// The last commit that was reported as archived.
     archived: Option<u64>,
 }
@@ -51,7 +51,7 @@ impl Promise for Backups {
 
 /// Takes two backups with some log after each, prunes the first, and restores the store.
 pub(super) fn back_up_and_restore(
-    mut store: Store,
+    mut store: ExpectedStore,
     disk: &Arc<SimulatedDisk>,
 ) -> Result<Vec<Moment>> {
     let target = empty_disk(disk);
@@ -62,7 +62,7 @@ pub(super) fn back_up_and_restore(
 
     let mut recorder = Recorder::of_all(&target, "a backup");
     let mut archived = None;
-    let mut end_call = |recorder: &mut Recorder, store: &Store| {
+    let mut end_call = |recorder: &mut Recorder, store: &ExpectedStore| {
         let during = Backups { store: store.clone(), archived: archived.replace(store.position()) };
         recorder.end_call(during, Backups { store: store.clone(), archived });
     };

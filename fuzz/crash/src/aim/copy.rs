@@ -11,14 +11,14 @@ use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::RESTORING_FILE;
 
 use super::recorder::{Moment, Promise, Recorder};
-use super::store::{Store, engine_options, open_engine};
+use super::store::{ExpectedStore, engine_options, open_engine};
 use crate::outcome::{OrFail, Result, ensure};
 
 pub(super) const COPY: &str = "/copy";
 
 #[derive(Clone)]
 struct StoreCopy {
-    store: Store,
+    store: ExpectedStore,
     /// The source of a restore, or `None` for a checkpoint. Only a restore can be started again
     /// after a crash.
     archive: Option<Archive>,
@@ -70,7 +70,7 @@ impl Promise for StoreCopy {
 
 /// Writes a checkpoint to another disk, so that its files are copied. `Step::Checkpoint` covers
 /// checkpoints that use hard links.
-pub(super) fn checkpoint(store: &Store, disk: &Arc<SimulatedDisk>) -> Result<Vec<Moment>> {
+pub(super) fn checkpoint(store: &ExpectedStore, disk: &Arc<SimulatedDisk>) -> Result<Vec<Moment>> {
     let db = open_engine(disk)?;
     let destination = empty_disk(disk);
     let mut recorder = Recorder::of_sample(&destination, "a checkpoint");
@@ -83,7 +83,7 @@ pub(super) fn checkpoint(store: &Store, disk: &Arc<SimulatedDisk>) -> Result<Vec
 
 /// Restores the latest state in `archive`, which must be that of `store`.
 pub(super) fn restore(
-    store: Store,
+    store: ExpectedStore,
     archive: Archive,
     destination: &Arc<SimulatedDisk>,
 ) -> Result<Vec<Moment>> {

@@ -35,7 +35,7 @@ use crate::outcome::{Result, Tally};
 use crate::target::{Aim, AimedCrash, Crash, Target};
 
 pub(crate) use recorder::{Moment, Recorder};
-pub(crate) use store::Store;
+pub(crate) use store::ExpectedStore;
 
 /// How many of the newest unsynced operations are lost one at a time.
 const SINGLE_LOSSES_MAX: usize = 4;
@@ -43,12 +43,13 @@ const SINGLE_LOSSES_MAX: usize = 4;
 /// Runs a checkpoint, a backup and restore, or a repair on a copy of the disk, and returns the
 /// moments recorded meanwhile. The seed of the disk decides which.
 pub(crate) fn maintain(
-    mut store: Store,
+    mut store: ExpectedStore,
     disk: &SimulatedDisk,
     tally: &mut Tally,
 ) -> Result<Vec<Moment>> {
     let mut random = Random::new(store.setup().disk_seed).split();
     let disk = disk.fork(random.next_u64());
+    // The copy looks like the disk of a killed process, and the tasks below need a closed store.
     store.open(&disk)?.close()?;
 
     match random.index(4) {
@@ -69,6 +70,7 @@ pub(crate) fn try_crashes(
     tally: &mut Tally,
     announce: &dyn Fn(AimedCrash),
 ) -> Result {
+    // Number all crashes before selecting any, so that a replay finds the same numbers.
     let mut offered = Vec::new();
     let mut moment_of = Vec::new();
     for moment in moments {
@@ -121,6 +123,7 @@ fn crashes(unsynced: usize) -> Vec<Crash> {
 
 fn try_crash(moment: &Moment, crash: Crash) -> Result {
     let disk = moment.disk.fork(moment.disk.operations());
+    // The checks accept no error, so recovery must have room.
     disk.set_full(false);
     disk.set_capacity(None);
 

@@ -51,6 +51,7 @@ struct Watcher {
 impl Watcher {
     fn visit(&mut self, disk: &SimulatedDisk, event: Event) {
         let last = std::mem::replace(&mut self.site.before, event);
+        // See `Site::after` for why consecutive syncs in one source file keep the earlier event.
         if !matches!((last, event), (Event::Sync(a), Event::Sync(b)) if a.file() == b.file()) {
             self.site.after = last;
         }
@@ -72,6 +73,7 @@ impl Recorder {
         let site = Site { activity, after: Event::Return, before: Event::Return };
         let watcher = Arc::new(Mutex::new(Watcher { site, visits: None, copies: Vec::new() }));
 
+        // The disk outlives the recorder, and must stop making copies when that is dropped.
         let weak = Arc::downgrade(&watcher);
         disk.watch_syncs(move |disk, caller| {
             if let Some(watcher) = weak.upgrade() {

@@ -17,7 +17,7 @@ use strandline_engine::log_dir;
 use strandline_wal::{Lsn, Salvage};
 
 use super::recorder::{Moment, Promise, Recorder};
-use super::store::{Store, open_engine};
+use super::store::{ExpectedStore, open_engine};
 use crate::machine::STORE;
 use crate::outcome::{OrFail, Result, Tally, ensure};
 
@@ -30,7 +30,7 @@ const JOURNAL: &str = "unsynced-v3-00000000-00000000-0";
 
 #[derive(Clone)]
 struct Repair {
-    store: Store,
+    store: ExpectedStore,
     /// The first LSN that is not in the tables, and that the store therefore needs from the WAL.
     needed: Lsn,
     /// The first LSN that the plan discards, or `None` if it does not truncate the WAL.
@@ -42,6 +42,8 @@ struct Repair {
 
 impl Repair {
     fn apply(&self, disk: &SimulatedDisk) -> Result {
+        // Delete the journal first. Its writes follow the discarded ones, and a crash must not
+        // leave them to be replayed onto the shorter WAL.
         if self.lose_from.is_some() && plan(disk, self.needed)?.cut.is_some() {
             discard_journal(disk, Path::new(STORE))?;
         }
@@ -85,7 +87,7 @@ impl Promise for Repair {
 }
 
 pub(super) fn damage_and_repair(
-    mut store: Store,
+    mut store: ExpectedStore,
     disk: &Arc<SimulatedDisk>,
     random: &mut Random,
     tally: &mut Tally,

@@ -1,8 +1,7 @@
 //! The crash check of a store: it must open, and must equal a version of the model that includes
 //! every durable commit.
 //!
-//! `Store` is not an open store. It holds what is expected of one, and implements `Promise`. The
-//! checks of checkpoints, backups and repairs build on it.
+//! `ExpectedStore` implements that check. Those of checkpoints, backups and repairs build on it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,24 +23,24 @@ const VALUE_LEN: usize = 5000;
 const WRITES_AFTER_KILL_MAX: usize = 10;
 
 #[derive(Clone)]
-pub(crate) struct Store {
+pub(crate) struct ExpectedStore {
     setup: Setup,
     model: Model,
     /// The position up to which commits must survive a kill.
     acknowledged: u64,
 }
 
-impl Store {
-    pub(crate) fn new(setup: Setup, model: Model, had_power_cut: bool) -> Store {
+impl ExpectedStore {
+    pub(crate) fn new(setup: Setup, model: Model, had_power_cut: bool) -> ExpectedStore {
         let acknowledged = if had_power_cut { model.durable() } else { model.current().position };
-        Store { setup, model, acknowledged }
+        ExpectedStore { setup, model, acknowledged }
     }
 
     /// Returns the promise for a crash during the call that led from `earlier` to `self`. The store
     /// may then have the commits of that call, but must only have those that `earlier` required.
-    pub(crate) fn or_as_old_as(&self, earlier: &Store) -> Store {
+    pub(crate) fn or_as_old_as(&self, earlier: &ExpectedStore) -> ExpectedStore {
         let acknowledged = self.acknowledged.min(earlier.acknowledged);
-        Store { acknowledged, ..self.durable_to(earlier.model.durable()) }
+        ExpectedStore { acknowledged, ..self.durable_to(earlier.model.durable()) }
     }
 
     pub(super) fn setup(&self) -> Setup {
@@ -53,8 +52,8 @@ impl Store {
     }
 
     /// Returns the promise that only the commits up to `position` must survive.
-    pub(super) fn durable_to(&self, position: u64) -> Store {
-        Store::new(self.setup, self.model.durable_to(position), true)
+    pub(super) fn durable_to(&self, position: u64) -> ExpectedStore {
+        ExpectedStore::new(self.setup, self.model.durable_to(position), true)
     }
 
     /// Opens the store and compares it with the model, which continues from the version found.
@@ -93,7 +92,7 @@ impl Store {
     }
 }
 
-impl Promise for Store {
+impl Promise for ExpectedStore {
     fn check(&self, disk: &Arc<SimulatedDisk>) -> Result {
         self.check_at(disk, STORE)
     }

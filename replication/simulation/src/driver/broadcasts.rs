@@ -1,11 +1,14 @@
 //! Checks that a replica reports every broadcast that its subscribers have missed.
 //!
-//! The report is due as soon as the replica gets a later broadcast from the same process, in any term,
-//! or a count that includes the missing one.
+//! A *broadcast* is data that a leader sends to its replicas outside the log, such as a published
+//! message. It can be lost. The replica must report the gap, so that the server disconnects its
+//! subscribers. The report is due when the replica receives one of these from the same process:
 //!
-//! The report exists to disconnect subscribers. The server gives them only to a replica that is a
-//! voter, and they end with its process. So a broadcast is owed only to the process that was running
-//! such a replica when it was sent, and not to one that starts or votes later.
+//! - a later broadcast, in any term;
+//! - a count of the broadcasts that includes the missing one.
+//!
+//! Only voters have subscribers, and a restart disconnects them. A broadcast is thus *owed* only
+//! to a process that was running a voter when the broadcast was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -16,12 +19,12 @@ use strandline_replication::{MemberRole, ReplicaId, Status};
 use crate::world::violation::{CheckResult, Checker, Violation};
 
 /// A sender, the lifetime of its process, a term, and the number of a broadcast.
-pub(super) type Position = (ReplicaId, u64, u64, u64);
+pub(super) type BroadcastId = (ReplicaId, u64, u64, u64);
 
 #[derive(Debug)]
 pub(super) struct Outstanding<A> {
     /// For each recipient, the broadcasts that were sent after its last report and have not arrived.
-    missing: BTreeMap<A, BTreeSet<Position>>,
+    missing: BTreeMap<A, BTreeSet<BroadcastId>>,
     /// The lifetime of the process that has broadcast, by sender, recipient and term.
     lifetimes: BTreeMap<(ReplicaId, A, u64), u64>,
 }
@@ -43,7 +46,7 @@ impl<A: Copy + Ord + Display> Outstanding<A> {
     }
 
     /// Notes that a broadcast is sent, and whether it is [owed](is_owed) to its recipient.
-    pub(super) fn on_send(&mut self, to: A, position: Position, is_owed: bool) {
+    pub(super) fn on_send(&mut self, to: A, position: BroadcastId, is_owed: bool) {
         let (from, lifetime, term, _) = position;
         self.lifetimes.insert((from, to, term), lifetime);
         if is_owed {
@@ -58,7 +61,7 @@ impl<A: Copy + Ord + Display> Outstanding<A> {
         from: ReplicaId,
         to: A,
         message: &PeerMessage,
-    ) -> Option<Position> {
+    ) -> Option<BroadcastId> {
         let position =
             |term, number| Some((from, *self.lifetimes.get(&(from, to, term))?, term, number));
         match *message {
@@ -78,8 +81,8 @@ impl<A: Copy + Ord + Display> Outstanding<A> {
     }
 
     /// Checks that a replica which has learned of the broadcast at `last` has received or reported
-    /// every earlier broadcast of that leader and term.
-    pub(super) fn check(&self, replica: A, last: Position) -> CheckResult {
+    /// every earlier broadcast of the same process.
+    pub(super) fn check(&self, replica: A, last: BroadcastId) -> CheckResult {
         let (from, lifetime, ..) = last;
         let due = (from, lifetime, 0, 0)..=last;
         let missed = self.missing.get(&replica).and_then(|all| all.range(due).next());

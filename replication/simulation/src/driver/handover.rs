@@ -8,9 +8,9 @@
 //! members, and without leaving the outcome of a write unknown.
 
 use strandline_disk::sync::lock;
-use strandline_replication::ReplicaId;
 use strandline_replication::group::{Effects, Failure, Input};
 
+use super::node::host_of_node;
 use super::{ProcessEvent, Scenario, World};
 use crate::world::time::MILLISECOND;
 use crate::world::violation::{CheckResult, ensure};
@@ -61,7 +61,7 @@ impl<S: Scenario> World<S> {
 
         self.take_completions(id)?;
         for (to, message) in effects.messages {
-            self.send_message(id, ReplicaId::new(to, 0), &message)?;
+            self.send_message(id, host_of_node(to), &message)?;
         }
         self.close_and_restart(id);
         Ok(())

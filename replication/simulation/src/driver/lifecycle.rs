@@ -24,7 +24,7 @@ use crate::world::violation::{CheckResult, ensure};
 const STOPS_MAX: u32 = 5;
 
 /// The number of times that opening a replica tries a read before treating the data as unreadable.
-const READS: u64 = 2;
+const READ_ATTEMPTS: u64 = 2;
 
 /// The interval at which a node without a map looks for a node that admits it.
 const ADMISSION_RETRY: u64 = 50 * MILLISECOND;
@@ -60,7 +60,8 @@ impl<S: Scenario> World<S> {
         self.broadcasts.on_subscriptions_end(id);
 
         if let Some(loss) = process.engine().recovery().proven_loss() {
-            let is_excused = self.nodes[&id].health.is_corrupt || self.nodes[&id].faults() >= READS;
+            let is_excused =
+                self.nodes[&id].health.is_corrupt || self.nodes[&id].faults() >= READ_ATTEMPTS;
             ensure!(is_excused, Opening, "replica {id} reports a loss on a healthy disk: {loss}");
         }
 
@@ -73,12 +74,13 @@ impl<S: Scenario> World<S> {
             // No corruption was injected, so only repeated read errors can explain this. The leader
             // would repair the state with a snapshot, which would hide a bug unless it is checked
             // here.
-            let is_excused = node.faults() >= READS;
+            let is_excused = node.faults() >= READ_ATTEMPTS;
             ensure!(is_excused, Opening, "the state of replica {id} is corrupt on a healthy disk");
             node.health.corrupt();
         }
 
         let tick = self.nodes[&id].clock.duration(self.swarm.shape.tick);
+        // Real nodes do not tick in step.
         let first = self.random.below(tick + 1);
         self.schedule_in(id, first, ProcessEvent::Tick);
         self.schedule_in(id, MILLISECOND, ProcessEvent::Work);
@@ -89,6 +91,9 @@ impl<S: Scenario> World<S> {
     fn open_replica(&mut self, id: S::Address) -> Result<Option<Process<S>>> {
         let mut options = options(id, &self.swarm);
         let node = self.node(id);
+        assert!(!node.is_up(), "two processes must not share a disk");
+        // The new lifetime cancels the events of the previous process. The faults that hit that
+        // process excuse no error of this one.
         node.lifetime += 1;
         node.health.faults_before = node.disk.counters().faults;
         node.health.was_full = node.health.is_full;
@@ -117,7 +122,7 @@ impl<S: Scenario> World<S> {
         let hit_fault = node.faults() > 0;
         node.crash(Fault::Kill);
 
-        if node.health.is_corrupt && is_detection(error) && !hit_fault {
+        if node.health.is_corrupt && may_report_corruption(error) && !hit_fault {
             // A corrupt table or manifest must not prevent opening. The replica should open without
             // its state, and wait for a snapshot from the leader.
             ensure!(!is_replaceable, Opening, "replica {id} does not await a snapshot: {error}");
@@ -145,12 +150,13 @@ impl<S: Scenario> World<S> {
             return S::diverged(self, id, *conflict);
         }
 
+        // No fault excuses a panic, so check for it first.
         let is_panic =
             matches!(error, Error::Engine(strandline_engine::Error::ApplyPanicked { .. }));
         ensure!(!is_panic, Panic, "on replica {id}: {error}");
         let is_corrupt = node.health.is_corrupt;
         let is_excused =
-            node.health.was_full || node.faults() > 0 || is_corrupt && is_detection(error);
+            node.health.was_full || node.faults() > 0 || is_corrupt && may_report_corruption(error);
         ensure!(is_excused, Opening, "replica {id} stopped without an injected fault: {error}");
 
         let fault = if self.random.chance(500) { Fault::PowerCut } else { Fault::Kill };
@@ -193,6 +199,7 @@ impl<S: Scenario> World<S> {
         self.crash(id.host(), Fault::PowerCut);
 
         let node = self.node(id);
+        assert!(!node.is_up(), "a running process would keep using the old disk");
         node.disk = copy.fork(node.random.next_u64());
         self.promises.entry(id.group()).or_default().forget(id.host());
     }
@@ -290,7 +297,7 @@ impl<S: Scenario> World<S> {
 }
 
 /// Returns true if the error can be the replica's response to a corrupt or foreign disk.
-fn is_detection(error: &Error) -> bool {
+fn may_report_corruption(error: &Error) -> bool {
     matches!(error, Error::Identity { .. } | Error::Corruption { .. })
         || matches!(error, Error::Wal(_) | Error::Engine(_))
 }

@@ -335,13 +335,17 @@ impl<S: Scenario> World<S> {
             DriverEvent::Request { to: id, .. } | DriverEvent::Process { id, .. } => (*id, None),
             _ => return self.perform(event),
         };
+        // A partition also drops the messages that were in flight when it began.
         if sender.is_some_and(|from| self.network.is_cut(from, id.host())) {
             return Ok(());
         }
 
         let is_blocked = self.nodes[&id].ready_at > self.queue.now();
+        // Even a process that is ready must take older events first, or a link would lose its
+        // order.
         let busy = self.process_mut(id).filter(|process| is_blocked || !process.inbox.is_empty());
         let Some(process) = busy else { return self.perform(event) };
+        // Only peers repeat what is lost. Dropping a tick would stop the timer for ever.
         if process.inbox.len() < INBOX_MAX || sender.is_none() {
             process.inbox.push_back(event);
         }

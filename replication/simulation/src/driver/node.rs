@@ -33,7 +33,12 @@ pub const COST: u64 = 20;
 /// Returns the id under which the simulation knows the node of `replica`. A replica id is a node id
 /// and a generation, which changes when the disk is replaced. This id has generation 0.
 pub fn host(replica: ReplicaId) -> ReplicaId {
-    ReplicaId::new(NodeId::hosting(replica), 0)
+    host_of_node(NodeId::hosting(replica))
+}
+
+/// Like [`host`], for a node id.
+pub(super) fn host_of_node(node: NodeId) -> ReplicaId {
+    ReplicaId::new(node, 0)
 }
 
 /// The faults that have affected a node's disk.
@@ -230,6 +235,7 @@ impl<S: Scenario> Node<S> {
 
             match stepped {
                 Ok(()) => {}
+                // An invalid message does not stop the replica, so its pass must still be finished.
                 Err(error @ Error::Message { .. }) => result = Err(error),
                 Err(error) => return Err(error),
             }
@@ -281,6 +287,8 @@ impl<S: Scenario> Node<S> {
 
     /// Ends the process, if any, and applies a power cut or a kill to the disk.
     pub fn crash(&mut self, fault: Fault) {
+        // A crash that was injected into a disk operation takes the place of `fault`. Either way
+        // the disk crashes before the process is dropped, so that no destructor can write to it.
         if self.disk.restart().is_none() {
             match fault {
                 Fault::PowerCut => self.disk.power_cut(),

@@ -54,6 +54,7 @@ fn engine_options(swarm: &Swarm) -> strandline_engine::Options {
     };
     if let Some(strength) = swarm.strength(FaultClass::ValueFiles) {
         options.large_value_len_min = [1, 8, 100][swarm.stream("value files").index(3)];
+        // From 50% at the lowest strength to 3% at the highest.
         options.garbage_percent_max = 50 - u32::try_from(strength / 21).unwrap_or(0);
         options.level_0_trigger = 2;
     }
@@ -109,6 +110,7 @@ pub(super) fn options(address: impl Address, swarm: &Swarm) -> Options {
         fragment_len,
         uncommitted_len_max: if is_small { 8 << 10 } else { 1 << 20 },
         retention_bytes_max: match swarm.strength(FaultClass::SmallLogs) {
+            // From 256 KiB at the lowest strength to 66 KiB at the highest.
             Some(strength) => (256 << 10) - strength * 190 * 1024 / 1000,
             None => 64 << 20,
         },

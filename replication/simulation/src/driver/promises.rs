@@ -74,9 +74,9 @@ struct Promised {
     /// The lifetime in which the replica last sent a promise.
     lifetime: u64,
     /// The highest term in which it acknowledged entries.
-    has: Term,
+    acknowledged: Term,
     /// The highest term in which it acknowledged entries before its latest restart.
-    had: Term,
+    acknowledged_before_restart: Term,
     /// Its last vote.
     vote: Option<(Term, ReplicaId)>,
 }
@@ -100,6 +100,7 @@ impl Promises {
     /// Fails if another directory has had the same replica ID.
     pub(super) fn check_identity(&mut self, state: &HardState) -> CheckResult {
         let HardState { id, directory, is_dormant, .. } = *state;
+        // A dormant replica has not been given its ID yet, and makes no promises.
         if is_dormant || *self.directories.entry(id).or_insert(directory) == directory {
             return Ok(());
         }
@@ -135,20 +136,20 @@ impl Promises {
         let promised = self.promised.entry(id).or_default();
         if promised.lifetime != lifetime {
             promised.lifetime = lifetime;
-            promised.had = promised.has;
+            promised.acknowledged_before_restart = promised.acknowledged;
         }
 
         let reason = match promise {
             Promise::HasEntries(term) | Promise::ConfirmsLeader(term) | Promise::Votes(term, _)
-                if term < promised.had =>
+                if term < promised.acknowledged_before_restart =>
             {
-                let had = promised.had;
+                let old = promised.acknowledged_before_restart;
                 format!(
-                    "sends {promise:?} after acknowledging entries in term {had} before a restart"
+                    "sends {promise:?} after acknowledging entries in term {old} before a restart"
                 )
             }
             Promise::HasEntries(term) => {
-                promised.has = promised.has.max(term);
+                promised.acknowledged = promised.acknowledged.max(term);
                 return Ok(());
             }
             Promise::ConfirmsLeader(_) => return Ok(()),
@@ -158,6 +159,7 @@ impl Promises {
                 }
                 _ => return Ok(()),
             },
+            // A leader repeats the ID of a follower's read in its heartbeats. That is no reuse.
             Promise::RequestsRead(read_id)
                 if self.received_reads.contains(&(id, lifetime, read_id)) =>
             {

@@ -8,7 +8,7 @@ use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposa
 use strandline_replication::{Error, Outcome, RaftReplica, ReplicaId, Role};
 
 use super::broadcasts::is_owed;
-use super::node::host;
+use super::node::{host, host_of_node};
 use super::promises::Promise;
 use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
 use crate::world::network::Delivery;
@@ -37,7 +37,7 @@ impl<S: Scenario> World<S> {
     /// Returns a replica's leader if its process is down. A partition closes no connection.
     fn unconnected_leader(&self, id: S::Address) -> Option<NodeId> {
         let leader = self.process(id)?.group.followed()?;
-        let node = self.nodes.get(&S::Address::new(id.group(), ReplicaId::new(leader, 0)))?;
+        let node = self.nodes.get(&S::Address::new(id.group(), host_of_node(leader)))?;
         (!node.is_up()).then_some(leader)
     }
 
@@ -66,7 +66,7 @@ impl<S: Scenario> World<S> {
         self.trace(|| format!("{id} redials {peer}"));
         self.schedule_in(id, 1, ProcessEvent::Disconnected(peer));
 
-        let to = S::Address::new(id.group(), ReplicaId::new(peer, 0));
+        let to = S::Address::new(id.group(), host_of_node(peer));
         if self.nodes.contains_key(&to) && !self.network.is_cut(id.host(), to.host()) {
             self.schedule_in(to, 1, ProcessEvent::Interrupted(NodeId::hosting(id.host())));
         }
@@ -112,7 +112,9 @@ impl<S: Scenario> World<S> {
 
     /// Completes a durable write and notifies the replica.
     pub(super) fn on_write_complete(&mut self, id: S::Address, write: u64) -> CheckResult {
-        self.process_mut(id).expect("the replica runs").scheduled.remove(&write);
+        let was_scheduled =
+            self.process_mut(id).expect("the replica runs").scheduled.remove(&write);
+        assert!(was_scheduled, "a write completes once, in the process that has submitted it");
         self.nodes[&id].disk.complete_id(write);
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "in a durable write");
@@ -151,6 +153,8 @@ impl<S: Scenario> World<S> {
             self.broadcasts.on_subscriptions_end(id);
         }
 
+        // Check the applied entries even if the step has crashed, because they may be on the disk.
+        // Its replies and messages are lost with the process.
         S::applied(self, id)?;
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "in a step");
@@ -175,7 +179,7 @@ impl<S: Scenario> World<S> {
         // Its messages must still leave only after the time that the sync would have taken.
         let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };
         for (to, message) in effects.messages.drain(..) {
-            let to = ReplicaId::new(to, 0);
+            let to = host_of_node(to);
             if let PeerMessage::Broadcast { term, serial, .. } = message {
                 self.note_broadcast(id, S::Address::new(id.group(), to), term, serial);
             }
@@ -233,6 +237,7 @@ impl<S: Scenario> World<S> {
         to: ReplicaId,
         message: &PeerMessage,
     ) -> CheckResult {
+        // A promise binds its sender even if the network loses the message.
         let promises = self.promises.entry(id.group()).or_default();
         for (sender, promise) in Promise::all_of(message) {
             promises.on_send(sender, self.nodes[&id].lifetime, promise)?;
@@ -285,6 +290,8 @@ impl<S: Scenario> World<S> {
         process.leader = leader.map(host);
         let state = process.group.replica().hard_state();
         self.promises.entry(id.group()).or_default().check_identity(&state)?;
+        // A replica that was rolled back has forgotten its vote, so a term can then have two
+        // leaders.
         if *role == Role::Leader && self.stats.rollbacks == 0 {
             let leaders = self.leaders.entry(id.group()).or_default();
             leaders.elected(*term, id.host(), self.nodes[&id].lifetime)?;

@@ -20,6 +20,9 @@ use strandline_replication::ReplicaId;
 use crate::world::swarm::{FaultClass, Swarm};
 use crate::world::time::{MILLISECOND, Time};
 
+/// The ID of a partition that cuts nothing. Real IDs start at 1.
+const NO_PARTITION: u64 = 0;
+
 /// The behaviour of every link. Probabilities are per thousand, and times are in microseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFaults {
@@ -225,9 +228,10 @@ impl Network {
         favoured: Option<ReplicaId>,
     ) -> u64 {
         if replicas.len() < 2 {
-            return 0;
+            return NO_PARTITION;
         }
 
+        // Shuffle the replicas. Each shape below gives the first one the special role.
         let mut order = replicas.to_vec();
         for at in (1..order.len()).rev() {
             order.swap(at, self.random.index(at + 1));

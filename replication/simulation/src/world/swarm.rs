@@ -16,6 +16,9 @@ use crate::world::profile::{Bias, Profile};
 /// The position of a class that no longer exists. Skipping it keeps the meaning of recorded seeds.
 const REMOVED_CLASS: u64 = 35;
 
+/// The number of the random stream for the cluster's shape. It is above those of all classes.
+const SHAPE_STREAM: u64 = 1000;
+
 macro_rules! classes {
     ($($(#[$doc:meta])* $class:ident $name:literal,)*) => {
         /// A class of faults, or a configuration that varies between runs.
@@ -221,7 +224,7 @@ impl Swarm {
                 strengths.insert(*class, strength);
             }
         }
-        let mut shape = Shape::generate(&mut stream(seed, 1000));
+        let mut shape = Shape::generate(&mut stream(seed, SHAPE_STREAM));
         (profile.shape)(&mut shape);
         Swarm { seed, profile: profile.name, strengths, shape }
     }

@@ -77,6 +77,7 @@ impl<E> EventQueue<E> {
             self.slots.push(None);
             self.slots.len() - 1
         });
+        assert!(self.slots[slot].is_none(), "a pending event would be overwritten");
         self.slots[slot] = Some(event.into());
         self.order.push(Reverse((time.max(self.now), self.count, slot)));
     }
