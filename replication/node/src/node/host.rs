@@ -44,6 +44,10 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(25);
 const REOPEN_PAUSE_MIN: Duration = Duration::from_secs(5);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// The pause before a failed deletion is tried again. It doubles with each failure.
+const SWEEP_PAUSE_MIN: Duration = Duration::from_millis(250);
+const SWEEP_PAUSE_MAX: Duration = Duration::from_secs(60);
+
 /// The memory that the groups share if the options have no budget.
 const MEMORY_BUDGET_DEFAULT: usize = 1 << 30;
 
@@ -72,12 +76,15 @@ impl HostThread {
         options.replica_options()?;
         let budget = &mut options.db.engine.memory_budget;
         budget.get_or_insert_with(|| MemoryBudget::new(MEMORY_BUDGET_DEFAULT));
+        // `sweep` needs the disk even if the map places no group here.
         lock(&node.inner.storage).disk(node.dir(), &options)?;
         let mut host = Host {
             options,
             factory,
             replicas: BTreeMap::new(),
             swept_version: None,
+            sweep_again_at: None,
+            sweep_pause: SWEEP_PAUSE_MIN,
             comparisons: Comparisons::default(),
         };
         let mut errors = host.review(node);
@@ -107,6 +114,10 @@ struct Host {
     replicas: BTreeMap<GroupId, HostedReplica>,
     /// The version of the map for which `sweep` last deleted the directories of removed replicas.
     swept_version: Option<u64>,
+    /// When `sweep` is to be repeated, if it has failed.
+    sweep_again_at: Option<Instant>,
+    /// The pause that follows its next failure.
+    sweep_pause: Duration,
     comparisons: Comparisons,
 }
 
@@ -139,6 +150,7 @@ impl HostedReplica {
 
     fn close(&mut self, node: &Node, id: GroupId) {
         let Some(mut on_change) = self.on_change.take() else { return };
+        // The application stops sending requests to the replica before that refuses them.
         on_change(None);
         if let Err(error) = node.close_group(id) {
             tracing::warn!(group = id.0, %error, "the replica was not closed cleanly");
@@ -160,11 +172,24 @@ impl Host {
 
     /// Brings the replicas in line with the map. Returns the errors of those that did not open.
     fn review(&mut self, node: &Node) -> Vec<(GroupId, Error)> {
+        // An answer can fence the node, which withdraws its map. So the map is read afterwards.
         let has_answers = self.comparisons.poll(node);
         let Some(map) = node.map() else { return Vec::new() };
-        if self.swept_version.replace(map.version) != Some(map.version) || has_answers {
-            self.sweep(node, &map);
+
+        let is_new_map = self.swept_version.replace(map.version) != Some(map.version);
+        let is_retry_due = self.sweep_again_at.is_some_and(|at| at <= Instant::now());
+        // Delete before opening, because a new replica may need the space of a removed one.
+        if is_new_map || has_answers || is_retry_due {
+            if self.sweep(node, &map) {
+                self.sweep_again_at = None;
+                self.sweep_pause = SWEEP_PAUSE_MIN;
+            } else {
+                // The map of a settled cluster may never change again.
+                self.sweep_again_at = Some(Instant::now() + self.sweep_pause);
+                self.sweep_pause = SWEEP_PAUSE_MAX.min(2 * self.sweep_pause);
+            }
         }
+
         let hosted = map.groups.keys().filter(|id| map.hosts(**id, node.id()));
         hosted.filter_map(|id| Some((*id, self.keep_open(node, &map, *id).err()?))).collect()
     }
@@ -172,7 +197,7 @@ impl Host {
     /// Opens, reopens or replaces one replica that `map` places on this node.
     fn keep_open(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<()> {
         let group = node.hosted(id);
-        if group.is_some() && !self.replicas.contains_key(&id) {
+        if group.is_some() && self.replicas.get(&id).is_none_or(|own| own.on_change.is_none()) {
             // The application has opened this group itself.
             return Ok(());
         }
@@ -188,9 +213,12 @@ impl Host {
         match status {
             Some(status) if is_wanted && status.replica.participation == Participation::Fenced => {
                 replica.close(node, id);
+                let disk = disk(node)?;
+                let is_closed = group.as_ref().is_some_and(GroupHandle::is_closed);
+                assert!(is_closed, "the directory of an open replica must not be moved");
                 // If this fails, the old directory is reopened after a pause. It is then fenced
                 // again, which repeats this step.
-                let path = set_aside(&*disk(node)?, node.dir(), id)?;
+                let path = set_aside(&*disk, node.dir(), id)?;
                 tracing::warn!(
                     group = id.0,
                     kept_in = %path.display(),
@@ -215,9 +243,11 @@ impl Host {
             _ => replica.close(node, id),
         }
 
+        assert!(replica.on_change.is_none(), "the application still uses the previous replica");
         let Hosted { machine, mut on_change } = (self.factory)(id, map);
         let mut options = self.options.clone();
         options.db.group = id;
+        // Record the attempt first, so that a failure is followed by a pause.
         replica.attempted = Some(Instant::now());
         on_change(Some(&node.open_group(&options, machine)?));
         replica.on_change = Some(on_change);
@@ -225,32 +255,41 @@ impl Host {
         Ok(())
     }
 
-    /// Closes and deletes the replicas that the map no longer lists.
-    fn sweep(&mut self, node: &Node, map: &ClusterMap) {
+    /// Closes and deletes the replicas that the map no longer lists. Returns false after an error.
+    fn sweep(&mut self, node: &Node, map: &ClusterMap) -> bool {
+        let mut has_succeeded = true;
         let mut stored: BTreeSet<GroupId> = self.replicas.keys().copied().collect();
         stored.extend(disk::stored_groups(node.dir()));
         let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
         for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
             // A directory without a readable identity is left for the operator to examine.
-            let Ok(Some((cluster, replica))) = stored_id(node, id) else { continue };
+            // The error may be temporary, though, so the identity is read again later.
+            let identity = stored_id(node, id);
+            has_succeeded &= identity.is_ok();
+            let Ok(Some((cluster, replica))) = identity else { continue };
             // This map says nothing about a replica of another cluster or of a later version, so
             // its absence from the map is no reason to delete it.
             if cluster != map.cluster.0 || is_newer(id, replica, map) {
                 continue;
             }
+            // Close the replica first, so that its commit point cannot advance after the
+            // comparison.
             if let Some(mut replica) = self.replicas.remove(&id) {
                 replica.close(node, id);
             }
             if is_staying && node.hosted(id).is_none() && self.is_redundant(node, map, id) {
-                delete(node.dir(), id);
+                has_succeeded &= delete(node, map, id);
             }
         }
         if let Err(error) = finish_deletions(node.dir()) {
             tracing::warn!(%error, "cannot delete the files of a removed replica");
+            return false;
         }
+        has_succeeded
     }
 
-    /// Whether the group has all that its closed replica here knew to be committed, or was dropped.
+    /// Whether this node's closed replica can be deleted without losing a write. That is so if the
+    /// group has the last entry that the replica knew to be committed, or has been dropped.
     fn is_redundant(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> bool {
         let point = disk(node).ok().and_then(|disk| stored_commit_point(&*disk, node.dir(), id));
         let is_covered = |(plan, point)| self.comparisons.is_covered(node, id, plan, point);
@@ -277,27 +316,38 @@ fn disk(node: &Node) -> Result<Arc<dyn Disk>> {
 
 /// Deletes a group's directory. It is first renamed durably to `ID.deleted`. A crash during the
 /// deletion could otherwise leave a partial replica that would be opened at the next start.
-fn delete(dir: &Path, group: GroupId) {
+///
+/// Returns whether it has succeeded.
+fn delete(node: &Node, map: &ClusterMap, group: GroupId) -> bool {
+    assert!(!map.hosts(group, node.id()), "a quorum of group {group} may count on this replica");
+    assert!(group.0 <= map.last_group, "the map is older than group {group}");
+
+    let dir = node.dir();
     let path = group.dir(dir);
     let rename = || {
         let disk = disk::open_plain(dir)?;
         rename_durably(&*disk, &path, &path.with_extension(DELETED))
     };
 
+    // The remains of an earlier replica of this group would make the rename fail.
     let deleted = finish_deletions(dir)
         .and_then(|()| rename().map_err(disk::to_io))
         .and_then(|()| finish_deletions(dir));
-    match deleted {
+    match &deleted {
         Ok(()) => tracing::info!(group = group.0, "deleted a replica that has left its group"),
         Err(error) => tracing::warn!(group = group.0, %error, "cannot delete a removed replica"),
     }
+    deleted.is_ok()
 }
 
 /// Removes all directories named `ID.deleted`, including those that a crash has left behind.
 fn finish_deletions(dir: &Path) -> io::Result<()> {
-    // A node that has never had a replica lacks the directory.
     let groups = GroupId::parent_dir(dir);
-    let names = disk::open_plain(dir).and_then(|disk| disk.list(&groups)).unwrap_or_default();
+    let names = match disk::open_plain(dir).and_then(|disk| disk.list(&groups)) {
+        // A node that has never had a replica lacks the directory.
+        Err(error) if error.is_not_found() => return Ok(()),
+        names => names.map_err(disk::to_io)?,
+    };
     let paths = names.iter().map(|name| groups.join(name));
     let deleted = paths.filter(|path| path.extension().is_some_and(|end| end == DELETED));
     for path in deleted {

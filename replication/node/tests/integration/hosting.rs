@@ -75,6 +75,32 @@ fn a_dead_nodes_replica_is_rebuilt_elsewhere_and_deleted_when_it_returns() {
     }
 }
 
+#[test]
+fn a_failed_deletion_is_retried_without_a_new_map() {
+    let cluster = Cluster::new(1);
+    let node = cluster.open(1);
+    let group = node.named_group("orders", cluster.options.clone(), Counter).unwrap();
+    // A new replica changes the map to claim its id. It has done so once it accepts writes.
+    for group in [&cluster.group(&node), &group] {
+        group.put("key", b"value").unwrap();
+    }
+    group.close().unwrap();
+    let change = DatabaseChange::Drop { name: "orders".into(), last_group: group.id().0 };
+    let map = block_on(node.change_map(MapChange::Database(change))).unwrap();
+
+    // A plain file with the name that the directory must get makes the first attempt fail.
+    let dir = group.id().dir(node.dir());
+    let obstacle = dir.with_extension("deleted");
+    std::fs::write(&obstacle, b"").unwrap();
+    node.host_groups(cluster.options.clone(), |_, _| hosted(Counter)).unwrap();
+    assert!(dir.exists());
+
+    std::fs::remove_file(&obstacle).unwrap();
+    wait_until(|| !dir.exists() && !obstacle.exists());
+    assert_eq!(node.map().unwrap().version, map.version);
+    node.close().unwrap();
+}
+
 /// Fails on every command: with a panic if the command says so, and otherwise with an error.
 fn fail(command: &[u8]) -> Result<(), StorageError> {
     assert_ne!(command, b"panic");
