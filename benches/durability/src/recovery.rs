@@ -90,12 +90,17 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
         fill(&set, temp.path(), args.common.sync_method)?;
         // Each run writes a new version, so that values from an earlier run cannot hide a loss.
-        let mut least = None;
+        let mut baseline = None;
         for (version, &unflushed) in (2..).zip(&args.unflushed) {
+            if baseline.is_some() {
+                // Closing flushes nothing, so this run would also replay the earlier runs' entries.
+                let db = Engine::open(temp.path(), options(args.common.sync_method))?;
+                flush_and_compact(db, temp.path(), args.common.sync_method)?;
+            }
             kill_writer(args, temp.path(), unflushed, version)?;
             let run = measure(args, &set, temp.path(), unflushed, version)?;
-            let least = *least.get_or_insert((unflushed, run.median()));
-            rows.push(run.row(unflushed, least));
+            let baseline = *baseline.get_or_insert((unflushed, run.median()));
+            rows.push(run.row(unflushed, baseline));
             all.add(run.found);
         }
     }
@@ -113,15 +118,20 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
 
 /// Creates a closed store that holds `set` in tables.
 fn fill(set: &DataSet, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()> {
-    let options = EngineOptions { sync_method, ..EngineOptions::default() };
-    let db = Engine::open(dir, options.clone())?;
+    let db = Engine::open(dir, EngineOptions { sync_method, ..EngineOptions::default() })?;
     set.write(&db, THREADS)?;
+    flush_and_compact(db, dir, sync_method)
+}
+
+/// Closes `db`, which is in `dir`, and leaves nothing to replay or to compact.
+fn flush_and_compact(db: Engine, dir: &Path, sync_method: Option<SyncMethod>) -> Result<()> {
     db.flush()?;
     db.close()?;
     drop(db);
 
     // Finish compaction now so that it does not disturb the measurement.
-    let db = Engine::open(dir, EngineOptions { background: false, ..options })?;
+    let options = EngineOptions { background: false, sync_method, ..EngineOptions::default() };
+    let db = Engine::open(dir, options)?;
     while db.work()? == Worked::Done {
         interrupt::check()?;
     }
@@ -219,11 +229,12 @@ impl Run {
         self.times[self.times.len() / 2]
     }
 
-    /// Returns a row of the report. The cost per entry is relative to `least`, the run with the
-    /// fewest entries on the same data, which cancels the fixed cost of opening.
-    fn row(&self, unflushed: u64, least: (u64, Duration)) -> Value {
-        let more = unflushed.saturating_sub(least.0);
-        let longer = self.median().saturating_sub(least.1).as_nanos();
+    /// Returns a row of the report. `baseline` has the entries and the time of the first run on the
+    /// same store. Subtracting it cancels the fixed cost of opening:
+    /// `us_per_entry = (time - baseline time) / (entries - baseline entries)`.
+    fn row(&self, unflushed: u64, baseline: (u64, Duration)) -> Value {
+        let more = unflushed.saturating_sub(baseline.0);
+        let longer = self.median().saturating_sub(baseline.1).as_nanos();
         let each = u32::try_from(longer / u128::from(more.max(1))).unwrap_or(u32::MAX);
         json!({
             "stored_bytes": self.stored_bytes,
@@ -255,6 +266,9 @@ fn measure(
     };
 
     let (first, db) = open()?;
+    let replayed = db.applied().0 - db.flushed().0;
+    assert!(replayed <= unflushed, "{replayed} entries were replayed instead of {unflushed}");
+
     let stats = db.stats().0;
     let mut run = Run {
         first,

@@ -15,3 +15,12 @@ fn measures_each_level_of_this_build_and_a_recovery() {
     assert_eq!(has("replicated"), cfg!(feature = "replicated"));
     assert_eq!(results["recovery"]["lost"], 0);
 }
+
+/// The benchmark fails if a run replays more entries than it reports.
+#[test]
+fn each_recovery_replays_only_its_own_entries() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
+    command.args(["recovery", "--stored-mib", "1", "--unflushed", "20,30", "--rounds", "1"]);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
