@@ -2,19 +2,25 @@
 //!
 //! This is what the WAL does to its preallocated segments, and with the same sync method. The
 //! equivalent in fio is `--rw=write --overwrite=1 --direct=1 --sync=dsync`.
+//!
+//! The comparisons with other stores also measure the raw disk with [`RawFile`].
 
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use strandline_disk::{Buffer, Disk, DurableWrite, OpenMode, RealDisk, Submitted};
+use strandline_disk::{
+    Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod, WriteQueue,
+};
 use strandline_toolkit::error::Result;
 
 use crate::measure::{self, Plan, Times};
 use crate::{CommonArgs, noise};
 
 /// The length of the file, which is that of a full segment.
-const FILE_LEN: u64 = 64 << 20;
+pub const FILE_LEN: u64 = 64 << 20;
 /// The smallest and the largest write of the WAL.
 const BLOCK_LEN: u64 = 4 << 10;
 const GROUP_LEN: u64 = 1 << 20;
@@ -72,36 +78,15 @@ impl Speed {
 pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
     let temp = common.temp_dir(FILE_LEN)?;
     let disk = RealDisk::open(temp.path(), common.sync_method)?;
-    let file = disk.open(&temp.path().join("blocks"), OpenMode::CreateLog)?;
-
-    // The first write to a block also allocates it, which the WAL never has to wait for.
-    file.allocate(FILE_LEN)?;
-    let group = buffer(GROUP_LEN);
-    for number in 0..FILE_LEN / GROUP_LEN {
-        file.write_at(&group, number * GROUP_LEN)?;
-    }
-    file.sync()?;
+    let file = RawFile::create_on(disk, &temp.path().join("blocks"), FILE_LEN)?;
 
     let speed = |threads: usize, len: u64| -> Result<Speed> {
         let bytes = buffer(len);
+        // Each thread has its own part of the file, so that concurrent writes never overlap.
         let part = FILE_LEN / threads as u64;
         let times = measure::run(&Plan { threads, time, writes_max: u64::MAX }, |thread| {
-            let queue = disk.write_queue()?;
-            let file = Arc::clone(&file);
-            let bytes = Arc::clone(&bytes);
-            Ok(move |id| {
-                let offset = thread as u64 * part + id * len % part;
-                let write = DurableWrite { id, file: file.clone(), offset, bytes: bytes.clone() };
-                Ok(match queue.submit(write) {
-                    Submitted::Done(result) => result,
-                    Submitted::Queued => {
-                        for done in queue.complete() {
-                            done.result?;
-                        }
-                        Ok(())
-                    }
-                }?)
-            })
+            let writer = RawWriter { bytes: Arc::clone(&bytes), ..file.writer()? };
+            Ok(move |number| Ok(writer.write_at(thread as u64 * part + number * len % part)?))
         })?;
         Ok(Speed::of(&times))
     };
@@ -112,9 +97,141 @@ pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
     })
 }
 
+/// A file of a fixed length, whose blocks are overwritten in rotation.
+///
+/// It is filled like a segment of the WAL, because that affects the speed of a virtual
+/// disk. On one, a write of 1 MiB took 2.05 ms in a file filled through the page cache, and 2.34 ms
+/// in one filled directly. The length matters too: 0.45 ms within 4 MiB, and 0.54 ms within 64 MiB.
+#[derive(Debug)]
+pub struct RawFile {
+    disk: RealDisk,
+    file: Arc<dyn File>,
+    len: u64,
+    /// The offset at which the last append has ended.
+    end: AtomicU64,
+}
+
+impl RawFile {
+    /// Creates the file `name` with `len` bytes in `dir`. Each write to it is one system call with
+    /// `O_DIRECT` and `RWF_DSYNC`. A file system without those gets the WAL's sync method.
+    ///
+    /// # Errors
+    ///
+    /// If the file exists or cannot be written.
+    ///
+    /// # Panics
+    ///
+    /// If `len` is not a multiple of 1 MiB.
+    pub fn create(dir: &Path, name: &str, len: u64) -> strandline_disk::Result<Arc<RawFile>> {
+        let direct = RealDisk::open(dir, Some(SyncMethod::Pwritev2));
+        RawFile::create_on(direct.or_else(|_| RealDisk::open(dir, None))?, &dir.join(name), len)
+    }
+
+    fn create_on(disk: RealDisk, path: &Path, len: u64) -> strandline_disk::Result<Arc<RawFile>> {
+        assert!(len.is_multiple_of(GROUP_LEN), "the end of the file would not be filled");
+        let file = disk.open(path, OpenMode::CreateLog)?;
+
+        // The first write to a block also allocates it, which the WAL never has to wait for.
+        file.allocate(len)?;
+        let group = buffer(GROUP_LEN);
+        for number in 0..len / GROUP_LEN {
+            file.write_at(&group, number * GROUP_LEN)?;
+        }
+        file.sync()?;
+        Ok(Arc::new(RawFile { disk, file, len, end: AtomicU64::new(0) }))
+    }
+
+    /// Returns the method that makes the writes durable.
+    pub fn sync_method(&self) -> SyncMethod {
+        self.disk.profile().sync_method
+    }
+
+    /// Returns a writer for one thread.
+    ///
+    /// # Errors
+    ///
+    /// If the system refuses another queue for writes.
+    pub fn writer(self: &Arc<Self>) -> strandline_disk::Result<RawWriter> {
+        let queue = self.disk.write_queue()?;
+        Ok(RawWriter { target: Arc::clone(self), queue, bytes: buffer(BLOCK_LEN) })
+    }
+}
+
+/// Makes one durable write at a time to a [`RawFile`].
+#[derive(Debug)]
+pub struct RawWriter {
+    target: Arc<RawFile>,
+    queue: Box<dyn WriteQueue>,
+    /// The contents of the next write.
+    bytes: Arc<Buffer>,
+}
+
+impl RawWriter {
+    /// Pads `bytes` to blocks of 4 KiB, writes them after the last append of any writer, and waits
+    /// until they are durable. If they do not fit there, they go to the start of the file.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    ///
+    /// # Panics
+    ///
+    /// If `bytes` is longer than the file.
+    pub fn append(&mut self, bytes: &[u8]) -> strandline_disk::Result<()> {
+        let buffer = Arc::get_mut(&mut self.bytes).expect("no write is in flight");
+        buffer.clear();
+        buffer.extend(bytes);
+        buffer.pad_to(BLOCK_LEN as usize);
+
+        let len = buffer.len() as u64;
+        let start_after = |end: u64| if end + len > self.target.len { 0 } else { end };
+        let (Ok(end) | Err(end)) =
+            self.target.end.fetch_update(Relaxed, Relaxed, |end| Some(start_after(end) + len));
+        self.write_at(start_after(end))
+    }
+
+    fn write_at(&self, offset: u64) -> strandline_disk::Result<()> {
+        let RawFile { file, len, .. } = &*self.target;
+        assert!(offset + self.bytes.len() as u64 <= *len, "the write would extend the file");
+
+        let write =
+            DurableWrite { id: offset, file: file.clone(), offset, bytes: self.bytes.clone() };
+        match self.queue.submit(write) {
+            Submitted::Done(result) => result,
+            Submitted::Queued => self.queue.complete().pop().expect("one write is queued").result,
+        }
+    }
+}
+
 fn buffer(len: u64) -> Arc<Buffer> {
     let bytes = noise(len);
     let mut buffer = Buffer::with_capacity(bytes.len());
     buffer.extend(&bytes);
     Arc::new(buffer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appends_take_whole_blocks_and_wrap_around() {
+        let dir = tempfile::tempdir().unwrap();
+        let probed = RealDisk::open(dir.path(), None).unwrap();
+        let files = [
+            ("direct", RawFile::create(dir.path(), "direct", GROUP_LEN)),
+            ("probed", RawFile::create_on(probed, &dir.path().join("probed"), GROUP_LEN)),
+        ];
+        for (name, file) in files {
+            let mut writer = file.unwrap().writer().unwrap();
+            for bytes in [&vec![1; (GROUP_LEN - BLOCK_LEN) as usize][..], b"last", b"first"] {
+                writer.append(bytes).unwrap();
+            }
+
+            let found = std::fs::read(dir.path().join(name)).unwrap();
+            assert_eq!(found.len() as u64, GROUP_LEN);
+            assert!(found.starts_with(b"first"));
+            assert!(found[(GROUP_LEN - BLOCK_LEN) as usize..].starts_with(b"last"));
+        }
+    }
 }

@@ -9,7 +9,7 @@
 #![deny(clippy::print_stdout)]
 
 mod data_set;
-mod disk;
+pub mod disk;
 mod durability;
 mod facts;
 mod kv;

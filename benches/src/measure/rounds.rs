@@ -9,15 +9,20 @@
 //! The raw disk is measured before each round. A round whose [`Probe`] is far from the median is
 //! dropped.
 
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use durability_bench::disk::{RawFile, RawWriter};
+use tempfile::TempDir;
 
-use super::probe::Probe;
 use crate::random::Random;
 
 /// A round is dropped if its probe is this many times slower or faster than the median.
 const PROBE_FACTOR_MAX: u32 = 3;
+/// The number of writes in one probe, which takes about 10 ms on a fast disk.
+const PROBE_WRITES: usize = 100;
+const PROBE_FILE_LEN: u64 = 1 << 20;
 
 /// The quantiles of [`Turn::latency_us`].
 pub const QUANTILES: [f64; 9] = [0.1, 0.25, 0.5, 0.75, 0.9, 0.99, 0.999, 0.9999, 1.0];
@@ -178,6 +183,38 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
+/// Measures the raw disk, to notice when other users of the machine are disturbing it.
+#[derive(Debug)]
+pub struct Probe {
+    writer: RawWriter,
+    _dir: TempDir,
+}
+
+impl Probe {
+    /// Creates a file below `dir`, which is removed when the probe is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be created or written.
+    pub fn open(dir: &Path) -> Result<Probe> {
+        let dir = TempDir::with_prefix_in("probe-", dir).context("cannot probe the disk")?;
+        let writer = RawFile::create(dir.path(), "blocks", PROBE_FILE_LEN)?.writer()?;
+        Ok(Probe { writer, _dir: dir })
+    }
+
+    /// Returns the median latency of a synced write of one block.
+    fn measure(&mut self) -> Result<Duration> {
+        let mut times = Vec::with_capacity(PROBE_WRITES);
+        for _ in 0..PROBE_WRITES {
+            let started = Instant::now();
+            self.writer.append(b"probe")?;
+            times.push(started.elapsed());
+        }
+        times.sort_unstable();
+        Ok(times[PROBE_WRITES / 2])
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -228,6 +265,10 @@ mod tests {
         assert_eq!(rounds.kept + rounds.dropped, 5);
         assert_eq!(rounds.scores[0].turns.as_ref().unwrap().len(), rounds.kept);
         assert!(rounds.scores[1].turns.as_ref().unwrap_err().contains("yawn"));
+
+        assert!(rounds.probe > Duration::ZERO);
+        drop(probe);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the probe has left a file");
     }
 
     #[test]

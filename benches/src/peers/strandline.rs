@@ -69,7 +69,7 @@ fn open_engine(dir: &Path) -> Result<Box<dyn Store>> {
 }
 
 /// Returns the system call that a sync method uses.
-fn system_call(sync_method: SyncMethod) -> &'static str {
+pub(super) fn system_call(sync_method: SyncMethod) -> &'static str {
     match sync_method {
         SyncMethod::IoUring => "io_uring write(RWF_DSYNC, O_DIRECT)",
         SyncMethod::Pwritev2 => "pwritev2(RWF_DSYNC, O_DIRECT)",

@@ -12,8 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand, value_parser};
 
-use crate::measure::probe::Probe;
-use crate::measure::rounds::{Contestant, Rounds};
+use crate::measure::rounds::{Contestant, Probe, Rounds};
 use crate::peers::Peer;
 use crate::peers::servers::strandline_binary;
 use crate::report::{self, Entry, Filter, Row, Subject};

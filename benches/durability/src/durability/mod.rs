@@ -35,13 +35,13 @@ const LOADS: [(u64, u64); 5] =
     [(1, SMALL_VALUE), (8, SMALL_VALUE), (64, SMALL_VALUE), (8, 4 << 10), (8, 64 << 10)];
 /// The number of timed measurements: three of the disk, and each load at each level.
 const MEASUREMENTS: u32 = 3 + (LOADS.len() * Level::MEASURED.len()) as u32;
-/// The steps with threads get one of this many parts of the time.
+/// The measurements of scaling get `seconds / TIME_PARTS`, which is 8 of the default 24 s.
 const TIME_PARTS: u32 = 3;
-/// A measurement ends early once all replicas together have been sent this many bytes of values,
-/// or this part of the free space.
+/// A measurement ends early once the values of all replicas together reach
+/// `min(WRITTEN_MAX, free space / FREE_PER_WRITTEN)` bytes. With 2 GiB free, that is 256 MiB.
 const WRITTEN_MAX: u64 = 512 << 20;
 const FREE_PER_WRITTEN: u64 = 8;
-/// The writes that recovery has to replay, for each second of the benchmark and at most.
+/// Recovery replays `min(UNFLUSHED_PER_SECOND * seconds, UNFLUSHED_MAX)` writes: 48,000 by default.
 const UNFLUSHED_PER_SECOND: u64 = 2000;
 const UNFLUSHED_MAX: u64 = 100_000;
 /// The machine is busy if other programs use this share of its processors during the sample.
@@ -84,6 +84,7 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     results.advise();
     results.warnings.extend(busy);
 
+    // Print the results even if the page cannot be written.
     let written = page.map_or(Ok(()), |page| html::write(page, &results));
     if args.common.json {
         outln!("{}", serde_json::to_string(&results).expect("the results are plain data"))

@@ -165,6 +165,7 @@ impl Scaling<'_> {
         let writes_max = self.free_bytes / FREE_PER_WRITTEN / (bytes_per_call * threads as u64);
         let plan = Plan { threads, time: self.time, writes_max };
         let sample = Sample::take(&db, &plan, |thread, call| {
+            // The threads interleave their numbers, so no key is written twice.
             let number = call * threads as u64 + thread as u64;
             if work == Work::Batches {
                 return write_batch(&db, number, values);
@@ -187,6 +188,7 @@ impl Scaling<'_> {
 
         let db = options.open(dir)?;
         let keys = batches.count() * BATCH_KEYS;
+        // Fill the block cache, or the step with one thread would pay for all misses.
         for number in 0..keys {
             db.get(DataSet::key(number))?;
         }

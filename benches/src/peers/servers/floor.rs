@@ -12,14 +12,16 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::Path;
 
+use anyhow::Result;
+use durability_bench::disk::{RawFile, RawWriter};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::measure::synced::Ring;
+use crate::peers::strandline::system_call;
 
 /// The length of each node's file.
-const LOG_LEN: usize = 16 << 20;
+const LOG_LEN: u64 = 16 << 20;
 /// The most bytes that a node reads at once.
 const READ_LEN: usize = 1 << 20;
 /// The most sockets that the leader reads for one sync.
@@ -35,7 +37,7 @@ pub(super) struct Floor {
 
 impl Floor {
     /// Starts the nodes, with their files in `dir`.
-    pub(super) fn start(dir: &Path) -> io::Result<Self> {
+    pub(super) fn start(dir: &Path) -> Result<Self> {
         // This process has both ends of every connection.
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
@@ -45,14 +47,15 @@ impl Floor {
         let mut followers = Vec::new();
         for name in ["follower-1", "follower-2"] {
             let leader = TcpStream::connect(address)?;
-            let log = Ring::create(&dir.join(name), LOG_LEN)?;
+            let log = RawFile::create(dir, name, LOG_LEN)?.writer()?;
             followers.push(accept(&listener)?);
             std::thread::spawn(move || follow(leader, log));
         }
 
         // A leader that fails closes its sockets, and the clients report that.
-        let log = Ring::create(&dir.join("leader"), LOG_LEN)?;
-        let durable_by = log.durable_by;
+        let file = RawFile::create(dir, "leader", LOG_LEN)?;
+        let durable_by = system_call(file.sync_method());
+        let log = file.writer()?;
         let (stopped, _stop) = io::pipe()?;
         std::thread::spawn(move || lead(&listener, &followers, &stopped, log));
         Ok(Self { address, durable_by, _stop })
@@ -66,13 +69,13 @@ fn accept(listener: &TcpListener) -> io::Result<TcpStream> {
 }
 
 /// Syncs whatever arrives, and answers with the number of bytes that are durable.
-fn follow(mut leader: TcpStream, mut log: Ring) -> io::Result<()> {
+fn follow(mut leader: TcpStream, mut log: RawWriter) -> Result<()> {
     leader.set_nodelay(true)?;
     let mut buffer = vec![0; READ_LEN];
     let mut durable = 0;
 
     while let len @ 1.. = leader.read(&mut buffer)? {
-        log.write(&buffer[..len])?;
+        log.append(&buffer[..len])?;
         durable += len;
         leader.write_all(&durable.to_le_bytes())?;
     }
@@ -84,8 +87,8 @@ fn lead(
     listener: &TcpListener,
     followers: &[TcpStream],
     stopped: &io::PipeReader,
-    mut log: Ring,
-) -> io::Result<()> {
+    mut log: RawWriter,
+) -> Result<()> {
     let poller = epoll::create(CreateFlags::CLOEXEC)?;
     let id = |fd: BorrowedFd<'_>| fd.as_raw_fd() as u64;
     let watch =
@@ -142,7 +145,7 @@ fn lead(
             for mut follower in followers {
                 follower.write_all(&buffer[..len])?;
             }
-            log.write(&buffer[..len])?;
+            log.append(&buffer[..len])?;
             logged += len;
         }
     }
