@@ -33,8 +33,9 @@ const READ_AHEAD_LEN: usize = 1 << 20;
 /// The number of a commit. The numbers rise from 1, across restarts, and have gaps where the store
 /// has made commits of its own. In a replicated store they are the same on every node.
 ///
-/// The position of a durable commit is permanent. If a crash loses commits at
-/// [`Durability::Memory`](crate::Durability::Memory), their positions are used again.
+/// The position of a durable commit is permanent within a [timeline](crate::Db::timeline). If a
+/// crash loses commits at [`Durability::Memory`](crate::Durability::Memory), their positions are
+/// used again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 
@@ -126,6 +127,9 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// falls further behind gets [`Error::ChangesTrimmed`]. It must then take a snapshot, call
 /// [`Db::sync`](crate::Db::sync), copy the snapshot, and follow the changes after its position.
 ///
+/// Save the store's [timeline](crate::Db::timeline) with the position. After a restore or a forced
+/// recovery, it shows that the same position may now mean another commit.
+///
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// let db = strandline::Db::options().retain_commits(100_000).open(&dir)?;
@@ -142,8 +146,8 @@ pub enum Change<K = Vec<u8>, V = Value> {
 ///
 /// In a replicated store:
 ///
-/// - While its node knows a leader, a feed can lag without an error, as on a full disk. To detect
-///   that, compare its position with that of a snapshot.
+/// - While its node knows a leader, a feed can lag without an error, as on a full disk. It misses
+///   no commit. To detect the lag, read any key: that waits until the node is current, or fails.
 /// - A feed that is about a million entries behind can get `ChangesTrimmed` although the WAL still
 ///   has them. The store remembers only that far back which requests were refused or repeated.
 pub struct ChangeFeed<K = Bytes, V = Bytes> {
@@ -326,6 +330,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 }
                 _ => self.decode(&entry)?,
             };
+
+            // The feed advances only after decoding, so that an error never skips a commit.
             self.entries.pop_front();
             self.position = Position(index.0);
 
@@ -409,6 +415,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             for record in records.iter() {
                 let (lsn, record) = record.map_err(|error| malformed(error.to_string()))?;
                 if lsn.0 <= last.0 {
+                    debug_assert_eq!(
+                        lsn.0,
+                        after.0 + 1 + entries.len() as u64,
+                        "a feed skips no entry"
+                    );
                     len += record.payload.len();
                     entries.push_back(record.payload.to_vec());
                 }

@@ -135,8 +135,9 @@ impl Db {
     /// copy the data to a new keyspace.
     ///
     /// If a key type keeps its name but its fields change, old keys give `WrongType` only if they
-    /// no longer decode. A `u32` that becomes an `i32` is misread. Preventing that would need tags,
-    /// which would enlarge every key. So give a changed key type a new name.
+    /// no longer decode. A `u32` that becomes an `i32` is misread. The stored bytes cannot show
+    /// that, because the format of keys has no type tags. Nor can the store save the shape of every
+    /// type: `serde` shows only the parts that one value uses. So give a changed type a new name.
     pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
         self.open_keyspace(&Layout::new::<K, V>(name, false))
     }
@@ -296,7 +297,7 @@ impl Db {
 
     /// Starts a transaction. Use [`transact`](Db::transact) to retry conflicts automatically.
     pub fn transaction(&self) -> Transaction {
-        Transaction::new(self.store(), false)
+        Transaction::new(self.store())
     }
 
     /// Runs `body` in a transaction and commits it. After a conflict it runs `body` again, so
@@ -395,6 +396,46 @@ impl Db {
     /// Returns the position of the last commit that this node has applied.
     pub fn position(&self) -> Position {
         Position(self.store().applied().0)
+    }
+
+    /// Returns a number that identifies the series of commits to which [`Position`]s refer, like a
+    /// timeline in PostgreSQL. It stays the same across restarts and elections, and on all nodes.
+    ///
+    /// A restored backup, a checkpoint and a store that `Node::recover` has rebuilt can give the
+    /// positions of lost commits to new ones, so each has a new timeline. So has a local store that
+    /// becomes replicated.
+    ///
+    /// A consumer of the change feed saves the timeline before it takes its first snapshot, and
+    /// compares it each time that it has opened a feed. If it differs, the consumer must start
+    /// again from a snapshot.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let saved_timeline = db.timeline()?;
+    /// let saved_position = db.position();
+    ///
+    /// let feed = db.changes(saved_position)?;
+    /// assert_eq!(db.timeline()?, saved_timeline);
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of a read from a [`Keyspace`](Keyspace#errors).
+    ///
+    /// # Limitations
+    ///
+    /// - An older copy of a local store's files has the same timeline, because nothing in those
+    ///   files shows that they were copied. Use a checkpoint or a backup instead.
+    /// - Do not rely on a new timeline after corruption has cost a local store its last commits.
+    ///   `strandline repair` or `Statistics::has_suspect_tail` reports that loss.
+    pub fn timeline(&self) -> Result<u64> {
+        let engine = self.store().current()?;
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.store().replica() {
+            return replica.timeline();
+        }
+        Ok(engine.log().id())
     }
 
     /// Lets a [read-only](Options::read_only) store see what its writer has acknowledged since it

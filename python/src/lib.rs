@@ -433,6 +433,10 @@ impl Store {
         self.db.position().0
     }
 
+    fn timeline(&self, py: Python<'_>) -> Result<u64> {
+        run(py, || self.db.timeline())
+    }
+
     fn catch_up(&self, py: Python<'_>) -> Result<u64> {
         run(py, || Ok(self.db.catch_up()?.0))
     }

@@ -444,6 +444,10 @@ class Db(Keyspace):
         """Returns the position of the last commit that this node has applied."""
         return self._source.position()
 
+    def timeline(self) -> int:
+        """Returns a number that changes when a restore or a recovery has made saved positions invalid."""
+        return self._source.timeline()
+
     def existing_keyspace(self, name: str) -> Keyspace | None:
         """Returns the keyspace with this name, if there is one.
 

@@ -75,6 +75,13 @@ struct Target {
     indexed: Option<Bounds>,
 }
 
+/// The keys that one operation changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Key,
+    Range,
+}
+
 enum Sink {
     Tables(Box<TableIngestion>),
     Staged { keyspace: Temporary, batches: Staged },
@@ -135,7 +142,7 @@ impl Ingestion {
         key: impl AsKey<K>,
         value: impl AsValue<V>,
     ) -> Result<()> {
-        self.add(keyspace, true, |batch| batch.put(keyspace, key, value))
+        self.add(keyspace, Extent::Key, |batch| batch.put(keyspace, key, value))
     }
 
     /// Sets `key` to `value` until `ttl` has passed, counted from this call. See
@@ -147,12 +154,12 @@ impl Ingestion {
         value: impl AsValue<V>,
         ttl: Duration,
     ) -> Result<()> {
-        self.add(keyspace, true, |batch| batch.put_with_ttl(keyspace, key, value, ttl))
+        self.add(keyspace, Extent::Key, |batch| batch.put_with_ttl(keyspace, key, value, ttl))
     }
 
     /// Deletes `key`.
     pub fn delete<K, V>(&mut self, keyspace: &Keyspace<K, V>, key: impl AsKey<K>) -> Result<()> {
-        self.add(keyspace, true, |batch| batch.delete(keyspace, key))
+        self.add(keyspace, Extent::Key, |batch| batch.delete(keyspace, key))
     }
 
     /// Deletes the keys that are in `range` just before the commit.
@@ -178,7 +185,7 @@ impl Ingestion {
             return Err(Error::InvalidArgument(reason));
         }
 
-        self.add(keyspace, false, |batch| batch.delete_range(keyspace, range))?;
+        self.add(keyspace, Extent::Range, |batch| batch.delete_range(keyspace, range))?;
         self.range_deletions += 1;
         Ok(())
     }
@@ -186,7 +193,7 @@ impl Ingestion {
     fn add<K, V>(
         &mut self,
         keyspace: &Keyspace<K, V>,
-        is_key: bool,
+        extent: Extent,
         write: impl FnOnce(&mut Batch) -> Result<()>,
     ) -> Result<()> {
         self.db.store().lifecycle().check()?;
@@ -201,7 +208,7 @@ impl Ingestion {
             indexed: None,
         };
         let target = self.targets.entry(keyspace.id_in(self.db.store())?).or_insert_with(new);
-        target.has_keys |= is_key;
+        target.has_keys |= extent == Extent::Key;
 
         if self.batch.size() < self.batch_size {
             return Ok(());
@@ -257,12 +264,17 @@ impl Ingestion {
     pub fn commit(mut self) -> Result<Position> {
         self.db.store().lifecycle().check()?;
         let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
+            assert!(
+                self.targets.values().all(|target| target.changed.is_none()),
+                "without a sink, the batch holds the whole ingestion"
+            );
             let (batch, orphans_in) = self.batch.take();
             let write = Write { orphans_in, ..Write::durable(Action::Batch(batch)) };
             return self.db.store().commit(write);
         };
         let sink = self.drain_into(Some(sink))?;
 
+        // These ranges are only encoded like deletions. They delete nothing.
         let mut ranges = engine::Batch::new();
         for (&keyspace, target) in &self.targets {
             for Bounds { start, end } in target.changed.iter().chain(&target.indexed) {
@@ -357,6 +369,7 @@ fn commit_tables(
     ranges: &engine::Batch,
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
+    assert!(!db.store().writer()?.is_replicated(), "other replicas would lack these tables");
     let entry = tables.finish(ranges)?;
     let committing = Committing { tables: Some(tables), write: Arc::new(write(entry)) };
     db.store().commit(Arc::clone(&committing.write))
@@ -373,7 +386,7 @@ fn commit_staged(
 
     // A committed entry cannot be refused, so the space is claimed and the tables are written
     // before it is proposed.
-    writer.room().require(staging.id(), batches)?;
+    writer.ingestion_space().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
         crate::store::replicated_log::preparation::prepare(
@@ -382,7 +395,7 @@ fn commit_staged(
             batches,
         )?;
     }
-    writer.room().prepare(staging.id(), batches.last())?;
+    writer.ingestion_space().prepare(staging.id(), batches.last())?;
 
     let source = IngestSource::Staged(staging.id());
     let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
@@ -443,7 +456,7 @@ mod tests {
         batch.put(target, b"key", b"").unwrap();
         let rows = engine::stage_batch(staging.id(), 0, &batch).unwrap();
         let Position(last) = db.store().commit(Write::durable(Action::Batch(rows))).unwrap();
-        db.store().writer().unwrap().room().prepare(staging.id(), Index(last)).unwrap();
+        db.store().writer().unwrap().ingestion_space().prepare(staging.id(), Index(last)).unwrap();
         (db, staging)
     }
 

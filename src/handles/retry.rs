@@ -17,8 +17,8 @@ use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
 use crate::store::mutation::history::{Footprint, ReadSet};
 use crate::store::mutation::turns::{Claim, TURN_MIN};
-use crate::store::mutation::{Write, closure, waiting};
-use crate::store::writer::{Appended, Turn, Writer};
+use crate::store::mutation::{OnConflict, Write, closure, waiting};
+use crate::store::writer::{Appended, Reach, Turn, Writer};
 use crate::{Error, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
@@ -36,6 +36,10 @@ const EXPIRIES_MAX: usize = 32;
 /// needed only to keep a single one from starving.
 const ESCALATE_AFTER_ATTEMPTS: usize = 16;
 const ESCALATE_AFTER: Duration = Duration::from_millis(250);
+
+/// An escalated claim grows to whole keyspaces once more than this many attempts have read keys
+/// that were not claimed. The first attempt always has, because it claims nothing.
+const STRAYS_MAX: usize = 2;
 
 /// After losing to a write of another node, a transaction pauses for
 /// `min(2 * time of the failed commit, PAUSE_MAX)`. Each of its attempts costs all nodes a log
@@ -84,7 +88,7 @@ impl Attempts {
         self.strays += usize::from(keyspaces != none);
 
         self.claim.extend(reads, &Footprint::of(write).to_set());
-        if is_escalated && self.strays > 2 {
+        if is_escalated && self.strays > STRAYS_MAX {
             self.claim.extend(&keyspaces, &none);
         }
     }
@@ -96,7 +100,7 @@ pub(crate) fn transact<T, E: From<Error>>(
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<T, E> {
     refuse_nesting()?;
-    let (output, open, write, attempts) = first_attempt(Transaction::new(store, false), &mut body)?;
+    let (output, open, write, attempts) = first_attempt(Transaction::new(store), &mut body)?;
     match store.commit(Arc::clone(&write)) {
         Err(Error::Conflict) => drop(open),
         outcome => return outcome.map(|_| output).map_err(E::from),
@@ -166,7 +170,7 @@ fn first_attempt<T, E: From<Error>>(
     transaction.open()?;
     let output = closure::run(|| body(&mut transaction))?;
 
-    let (open, write) = transaction.into_write(true)?;
+    let (open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
     let turn_length = TURN_MIN.max(2 * waiting::since(began));
     let attempts = Attempts { began, turn_length, claim: Claim::default(), strays: 0 };
     Ok((output, open, Arc::new(write), attempts))
@@ -189,9 +193,10 @@ fn retry<T, E: From<Error>>(
         attempts.learn(&last, is_escalated);
         drop(last);
 
-        let is_shared = is_escalated && writer.is_replicated();
-        let turn = kept.take().filter(|turn| turn.is_shared() == is_shared);
-        let turn = turn.unwrap_or_else(|| writer.turn(is_shared));
+        let is_announced = is_escalated && writer.is_replicated();
+        let reach = if is_announced { Reach::AllNodes } else { Reach::ThisProcess };
+        let turn = kept.take().filter(|turn| turn.reach() == reach);
+        let turn = turn.unwrap_or_else(|| writer.turn(reach));
         let granted = turn.take(&attempts.claim, attempts.turn_length)?;
 
         let began = waiting::now();
@@ -200,9 +205,9 @@ fn retry<T, E: From<Error>>(
             usize::from(attempts.adapt_turn(waiting::since(began), granted, writer.has_turn()));
 
         // The turn normally ends before the wait for the disk, so that the next turn can share this
-        // fsync. It is kept after a conflict, for the next attempt. A shared turn is kept too,
+        // fsync. It is kept after a conflict, for the next attempt. An announced turn is kept too,
         // because the replicas may still reject the write.
-        kept = Some(turn).filter(|_| is_shared || matches!(appended, Appended::Conflict(_)));
+        kept = Some(turn).filter(|_| is_announced || matches!(appended, Appended::Conflict { .. }));
         let proposed = waiting::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,
@@ -236,7 +241,7 @@ fn attempt<T, E>(
     writer: &Writer,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(Result<T, E>, Arc<Write>, Appended)> {
-    let mut transaction = Transaction::new(store, true);
+    let mut transaction = Transaction::speculative(store);
     transaction.open()?;
     let output = closure::run(|| body(&mut transaction));
     if output.is_err() {
@@ -245,7 +250,7 @@ fn attempt<T, E>(
         transaction.discard_writes();
     }
 
-    let (_open, write) = transaction.into_write(true)?;
+    let (_open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
     let write = Arc::new(write);
     let appended = writer.append(Arc::clone(&write))?;
     Ok((output, write, appended))

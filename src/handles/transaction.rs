@@ -25,13 +25,18 @@ use crate::store::Store;
 #[cfg(feature = "typed")]
 use crate::store::mutation::command::Context;
 use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::{Reads, Write, lock};
+use crate::store::mutation::{OnConflict, Reads, Write, lock};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::proof;
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,
 };
+
+/// The sequence number of a snapshot that the history does not know. No other snapshot has it, so
+/// closing this one releases nothing.
+#[cfg(feature = "typed")]
+const NOT_IN_HISTORY: u64 = u64::MAX;
 
 /// A serializable transaction across any keyspaces.
 ///
@@ -158,27 +163,33 @@ impl std::fmt::Debug for Transaction {
 }
 
 impl Transaction {
-    pub(crate) fn new(store: &Arc<Store>, is_speculative: bool) -> Self {
-        let begun = store.writer().and_then(|writer| {
-            if is_speculative { writer.begin_speculative() } else { writer.begin() }
-        });
-        Self::of(store, begun, is_speculative)
+    pub(crate) fn new(store: &Arc<Store>) -> Self {
+        Self::of(store, store.writer().and_then(|writer| writer.begin()))
+    }
+
+    /// Starts a transaction that also reads the writes that are logged but not visible yet.
+    pub(super) fn speculative(store: &Arc<Store>) -> Self {
+        let mut new = Self::of(store, store.writer().and_then(|writer| writer.begin_speculative()));
+        if let Ok(open) = &mut new.open {
+            open.is_speculative = true;
+        }
+        new
     }
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
         let current = store.catch_up_async().await;
         let begun = current.and_then(|()| Ok(store.writer()?.begin_visible()));
-        Self::of(store, begun, false)
+        Self::of(store, begun)
     }
 
-    fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>, is_speculative: bool) -> Self {
+    fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
         let workspace = Workspace { writes: writes.unwrap_or_default(), ..Workspace::default() };
 
         let open = begun.map(|(snapshot, sequence)| OpenSnapshot {
             snapshot,
             sequence,
-            is_speculative,
+            is_speculative: false,
             store: Arc::clone(store),
         });
         let batch = Batch::new(Arc::clone(store));
@@ -196,7 +207,7 @@ impl Transaction {
     /// writes, so it is never validated, and is not registered with the history.
     #[cfg(feature = "typed")]
     pub(crate) fn of_command(store: &Arc<Store>, Context { state, now_ms, term }: Context) -> Self {
-        Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, u64::MAX)), false) }
+        Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, NOT_IN_HISTORY))) }
     }
 
     #[cfg(feature = "typed")]
@@ -408,7 +419,7 @@ impl Transaction {
     ///
     /// [`Error::Conflict`], after which nothing was written, and the errors of [`Batch::commit`].
     pub fn commit(self) -> Result<Position> {
-        let (open, write) = self.into_write(false)?;
+        let (open, write) = self.into_write(OnConflict::Wait)?;
         open.store.commit(write)
     }
 
@@ -419,7 +430,7 @@ impl Transaction {
     ///
     /// The same as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<Position> {
-        let (open, write) = self.into_write(false)?;
+        let (open, write) = self.into_write(OnConflict::Wait)?;
         open.store.commit_async(write).await
     }
 
@@ -429,10 +440,12 @@ impl Transaction {
     }
 
     /// Returns the write, and the snapshot that must stay open until the write is validated.
-    pub(super) fn into_write(self, is_retried: bool) -> Result<(OpenSnapshot, Write)> {
+    pub(super) fn into_write(self, on_conflict: OnConflict) -> Result<(OpenSnapshot, Write)> {
         self.open()?;
         let open = self.open?;
         let has_writes = !self.batch.is_empty();
+
+        // Even without writes, a speculative transaction may have read a write that never commits.
         let needs_check = has_writes || open.is_speculative;
         let mut write = self.batch.into_write();
 
@@ -455,7 +468,7 @@ impl Transaction {
                 snapshot: open.snapshot.clone(),
                 sequence: open.sequence,
                 is_speculative: open.is_speculative,
-                is_retried,
+                on_conflict,
                 deadline,
                 watch: std::sync::OnceLock::new(),
             });

@@ -47,6 +47,8 @@ const UNTYPED: &str = "Bytes, Bytes";
 pub(crate) struct Deadline(pub u64);
 
 impl Deadline {
+    /// A deadline that has passed by any clock.
+    pub(crate) const PAST: Self = Self(0);
     pub(crate) const NEVER: Self = Self(u64::MAX);
 
     pub(crate) fn after(now_ms: u64, ttl: Duration) -> Self {

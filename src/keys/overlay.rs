@@ -82,6 +82,7 @@ impl Overlay {
             }
         };
 
+        // Reads prefer a put to a deletion, so the earlier puts in the range must go.
         while let Some((key, _)) = self.first_put(op.keyspace, &bounds, Direction::Forward) {
             self.puts.remove_mut(&(op.keyspace, key));
         }
@@ -241,6 +242,8 @@ impl Merge {
             Some(stored) => stored,
             None => self.next_stored(direction)?,
         };
+
+        // The other end may have taken this pair since it was read ahead.
         let stored = stored.filter(|(key, _)| self.remaining.contains(key));
 
         let is_forward = direction == Direction::Forward;

@@ -17,7 +17,7 @@ use crate::store::mutation::waiting::block_on;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::applier::RequestApplier;
 use crate::store::replicated_log::host::RealHost;
-use crate::store::replicated_log::preparation::RoomService;
+use crate::store::replicated_log::preparation::PreparationService;
 use crate::store::replicated_log::proposer::Proposer;
 use crate::store::writer::Log;
 use crate::store::{Lifecycle, Store};
@@ -49,7 +49,7 @@ struct Inner {
     joining: Arc<Joining>,
     options: NodeOptions,
     stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
-    rooms: Arc<RoomService>,
+    preparations: Arc<PreparationService>,
     lifecycle: Lifecycle,
 }
 
@@ -108,7 +108,7 @@ impl Node {
             joining: Arc::new(Joining::start(dir, node_options)?),
             options,
             stores: Mutex::default(),
-            rooms: Arc::default(),
+            preparations: Arc::default(),
             lifecycle: Lifecycle::new(),
         })))
     }
@@ -166,7 +166,7 @@ impl Node {
 
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
-        self.0.rooms.add(&node, id, store.writer()?.room());
+        self.0.preparations.add(&node, id, store.writer()?.ingestion_space());
         lock(stores).insert(id, Arc::downgrade(&store));
         Ok(Db::of(store))
     }
@@ -202,11 +202,10 @@ impl Node {
     /// As for [`plan_recovery`](Node::plan_recovery), [`Error::InvalidArgument`] if `lost` differs
     /// from the nodes that do not answer, or [`Error::Unknown`].
     ///
-    /// # Limitations
+    /// # Change feeds
     ///
-    /// The positions of lost commits are used again, and a change feed cannot tell an old position
-    /// from a new one with the same number. A consumer that ran on a lost node must therefore start
-    /// again from a snapshot.
+    /// The positions of lost commits are used again. Each rebuilt store therefore gets a new
+    /// [timeline](Db::timeline), which tells a consumer that its saved position is no longer valid.
     pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
         let lost = lost.iter().copied().map(NodeId).collect();
         Recovery::wait_for(self.member()?.recover(&lost))
@@ -222,6 +221,8 @@ impl Node {
         self.0.lifecycle.close()?;
         let hosted = std::mem::take(&mut *lock(&self.0.stores));
         let stores = hosted.values().filter_map(Weak::upgrade);
+
+        // The results are collected first, so that one failure does not leave the rest open.
         let closed: Vec<_> = stores.map(|store| store.close()).collect();
         closed.into_iter().chain([self.0.joining.close().map_err(Error::from)]).collect()
     }

@@ -59,5 +59,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         return Err(Error::NoBackup(format!("{} has no backup of group {id}", target.url())));
     }
 
+    // Until this last step the directory is marked as unfinished, so a crash cannot leave a cluster
+    // that opens with only some of its stores.
     restore.finish(Some(&layout.encode())).map(|()| restored)
 }

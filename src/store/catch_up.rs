@@ -115,6 +115,11 @@ impl Tail {
             for entry in &entries {
                 engine.log().append(entry).ok()?;
             }
+            assert_eq!(
+                engine.log().last().0,
+                end.0,
+                "entries get the same indexes as in the writer"
+            );
             engine.wait(end).ok()?;
         }
         Some(Self { manifest, log, journal, waiting, room })

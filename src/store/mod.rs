@@ -240,6 +240,8 @@ impl Store {
         // replace a newer engine by an older one.
         let mut progress = lock(progress);
         let current = self.writer_unchecked();
+
+        // A tail that has failed may have consumed entries, so it is never used again.
         let tail = progress.tail.take();
         progress.tail = tail.and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
         if progress.tail.is_some() {
@@ -427,6 +429,7 @@ impl Store {
             writer.machine().check_outside_command()?;
         }
 
+        // The store is marked as closed first, so that no new call starts while its parts stop.
         let was_open = self.lifecycle.check().is_ok();
         self.lifecycle.close()?;
         let Access::Writing { queue, writer, purger, .. } = &self.access else {
@@ -437,6 +440,9 @@ impl Store {
             purger.stop();
         }
         let found = if was_open { self.check_directory() } else { Ok(()) };
+
+        // Stopping the queue waits for its current writes, which may be waiting for a leader.
+        // Closing the writer first ends that wait.
         let closed = writer.close();
         queue.stop();
         closed.and(found)

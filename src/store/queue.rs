@@ -100,6 +100,8 @@ impl Queue {
                 none.insert(pool::Job::new(Lane::Commit, slice)?)
             }
         };
+
+        // The job needs the lock that is held here, so it cannot miss the write below.
         committer.wake();
 
         waiting.last_id += 1;
@@ -178,7 +180,8 @@ impl Queue {
 
         // Only now may blocking writes bypass the queue, because these writes have their places in
         // the log.
-        self.unappended.fetch_sub(round.len(), Ordering::AcqRel);
+        let unappended = self.unappended.fetch_sub(round.len(), Ordering::AcqRel);
+        assert!(unappended >= round.len(), "a write counts as queued until it is appended");
 
         for (Queued { reply, write, _memory }, appended) in round.into_iter().zip(appended) {
             let outcome = appended.and_then(|appended| self.writer.finish(appended));

@@ -69,12 +69,12 @@ use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 use crate::store::mutation::command::{Command, Context, Effect, MachineSlot, PendingWrites};
 use crate::store::mutation::history::{Footprint, History, ReadSet, Watch};
-use crate::store::mutation::ingestion_space::Room;
+use crate::store::mutation::ingestion_space::IngestionSpace;
 use crate::store::mutation::turns::{Claim, PlaceId, TURN_MIN, Turns};
 #[cfg(feature = "replicated")]
 use crate::store::mutation::waiting;
 use crate::store::mutation::waiting::PeriodicSync;
-use crate::store::mutation::{Action, Reads, Write, command_of, lock};
+use crate::store::mutation::{Action, OnConflict, Reads, Write, command_of, lock};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::{Durability, Error, Leadership, Options, Position, Result};
@@ -88,6 +88,9 @@ const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 /// A local command reads the pending writes from a copy. Once that copy has this many bytes, the
 /// command waits until they are visible instead.
 const PENDING_LEN_MAX: usize = 1 << 20;
+
+/// The term that a store without replication reports. The first leader in Raft has term 1.
+const LOCAL_TERM: u64 = 0;
 
 /// Where writes go.
 pub(crate) enum Log {
@@ -104,14 +107,18 @@ pub(crate) enum Appended {
     /// The write is queued for the Raft group.
     #[cfg(feature = "replicated")]
     Proposed(Ticket),
-    /// Nothing had to be appended. The result still depends on the write with this sequence number,
-    /// so `finish` waits until that is visible. 0 means that there is nothing to wait for.
-    Unneeded(u64),
-    /// The transaction is invalid, and nothing was appended. `finish` waits until the write with
-    /// this sequence number is visible, and then reports the conflict. 0 means that it does not
-    /// wait: either no single write is known to be the cause, or the retry will read the pending
-    /// writes anyway.
-    Conflict(u64),
+    /// Nothing had to be appended.
+    Unneeded {
+        /// The sequence number of the last write on which the result depends. A crash can lose that
+        /// write while it is pending, so `finish` waits until it is visible.
+        wait_for: Option<u64>,
+    },
+    /// The transaction is invalid, and nothing was appended.
+    Conflict {
+        /// The sequence number of the conflicting write, if `finish` is to report the conflict only
+        /// once that is visible.
+        wait_for: Option<u64>,
+    },
     /// The write is already visible and durable.
     Finished(Position),
 }
@@ -133,7 +140,7 @@ pub(crate) struct Writer {
     pending: Mutex<PendingWrites>,
     orphans: Orphans,
     temporaries: Temporaries,
-    room: Arc<Room>,
+    space: Arc<IngestionSpace>,
     /// Notified when a local commit may have become durable and visible, and on closing.
     committed: Arc<Event>,
     /// Notified when the store is closed.
@@ -167,7 +174,7 @@ impl Writer {
         Ok(Self {
             periodic_sync: options.engine.background.then(start_sync).transpose()?,
             log,
-            room: Arc::new(Room::new(engine.clone())),
+            space: Arc::new(IngestionSpace::new(engine.clone())),
             engine,
             order: RwLock::default(),
             history: Mutex::default(),
@@ -188,8 +195,8 @@ impl Writer {
         &self.engine
     }
 
-    pub(crate) fn room(&self) -> &Arc<Room> {
-        &self.room
+    pub(crate) fn ingestion_space(&self) -> &Arc<IngestionSpace> {
+        &self.space
     }
 
     pub(crate) fn temporaries(&self) -> &Temporaries {
@@ -226,7 +233,7 @@ impl Writer {
         if let Some(replica) = self.replica() {
             return replica.host().leadership();
         }
-        Ok(Leadership { is_leader: self.is_local(), leader: None, term: 0 })
+        Ok(Leadership { is_leader: self.is_local(), leader: None, term: LOCAL_TERM })
     }
 
     /// Returns a future that completes when the [leadership](Self::leadership) may have changed
@@ -297,29 +304,29 @@ impl Writer {
             return self.append_command(&write, command);
         }
 
-        // A write gives way if it respects the claims of others. A write that a transaction's
-        // closure makes outside of its transaction does not, because it could wait for a claim that
-        // in turn waits for this thread.
-        let is_retried = write.reads.as_ref().is_some_and(|reads| reads.is_retried);
-        let gives_way = is_retried || !self.has_turn();
+        // A write must not change keys that another transaction has claimed. The exception is one
+        // that a transaction's closure makes outside of its transaction: the owner of the claim may
+        // be waiting for this thread's turn to end.
+        let on_conflict = write.reads.as_ref().map_or(OnConflict::Wait, |reads| reads.on_conflict);
+        let respects_claims = on_conflict == OnConflict::FailAtOnce || !self.has_turn();
 
         let mut turn = None;
         loop {
-            if let Some(appended) = self.try_append(&write, gives_way)? {
+            if let Some(appended) = self.try_append(&write, respects_claims)? {
                 return Ok(appended);
             }
 
             // The write is blocked by a claim. `transact` takes a turn itself before its next
             // attempt, and background jobs try again later.
-            if is_retried {
-                return Ok(Appended::Conflict(0));
+            if on_conflict == OnConflict::FailAtOnce {
+                return Ok(Appended::Conflict { wait_for: None });
             }
 
             // Any other write waits for a turn on the keys that it writes, and tries again.
             self.send_proposals();
             let mut claim = Claim::default();
             claim.extend(&ReadSet::default(), &Footprint::of(&write).to_set());
-            turn.get_or_insert_with(|| self.turn(false)).take(&claim, TURN_MIN)?;
+            turn.get_or_insert_with(|| self.turn(Reach::ThisProcess)).take(&claim, TURN_MIN)?;
         }
     }
 
@@ -333,18 +340,22 @@ impl Writer {
         }
     }
 
-    /// Validates and appends a write. Returns `None` if the write `gives_way` and would change a
+    /// Validates and appends a write. Returns `None` if it `respects_claims` and would change a
     /// key that another transaction has claimed to read.
-    fn try_append(&self, write: &Arc<Write>, gives_way: bool) -> Result<Option<Appended>> {
+    fn try_append(&self, write: &Arc<Write>, respects_claims: bool) -> Result<Option<Appended>> {
         let footprint = Footprint::of(write);
         let credits = orphans::credits_of(write);
         let is_plain = write.reads.is_none() && !is_catalogue(write);
+
+        // With the exclusive lock, no write can enter the log between the checks below and the
+        // append. Plain writes have read nothing, so they need not exclude each other.
         let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
 
         if let Some(reads) = &write.reads
             && let Some(other) = self.conflict(reads)
         {
-            return Ok(Some(Appended::Conflict(if reads.is_retried { 0 } else { other })));
+            let wait_for = (reads.on_conflict == OnConflict::Wait).then_some(other);
+            return Ok(Some(Appended::Conflict { wait_for }));
         }
         if let Some(reads) = &write.reads
             && self.must_read_again(reads)
@@ -353,12 +364,13 @@ impl Writer {
             // Repeating its reads can take long, so other writes must go on meanwhile.
             drop(order);
             if !self.read_again(reads)? {
-                return Ok(Some(Appended::Conflict(0)));
+                // The change was found in a view, so it is visible already.
+                return Ok(Some(Appended::Conflict { wait_for: None }));
             }
 
-            // Writes may have arrived while the lock was released. The transaction now has a watch,
-            // so this recurses only once.
-            return self.try_append(write, gives_way);
+            // Writes may have arrived while the lock was released, so validation starts again.
+            assert!(reads.watch.get().is_some(), "a transaction repeats its reads only once");
+            return self.try_append(write, respects_claims);
         }
 
         // The history lacks the writes of other nodes. If this replica has already applied one that
@@ -367,15 +379,15 @@ impl Writer {
         if let (Some(replica), Some(reads)) = (self.replica(), &write.reads)
             && replica.is_outdated(&reads.proof)?
         {
-            return Ok(Some(Appended::Conflict(0)));
+            return Ok(Some(Appended::Conflict { wait_for: None }));
         }
 
         // A key that the transaction read has expired. No write is the cause, so it may retry at
         // once.
         if self.has_expired(write) {
-            return Ok(Some(Appended::Conflict(0)));
+            return Ok(Some(Appended::Conflict { wait_for: None }));
         }
-        if gives_way && self.turns.blocks(&footprint) {
+        if respects_claims && self.turns.blocks(&footprint) {
             return Ok(None);
         }
         self.append_in_order(write, footprint, credits, order).map(Some)
@@ -390,6 +402,8 @@ impl Writer {
         credits: BTreeMap<KeyspaceId, usize>,
         order: impl Sized,
     ) -> Result<Appended> {
+        assert!(!matches!(self.log, Log::ReadOnly), "a read-only store appends no write");
+
         // The engine ignores writes to a dropped keyspace, so they must be refused here. A drop
         // holds `order` exclusively, so none can come between this check and the append.
         match &write.action {
@@ -398,10 +412,13 @@ impl Writer {
                     self.check_keyspace(op.keyspace)?;
                 }
             }
-            Action::DropKeyspace(keyspace) => self.check_keyspace(*keyspace)?,
+            Action::DropKeyspace(keyspace) => {
+                assert_ne!(*keyspace, KeyspaceId::DEFAULT, "the default keyspace is never dropped");
+                self.check_keyspace(*keyspace)?;
+            }
             // A racing creation must not appear twice in the change feed.
             Action::CreateKeyspace(name) if self.engine.keyspace(name).is_some() => {
-                return Ok(Appended::Unneeded(0));
+                return Ok(Appended::Unneeded { wait_for: None });
             }
             Action::Entry(entry) => self.check_command(&command_of(entry))?,
             _ => {}
@@ -482,6 +499,11 @@ impl Writer {
             return replica.propose(Arc::clone(write), record).map(Appended::Proposed);
         }
 
+        // The journal holds only batches, so any other entry needs a sync to survive a killed
+        // process.
+        assert!(write.durability == Durability::Disk, "a change of keyspaces is synced");
+        assert!(!write.is_appended.load(Ordering::Acquire), "a write is appended once");
+
         let entry = match &write.action {
             Action::CreateKeyspace(name) => engine::keyspace_create_entry(name)?,
             Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
@@ -489,6 +511,8 @@ impl Writer {
             _ => unreachable!("a local store has only batches and changes of the catalogue"),
         };
         let index = self.engine.append_then(&[&entry], Durability::Disk, |index| {
+            // Recovery may find the entry even if this call fails, so from now on an ingestion must
+            // keep its tables.
             write.is_appended.store(true, Ordering::Release);
             record(index.0);
         })?;
@@ -500,7 +524,7 @@ impl Writer {
     /// still wait until the pending writes that it has read are committed.
     fn confirm_reads(&self, write: Arc<Write>) -> Result<Appended> {
         let Some(reads) = write.reads.as_ref().filter(|reads| reads.is_speculative) else {
-            return Ok(Appended::Unneeded(0));
+            return Ok(Appended::Unneeded { wait_for: None });
         };
 
         // A pending write of a replicated store can still fail, so the replicas must check the
@@ -509,7 +533,7 @@ impl Writer {
         if let Some(replica) = self.replica() {
             return replica.propose(write, |_| ()).map(Appended::Proposed);
         }
-        Ok(Appended::Unneeded(reads.sequence))
+        Ok(Appended::Unneeded { wait_for: Some(reads.sequence) })
     }
 
     /// Waits until an appended write is visible and as durable as requested.
@@ -518,13 +542,17 @@ impl Writer {
             Appended::Local(index, write) => (index, write),
             #[cfg(feature = "replicated")]
             Appended::Proposed(ticket) => return ticket.wait(),
-            Appended::Unneeded(sequence) => {
-                self.wait_until_visible(sequence)?;
+            Appended::Unneeded { wait_for } => {
+                if let Some(sequence) = wait_for {
+                    self.wait_until_visible(sequence)?;
+                }
                 return Ok(Position(self.engine.applied().0));
             }
-            Appended::Conflict(sequence) => {
+            Appended::Conflict { wait_for } => {
                 // Until the other write is visible, a new transaction would fail in the same way.
-                self.wait_until_visible(sequence)?;
+                if let Some(sequence) = wait_for {
+                    self.wait_until_visible(sequence)?;
+                }
                 return Err(Error::Conflict);
             }
             Appended::Finished(position) => return Ok(position),
@@ -534,6 +562,8 @@ impl Writer {
             Durability::Disk => self.engine.wait(index).map_err(Error::from),
             Durability::Memory => self.wait_until_visible(index.0),
         };
+
+        // Change feeds are woken after a failure too, so that they report it.
         self.notify_listeners();
         waited?;
 
@@ -583,6 +613,8 @@ impl Writer {
     }
 
     pub(crate) fn close(&self) -> Result<()> {
+        // Closing the engine unlocks the directory, after which another process may be recovering
+        // from the journal. Its files are therefore removed first.
         self.close_journal();
         let closed = match &self.log {
             #[cfg(feature = "replicated")]
@@ -628,15 +660,17 @@ impl Writer {
         // keys. Once a command has hit a claim, later commands wait until that turn has ended.
         if let Some(claim) = self.turns.claim_of_command() {
             self.send_proposals();
-            self.turn(false).take(&claim, TURN_MIN)?;
+            self.turn(Reach::ThisProcess).take(&claim, TURN_MIN)?;
         }
         if self.is_replicated() {
             return self.append_to_log(write, |_| ());
         }
 
+        // The lock is held until the batch is appended, so nothing that the command reads can
+        // change before its writes.
         let order = self.exclusive();
         let (state, last) = self.state_after_all_writes()?;
-        let context = Context { state, now_ms: self.now_ms(), term: 0 };
+        let context = Context { state, now_ms: self.now_ms(), term: LOCAL_TERM };
         let (write, reply) =
             match self.machine.run(command.bytes(), context).ok_or(Error::Closed)?.result {
                 Ok(Effect { write, reply }) => (Some(write), Ok(reply)),
@@ -647,7 +681,7 @@ impl Writer {
         // The command has written nothing. Its reply or error may still stem from a pending write,
         // which a crash can lose, so it must not be returned before that write is visible.
         let Some(write) = write.filter(|write| !write.is_empty()).map(Arc::new) else {
-            return Ok(Appended::Unneeded(last));
+            return Ok(Appended::Unneeded { wait_for: Some(last) });
         };
 
         command.note_written(write.size());
@@ -801,9 +835,9 @@ impl Writer {
     }
 
     /// Returns a turn that has not been requested yet. It joins the wait queue when it is first
-    /// [taken](Turn::take). If it `is_shared`, it also joins the wait queues of the other nodes.
-    pub(crate) fn turn(&self, is_shared: bool) -> Turn<'_> {
-        Turn { writer: self, id: self.turns.new_id(), is_shared }
+    /// [taken](Turn::take).
+    pub(crate) fn turn(&self, reach: Reach) -> Turn<'_> {
+        Turn { writer: self, id: self.turns.new_id(), reach }
     }
 
     /// Returns whether the current thread has a turn, or is in the wait queue for one.
@@ -845,22 +879,30 @@ impl Writer {
     }
 }
 
+/// The writers that must wait for a turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    ThisProcess,
+    /// The claim is announced in the replicated log, which costs round trips.
+    AllNodes,
+}
+
 /// A thread's place in the wait queue of `Turns`. Dropping it ends the turn and releases its claim.
 pub(crate) struct Turn<'a> {
     writer: &'a Writer,
     id: PlaceId,
-    is_shared: bool,
+    reach: Reach,
 }
 
 impl Turn<'_> {
-    pub(crate) fn is_shared(&self) -> bool {
-        self.is_shared
+    pub(crate) fn reach(&self) -> Reach {
+        self.reach
     }
 
     /// Waits for a turn that lasts for at most `length`. Calling this again keeps the place in the
     /// queue. Returns the length that was granted, which includes time for the network.
     pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<Duration> {
-        // A shared turn is announced in the log twice. The first announcement gives the claim the
+        // A turn on all nodes is announced twice. The first announcement gives the claim the
         // same position in the queues of all nodes. The second follows the wait. It restarts the
         // time limit on all nodes, and commits after the writes that were already in flight, so
         // that the snapshot includes those.
@@ -876,12 +918,12 @@ impl Turn<'_> {
         Ok(length)
     }
 
-    /// Announces a shared turn to all nodes, and returns the time that this took. For any other
-    /// turn, it does nothing and returns zero.
+    /// Announces a turn on all nodes in the log, and returns the time that this took. For any
+    /// other turn, it does nothing and returns zero.
     #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
     fn announce(&self, claim: &Claim, length: Duration) -> Result<Duration> {
         #[cfg(feature = "replicated")]
-        if let Some(replica) = self.writer.replica().filter(|_| self.is_shared) {
+        if let Some(replica) = self.writer.replica().filter(|_| self.reach == Reach::AllNodes) {
             let began = waiting::now();
             replica.announce(self.id, claim, length)?.wait()?;
             return Ok(waiting::since(began));
@@ -894,7 +936,7 @@ impl Drop for Turn<'_> {
     fn drop(&mut self) {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.writer.replica()
-            && self.is_shared
+            && self.reach == Reach::AllNodes
         {
             // A length of zero ends the turn. If this fails, the turn ends at its time limit.
             let _ = replica.announce(self.id, &Claim::default(), Duration::ZERO);
@@ -929,7 +971,7 @@ mod tests {
             snapshot,
             sequence,
             is_speculative: false,
-            is_retried: false,
+            on_conflict: OnConflict::Wait,
             deadline: Deadline::NEVER,
             watch: std::sync::OnceLock::new(),
             #[cfg(feature = "replicated")]
@@ -976,7 +1018,7 @@ mod tests {
         let writer = open();
         let _pending = extend(&writer, writer.begin().unwrap(), b"key");
         let reads = reads(ReadSet::default(), writer.begin_speculative().unwrap());
-        let reads = Reads { is_speculative: true, is_retried: true, ..reads };
+        let reads = Reads { is_speculative: true, on_conflict: OnConflict::FailAtOnce, ..reads };
         let empty = Write::durable(Action::Batch(engine::Batch::new()));
         let appended = writer.append(Arc::new(Write { reads: Some(reads), ..empty })).unwrap();
         writer.finish(appended).unwrap();

@@ -1,5 +1,6 @@
-//! How long the change feed of a local store keeps its commits.
+//! How long the change feed of a local store keeps its commits, and when positions stay valid.
 
+use strandline::backup::{self, Point, Progress, Target};
 use strandline::{Change, ChangeFeed, Db, Error, Position};
 
 pub(crate) fn drain(mut feed: ChangeFeed) -> Vec<Vec<Change>> {
@@ -27,4 +28,24 @@ fn retained_commits_survive_flushes_and_restarts_and_older_ones_are_trimmed() {
     let db = options.open(&dir).unwrap();
     db.compact_range(..).unwrap();
     assert_eq!(drain(db.changes(Position(40)).unwrap()).len(), 20);
+}
+
+#[test]
+fn the_timeline_survives_a_restart_but_not_a_restore_or_a_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let db = Db::open(path("store")).unwrap();
+    let timeline = db.timeline().unwrap();
+    db.put("key", vec![7; 2 << 20]).unwrap();
+    let reader = Db::options().read_only(true).open(path("store")).unwrap();
+    assert_eq!(reader.timeline().unwrap(), timeline);
+
+    let target = Target::open(path("backups").to_str().unwrap()).unwrap();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+    backup::restore(&target, path("restored"), &Point::Latest).unwrap();
+    db.checkpoint(path("checkpoint")).unwrap();
+    db.close().unwrap();
+
+    let is_same = |name| Db::open(path(name)).unwrap().timeline().unwrap() == timeline;
+    assert_eq!(["store", "restored", "checkpoint"].map(is_same), [true, false, false]);
 }

@@ -220,6 +220,7 @@ fn a_survivor_recovers_all_its_stores() {
         db.put("old", "").unwrap();
         assert_eq!(keys(db.iter()), "old");
     }
+    let timelines = [&nodes[0].1, &orders[0]].map(|db| db.timeline().unwrap());
     assert!(!wait_for(|| nodes[0].0.plan_recovery().ok()).is_needed);
     for (node, _) in nodes {
         node.close().unwrap();
@@ -242,6 +243,7 @@ fn a_survivor_recovers_all_its_stores() {
     assert_eq!(node.recover(&[]).unwrap(), plan);
     for db in [default, orders] {
         db.put("new", "").unwrap();
+        assert!(!timelines.contains(&db.timeline().unwrap()));
         assert_eq!(keys(db.iter()), "new old");
     }
 }

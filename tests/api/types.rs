@@ -188,7 +188,7 @@ fn a_put_serialises_a_familiar_value_once() {
     assert_eq!(CALLS.load(Ordering::Relaxed), 10);
 }
 
-/// Encodes a value often enough for each of its parts to have had its trial.
+/// Encodes a value often enough for each of its parts to have been tested with a decoy.
 fn make_familiar<V: AsValue<V>>(value: &V) {
     for _ in 0..32 {
         value.to_value().unwrap();

@@ -14,10 +14,10 @@
 //! enum, which tries its variants on the data, so the paths of such a value must never be cached.
 //!
 //! The [probe](super::probe) notices an *opaque* part, which serde buffers before it decodes it.
-//! Untagged enums are opaque, but so are internally tagged ones, which are safe to cache. A *trial*
-//! tells them apart: it replaces one part by a *decoy* of another type, and decodes the result. The
-//! part is *strict* if that fails with "invalid type", and *lenient* otherwise. Each put runs at
-//! most one trial, and the paths are cached once all parts are known to be strict.
+//! Untagged enums are opaque, but so are internally tagged ones, which are safe to cache. To tell
+//! them apart, one part is replaced by a *decoy* of another type, and the result is decoded. The
+//! part is *strict* if that fails with "invalid type", and *lenient* otherwise. Each put tests at
+//! most one part, and the paths are cached once all parts are known to be strict.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -72,7 +72,7 @@ pub(super) struct Findings {
     expects_tags: bool,
     /// The path of the last unit variant.
     last_variant: Cell<u64>,
-    /// In a trial, the decoy until it has been placed, and then the path of its place.
+    /// The decoy until it has been placed, and then the path of its place.
     decoy: Cell<Option<Decoy>>,
     replaced: Cell<Option<u64>>,
 }
@@ -116,7 +116,7 @@ impl Findings {
         self.last_variant.get()
     }
 
-    /// In a trial, returns the decoy for the first part that is not known to be strict.
+    /// Returns the decoy, if any, for the first part that is not known to be strict.
     #[inline]
     pub(super) fn decoy_for(&self, path: u64) -> Option<Decoy> {
         self.decoy.get().and_then(|_| self.place_decoy(path))
@@ -199,7 +199,7 @@ pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     let is_opaque = findings.is_opaque.get();
     if is_opaque && !expects_tags {
         remember(opaque);
-    } else if !findings.depends_on_data.get() && (!is_opaque || run_trial::<V>(value, root)) {
+    } else if !findings.depends_on_data.get() && (!is_opaque || test_next_part::<V>(value, root)) {
         for paths in findings.new_paths.take() {
             remember(paths);
         }
@@ -216,7 +216,7 @@ fn trace(value: &(impl Serialize + ?Sized), root: u64, findings: &Findings) -> R
 }
 
 /// Tries the first part that is not known to be strict. Returns true if there is none.
-fn run_trial<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
+fn test_next_part<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
     for decoy in [Decoy::Bool, Decoy::Float] {
         let findings =
             Findings { expects_tags: true, decoy: Some(decoy).into(), ..Findings::default() };

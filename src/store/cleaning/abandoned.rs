@@ -19,13 +19,16 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{KeyspaceId, Rename, Renaming, View};
 
 use crate::keys::layout::Layout;
-use crate::store::mutation::{Action, Write, lock};
+use crate::store::mutation::{Action, Write, is_internal, lock};
 use crate::store::writer::Writer;
 use crate::{Error, Result};
 
 /// The name of a temporary keyspace is `strandline.temporary.NODE.TOKEN.FUTURE_NAME.`, where the
 /// token makes it unique.
 pub(crate) const PREFIX: &str = "strandline.temporary.";
+
+/// Stands for the node in a local store. The nodes of a cluster are numbered from 1.
+const LOCAL_NODE: u64 = 0;
 
 /// Ends the name of a marked keyspace.
 const MARK: char = '~';
@@ -55,6 +58,7 @@ impl Temporaries {
 
 /// Returns the name that a keyspace has once it is marked, and the write that marks it.
 pub(crate) fn mark(keyspace: KeyspaceId, name: &str) -> Result<(String, Write)> {
+    assert!(name.starts_with(PREFIX), "only a temporary keyspace is marked for dropping");
     let marked = format!("{name}{MARK}");
     let renaming = Renaming { first: Rename { keyspace, from: name, to: &marked }, second: None };
     let write = Write::durable(Action::Entry(renaming.encode()?));
@@ -75,6 +79,8 @@ pub(super) fn list(view: &View) -> Vec<(KeyspaceId, String, u64)> {
 pub(crate) fn discard(writer: &Writer) -> Result<()> {
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
+        // Until its earlier writes are visible, the job would find the same keyspaces and propose
+        // the same writes again. Without a leader they would only wait for their timeout.
         let proposed = &writer.temporaries().proposed;
         let is_settled = replica.proposer().settled() >= proposed.load(Ordering::Relaxed);
         if is_settled && replica.host().leadership().is_ok_and(|now| now.leader.is_some()) {
@@ -116,6 +122,7 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
             has_left(writer, owner)
         };
         if is_abandoned && name.ends_with(MARK) {
+            assert!(is_internal(&name), "the job never drops a keyspace of the program");
             writes.push(Arc::new(Write::durable(Action::DropKeyspace(id))));
         } else if is_abandoned {
             writes.push(Arc::new(mark(id, &name)?.1));
@@ -124,14 +131,14 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
     Ok(writes)
 }
 
-/// Returns the id of this node, or 0 in a local store.
+/// Returns the id of this node, or [`LOCAL_NODE`].
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 pub(crate) fn own_node(writer: &Writer) -> u64 {
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.replica() {
         return replica.host().id().0;
     }
-    0
+    LOCAL_NODE
 }
 
 /// Returns whether another node is known to have no replica of this store. Only the leader decides

@@ -24,11 +24,11 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, OpKind, Read};
 
 use super::purge::{self, STEP_ROWS, STEP_SIZE};
-use crate::keys::layout::{data_key, index_bounds, split_index_key};
+use crate::keys::layout::{Layout, data_key, index_bounds, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::{Action, Write, lock};
+use crate::store::mutation::{Action, OnConflict, Write, lock};
 use crate::store::writer::{Appended, Writer};
 use crate::{Error, Result};
 
@@ -126,9 +126,11 @@ impl Orphans {
         let mut state = lock(&self.0);
         let State { accounts, laps } = &mut *state;
         let account = accounts.get_mut(&lap.keyspace).expect("each lap has an account");
+        assert!(account.parked.is_none(), "a keyspace has one lap");
         account.credit = account.credit.saturating_sub(passed);
 
         if lap.rest.is_none() {
+            // A deletion during the lap may have left orphans among the rows already visited.
             if Some(account.deleted_at) <= lap.began_at {
                 accounts.remove(&lap.keyspace);
                 return;
@@ -151,8 +153,7 @@ struct Lap {
     began_at: Option<u64>,
     /// The index rows that are still to be visited.
     rest: Option<Bounds>,
-    /// Whether a step that conflicts waits until the other write is visible.
-    may_wait: bool,
+    on_conflict: OnConflict,
 }
 
 /// The numbers of index rows that were visited, and of those that had no key.
@@ -164,7 +165,12 @@ struct Counts {
 
 impl Lap {
     fn new(keyspace: KeyspaceId) -> Self {
-        Self { keyspace, began_at: None, rest: Some(index_bounds()), may_wait: false }
+        Self {
+            keyspace,
+            began_at: None,
+            rest: Some(index_bounds()),
+            on_conflict: OnConflict::FailAtOnce,
+        }
     }
 
     /// Visits up to `limit` rows, and appends the removal of the orphans. An error ends the lap.
@@ -179,7 +185,7 @@ impl Lap {
 
         let appended = self.visit(&snapshot, limit, counts).and_then(|(reads, batch)| {
             let write =
-                purge::transaction(writer, &snapshot, sequence, reads, batch, self.may_wait)?;
+                purge::transaction(writer, &snapshot, sequence, reads, batch, self.on_conflict)?;
             write.map(|write| writer.append(write)).transpose()
         });
         writer.end_transaction(sequence);
@@ -216,6 +222,13 @@ impl Lap {
                 counts.removed += 1;
             }
         }
+
+        // In any other keyspace, the rows that look like index rows would be the program's keys.
+        let expires = |stored| Layout::decode(stored).expires();
+        assert!(
+            batch.is_empty() || snapshot.view.keyspace_name(keyspace).is_some_and(expires),
+            "orphans are removed only from an expiring keyspace"
+        );
         Ok((ReadSet::new(reads.into_iter()), batch))
     }
 }
@@ -244,7 +257,7 @@ pub(super) fn step(writer: &Writer) -> bool {
 
 /// Runs a whole lap now.
 pub(crate) fn run(writer: &Writer, keyspace: KeyspaceId) -> Result<()> {
-    let mut lap = Lap { may_wait: true, ..Lap::new(keyspace) };
+    let mut lap = Lap { on_conflict: OnConflict::Wait, ..Lap::new(keyspace) };
     while lap.rest.is_some() {
         let appended = lap.advance(writer, STEP_ROWS, &mut Counts::default())?;
         match appended.map(|appended| writer.finish(appended)) {

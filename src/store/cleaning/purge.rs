@@ -31,7 +31,7 @@ use crate::keys::layout::{
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::{Action, Reads, Write};
+use crate::store::mutation::{Action, OnConflict, Reads, Write};
 use crate::store::writer::{Appended, Writer};
 
 /// How often the job looks for expired keys.
@@ -112,6 +112,7 @@ fn prepare(
     layout: &Layout,
     now_ms: u64,
 ) -> Result<Option<Arc<Write>>> {
+    assert!(layout.expires(), "only an expiring keyspace has index rows");
     let mut batch = engine::Batch::new();
     let mut size = 0;
 
@@ -146,6 +147,8 @@ fn prepare(
         let row = snapshot.get(keyspace, &row_key)?;
         size += row.as_ref().map_or(0, |row| row.len());
 
+        // A put leaves the index row of the old deadline behind, so only the data row can say
+        // whether the key expires.
         let current = row.map(|row| layout.split(row)).transpose()?;
         let is_current = current.is_some_and(|(current, _)| current == deadline);
         if is_current || canary!("library/renewed-key-purged") {
@@ -160,7 +163,7 @@ fn prepare(
     // Only the rows that the step changes count as read. A key that was merely found renewed is not
     // among them, so a key that is renewed all the time causes no conflict.
     let set = ReadSet::new(batch.ops().map(|op| (keyspace, Bounds::of_key(op.key))));
-    transaction(writer, snapshot, sequence, set, batch, false)
+    transaction(writer, snapshot, sequence, set, batch, OnConflict::FailAtOnce)
 }
 
 /// Returns the write of a transaction that has read `set`, unless `batch` is empty.
@@ -171,12 +174,14 @@ pub(super) fn transaction(
     sequence: u64,
     set: ReadSet,
     batch: engine::Batch,
-    may_wait: bool,
+    on_conflict: OnConflict,
 ) -> Result<Option<Arc<Write>>> {
     if batch.is_empty() {
         return Ok(None);
     }
 
+    // An unconditional deletion could remove a key that was put again after the snapshot.
+    assert!(!set.ranges().is_empty(), "a background deletion is validated against its reads");
     let reads = Reads {
         #[cfg(feature = "replicated")]
         proof: match writer.replica() {
@@ -187,7 +192,7 @@ pub(super) fn transaction(
         snapshot: snapshot.clone(),
         sequence,
         is_speculative: false,
-        is_retried: !may_wait,
+        on_conflict,
         deadline: Deadline::NEVER,
         watch: OnceLock::new(),
     };
@@ -245,7 +250,7 @@ mod tests {
         let later_ms = writer.now_ms() + TTL.as_millis() as u64;
         let write = prepare(&writer, &snapshot, sequence, keyspace, sessions.layout(), later_ms);
         ingest();
-        assert!(matches!(writer.append(write.unwrap().unwrap()), Ok(Appended::Conflict(_))));
+        assert!(matches!(writer.append(write.unwrap().unwrap()), Ok(Appended::Conflict { .. })));
     }
 
     #[test]

@@ -78,7 +78,7 @@ pub(crate) fn expiring_keyspaces(view: &View) -> Vec<(KeyspaceId, Layout)> {
 fn earliest_deadline(view: &View, keyspace: KeyspaceId) -> Deadline {
     let index = due_bounds(Deadline::NEVER.0 - 1).to_range();
     let Some(row) = view.range(keyspace, index).next() else { return Deadline::NEVER };
-    row.ok().and_then(|(key, _)| Some(split_index_key(&key)?.0)).unwrap_or(Deadline(0))
+    row.ok().and_then(|(key, _)| Some(split_index_key(&key)?.0)).unwrap_or(Deadline::PAST)
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@
 //! # Writing
 //!
 //! The kernel lets only one thread at a time write to a file. The journal therefore has several
-//! *lanes*, and a writer uses the first one that is free. A lane alternates between two files, its
-//! *parts*. A part is overwritten from its start once all its entries are durable in the WAL.
+//! pairs of files, and a writer uses the first pair that is free. A pair alternates between its two
+//! files. Each is overwritten from its start once all its entries are durable in the WAL.
 //!
 //! Each write adds the record of an entry and an empty *end record*, which the next write
 //! overwrites:
@@ -58,17 +58,17 @@ pub(super) const RECORD_HEADER_LEN: usize = 36;
 /// The unit in which a file with a bad sector is read.
 const PAGE_LEN: usize = 4096;
 
-/// The number of threads that can write at once. A lane creates its files when it is first used.
-const LANES: usize = 4;
+/// The number of threads that can write at once. A pair creates its files when it is first used.
+const PAIRS: usize = 4;
 
-/// A lane switches to its other file once the current one has more than this many bytes, and the
+/// A pair switches to its other file once the current one has more than this many bytes, and the
 /// other can be reused.
-const TURN_LEN: u64 = 1 << 20;
+const SWITCH_LEN: u64 = 1 << 20;
 
-/// Once a file has this many bytes, and the lane's other file cannot be reused yet, a write waits
+/// Once a file has this many bytes, and the pair's other file cannot be reused yet, a write waits
 /// for a sync of the WAL instead. The files never shrink, so without this limit each could grow to
 /// the size of all unsynced data.
-const PART_LEN_MAX: u64 = 16 << 20;
+const FILE_LEN_MAX: u64 = 16 << 20;
 
 /// Identifies the page cache that holds a directory's unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,23 +119,24 @@ pub(crate) struct Journal {
     dir: PathBuf,
     cache: PageCache,
     salt: u32,
-    lanes: [Mutex<Lane>; LANES],
+    pairs: [Mutex<FilePair>; PAIRS],
 }
 
 #[derive(Default)]
-struct Lane {
-    parts: [Part; 2],
-    /// The position in `parts` of the file that is being written.
+struct FilePair {
+    halves: [Half; 2],
+    /// The position in `halves` of the file that is being written.
     current: usize,
-    /// The index in the lane's last record. An earlier record may have a higher one.
+    /// The index in the pair's last record. An earlier record may have a higher one.
     previous: Index,
     /// The buffer in which records are encoded.
     record: Vec<u8>,
     is_closed: bool,
 }
 
+/// One of the two files of a pair.
 #[derive(Default)]
-struct Part {
+struct Half {
     /// Created by the first write.
     file: Option<Arc<dyn File>>,
     /// The offset of the next record.
@@ -165,6 +166,10 @@ impl Journal {
         if !found.is_empty() {
             replay(&*disk, &found, engine)?;
             Written::read(&*disk, dir, cache)?.check(engine)?;
+            assert!(
+                engine.durable().0 >= engine.log().last().0,
+                "the journal is removed only once its entries are durable in the WAL"
+            );
             for path in &found {
                 disk.remove(path)?;
             }
@@ -181,93 +186,102 @@ impl Journal {
             RandomState::new().hash_one(0) as u32
         };
 
-        Ok(Self { disk, dir: dir.into(), cache, salt, lanes: Default::default() })
+        Ok(Self { disk, dir: dir.into(), cache, salt, pairs: Default::default() })
     }
 
-    fn path(&self, lane: usize, part: usize) -> PathBuf {
+    fn path(&self, pair: usize, half: usize) -> PathBuf {
         let Self { cache, salt, .. } = self;
-        self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{salt:08x}-{}", cache.0, 2 * lane + part))
+        self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{salt:08x}-{}", cache.0, 2 * pair + half))
     }
 
     /// Records an entry that has its index in the WAL, but is not applied yet. Returns `false` if
     /// that was not possible, in which case the caller must wait for a sync. This never waits for
     /// the WAL, which may be waiting for this entry.
     pub(super) fn record(&self, engine: &engine::Engine, index: Index, entry: &[u8]) -> bool {
-        let (number, mut lane) = self.free_lane(index);
-        let lane = &mut *lane;
+        assert!(!entry.is_empty(), "only an end record has no entry");
+        let (number, mut pair) = self.free_pair(index);
+        let pair = &mut *pair;
 
-        let other = 1 - lane.current;
-        let part = &lane.parts[lane.current];
-        if (part.len > TURN_LEN || part.has_failed) && lane.parts[other].highest <= engine.durable()
+        // Switching overwrites the other file. Until the WAL has synced its entries, that file has
+        // the only copy of them that survives a killed process.
+        let other = 1 - pair.current;
+        let half = &pair.halves[pair.current];
+        if (half.len > SWITCH_LEN || half.has_failed)
+            && pair.halves[other].highest <= engine.durable()
         {
-            lane.current = other;
-            lane.parts[other].len = 0;
-            lane.parts[other].has_failed = false;
+            pair.current = other;
+            pair.halves[other].len = 0;
+            pair.halves[other].has_failed = false;
         }
-        let part = &lane.parts[lane.current];
-        if lane.is_closed || part.len > PART_LEN_MAX || part.has_failed {
+        let half = &pair.halves[pair.current];
+        if pair.is_closed || half.len > FILE_LEN_MAX || half.has_failed {
             return false;
         }
 
-        let record = Record { index, applied: engine.applied(), previous: lane.previous, entry };
-        self.write(number, lane, record).is_ok()
+        let record = Record { index, applied: engine.applied(), previous: pair.previous, entry };
+        self.write(number, pair, record).is_ok()
     }
 
-    /// Locks the first lane that is free, so that a lone writer uses only one.
-    fn free_lane(&self, index: Index) -> (usize, MutexGuard<'_, Lane>) {
-        let try_lane = |number: usize| Some((number, self.lanes[number].try_lock().ok()?));
-        (0..LANES).find_map(try_lane).unwrap_or_else(|| {
-            let number = index.0 as usize % LANES;
-            (number, lock(&self.lanes[number]))
+    /// Locks the first pair that is free, so that a lone writer uses only one.
+    fn free_pair(&self, index: Index) -> (usize, MutexGuard<'_, FilePair>) {
+        let try_pair = |number: usize| Some((number, self.pairs[number].try_lock().ok()?));
+        (0..PAIRS).find_map(try_pair).unwrap_or_else(|| {
+            let number = index.0 as usize % PAIRS;
+            (number, lock(&self.pairs[number]))
         })
     }
 
-    fn write(&self, number: usize, lane: &mut Lane, record: Record<'_>) -> Result<()> {
-        let part = &mut lane.parts[lane.current];
-        let file = match &mut part.file {
+    fn write(&self, number: usize, pair: &mut FilePair, record: Record<'_>) -> Result<()> {
+        assert!(!pair.is_closed, "no file is created once the directory may be unlocked");
+        let half = &mut pair.halves[pair.current];
+        let file = match &mut half.file {
             Some(file) => file,
             none => {
-                none.insert(self.disk.open(&self.path(number, lane.current), OpenMode::Create)?)
+                none.insert(self.disk.open(&self.path(number, pair.current), OpenMode::Create)?)
             }
         };
 
         // An empty record follows, and the next write replaces it. Without it, corruption of the
         // last entry would look like a write that the process did not finish. Its index bounds those
         // of the whole file, so that recovery can judge a page that it cannot read.
-        part.highest = part.highest.max(record.index);
-        let end = Record { index: part.highest, previous: record.index, entry: &[], ..record };
-        record.encode(self.salt, &mut lane.record);
-        end.encode(self.salt, &mut lane.record);
+        half.highest = half.highest.max(record.index);
+        let end = Record { index: half.highest, previous: record.index, entry: &[], ..record };
+        record.encode(self.salt, &mut pair.record);
+        end.encode(self.salt, &mut pair.record);
 
-        let written = file.write_at(&lane.record, part.len);
-        lane.record.clear();
-        lane.record.shrink_to(TURN_LEN as usize);
+        let written = file.write_at(&pair.record, half.len);
+        pair.record.clear();
+        pair.record.shrink_to(SWITCH_LEN as usize);
 
         // The offset advances even after an error, because a failed write may have reached the
         // file. If the next write overwrote its entry but not its end record, that record would
         // prove an entry that is missing.
-        part.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
-        part.has_failed = written.is_err();
+        half.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
+        half.has_failed = written.is_err();
         written?;
-        lane.previous = record.index;
+        pair.previous = record.index;
         Ok(())
     }
 
     /// Syncs the WAL and removes the files. The directory must still be locked.
     pub(super) fn close(&self, engine: &engine::Engine) {
+        // A closed pair takes no more records, so the sync below covers all that the files hold.
+        let mut highest = Index::default();
         let mut paths = Vec::new();
-        for (number, lane) in self.lanes.iter().enumerate() {
-            let mut lane = lock(lane);
-            lane.is_closed = true;
-            for part in 0..lane.parts.len() {
-                if lane.parts[part].file.take().is_some() {
-                    paths.push(self.path(number, part));
+        for (number, pair) in self.pairs.iter().enumerate() {
+            let mut pair = lock(pair);
+            pair.is_closed = true;
+            for half in 0..pair.halves.len() {
+                if pair.halves[half].file.take().is_some() {
+                    highest = highest.max(pair.halves[half].highest);
+                    paths.push(self.path(number, half));
                 }
             }
         }
 
-        // The sync waits for writers that may need a lane, so none is locked.
+        // The sync waits for writers that may need a pair, so none is locked.
         if !paths.is_empty() && engine.log().sync().is_ok() {
+            assert!(highest.0 <= engine.log().last().0, "the WAL has every entry of the journal");
             for path in paths {
                 // A file that stays behind is removed by the next recovery.
                 let _ = self.disk.remove(&path);
@@ -399,6 +413,9 @@ impl Contents {
         let Some((offset, error)) = self.unreadable else { return Ok(()) };
         let end_in = |bytes| records(self.salt, bytes).find(|record| record.entry.is_empty());
 
+        // The index in an end record bounds all entries of its series. But the end record that is
+        // found may be left from an earlier use of the file. The applied index never falls, so one
+        // with a higher `applied` than the first record was written after it.
         let first = Record::decode(self.salt, &self.bytes);
         let is_old = end_in(&self.bytes).is_some_and(|end| {
             let is_current = first.is_some_and(|first| first.applied < end.applied);
@@ -438,7 +455,7 @@ fn replay(disk: &dyn Disk, paths: &[PathBuf], engine: &engine::Engine) -> Result
     // The entries must be durable before the caller removes the journal.
     engine.wait(last)?;
 
-    // A lane reuses its first file only after it has created its second, which has an odd number.
+    // A pair reuses its first file only after it has created its second, which has an odd number.
     let is_second = |path: &PathBuf| path.to_string_lossy().ends_with(['1', '3', '5', '7']);
     let may_be_reused = paths.iter().any(is_second);
     damaged.into_iter().try_for_each(|file| file.check_unreadable(last, may_be_reused))
@@ -457,7 +474,7 @@ pub(super) struct Record<'a> {
     pub index: Index,
     /// Every entry up to this index was in the journal or durable before this record was written.
     pub applied: Index,
-    /// The index of the entry that was written to the same lane just before this record, or 0 if
+    /// The index of the entry that was written to the same pair just before this record, or 0 if
     /// there was none.
     pub previous: Index,
     /// It is empty in an end record.
@@ -572,9 +589,9 @@ mod tests {
     fn a_bad_sector_may_hide_an_entry_that_has_overtaken_the_last_one() {
         let disk = SimulatedDisk::new(1);
         let db = open(&disk);
-        let lanes = Default::default();
+        let pairs = Default::default();
         let journal =
-            Journal { disk: disk.mount(), dir: "/db".into(), cache: CACHE, salt: 7, lanes };
+            Journal { disk: disk.mount(), dir: "/db".into(), cache: CACHE, salt: 7, pairs };
         for index in [12, 10, 11] {
             assert!(journal.record(&db.store().engine().unwrap(), Index(index), &[1; PAGE_LEN]));
         }
@@ -592,7 +609,7 @@ mod tests {
 
     #[test]
     fn a_missing_record_is_corruption_only_if_the_page_cache_has_survived() {
-        // The second entry had been applied, or had been written to the lane of the third.
+        // The second entry had been applied, or had been written to the pair of the third.
         for third in [[3, 2, 0], [3, 0, 2]] {
             let disk = with_journal(&encode_puts(&[[1, 0, 0], third]));
             for cache in [PageCache(6), PageCache::UNKNOWN] {
@@ -638,15 +655,15 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_recovered_from_all_lanes_in_log_order() {
+    fn entries_are_recovered_from_all_pairs_in_log_order() {
         let disk = SimulatedDisk::new(1);
         let mut options = Db::options();
         options.engine.background = false;
         let recover = || recover_local(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
         let (engine, journal) = recover();
 
-        for value in 0..2 * LANES {
-            let _busy: Vec<_> = journal.lanes[..value % LANES].iter().map(lock).collect();
+        for value in 0..2 * PAIRS {
+            let _busy: Vec<_> = journal.pairs[..value % PAIRS].iter().map(lock).collect();
             let mut batch = engine::Batch::new();
             batch.put(engine::KeyspaceId::DEFAULT, b"key", &[value as u8]).unwrap();
             let pending = engine.append_batch(&batch, Durability::Memory, |_| ()).unwrap();
@@ -654,11 +671,11 @@ mod tests {
             pending.finish().unwrap();
         }
         let names = disk.list("/db".as_ref()).unwrap();
-        assert_eq!(names.iter().filter(|name| name.starts_with(PREFIX)).count(), LANES);
+        assert_eq!(names.iter().filter(|name| name.starts_with(PREFIX)).count(), PAIRS);
 
         disk.kill();
         drop((engine, journal));
-        assert_eq!(*open(&disk).get("key").unwrap().unwrap(), [2 * LANES as u8 - 1]);
+        assert_eq!(*open(&disk).get("key").unwrap().unwrap(), [2 * PAIRS as u8 - 1]);
     }
 
     #[test]
@@ -685,19 +702,19 @@ mod tests {
             let disk = SimulatedDisk::new(seed);
             let dir = Path::new("/db");
             disk.create_dir_all(dir).unwrap();
-            let lanes = Default::default();
+            let pairs = Default::default();
             let journal =
-                Journal { disk: disk.clone(), dir: dir.into(), cache: CACHE, salt: 7, lanes };
+                Journal { disk: disk.clone(), dir: dir.into(), cache: CACHE, salt: 7, pairs };
 
-            let mut lane = Lane::default();
+            let mut pair = FilePair::default();
             let mut write = |index: u64, entry: &[u8]| {
                 let record = Record {
                     index: Index(index),
                     applied: Index(0),
-                    previous: lane.previous,
+                    previous: pair.previous,
                     entry,
                 };
-                journal.write(0, &mut lane, record)
+                journal.write(0, &mut pair, record)
             };
             write(1, b"a").unwrap();
             disk.fail_at(disk.operations() + 1, Fault::Eio);
@@ -750,7 +767,7 @@ mod tests {
         let names = disk.list("/db".as_ref()).unwrap();
         for name in names.iter().filter(|name| name.starts_with(PREFIX)) {
             let file = disk.open(&Path::new("/db").join(name), OpenMode::Read).unwrap();
-            assert!(file.len().unwrap() < PART_LEN_MAX + (2 << 20), "{name}");
+            assert!(file.len().unwrap() < FILE_LEN_MAX + (2 << 20), "{name}");
         }
         disk.kill();
         drop(db);

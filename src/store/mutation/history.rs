@@ -108,6 +108,12 @@ impl ReadSet {
             }
             overlaps
         });
+
+        // A binary search in overlapping ranges could miss a conflict.
+        debug_assert!(
+            ranges.is_sorted_by(|a, b| a.0 < b.0 || !a.1.ends_after(&b.1.start)),
+            "the ranges are sorted and do not overlap"
+        );
         Self(ranges)
     }
 
@@ -270,10 +276,13 @@ impl History {
         self.size += footprint.size();
         self.writes.push_back((sequence, footprint));
 
+        // A pending write is kept even if no transaction is open, because the snapshot of the next
+        // one will not include it.
         let oldest = self.snapshots.keys().next().map_or(visible, |oldest| visible.min(*oldest));
         while let Some((sequence, footprint)) = self.writes.front()
             && (*sequence <= oldest || self.size > SIZE_MAX)
         {
+            // This is the last moment at which a slow transaction can be checked against the write.
             self.watches.retain(|watch| {
                 watch.upgrade().inspect(|watch| watch.check(*sequence, footprint)).is_some()
             });
@@ -281,6 +290,7 @@ impl History {
             self.forgotten = *sequence;
             self.writes.pop_front();
         }
+        assert_eq!(self.size == 0, self.writes.is_empty(), "the size is that of the kept writes");
     }
 
     /// Returns the last write after `snapshot` that has changed something in `reads`, among those

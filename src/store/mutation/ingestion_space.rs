@@ -77,13 +77,14 @@ pub(crate) struct Offer {
     pub applied: Index,
 }
 
-pub(crate) struct Room {
+/// The disk space that one store has promised to unfinished ingestions.
+pub(crate) struct IngestionSpace {
     engine: engine::Engine,
     /// The claimed bytes, by staging keyspace.
     claims: Mutex<BTreeMap<KeyspaceId, u64>>,
 }
 
-impl Room {
+impl IngestionSpace {
     pub(crate) fn new(engine: engine::Engine) -> Self {
         Self { engine, claims: Mutex::default() }
     }
@@ -96,6 +97,9 @@ impl Room {
         // Forget the claims of keyspaces that were dropped. A keyspace without a name has not been
         // created yet, because this replica lags, so its claim stays.
         claims.retain(|id, _| engine.keyspace_name(*id).is_none() || engine.has_keyspace(*id));
+
+        // The index is read before the space is measured. A batch that is applied in between is
+        // then counted twice by `Staged::shortage`, instead of not at all.
         let applied = engine.applied();
         let surplus = engine.reserve().map_or(u64::MAX, |reserve| {
             reserve.measure();
@@ -122,7 +126,7 @@ impl Room {
         Ok(())
     }
 
-    /// Claims the room for an ingestion of this process, or fails.
+    /// Claims the space for an ingestion of this process, or fails.
     pub(crate) fn require(&self, staging: KeyspaceId, staged: &Staged) -> Result<()> {
         let offer = self.claim(staging, staged.tables_len());
         match self.engine.reserve().filter(|_| staged.shortage(offer) > 0) {
@@ -148,8 +152,8 @@ mod tests {
         let db = engine::Engine::open_on_disk(disk, "/db".as_ref(), options).unwrap();
         let [first, second] = ["first", "second"].map(|name| db.create_keyspace(name).unwrap());
 
-        let room = Room::new(db.clone());
-        let fits = |staging| room.claim(staging, LEN).available >= LEN;
+        let space = IngestionSpace::new(db.clone());
+        let fits = |staging| space.claim(staging, LEN).available >= LEN;
         assert!(fits(first) && !fits(second));
         db.drop_keyspace(first).unwrap();
         assert!(fits(second));

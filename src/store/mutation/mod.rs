@@ -68,6 +68,17 @@ pub(crate) enum Action {
     Request(Vec<u8>),
 }
 
+/// The reaction of a committing transaction to another write, or another's claim.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnConflict {
+    /// It waits for the claim to end, and reports a conflict only once the other write is visible.
+    /// A caller that simply starts again then reads the new state.
+    Wait,
+    /// It reports a conflict without waiting. `transact` takes a turn next, in which it can read
+    /// pending writes, and background jobs must not block.
+    FailAtOnce,
+}
+
 /// The reads of a transaction.
 pub(crate) struct Reads {
     pub set: ReadSet,
@@ -77,9 +88,7 @@ pub(crate) struct Reads {
     pub sequence: u64,
     /// Whether it could see writes that were not committed yet.
     pub is_speculative: bool,
-    /// Whether the caller retries by itself. A conflict is then reported at once, without waiting
-    /// for a turn or for the conflicting write to become visible.
-    pub is_retried: bool,
+    pub on_conflict: OnConflict,
     /// The earliest time at which a key that it has read expires. It must commit before then,
     /// because other transactions may act on that key's absence.
     pub deadline: Deadline,

@@ -105,6 +105,9 @@ impl Turns {
 
     /// Waits for a turn of at most `length`. A place that is in the line keeps its position.
     pub(crate) fn take(&self, id: PlaceId, claim: &Claim, length: Duration) {
+        assert_eq!(id.origin, self.origin, "a thread waits only for a place of its own store");
+        assert!(length >= TURN_MIN, "no turn can begin and end while a waiter sleeps");
+
         let thread = Some(std::thread::current());
         let place =
             Place { id, thread, claim: claim.clone(), length, until: None, is_contested: false };
@@ -200,6 +203,9 @@ impl Turns {
         for position in 0..line.len() {
             let (earlier, rest) = line.split_at_mut(position);
             let place = &mut rest[0];
+
+            // Earlier places count even while they wait. Otherwise a stream of small claims could
+            // starve a large one.
             let conflicts = |other: &Place| other.claim.conflicts_with(&place.claim);
             if place.until.is_none() && !earlier.iter().rev().any(conflicts) {
                 place.until = Some(now + place.length);

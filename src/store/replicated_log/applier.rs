@@ -27,8 +27,8 @@ use strandline_replication::group::{self, ReplyBuffer, ReplyCache, Request, Requ
 
 use super::executor::CommandExecutor;
 use super::format::{
-    Body, FOLLOWING_REQUEST, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply, decode_request,
-    malformed, skipped_key,
+    Body, END_OF_TURN, FOLLOWING_REQUEST, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply,
+    decode_request, malformed, skipped_key,
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
@@ -166,6 +166,10 @@ impl RequestApplier {
 
         let (outcome, detail) = self.execute(body, entry.header.time_ms, changes)?;
         let reply = reply(outcome, detail);
+
+        // The reply is stored atomically with the writes, so no crash or snapshot can separate
+        // them. A conflict is stored too: a late duplicate must not succeed after the caller was
+        // told that the request failed.
         replies.record(request, owner, &reply, changes)?;
         if outcome == Outcome::Done { Ok(reply) } else { skip(changes, reply) }
     }
@@ -211,7 +215,7 @@ impl RequestApplier {
 
     fn announce(&self, id: PlaceId, length_ms: u32, claim: Claim) -> Verdict {
         match length_ms {
-            0 => self.0.turns.leave(id),
+            END_OF_TURN => self.0.turns.leave(id),
             _ => self.0.turns.announce(id, claim, Duration::from_millis(length_ms.into())),
         }
         DONE

@@ -51,6 +51,9 @@ const IDLE_LEN_MAX: usize = 64 << 10;
 /// The thread that proposes a plain write of up to this many bytes may predict it itself.
 const BRIEF_LEN_MAX: usize = 4 << 10;
 
+/// Stands for the index of a request, which has none before it is logged.
+const NOT_LOGGED: Index = Index(0);
+
 pub(super) struct CommandExecutor {
     applier: Arc<ApplierState>,
     /// The sessions after all pending requests, or `None` if one of those was not predicted.
@@ -90,7 +93,7 @@ impl CommandExecutor {
 
     /// Returns the entry that is logged for a request.
     fn entry_for(&mut self, bytes: &[u8], round: &mut Round) -> engine::Result<Vec<u8>> {
-        let Entry { header, command, .. } = Entry::decode(Index(0), bytes)?;
+        let Entry { header, command, .. } = Entry::decode(NOT_LOGGED, bytes)?;
         match header.kind {
             REQUEST | FOLLOWING_REQUEST => {}
             OPEN_SESSION => {
@@ -133,8 +136,10 @@ impl CommandExecutor {
         };
 
         if uses_number && let Some(sessions) = &mut self.sessions {
+            assert!(is_due, "only a request that will be executed uses its number");
+
             // The index serves only to choose a session for eviction, and the executor evicts none.
-            sessions.replay(Index(0), Some(request));
+            sessions.replay(NOT_LOGGED, Some(request));
         }
         Ok(entry)
     }
@@ -155,6 +160,7 @@ impl CommandExecutor {
             return log(Outcome::Early, &[], &[]);
         }
 
+        assert!(self.sessions.is_some(), "a command runs only if all earlier outcomes are known");
         let context = Context { state: self.state(round), now_ms: round.time_ms, term: self.term };
         let Some(run) = self.applier.machine.run(command, context) else {
             return log(Outcome::NoMachine, &[], &[]);
@@ -230,6 +236,7 @@ impl Executor for CommandExecutor {
         // Without predicted sessions, `held_len_max` has made this round wait until all earlier
         // ones were applied. The applier's sessions are therefore current.
         if self.sessions.is_none() {
+            assert_eq!(self.pending.len(), 0, "predictions start from the applied state alone");
             self.sessions = Some(lock(&self.applier.replies).clone());
         }
 
@@ -292,6 +299,6 @@ impl Executor for CommandExecutor {
 }
 
 fn body_of(request: &[u8]) -> Option<Body<'_>> {
-    let (_, _, body) = decode_request(Entry::decode(Index(0), request).ok()?.command).ok()?;
+    let (_, _, body) = decode_request(Entry::decode(NOT_LOGGED, request).ok()?.command).ok()?;
     Some(body)
 }

@@ -27,6 +27,9 @@ pub(crate) const SKIPPED_SLOTS: u64 = 1 << 20;
 /// The most bytes of a batch. The rest of the engine's limit is left for the internal rows.
 pub(crate) const WRITE_LEN_MAX: usize = engine::BATCH_LEN_MAX - (64 << 10);
 
+/// The length in a [`Body::Claim`] that releases the claim.
+pub(crate) const END_OF_TURN: u32 = 0;
+
 // Earlier versions used the tags 1 to 4 and 6, so their logs are refused.
 const TAG_KEYSPACE: u8 = 5;
 const TAG_WRITE: u8 = 7;
@@ -44,7 +47,7 @@ pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
 pub(crate) enum Body<'a> {
     /// Applies a batch, if the [proof](super::proof) is empty or still holds.
     Write { proof: &'a [u8], batch: &'a [u8] },
-    /// Announces a claim for a turn of this length, or ends it if that is 0. It changes no data.
+    /// Announces a claim for a turn of this length, or [ends](END_OF_TURN) it. It changes no data.
     Claim { id: PlaceId, length_ms: u32, claim: Claim },
     /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),

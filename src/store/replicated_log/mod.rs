@@ -30,6 +30,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use sha2::{Digest, Sha256};
 use strandline_engine as engine;
 use strandline_engine::Entry;
 use strandline_node as node;
@@ -157,6 +158,25 @@ impl ReplicatedLog {
         }
     }
 
+    /// Implements [`Db::timeline`](crate::Db::timeline). Programs store the result, so the formula
+    /// must never change.
+    pub(crate) fn timeline(&self) -> Result<u64> {
+        // A simulated cluster is never restored or rebuilt, so any constant will do.
+        let Some(host) = self.host().real() else { return Ok(1) };
+        let map = host.node().map().ok_or_else(|| host.explain(Refusal::Stopped))?;
+        let group = host.group().id();
+
+        // A restore founds a cluster with a new id. A recovery gives a new id to the replica from
+        // whose log the group continues.
+        let recovery = map.groups.get(&group).and_then(|plan| plan.recovery.as_ref());
+        let mut hash = Sha256::new();
+        hash.update([map.cluster.0, group.0].map(u64::to_le_bytes).as_flattened());
+        if let Some(recovery) = recovery {
+            hash.update([recovery.seed.0, recovery.last].map(u64::to_le_bytes).as_flattened());
+        }
+        Ok(u64::from_le_bytes(*hash.finalize().first_chunk().expect("a hash has 32 bytes")))
+    }
+
     /// Returns the request in an applied entry, or `None` if the entry had no effect. `position` is
     /// that of the change feed which asks, and appears in the error.
     pub(crate) fn executed<'a>(
@@ -186,6 +206,8 @@ impl ReplicatedLog {
         let Some(running) = thread.take() else { return Ok(()) };
         self.proposer.stop();
 
+        // The thread ends only once each queued write has an outcome. Closing the host before
+        // joining it fails those writes, which could otherwise wait for their timeout.
         let closed = self.real_host().and_then(RealHost::close);
         // A panic of the thread has been printed, and must not keep the store open.
         let _ = running.join();

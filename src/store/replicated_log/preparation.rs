@@ -20,7 +20,7 @@ use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
 use super::format::Input;
 use super::host::RealHost;
-use crate::store::mutation::ingestion_space::{Offer, Room, Staged};
+use crate::store::mutation::ingestion_space::{IngestionSpace, Offer, Staged};
 use crate::store::mutation::lock;
 use crate::store::mutation::waiting::block_on;
 use crate::{Error, Result, StorageError};
@@ -32,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// replica has needed 10 s, it stops waiting for them after 31 s.
 const SLOWEST_FACTOR: u32 = 3;
 const GRACE: Duration = Duration::from_secs(1);
+
+/// The answer of a replica that is still writing its tables: `false` as one byte.
+const NOT_DONE: [u8; 1] = [0];
 
 /// The most ingestions whose tables a node writes at a time. Each sorts in up to 32 MiB.
 const PREPARATIONS_MAX: usize = 4;
@@ -47,15 +50,15 @@ struct Shortage {
 
 /// Answers the claims for all stores of a node.
 #[derive(Default)]
-pub(crate) struct RoomService {
-    rooms: Mutex<BTreeMap<GroupId, Weak<Room>>>,
+pub(crate) struct PreparationService {
+    spaces: Mutex<BTreeMap<GroupId, Weak<IngestionSpace>>>,
     /// The threads that write tables, until their end has been reported.
     preparing: Mutex<BTreeMap<(GroupId, KeyspaceId), JoinHandle<()>>>,
 }
 
-impl RoomService {
-    pub(crate) fn add(self: &Arc<Self>, node: &Node, group: GroupId, room: &Arc<Room>) {
-        lock(&self.rooms).insert(group, Arc::downgrade(room));
+impl PreparationService {
+    pub(crate) fn add(self: &Arc<Self>, node: &Node, group: GroupId, space: &Arc<IngestionSpace>) {
+        lock(&self.spaces).insert(group, Arc::downgrade(space));
         let own = Arc::clone(self);
         node.serve(service::INGESTION, move |_, request| {
             std::future::ready(own.answer(&request).map_err(|error| error.to_string()))
@@ -68,14 +71,14 @@ impl RoomService {
         });
     }
 
-    fn room(&self, group: GroupId) -> Result<Arc<Room>> {
-        lock(&self.rooms).get(&group).and_then(Weak::upgrade).ok_or(Error::Closed)
+    fn space(&self, group: GroupId) -> Result<Arc<IngestionSpace>> {
+        lock(&self.spaces).get(&group).and_then(Weak::upgrade).ok_or(Error::Closed)
     }
 
     /// Starts to write the tables of an ingestion if it can, and returns whether that has ended.
     fn poll_preparation(&self, request: &[u8]) -> Result<bool> {
         let (group, staging, last) = decode_claim(request)?;
-        let room = self.room(group)?;
+        let space = self.space(group)?;
 
         let mut threads = lock(&self.preparing);
         if let Some(thread) = threads.get(&(group, staging)) {
@@ -88,10 +91,10 @@ impl RoomService {
         if threads.len() >= PREPARATIONS_MAX {
             threads.retain(|_, thread| !thread.is_finished());
         }
-        if threads.len() < PREPARATIONS_MAX && room.has_applied(Index(last)) {
+        if threads.len() < PREPARATIONS_MAX && space.has_applied(Index(last)) {
             // An error can be ignored here. Applying the ingestion's entry writes the tables again,
             // and reports it.
-            let prepare = move || drop(room.prepare(staging, Index(last)));
+            let prepare = move || drop(space.prepare(staging, Index(last)));
             let Ok(thread) = thread::Builder::new().name("ingestion".into()).spawn(prepare) else {
                 return Ok(true);
             };
@@ -102,12 +105,12 @@ impl RoomService {
 
     fn answer(&self, request: &[u8]) -> Result<Vec<u8>> {
         let (group, staging, len) = decode_claim(request)?;
-        Ok(encode_offer(self.room(group)?.claim(staging, len)))
+        Ok(encode_offer(self.space(group)?.claim(staging, len)))
     }
 }
 
 /// Waits until the replicas that keep up have written the tables of an ingestion. Fails with
-/// [`Error::DiskFull`] if another one has no room for them.
+/// [`Error::DiskFull`] if another one has no space for them.
 pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<()> {
     let mut pending = require(host, staging, staged)?;
     let own = host.node().id();
@@ -119,7 +122,7 @@ pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> 
     let request = encode_claim(host.group().id(), staging, staged.last().0);
     let is_pending = |node: &NodeId| {
         let response = host.node().request(*node, service::PREPARATION, request.clone());
-        matches!(block_on(Duration::MAX, response), Some(Ok(bytes)) if bytes == [0])
+        matches!(block_on(Duration::MAX, response), Some(Ok(bytes)) if bytes == NOT_DONE)
     };
 
     let began = Instant::now();
@@ -135,7 +138,7 @@ pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> 
     }
 }
 
-/// Claims the room on the other replicas, and returns those that have answered.
+/// Claims the space on the other replicas, and returns those that have answered.
 fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<Vec<NodeId>> {
     let mut answered = Vec::new();
     let request = encode_claim(host.group().id(), staging, staged.tables_len());

@@ -129,6 +129,11 @@ impl Proof {
     /// Returns whether `state` has the pairs from which the proof was made. `written` tells for each
     /// range whether it was written since the proof's index, if that is known.
     pub(crate) fn holds(&self, state: &dyn Read, written: Option<&[bool]>) -> engine::Result<bool> {
+        assert!(
+            written.is_none_or(|written| written.len() == self.reads.ranges().len()),
+            "each range of the proof has a flag"
+        );
+
         if !canary!("library/proof-not-checked") {
             for part in &self.parts {
                 // A part that no entry has written since the snapshot still has its hash. That does
@@ -173,6 +178,7 @@ struct PartBuilder {
 
 impl PartBuilder {
     fn add(&mut self, keyspace: KeyspaceId, (key, value): &Pair) {
+        // Without the lengths, ("ab", "c") and ("a", "bc") would have the same hash.
         let header = [keyspace.0, length(key), length(value)].map(u32::to_le_bytes);
         self.hash.update(header.as_flattened());
         self.hash.update(key);

@@ -242,6 +242,7 @@ impl Proposer {
         loop {
             let has_finished = {
                 let state = lock(&self.queue.state);
+                assert!(sequence <= state.last_sequence, "only a queued write is waited for");
                 if state.last_finished() >= sequence {
                     return state.last_index;
                 }
@@ -262,6 +263,7 @@ impl Proposer {
         // caller find its write in the change feed, and the next transaction in its snapshot.
         block_on(APPLY_WAIT, async {
             loop {
+                // Listen before looking, so that an entry that is applied in between is noticed.
                 let progress = self.host.progress();
                 if self.host.engine().applied() >= index || self.host.failure().is_some() {
                     return;
@@ -427,6 +429,7 @@ impl State {
     /// Returns the positions of the jobs that can be proposed together now.
     fn next_attempt(&self) -> Range<usize> {
         let room = self.session.room();
+        assert!(room.start <= self.jobs.len(), "each request in flight has its write");
         let end = room.end.min(self.jobs.len()).min(if self.singles > 0 { 1 } else { usize::MAX });
 
         let mut size = 0;
@@ -449,6 +452,13 @@ impl State {
     }
 
     fn finish_first(&mut self, outcome: Result<Reply>) {
+        match &outcome {
+            Ok(reply) => assert!(reply.outcome.is_final(), "a write ends with a final reply"),
+            // Removing a job shifts the positions of the others. An attempt in flight would then
+            // deliver its replies to the wrong writes.
+            Err(_) => assert!(self.session.is_idle(), "a write fails only between attempts"),
+        }
+
         let job = self.jobs.pop_front().expect("each outcome has a write");
         self.singles = self.singles.saturating_sub(1);
         if let Ok(reply) = &outcome {

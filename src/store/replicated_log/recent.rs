@@ -30,6 +30,7 @@ pub(crate) struct RecentWrites {
 impl RecentWrites {
     /// Notes that the entry at `index` is about to be applied.
     pub(crate) fn begin_entry(&mut self, index: Index) {
+        // If the log is applied again from an earlier index, the recorded writes lie in the future.
         if self.complete_after.is_none() || index <= self.last {
             *self = Self { complete_after: Some(Index(index.0 - 1)), ..Self::default() };
         }
@@ -38,6 +39,7 @@ impl RecentWrites {
 
     /// Records the keys that the current entry writes.
     pub(crate) fn record(&mut self, footprint: Footprint) {
+        assert!(self.complete_after.is_some(), "a write belongs to an entry that has begun");
         self.size += footprint.size();
         self.writes.push_back((self.last, footprint));
 

@@ -103,12 +103,20 @@ impl Session {
     /// of each entry, to which the caller appends the request's body.
     pub(crate) fn begin_attempt(&mut self, token: u64, count: usize) -> Vec<Vec<u8>> {
         assert!((1..=self.room().len()).contains(&count), "the attempt has room");
+        assert!(
+            self.attempts.back().is_none_or(|newest| newest.token < token),
+            "each attempt has a new token"
+        );
+
         let next = self.next.expect("the session is open");
         let positions = self.sent..self.sent + count;
+        assert!(positions.end as u64 <= SESSION_WINDOW, "the replicas can cache every reply");
         self.sent = positions.end;
         self.attempts.push_back(Attempt { token, count, done: None });
 
         let prefix = |position: usize| {
+            // The oldest request waits for no predecessor. That has finished, or its number was
+            // skipped and will never arrive.
             let kind = if position == 0 { REQUEST } else { FOLLOWING_REQUEST };
             let request = Request { number: next.number + position as u64, ..next };
             request_prefix(EntryHeader::of_kind(kind), request, self.owner)
@@ -124,11 +132,12 @@ impl Session {
             attempt.done.get_or_insert(done);
         }
 
+        // Replies carry no numbers, so attempts are handled in the order in which they began.
         let mut finished = Vec::new();
         while let Some(done) = self.attempts.front_mut().and_then(|oldest| oldest.done.take()) {
-            self.attempts.pop_front();
+            let count = self.attempts.pop_front().expect("it has the outcome").count;
             if self.next.is_some() {
-                self.take_replies(&done, &mut finished);
+                self.take_replies(&done, count, &mut finished);
             } else if done.failure.is_none() {
                 self.next = Some(Request { session: done.last.index.0, number: 1 });
             }
@@ -140,11 +149,12 @@ impl Session {
         finished
     }
 
-    /// Handles the replies to what was the oldest attempt.
-    fn take_replies(&mut self, done: &Completion, finished: &mut Vec<Reply>) {
+    /// Handles the replies to what was the oldest attempt, which had `count` requests.
+    fn take_replies(&mut self, done: &Completion, count: usize, finished: &mut Vec<Reply>) {
         let mut is_uncertain = done.failure == Some(Failure::Unknown);
-        let replies = Reply::decode_all(&done.replies).unwrap_or_else(|_| {
-            // Replies that cannot be read say no more than those of a lost session.
+        let replies = Reply::decode_all(&done.replies).ok().filter(|all| all.len() <= count);
+        let replies = replies.unwrap_or_else(|| {
+            // Garbled replies say no more than those of a lost session.
             self.setback = Some(Setback::Forgotten);
             is_uncertain = true;
             Vec::new()
@@ -187,6 +197,11 @@ impl Session {
         self.uncertain
     }
 
+    /// Returns whether no attempt is in flight, and no request is uncertain.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.attempts.is_empty() && self.uncertain == 0
+    }
+
     /// Makes the next attempt start with the first unfinished request. If no request is uncertain,
     /// the caller may remove any of them before that.
     pub(crate) fn resume(&mut self) {
@@ -212,6 +227,7 @@ impl Session {
         let in_flight = if self.attempts.is_empty() { 0 } else { self.sent };
         let unknown = std::mem::take(&mut self.uncertain).max(in_flight);
         if unknown > 0 {
+            // An abandoned proposal may still arrive, and must not take effect after a later write.
             let is_faulty = canary!("library/abandoned-request-stays-valid");
             self.skip(if is_faulty { SESSION_WINDOW / 8 } else { 2 * SESSION_WINDOW });
         }
@@ -245,6 +261,21 @@ mod tests {
             last: Default::default(),
             failure: end.clone().err(),
         }
+    }
+
+    /// Regression: a surplus reply acknowledged the next write, or caused a panic.
+    #[test]
+    fn more_replies_than_requests_acknowledge_nothing() {
+        let mut session = Session::new(7);
+        session.begin_opening(1).unwrap();
+        session.finish_attempt(completion(1, &Ok(Outcome::Done)));
+        session.begin_attempt(2, 1);
+        session.begin_attempt(3, 1);
+
+        let mut garbled = completion(2, &Ok(Outcome::Done));
+        garbled.replies = garbled.replies.repeat(2);
+        assert_eq!(session.finish_attempt(garbled), []);
+        assert_eq!(session.give_up(), 2);
     }
 
     #[test]
