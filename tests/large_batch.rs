@@ -3,16 +3,25 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "api/cluster.rs"]
+#[allow(dead_code, reason = "this program starts only one node")]
+mod cluster;
+#[path = "../replication/node/tests/integration/relay.rs"]
+mod relay;
+#[path = "api/waiting.rs"]
+mod waiting;
+
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::net::TcpListener;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::Duration;
 
 use strandline::Db;
-use strandline::replicated::NodeOptions;
+
+use cluster::Cluster;
+use waiting::{PATIENCE, wait_for};
 
 const BATCH_LEN: usize = 60 << 20;
-const PATIENCE: Duration = Duration::from_secs(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 static HELD: AtomicIsize = AtomicIsize::new(0);
 static PEAK: AtomicIsize = AtomicIsize::new(0);
@@ -50,23 +59,16 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
 /// Opens the only node of a cluster. No election can make it repeat a write, and its memtables are
 /// so small that the speed of their flushes hardly affects the count.
-fn open(dir: &std::path::Path) -> Db {
-    let open = || {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let node = NodeOptions::new("127.0.0.1:1", "127.0.0.1:1").listen(port.to_string());
-        let node = node.init(true).request_timeout(PATIENCE);
-        Db::options().memtable_size(2 << 20).replicated(node).open(dir)
-    };
-
-    // Another process may take the port first.
-    open().or_else(|_| open()).unwrap()
+fn open(cluster: &Cluster) -> Db {
+    let node = cluster.options(1).request_timeout(REQUEST_TIMEOUT);
+    Db::options().memtable_size(2 << 20).replicated(node).open(cluster.dir(1)).unwrap()
 }
 
 #[test]
 fn a_replica_holds_one_copy_of_a_large_batch() {
     for value_len in [1000, 1 << 20] {
-        let dir = tempfile::tempdir().unwrap();
-        let db = open(dir.path());
+        let cluster = Cluster::new(1);
+        let db = open(&cluster);
         let count = BATCH_LEN / value_len;
         let key = |number: usize| format!("{number:08}");
         let value = |number: usize| vec![number as u8; value_len];

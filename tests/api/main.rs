@@ -25,27 +25,15 @@ mod replicated;
 mod space;
 mod types;
 mod unknown_fields;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use strandline::{Db, Iter};
 use tempfile::TempDir;
 
-/// How long a test waits for something that should happen.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-fn wait_for<T>(mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = condition() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "the condition never held");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
+use waiting::{PATIENCE, wait_for};
 
 /// Returns every file below `path` with its bytes.
 fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

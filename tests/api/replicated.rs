@@ -256,6 +256,45 @@ fn a_feed_without_a_leader_says_so_and_then_continues() {
     assert!(matches!(&commit.changes[..], [Change::Put { key, .. }] if key == b"after"));
 }
 
+/// Real threads flush, compact and apply while the snapshot is sent, unlike in the simulator.
+#[test]
+fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
+    let cluster = Cluster::new(3);
+    let open = |id| {
+        let node = cluster.options(id).retention_bytes(1);
+        Db::options().memtable_size(256 << 10).replicated(node).open(cluster.dir(id)).unwrap()
+    };
+    let [first, second, third] = [1, 2, 3].map(open);
+    let timeline = third.timeline().unwrap();
+    let missed = Position(third.position().0 + 10);
+    third.close().unwrap();
+
+    let pair = |number: usize| (format!("{number:06}").into_bytes(), vec![number as u8; 16_000]);
+    let mut count = 0;
+    let mut write = || {
+        let (key, value) = pair(count);
+        first.put(key, value).unwrap();
+        count += 1;
+    };
+    let is_trimmed = |db: &Db| matches!(db.changes(missed), Err(Error::ChangesTrimmed { .. }));
+    wait_for(|| {
+        write();
+        (is_trimmed(&first) && is_trimmed(&second)).then_some(())
+    });
+
+    let third = open(3);
+    wait_for(|| {
+        write();
+        (third.position() > missed).then_some(())
+    });
+
+    for db in [&first, &second, &third] {
+        let found = db.iter().map(Result::unwrap).map(|(key, value)| (key, value.to_vec()));
+        assert!(found.eq((0..count).map(pair)));
+        assert_eq!(db.timeline().unwrap(), timeline);
+    }
+}
+
 /// Regression: the feed noticed the gap only after the next write.
 #[test]
 #[ignore = "slow"]
@@ -299,6 +338,7 @@ fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_clust
     let node = cluster.node(1);
     let orders = store(&node, "orders");
     orders.put("order:1", "paid").unwrap();
+    let timeline = orders.timeline().unwrap();
     let error = back_up(&orders).unwrap_err();
     assert!(error.to_string().contains("the store `default`"), "{error}");
 
@@ -318,7 +358,9 @@ fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_clust
 
     restore().unwrap();
     let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
-    assert_eq!(store(&node, "orders").get("order:1").unwrap().unwrap(), "paid");
+    let orders = store(&node, "orders");
+    assert_eq!(orders.get("order:1").unwrap().unwrap(), "paid");
+    assert_ne!(orders.timeline().unwrap(), timeline);
     assert_eq!(keys(store(&node, "default").iter()), "copied logged");
 }
 

@@ -7,7 +7,6 @@ mod common;
 mod corruption;
 mod group;
 mod membership;
-mod real_disk;
 mod recovery;
 mod scenarios;
 mod snapshot;
