@@ -186,12 +186,24 @@ impl Tree {
         Ok(None)
     }
 
+    /// Checks that a manifest edit can apply the checkpoint's keyspaces to those of this tree. A
+    /// durable edit that cannot be applied would keep the store from opening.
+    fn check_keyspaces_of(&self, install: &CheckpointInstall) -> Result<()> {
+        let mut keyspaces = self.manifest().contents().keyspaces.clone();
+        let changed = install.contents.keyspaces.changed_since(&keyspaces);
+        keyspaces.put_all(&changed).map_err(|reason| {
+            let reason = format!("its keyspaces conflict with those of this store: {reason}");
+            Error::malformed("checkpoint's manifest", reason)
+        })
+    }
+
     /// Atomically replaces the whole state with the checkpoint. The applier calls this between
     /// entries. Existing views are not affected.
     ///
     /// # Errors
     ///
     /// If the disk fails. The old state then stays in use, but reopening may find the new one.
+    /// [`Error::Malformed`] if the keyspaces conflict with the tree's, which changes nothing.
     pub(crate) fn finish_install(&self, install: &CheckpointInstall) -> Result<()> {
         assert!(install.waiting.is_empty(), "all tables are written");
         let index = install.index();
@@ -204,6 +216,7 @@ impl Tree {
         // A flush or compaction that finished later would add tables of the old state to the new
         // one.
         let _flushes = self.flushes.suspend();
+        self.check_keyspaces_of(install)?;
         self.abandon_compactions(&compactions);
         if let Some(corruption) = &corruption {
             self.set_aside(corruption);

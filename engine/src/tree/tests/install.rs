@@ -114,6 +114,21 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
     }
 }
 
+/// Regression: the edit became durable and then caused a panic, and the store no longer opened.
+#[test]
+fn a_checkpoint_with_conflicting_keyspaces_is_refused() {
+    let mut store = receiver(&SimulatedDisk::new(2)).unwrap();
+    store.append(Logged::Create("other".into()));
+    store.flush();
+
+    let install = prepare_install(&store.tree, &source().tree.checkpoint()).unwrap();
+    assert!(matches!(store.tree.finish_install(&install), Err(Error::Malformed { .. })));
+    drop(install);
+    store.check();
+    store.reopen();
+    store.check();
+}
+
 #[test]
 fn a_corrupt_table_is_refused() {
     let checkpoint = source().tree.checkpoint();
