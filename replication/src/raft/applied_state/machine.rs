@@ -156,6 +156,17 @@ impl ReplicatedMachine {
     }
 }
 
+/// Converts a failure to decode this replica's own state into an error that stops the replica. The
+/// decoders return [`crate::Error::Message`], which would blame a peer and be ignored.
+pub(crate) fn malformed_local_state(error: crate::Error) -> crate::Error {
+    match error {
+        crate::Error::Message { reason, .. } => {
+            Error::Malformed { what: "machine state", offset: 0, reason }.into()
+        }
+        other => other,
+    }
+}
+
 fn malformed(index: Index, error: &crate::Error) -> Error {
     Error::Malformed { what: "entry", offset: 0, reason: format!("at index {index}: {error}") }
 }

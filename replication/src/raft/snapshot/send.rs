@@ -16,7 +16,7 @@ use strandline_disk::Pacer;
 use strandline_engine::{Checkpoint, CheckpointFile, Index};
 
 use super::CHUNK_LEN_MAX;
-use crate::raft::applied_state::machine::SnapshotMeta;
+use crate::raft::applied_state::machine::{SnapshotMeta, malformed_local_state};
 use crate::raft::core::Core;
 use crate::raft::message::{FileOffer, SnapshotBody};
 use crate::raft::recovery::rejoin::Rejoin;
@@ -174,7 +174,8 @@ fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
     let Some(peer) = core.consensus.take_snapshot_wanted() else { return Ok(()) };
     let flushed = core.engine().flushed();
     if flushed > Index(0) {
-        let meta = SnapshotMeta::decode(flushed, &core.engine().machine_state())?;
+        let meta = SnapshotMeta::decode(flushed, &core.engine().machine_state())
+            .map_err(malformed_local_state)?;
         let lists_peer = meta.membership.contains(peer);
         core.consensus.set_snapshot_meta(meta);
         if lists_peer {

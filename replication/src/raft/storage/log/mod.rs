@@ -508,6 +508,13 @@ mod tests {
         Log::open(db, Terms::default(), &options).unwrap()
     }
 
+    #[test]
+    fn an_undecodable_local_state_is_not_blamed_on_a_peer() {
+        // The machine of this store saves no replicated state.
+        let error = open().is_only_member().unwrap_err();
+        assert!(matches!(error, Error::Engine(strandline_engine::Error::Malformed { .. })));
+    }
+
     /// Large entries are followed by small ones, so an estimate from the average size would be far
     /// off.
     #[test]

@@ -14,7 +14,7 @@ use strandline_wal::Lsn;
 
 use super::{Log, corrupt, header_of};
 use crate::Result;
-use crate::raft::applied_state::machine::Replicated;
+use crate::raft::applied_state::machine::{Replicated, malformed_local_state};
 use crate::raft::applied_state::terms::Terms;
 
 /// The bytes read per step when the whole log is scrubbed.
@@ -134,9 +134,9 @@ impl Log {
     }
 
     /// Whether the flushed membership has only one member.
-    fn is_only_member(&self) -> Result<bool> {
+    pub(super) fn is_only_member(&self) -> Result<bool> {
         let state = self.db.machine_state();
-        let (replicated, _) = Replicated::decode(&state)?;
+        let (replicated, _) = Replicated::decode(&state).map_err(malformed_local_state)?;
         Ok(replicated.membership.members.len() == 1)
     }
 }
