@@ -116,9 +116,8 @@ impl Directory {
     }
 
     fn former_member(&self) -> Result<Option<(ClusterId, NodeId)>> {
-        // A node that has never had a replica lacks the directory of the groups.
         let mut first_error = None;
-        for group in disk::stored_groups(&self.path) {
+        for group in disk::stored_groups(&*self.disk, &self.path).map_err(storage)? {
             match stored_replica(&*self.disk, &self.path, group) {
                 Ok(Some((cluster, id))) => {
                     return Ok(Some((ClusterId(cluster), NodeId::hosting(id))));

@@ -257,9 +257,11 @@ impl Host {
 
     /// Closes and deletes the replicas that the map no longer lists. Returns false after an error.
     fn sweep(&mut self, node: &Node, map: &ClusterMap) -> bool {
-        let mut has_succeeded = true;
+        let listed = stored_groups(node);
+        let mut has_succeeded = listed.is_ok();
         let mut stored: BTreeSet<GroupId> = self.replicas.keys().copied().collect();
-        stored.extend(disk::stored_groups(node.dir()));
+        stored.extend(listed.unwrap_or_default());
+
         let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
         for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
             // A directory without a readable identity is left for the operator to examine.
@@ -277,10 +279,24 @@ impl Host {
             if let Some(mut replica) = self.replicas.remove(&id) {
                 replica.close(node, id);
             }
-            if is_staying && node.hosted(id).is_none() && self.is_redundant(node, map, id) {
-                has_succeeded &= delete(node, map, id);
+            if !is_staying || node.hosted(id).is_some() {
+                continue;
+            }
+
+            match self.is_redundant(node, map, id) {
+                Ok(true) => has_succeeded &= delete(node, map, id),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        group = id.0,
+                        %error,
+                        "a removed replica is kept until its commit point can be read"
+                    );
+                    has_succeeded = false;
+                }
             }
         }
+
         if let Err(error) = finish_deletions(node.dir()) {
             tracing::warn!(%error, "cannot delete the files of a removed replica");
             return false;
@@ -290,12 +306,12 @@ impl Host {
 
     /// Whether this node's closed replica can be deleted without losing a write. That is so if the
     /// group has the last entry that the replica knew to be committed, or has been dropped.
-    fn is_redundant(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> bool {
-        let point = disk(node).ok().and_then(|disk| stored_commit_point(&*disk, node.dir(), id));
+    fn is_redundant(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<bool> {
+        let point = stored_commit_point(&*disk(node)?, node.dir(), id)?;
         let is_covered = |(plan, point)| self.comparisons.is_covered(node, id, plan, point);
 
         // The replica may have found a conflict itself while it was being closed.
-        map.groups.get(&id).zip(point).is_none_or(is_covered) && node.fenced().is_none()
+        Ok(map.groups.get(&id).zip(point).is_none_or(is_covered) && node.fenced().is_none())
     }
 }
 
@@ -303,6 +319,13 @@ impl Host {
 /// the map can be given an old version by a peer.
 fn is_newer(group: GroupId, replica: ReplicaId, map: &ClusterMap) -> bool {
     group.0 > map.last_group || replica.generation() > map.last_generation
+}
+
+/// The groups of which the node has files.
+pub(super) fn stored_groups(node: &Node) -> Result<Vec<GroupId>> {
+    let listed =
+        disk::open_plain(node.dir()).and_then(|disk| disk::stored_groups(&*disk, node.dir()));
+    listed.map_err(|error| Error::Storage(error.into()))
 }
 
 /// The cluster and the replica to which a group's directory belongs.

@@ -18,7 +18,6 @@ use strandline_replication::group::{NodeId, Refusal};
 use super::{Inner, Node};
 use crate::group::network::services::service;
 use crate::platform::clock::{self, Instant};
-use crate::platform::disk;
 use crate::{Error, GroupId, RequestError, Result};
 
 /// How long a node that is starting delays its report until its replicas are open.
@@ -27,18 +26,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns a group whose files the node has, but whose replica is not running. Reporting without it
 /// would make a recovery discard that copy.
-fn unopened_group(node: &Node) -> Option<GroupId> {
+fn unopened_group(node: &Node) -> Result<Option<GroupId>> {
     let is_hosted = |id: GroupId| node.map().is_none_or(|map| map.hosts(id, node.id()));
     let status = |id: GroupId| node.hosted(id)?.status().cluster;
-    let mut stored = disk::stored_groups(node.dir()).into_iter();
-    stored.find(|id| is_hosted(*id) && status(*id).is_none_or(|status| status.has_stopped))
+    let mut stored = super::host::stored_groups(node)?.into_iter();
+    Ok(stored.find(|id| is_hosted(*id) && status(*id).is_none_or(|status| status.has_stopped)))
 }
 
 /// Answers a request to [`service::RECOVERY`].
 pub(super) async fn serve(node: Weak<Inner>) -> std::result::Result<Vec<u8>, String> {
     let node = Node::upgrade(&node).ok_or_else(|| Refusal::Closed.to_string())?;
     let deadline = Instant::now() + OPEN_TIMEOUT;
-    while let Some(id) = unopened_group(&node) {
+    while let Some(id) = unopened_group(&node).map_err(|error| error.to_string())? {
         if Instant::now() > deadline {
             return Err(format!(
                 "node {} has files of group {id} that it cannot use at present, and they may hold \

@@ -245,7 +245,7 @@ impl Peers {
         Peers { shared: self.shared.clone(), stripe }
     }
 
-    /// Dialers `action` with this stripe's queue for a peer, unless the peer is unknown.
+    /// Calls `action` with this stripe's queue for a peer, unless the peer is unknown.
     fn with_queue<T: Default>(&self, to: NodeId, action: impl FnOnce(&Outgoing) -> T) -> T {
         let queues = self.shared.outgoing.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(&(to, self.stripe)).map(|outgoing| action(outgoing)).unwrap_or_default()

@@ -135,13 +135,14 @@ impl CommitPoint {
         bytes
     }
 
-    fn read(file: &dyn File) -> Option<Self> {
+    /// Returns `None` if the file is empty, torn or corrupt.
+    fn read(file: &dyn File) -> Result<Option<Self>> {
         let mut bytes = [0; LEN];
-        file.read_at(&mut bytes, 0).ok()?;
+        file.read_at(&mut bytes, 0)?;
 
         let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         let point = Self { index: word(8), term: Term(word(16)), mark: word(24) };
-        (point.encode() == bytes).then_some(point)
+        Ok((point.encode() == bytes).then_some(point))
     }
 }
 
@@ -150,13 +151,25 @@ fn open_stored(
     dir: &Path,
     group: GroupId,
     mode: OpenMode,
-) -> Result<Arc<dyn File>> {
-    Ok(disk.open(&group.dir(dir).join(COMMIT_POINT_FILE), mode)?)
+) -> strandline_disk::Result<Arc<dyn File>> {
+    disk.open(&group.dir(dir).join(COMMIT_POINT_FILE), mode)
 }
 
-/// Returns the commit point that the replica of `group` in `dir` has recorded, if it can be read.
-pub fn stored_commit_point(disk: &dyn Disk, dir: &Path, group: GroupId) -> Option<CommitPoint> {
-    CommitPoint::read(&*open_stored(disk, dir, group, OpenMode::Read).ok()?)
+/// Returns the commit point that the replica of `group` in `dir` has recorded, or `None` if the
+/// file is missing or holds no valid one.
+///
+/// # Errors
+///
+/// Fails if the disk fails. The replica may then have committed entries, and must not be deleted.
+pub fn stored_commit_point(
+    disk: &dyn Disk,
+    dir: &Path,
+    group: GroupId,
+) -> Result<Option<CommitPoint>> {
+    match open_stored(disk, dir, group, OpenMode::Read) {
+        Err(error) if error.is_not_found() => Ok(None),
+        file => CommitPoint::read(&*file?),
+    }
 }
 
 /// Lets that commit point survive a power failure. A driver calls this at intervals, on a thread
@@ -183,7 +196,7 @@ impl HistoryGuard {
     pub(crate) fn open(disk: &dyn Disk, group_dir: &Path) -> Self {
         let path = group_dir.join(COMMIT_POINT_FILE);
         let file = open_or_create(disk, &path);
-        let recorded = file.as_deref().and_then(CommitPoint::read);
+        let recorded = file.as_deref().and_then(|file| CommitPoint::read(file).ok()?);
         Self { path, file, recorded }
     }
 
@@ -368,15 +381,19 @@ mod tests {
         disk.create_dir_all(&group_dir).unwrap();
         let guard = HistoryGuard::open(&*disk, &group_dir);
         disk.sync_dir(&group_dir).unwrap();
-        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST), None);
+        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST).unwrap(), None);
 
         guard.file.unwrap().write_at(&point.encode(), 0).unwrap();
         sync_commit_point(&*disk, dir, GroupId::FIRST).unwrap();
         disk.power_cut();
-        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST), Some(point));
+        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST).unwrap(), Some(point));
+
+        // A read error proves nothing about the file, so it must not look like an empty one.
+        disk.fail_reads(&guard.path, 0, 1);
+        assert!(stored_commit_point(&*disk, dir, GroupId::FIRST).is_err());
 
         disk.flip_bit(&guard.path, 70);
-        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST), None);
+        assert_eq!(stored_commit_point(&*disk, dir, GroupId::FIRST).unwrap(), None);
     }
 
     #[test]

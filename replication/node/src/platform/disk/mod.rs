@@ -101,13 +101,21 @@ pub fn mount_of(dir: &Path) -> Option<Mount> {
     }
 }
 
-/// Returns the groups that have a directory in `dir`. A node that has never had one lacks their
-/// parent, so an error counts as none.
-pub(crate) fn stored_groups(dir: &Path) -> Vec<GroupId> {
-    let Some(simulation) = installed() else { return GroupId::stored_in(dir).unwrap_or_default() };
+/// Returns the groups that have a directory in `dir`, in ascending order.
+///
+/// An error must not pass for an empty list: a node without groups may found a new cluster, and a
+/// recovery discards the copies that are not reported.
+pub(crate) fn stored_groups(disk: &dyn Disk, dir: &Path) -> Result<Vec<GroupId>> {
+    let names = match disk.list(&GroupId::parent_dir(dir)) {
+        // The node has never had a replica.
+        Err(error) if error.is_not_found() => return Ok(Vec::new()),
+        names => names?,
+    };
 
-    let names = simulation.disk().list(&GroupId::parent_dir(dir)).unwrap_or_default();
-    names.iter().filter_map(|name| name.parse().ok().map(GroupId)).collect()
+    let numbers = names.iter().filter_map(|name| name.parse().ok());
+    let mut groups: Vec<GroupId> = numbers.map(GroupId).collect();
+    groups.sort_unstable();
+    Ok(groups)
 }
 
 /// Whether the log and the engine may start threads and block them.
@@ -126,4 +134,23 @@ pub(crate) fn run_store(db: &Engine) {
 pub fn to_io(error: strandline_disk::Error) -> io::Error {
     let kind = if error.is_not_found() { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
     io::Error::new(kind, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::simulated::{Fault, SimulatedDisk};
+
+    use super::*;
+
+    #[test]
+    fn a_failed_listing_does_not_pass_for_a_node_without_groups() {
+        let disk = SimulatedDisk::new(1);
+        let dir = Path::new("/node");
+        assert_eq!(stored_groups(&*disk, dir).unwrap(), []);
+
+        disk.create_dir_all(&GroupId::FIRST.dir(dir)).unwrap();
+        disk.fail_at(disk.operations() + 1, Fault::Eio);
+        assert!(stored_groups(&*disk, dir).is_err());
+        assert_eq!(stored_groups(&*disk, dir).unwrap(), [GroupId::FIRST]);
+    }
 }
