@@ -442,6 +442,14 @@ impl Transaction {
     /// Returns the write, and the snapshot that must stay open until the write is validated.
     pub(super) fn into_write(self, on_conflict: OnConflict) -> Result<(OpenSnapshot, Write)> {
         self.open()?;
+
+        // A command can keep its transaction with `mem::replace`. The history does not know that
+        // snapshot, so it would find no conflict.
+        if self.term.is_some() {
+            let reason = "the transaction of a command commits only when that command returns";
+            return Err(Error::InvalidArgument(reason.into()));
+        }
+
         let open = self.open?;
         let has_writes = !self.batch.is_empty();
 

@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once, zip};
@@ -90,6 +91,36 @@ impl Gate {
         let _ = std::fs::write(path.join("arrived"), "");
         wait_for(|| (!path.exists()).then_some(()));
     }
+}
+
+/// Regression: such a transaction committed without validation.
+#[test]
+fn a_transaction_that_is_taken_from_a_command_cannot_commit() {
+    struct Taker {
+        db: Db,
+        taken: mpsc::Sender<Transaction>,
+    }
+
+    impl Machine for Taker {
+        type Command = u8;
+        type Reply = u8;
+        type Error = Error;
+
+        fn apply(&self, tx: &mut Transaction, command: u8) -> Result<u8, Error> {
+            tx.put(&self.db, "key", "value")?;
+            self.taken.send(std::mem::replace(tx, self.db.transaction())).unwrap();
+            Ok(command)
+        }
+    }
+
+    let db = Db::temporary().unwrap();
+    let (taken, received) = mpsc::channel();
+    let taker = db.register(Taker { db: db.clone(), taken }).unwrap();
+    assert!(taker.execute(&0).is_err());
+
+    let outcome = received.try_recv().unwrap().commit();
+    assert!(matches!(outcome, Err(Error::InvalidArgument(_))), "{outcome:?}");
+    assert!(db.get("key").unwrap().is_none());
 }
 
 /// Returns the position of the leader among `nodes`, and its term.

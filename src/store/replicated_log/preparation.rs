@@ -2,8 +2,8 @@
 //!
 //! The ingesting node makes two kinds of request to each replica that holds data:
 //!
-//! 1. It claims the [disk space](crate::store::mutation::ingestion_space) for the tables. If a replica lacks
-//!    that, the ingestion fails.
+//! 1. It claims the [disk space](crate::store::mutation::ingestion_space) for the tables. If a
+//!    replica lacks that, the ingestion fails.
 //! 2. It asks the replica to write the tables, and polls until that is done. Applying the entry
 //!    then delays no other write.
 //!
