@@ -214,6 +214,17 @@ class Store(Case):
         strandline.restore(target, path)
         self.assertEqual(dict(self.open(path, create=False)), {b"key": b"value"})
 
+    def test_the_timeline_survives_reopening_and_changes_with_a_restore(self):
+        path, target, restored = self.directory(), self.directory(), self.directory()
+        with strandline.open(path) as db:
+            timeline = db.timeline()
+            db[b"key"] = b"value"
+            db.backup(target)
+        self.assertEqual(self.open(path).timeline(), timeline)
+
+        strandline.restore(target, restored)
+        self.assertNotEqual(self.open(restored).timeline(), timeline)
+
     def test_an_encrypted_backup_needs_its_key(self):
         db, target, path, key = self.open(), self.directory(), self.directory(), b"k" * 32
         db[b"key"] = b"value"
