@@ -167,7 +167,7 @@ enum Step {
     Next { next: Next, is_muted: bool },
 }
 
-/// What the connection does after a [`Step`] is complete.
+/// The next action of the connection after a [`Step`] is complete.
 enum Outcome {
     /// It goes on to the next request.
     Done,

@@ -39,7 +39,7 @@ pub fn check_file<S>(
         .unwrap_or_else(|error| panic!("{name}: {error}"));
 }
 
-/// What a step printed in one run of a test.
+/// The output of a step in one run of a test.
 pub(crate) struct Outcome {
     title: String,
     step: Step,

@@ -74,7 +74,7 @@ fn latency_chart(results: &Results) -> String {
         let [p50, p99, p99_9] = [row.speed.p50_us, row.speed.p99_us, row.speed.p99_9_us].map(x);
         let marks = format!(
             "<path d='M{p50:.1} {y}H{p99_9:.1}m0 -5v10'/><circle cx='{p50:.1}' cy='{y}' r='5'/>\
-             <circle class='hollow' cx='{p99:.1}' cy='{y}' r='4'/>"
+             <circle class='unfilled' cx='{p99:.1}' cy='{y}' r='4'/>"
         );
         (marks, format!("p50 {}", duration(row.speed.p50_us)))
     })
