@@ -44,13 +44,17 @@ fn catch_up(source: &Db, mirror: &Db) -> Result<usize, Error> {
 /// Replaces the mirror by a snapshot, for a consumer that has fallen too far behind.
 fn start_over(source: &Db, mirror: &Db) -> Result<(), Error> {
     let snapshot = source.snapshot();
+
+    // The snapshot may include unsynced commits. Sync them, so that a power cut cannot leave the
+    // mirror ahead of its source.
     source.sync()?;
 
     let users = mirror.keyspace("users")?;
     let mut ingestion = mirror.ingest();
     ingestion.delete_range(&users, ..)?;
 
-    // By now, `source` may know another keyspace under this name.
+    // Look the keyspace up in the snapshot. In `source`, it may have been renamed or replaced
+    // since.
     for keyspace in snapshot.keyspaces()?.iter().filter(|keyspace| keyspace.name() == "users") {
         for pair in snapshot.iter(keyspace) {
             let (key, value) = pair?;
@@ -76,6 +80,8 @@ fn main() -> Result<(), Error> {
 
     let source = open_source()?;
     source.keyspace("users")?.delete("ada")?;
+
+    // The feed has the put from before the restart, and the deletion.
     assert_eq!(catch_up(&source, &mirror)?, 2);
 
     let users = |db: &Db| db.keyspace("users")?.iter().collect::<Result<Vec<_>, _>>();

@@ -44,7 +44,8 @@ fn consume_fixed() -> Result<()> {
     Ok(())
 }
 
-/// The program runs unchanged: within the test, `Db::open` uses the simulated disk.
+/// Runs `program` again and again, each time with a fault at another point, and returns the number
+/// of cases. The program runs unchanged: within the test, `Db::open` uses the simulated disk.
 fn test(program: fn() -> Result<()>) -> u64 {
     crash_test_with(
         Fault::ALL,

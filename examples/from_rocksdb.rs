@@ -52,6 +52,7 @@ fn copy_database(source: &str, target: &str) -> Result<()> {
         println!("{name}: {count} pairs");
     }
 
+    // Closing makes the unsynced writes durable, and syncing the parent does so for the rename.
     db.close()?;
     std::fs::rename(&partial, target)?;
     let parent = std::fs::canonicalize(target)?.join("..");
@@ -108,6 +109,7 @@ fn from_hex(text: &str) -> Result<Vec<u8>> {
 }
 
 fn copy_sample() -> Result<()> {
+    // The pairs are "io" = "hot" and "titan" = "".
     let output = "0x696F : 0x686F74\n0x746974616E : 0x\n";
     let db = Db::temporary()?;
     let moons = db.keyspace("moons")?;

@@ -77,6 +77,8 @@ impl Queue {
 /// Works until no job is waiting, and returns how many were finished exactly once.
 fn work(db: &Db) -> Result<u64> {
     let (queue, worker) = (Queue::open(db)?, std::process::id());
+
+    // Every worker submits all jobs. `submit` skips those that exist.
     db.transact(|tx| {
         for id in 0..JOBS {
             queue.submit(tx, id, (id % 3) as u8)?;
@@ -89,6 +91,8 @@ fn work(db: &Db) -> Result<u64> {
         if let Some(id) = leased {
             println!("working on job {id}");
         }
+
+        // This stands for the work on a job. Without a job, it is the pause before the next try.
         std::thread::sleep(Duration::from_millis(20));
         if let Some(id) = leased {
             db.transact(|tx| queue.finish(tx, worker, id))?;
@@ -113,6 +117,7 @@ fn run_node(address: &str, peers: &str, dir: &str) -> Result<()> {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    // With arguments, this process is one of the nodes that the code below starts.
     if let [address, peers, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] {
         return Ok(run_node(address, peers, dir)?);
     }
@@ -144,6 +149,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     println!("all {JOBS} jobs were finished exactly once");
     for (mut child, _) in nodes {
+        // `wait` closes the child's standard input, which ends the node.
         child.wait()?;
     }
     Ok(())

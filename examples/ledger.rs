@@ -53,6 +53,8 @@ fn run_node(own: &str, peers: &str, dir: &str) -> Result<()> {
         let id = format!("{own}/{number}");
         total = ledger.execute(&Payment { id, from: "bank".into(), to: own.into(), amount: 5 })?;
         let leads = db.leadership().next().ok_or("closed")??.is_leader;
+
+        // Only the first leader to get here creates the key, so only one node dies.
         if leads && number >= 50 && db.compare_and_swap("has died", None, Some(b""))? {
             std::process::exit(1); // The store is not closed, as after SIGKILL.
         }
@@ -75,6 +77,8 @@ fn main() -> Result<()> {
         node.args([own, &peers.join(",")]).arg(dir.path());
         node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
     };
+
+    // A node prints its balance when it is done. One that has died prints nothing.
     let report = |node: &mut Child| BufReader::new(node.stdout.take()?).lines().next()?.ok();
 
     let mut nodes = [start(peers[0])?, start(peers[1])?, start(peers[2])?];

@@ -117,6 +117,7 @@ impl Drop for Process {
 }
 
 fn main() -> Result<()> {
+    // With arguments, this process is one of the nodes that the code below starts.
     if let [address, peers, dir] = &std::env::args().skip(1).collect::<Vec<_>>()[..] {
         return run_node(address, peers, dir);
     }
@@ -137,6 +138,7 @@ fn main() -> Result<()> {
     for round in 0..FAILOVERS {
         let leader = loop {
             match nodes[0].ask("leader")?.parse()? {
+                // The node knows no leader yet.
                 0 => std::thread::yield_now(),
                 leader => break leader,
             }

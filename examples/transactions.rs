@@ -53,6 +53,8 @@ fn main() -> Result<(), Error> {
     println!("total: {total}");
     assert_eq!(total, 300);
     audit.put(&db, "audited total", total.to_string())?;
+
+    // Changing a key that the audit has read makes its commit fail.
     accounts.delete("eve")?;
     assert!(matches!(audit.commit(), Err(strandline::Error::Conflict)));
     Ok(())

@@ -34,6 +34,8 @@ fn get(criterion: &mut Criterion) {
                 assert!(value.is_some(), "every key was written");
             });
         });
+
+        // Move the keys from the memtable to tables, for the remaining measurements.
         db.compact_range(..).expect("compaction failed");
     }
     let mut random = Random::new(2);

@@ -29,6 +29,7 @@ fn scan(criterion: &mut Criterion) {
         match name {
             "memtable" => fill(&db, 1),
             "table" => db.compact_range(..).expect("compaction failed"),
+            // Overwrite every key, so that a scan must merge the memtable with the table.
             _ => fill(&db, 2),
         }
         let mut random = Random::new(1);

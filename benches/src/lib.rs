@@ -1,6 +1,7 @@
 //! Benchmarks that compare Strandline with other stores on the same machine.
 //!
-//! The `compare` program runs Strandline and its peers in interleaved rounds and prints their
+//! The `compare` program runs Strandline and its *peers*, which in this crate are the stores that
+//! it is compared with. They take turns in interleaved rounds, and the program prints their
 //! throughput, latency and disk usage:
 //!
 //! ```text

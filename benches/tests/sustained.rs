@@ -29,6 +29,8 @@ fn each_selected_store_reports_every_step() {
     assert_eq!(runs.iter().map(|run| &run["store"]).collect::<Vec<_>>(), ["fjall", ours]);
     for run in runs {
         assert_eq!(run["error"], Value::Null, "{run}");
+
+        // 5,000 pairs of 24 + 76 bytes make five batches. By default, half are overwritten.
         assert_eq!(run["load"]["data_bytes"], 500_000, "{run}");
         assert_eq!(run["overwrite"]["pairs"], 2500, "{run}");
 
@@ -47,6 +49,7 @@ fn a_memory_limit_is_enforced_or_refused() {
         compare("sustained --pairs 1000 --value-bytes 60000 --memory-mib 16 --store fjall");
     assert_eq!(output.status.code(), Some(3), "{output:?}");
 
+    // Either the kernel has killed the child, or this user may not create a control group.
     match &results(&output)[..] {
         [run] => assert!(run["error"].as_str().unwrap().contains("SIGKILL"), "{run}"),
         _ => assert!(String::from_utf8_lossy(&output.stderr).contains("cannot limit the memory")),

@@ -1,5 +1,9 @@
 //! Tests two clients of the ledger on a simulated cluster. To see how the wrong one fails, run
 //! `cargo test --example ledger -- --nocapture pays_twice`.
+//!
+//! `cluster_test` runs the clients while it injects faults, and then calls `check`. The clients
+//! record what they were told in *notes*, which survive crashes. `Error::Unknown` means that a
+//! payment may or may not have been made.
 
 use std::process::Command;
 
@@ -75,6 +79,8 @@ fn one_id_for_all_attempts_pays_once() {
 
 #[test]
 fn the_printed_seed_replays_the_failure() {
+    // Runs the failing test in a child process. Returns the history in its report, the value of
+    // `STRANDLINE_REPLAY` that it suggests, and its standard output.
     let run = |case: &str| {
         let mut test = Command::new(std::env::current_exe().expect("the test has a path"));
         test.args(["--nocapture", "pays_twice"]).env("STRANDLINE_REPLAY", case);

@@ -1,4 +1,7 @@
 //! Corrupts the contents of a file as directed by the fuzzer input.
+//!
+//! The targets `segment`, `table` and `manifest` call `edit` on a valid file. The kind of
+//! corruption that it returns tells them how much they can still require of the store.
 
 use std::path::{Path, PathBuf};
 
@@ -94,6 +97,7 @@ fn pick_offset(choices: &mut Choices<'_>, len: usize, unit: usize) -> usize {
     (start + within).min(len.saturating_sub(1))
 }
 
+/// Zeroes some sectors, truncates the file, or overwrites some sectors with others.
 fn lose_sectors(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
     let len = file.len();
     let at = pick_offset(choices, len, unit);
@@ -111,6 +115,8 @@ fn lose_sectors(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
     }
 }
 
+/// Inserts, removes or overwrites bytes, preferring extreme numbers. The caller fixes the
+/// checksums.
 fn forge(choices: &mut Choices<'_>, file: &mut Vec<u8>, unit: usize) {
     let len = file.len();
     let at = pick_offset(choices, len, unit);

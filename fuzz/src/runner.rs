@@ -172,6 +172,9 @@ fn random_input(seed: u64, corpus: &[(PathBuf, Vec<u8>)]) -> Vec<u8> {
     for _ in 0..1 + random.below(4) {
         let at = random.index(input.len() + 1);
         let noise = random.next_u64().to_le_bytes();
+
+        // Truncate, insert noise, take the end of another input, delete bytes, flip a bit or set a
+        // byte.
         match random.below(6) {
             0 => input.truncate(at),
             1 => drop(input.splice(at..at, noise[..random.index(8)].iter().copied())),
@@ -192,7 +195,8 @@ fn random_input(seed: u64, corpus: &[(PathBuf, Vec<u8>)]) -> Vec<u8> {
     input
 }
 
-/// Defines a test for each named target of a [`Suite`], and one that misses none of them.
+/// Defines a test for each named target of a [`Suite`], and one that fails if a target is not
+/// named.
 #[macro_export]
 macro_rules! corpus_tests {
     ($suite:expr; $($name:ident)*) => {

@@ -1,4 +1,5 @@
-//! Recomputes the checksums of a file after an edit.
+//! Recomputes the checksums of a file after an edit. The fuzz targets call this *sealing*, which is
+//! unrelated to sealing a segment or a memtable.
 //!
 //! A mutation that breaks a checksum is rejected at once and never reaches the code behind the
 //! check. These functions walk a file as far as possible and rewrite every checksum. They follow
@@ -33,6 +34,9 @@ fn u32_at(bytes: &[u8], at: usize) -> usize {
 /// Rewrites the checksums of the record at the start of `bytes`. Returns the record's length, or
 /// `None` if it does not fit.
 pub(crate) fn record(bytes: &mut [u8]) -> Option<usize> {
+    // The header has the payload's length at 0, the checksum at 4 and the form at 9. In form 1, a
+    // table with a checksum for each part follows the payload, and the header's checksum covers
+    // that table instead of the payload.
     let payload_end = RECORD_HEADER_LEN.checked_add(u32_at(bytes, 0))?;
     let is_in_parts = bytes.get(9) == Some(&1) && payload_end > RECORD_HEADER_LEN + PART_LEN;
     let parts = if is_in_parts { (payload_end - RECORD_HEADER_LEN).div_ceil(PART_LEN) } else { 0 };
@@ -59,6 +63,8 @@ pub(crate) fn records(mut bytes: &mut [u8]) {
 /// Rewrites the checksums of the group at the start of `bytes`.
 pub(crate) fn group(bytes: &mut [u8], log_id: u64) {
     let Some((header, rest)) = bytes.split_first_chunk_mut::<HEADER_LEN>() else { return };
+
+    // The header has the body's length at 36, and the body's checksum at 56.
     if let Some(body) = rest.get_mut(..u32_at(header, 36)) {
         records(body);
         header[56..60].copy_from_slice(&crc(&[body]));
@@ -104,14 +110,21 @@ pub(crate) fn table(file: &mut [u8]) {
     if file.len() < TABLE_HEADER_LEN + TABLE_FOOTER_LEN {
         return;
     }
+
+    // The header has the table's number at 16, and its own checksum at 28.
     let sum = crc(&[&file[..28]]);
     file[28..TABLE_HEADER_LEN].copy_from_slice(&sum);
     let id = word_at(file, 16).to_le_bytes();
+
+    // The footer starts with the offset and length of three sections. It has the number of blocks
+    // at 56, and its own checksum at 68.
     let footer = file.len() - TABLE_FOOTER_LEN;
     let [index, filter, properties] =
         [0, 16, 32].map(|at| (u64_at(file, footer + at), u64_at(file, footer + at + 8)));
     for number in 0..u64_at(file, footer + 56).min(file.len() / INDEX_ENTRY_LEN) {
         let entry = index.0.saturating_add(number * INDEX_ENTRY_LEN);
+
+        // An index entry has the block's offset at 0, and its length at 24.
         section(file, id, (u64_at(file, entry), u32_at(file, entry.saturating_add(24))));
     }
     // A missing filter, as in a value file, has length 0 and no trailer.
@@ -145,6 +158,7 @@ fn u64_at(bytes: &[u8], at: usize) -> usize {
 
 /// Rewrites the checksums of a manifest's header and records.
 pub(crate) fn manifest(file: &mut [u8]) {
+    // The header has 40 bytes, of which the last four are its checksum.
     let Some((header, rest)) = file.split_first_chunk_mut::<40>() else { return };
     let sum = crc(&[&header[..36]]);
     header[36..].copy_from_slice(&sum);

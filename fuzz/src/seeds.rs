@@ -1,4 +1,9 @@
 //! The initial corpus of each target: valid files and random operation sequences.
+//!
+//! The example `seed_corpus` writes these inputs to `fuzz/corpus/`. A target reads its first bytes
+//! as choices, so each valid file follows a short prefix. The first byte selects the branch of the
+//! target's `run`. A second byte, if there is one, is 1 if the target is to recompute the
+//! checksums.
 
 use strandline_disk::simulated::Random;
 use strandline_engine::{Batch, EntryHeader, EntryKind, KeyspaceId};
@@ -34,6 +39,7 @@ fn programs(count: usize, len: usize) -> Vec<Vec<u8>> {
     (0..count).map(program).collect()
 }
 
+/// Returns `rest` with `choices` in front of it.
 fn after(choices: &[u8], rest: &[u8]) -> Vec<u8> {
     [choices, rest].concat()
 }
@@ -62,16 +68,24 @@ fn records() -> Vec<Vec<u8>> {
     };
     let log_id = 7_u64;
     let group = [&log_id.to_le_bytes()[..], &header.encode(log_id), &body].concat();
+
+    // A segment header: the magic, version 1 and the state "in use", then the log's id, the
+    // sequence number, the first LSN, the chain and the file's length. The rest is zero.
     let mut segment = b"SLSG\x01\0\x02\0".to_vec();
     for word in [log_id, 1, 1, 0, 65536, 0, 0] {
         segment.extend_from_slice(&word.to_le_bytes());
     }
+
+    // The first group is in the second block. Its header has 64 bytes, with the body's length at
+    // 36.
     let first_group = |file: Vec<u8>| {
         let len = u32::from_le_bytes(*file[4096 + 36..].first_chunk().expect("a whole segment"));
         let end = 4096 + 64 + usize::try_from(len).expect("a short body");
         after(&log_id.to_le_bytes(), &file[4096..end])
     };
     let large = first_group(crate::targets::segment::large_groups().first_segment());
+
+    // The first byte selects records (0), a group (1) or a segment header (2).
     vec![
         after(&[0, 0], &body),
         after(&[0, 1], &body),
@@ -124,8 +138,12 @@ fn entries() -> Vec<Vec<u8>> {
     batch.delete(keyspace, b"other").expect("within the limits");
     let command = b"\x01\0\0\0\x03\0\0\0\x03\0\0\0key\0\0\0\0\x05\0\0\0value";
     let set = after(&EntryHeader::of_kind(EntryKind::COMMAND).encode(), command);
+
+    // A keyspace entry has a tag (1 creates, 2 drops), a keyspace number of four bytes and a name.
     let create = after(&EntryHeader::of_kind(EntryKind::KEYSPACE).encode(), b"\x01\0\0\0\0name");
     let drop = after(&EntryHeader::of_kind(EntryKind::KEYSPACE).encode(), b"\x02\x01\0\0\0");
+
+    // An even first byte selects a bare batch, and an odd one a whole entry.
     vec![
         after(&[0], batch.encoded()),
         after(&[3], batch.as_entry()),

@@ -83,6 +83,7 @@ impl From<Failure> for PyErr {
     }
 }
 
+/// Creates an exception of the named class in `strandline/errors.py`.
 fn raise(class: &str, message: String) -> PyErr {
     Python::attach(|py| {
         let error =
@@ -200,6 +201,7 @@ impl Store {
         self.waiting.run(py, || work(db))
     }
 
+    /// Like `call`, for work on one keyspace.
     fn call_in<T: Send + 'static>(
         &self,
         py: Python<'_>,
@@ -274,6 +276,8 @@ impl Store {
             options = tune(options, tuning)?;
         }
         if is_stale {
+            // Open a replica's directory read-only, without its cluster. Group 1 is the default
+            // store.
             options = options.stale_replica(1);
         }
 
@@ -392,7 +396,8 @@ impl Store {
         }
 
         // After a conflict, the store discards the error of an attempt and calls again. That must
-        // not swallow a `KeyboardInterrupt` or a `SystemExit`.
+        // not swallow a `KeyboardInterrupt` or a `SystemExit`, so `exit` keeps such an exception,
+        // and the next attempt returns it without running the body.
         let mut exit: Option<PyErr> = None;
         let mut attempt = |tx: &mut strandline::Transaction| {
             if let Some(exit) = exit.take() {
@@ -409,7 +414,9 @@ impl Store {
             })
         };
 
-        // The first attempt finds out whether a majority answers, so it must notice Ctrl-C.
+        // `Db::transact` waits on this thread, where it cannot notice Ctrl-C. If no majority
+        // answers, the first attempt is the one that waits, so begin and commit that one through
+        // `Waiting`. Only a conflict goes on to `Db::transact`.
         if self.waiting.uses_network {
             let mut tx = self.call(py, |db| Ok(db.transaction()))?;
             let output = py.detach(|| attempt(&mut tx))?;
@@ -673,6 +680,7 @@ impl Sizes {
     }
 }
 
+/// The writes are `None` once they have been committed or discarded.
 #[pyclass(frozen)]
 struct Batch(Mutex<Option<Writes>>, Waiting);
 
@@ -745,6 +753,8 @@ enum Slot {
 #[allow(unsafe_code)]
 unsafe impl Send for Slot {}
 
+/// Ends a `Slot::Lent` when it is dropped. Python code that has kept the transaction then gets a
+/// `ClosedError` instead of a dangling pointer.
 struct Loan(Py<Transaction>);
 
 impl Drop for Loan {

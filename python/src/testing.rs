@@ -1,4 +1,7 @@
-//! The native part of `strandline/testing.py`.
+//! The native part of `strandline/testing.py`, which crash-tests a user's Python program.
+//!
+//! The test runs a *workload* on a simulated disk many times, each time with a fault at another
+//! point. It then runs a *check* on what has survived. Both are Python functions.
 
 use std::time::SystemTime;
 
@@ -32,7 +35,10 @@ impl Disk {
     }
 }
 
-/// Each function returns `None`, or whether its exception is fatal and a description of it.
+/// Runs the test with the named faults, and returns the number of cases.
+///
+/// `workload` and `check` catch their own exceptions. Each returns `None` on success, or else a
+/// pair: whether the exception is fatal, and a description of it.
 #[pyfunction]
 pub(crate) fn crash_test(
     faults: Vec<String>,

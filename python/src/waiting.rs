@@ -1,4 +1,8 @@
 //! Waits for a store without the global interpreter lock, and without making Ctrl-C wait too.
+//!
+//! Python runs its signal handlers only when native code returns or asks it to. A call of a
+//! replicated store can wait long for other nodes, so it runs on another thread while the caller
+//! checks for signals. The change feed waits in short intervals for the same reason.
 
 use std::cell::Cell;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -20,6 +24,7 @@ pub(crate) fn is_in_body() -> bool {
     IS_IN_BODY.get()
 }
 
+/// Runs the function that the user has passed to `transact`, and marks this thread meanwhile.
 pub(crate) fn run_body<T>(body: impl FnOnce() -> T) -> T {
     IS_IN_BODY.set(true);
     let output = body();
@@ -34,14 +39,16 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// Runs `work`. If it may wait for other nodes, it gets its own thread, which finishes it alone
-    /// after a signal handler has raised an exception.
+    /// Runs `work`, on a new thread if it may wait for other nodes. If a signal handler raises an
+    /// exception, this returns at once, but that thread still finishes the work.
     pub(crate) fn run<T: Send + 'static>(
         self,
         py: Python<'_>,
         work: impl FnOnce() -> strandline::Result<T> + Send + 'static,
     ) -> Result<T> {
-        // The body of a transaction may have a turn, for which another thread would wait.
+        // A retried transaction may have a *turn*, during which conflicting writes of other threads
+        // wait for it. A call from its body must stay on this thread, or it would wait for that
+        // turn.
         if !self.uses_network || is_in_body() {
             return Ok(py.detach(work)?);
         }
@@ -55,6 +62,7 @@ impl Waiting {
                 match outcome.recv_timeout(SIGNAL_INTERVAL) {
                     Ok(outcome) => return Ok(outcome?),
                     Err(RecvTimeoutError::Timeout) => Python::attach(|py| py.check_signals())?,
+                    // The thread has panicked, so the work may or may not have taken effect.
                     Err(_) => return Err(Failure::Store(strandline::Error::Unknown)),
                 }
             }

@@ -47,7 +47,8 @@ pub fn check() -> Result<()> {
     if FIRST_SIGNAL.load(Relaxed) != NO_SIGNAL { Err(Error::Interrupted) } else { Ok(()) }
 }
 
-/// Returns whether the user has asked to finish, with SIGINT or SIGTERM.
+/// Returns whether the user has asked to finish, with SIGINT or SIGTERM. `import --follow` takes
+/// that as the request for its cutover, and not as an error.
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! The shared parts of Strandline's commands: errors and exit codes, output, signals and reports.
 //!
-//! It needs only the library, so that the benchmark and the crash fuzzer build quickly and without
-//! a C compiler.
+//! It depends on the embedded library but not on the server, so that the benchmark and the crash
+//! fuzzer build quickly and without a C compiler.
 
 pub mod error;
 mod exit_codes;

@@ -3,7 +3,8 @@
 //! This is what the WAL does to its preallocated segments, and with the same sync method. The
 //! equivalent in fio is `--rw=write --overwrite=1 --direct=1 --sync=dsync`.
 //!
-//! The comparisons with other stores also measure the raw disk with [`RawFile`].
+//! `strandline bench` calls `limit` first, and reports each load of the store as a share of that
+//! limit. The comparisons with other stores also measure the raw disk with [`RawFile`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,7 +75,7 @@ impl Speed {
     }
 }
 
-/// Makes three measurements, each of which takes `time`.
+/// Measures the three fields of `DiskLimit`, each for `time`.
 pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
     let temp = common.temp_dir(FILE_LEN)?;
     let disk = RealDisk::open(temp.path(), common.sync_method)?;
@@ -183,6 +184,8 @@ impl RawWriter {
         buffer.extend(bytes);
         buffer.pad_to(BLOCK_LEN as usize);
 
+        // Reserve a range of the file. `fetch_update` returns the previous end, from which the
+        // start of that range follows.
         let len = buffer.len() as u64;
         let start_after = |end: u64| if end + len > self.target.len { 0 } else { end };
         let (Ok(end) | Err(end)) =

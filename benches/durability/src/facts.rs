@@ -1,4 +1,4 @@
-//! Formats the results of a benchmark as a table or as JSON.
+//! Formats the results of `strandline bench recovery` as a table or as JSON.
 
 use std::fmt::Write;
 
@@ -60,6 +60,7 @@ fn label(name: &str) -> String {
     name.strip_suffix("_ms").unwrap_or(name).replace('_', " ")
 }
 
+/// Formats a value for the table. The suffix `_ms` or `_bytes` of its name selects the unit.
 fn shown(name: &str, value: &Value) -> String {
     let Some(number) = value.as_f64() else {
         return match value {

@@ -3,6 +3,9 @@
 //!
 //! Latencies are recorded in nanoseconds with three significant digits and shown in microseconds.
 //! Each thread has its own histogram, and the histograms are merged at the end.
+//!
+//! The measurements of the raw disk, of the durability levels and of the scaling all use `run`. A
+//! "write" here is any operation that they pass in, which may also be a batch or a read.
 
 use std::time::{Duration, Instant};
 
@@ -33,6 +36,7 @@ pub(super) struct Times {
     pub(super) took: Duration,
     /// The processor time of the whole process during that time.
     pub(super) process_time: Duration,
+    /// The sum over all threads of the load.
     pub(super) threads: ThreadTime,
 }
 

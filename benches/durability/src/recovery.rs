@@ -4,7 +4,7 @@
 //! For each store size, the benchmark fills, flushes and closes a store. For each number of
 //! unflushed entries, a child process writes that many and is killed with SIGKILL. The benchmark
 //! then times opening the store, verifies the child's entries, and reopens it several times. Each
-//! round replays the same entries, because nothing is flushed in between.
+//! opening (a *round*) replays the same entries, because nothing is flushed in between.
 //!
 //! The files are in the page cache, so the result is the store's own work rather than disk speed.
 
@@ -89,7 +89,8 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
         let temp = args.common.temp_dir((stored_mib << 20) + unflushed_bytes)?;
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
         fill(&set, temp.path(), args.common.sync_method)?;
-        // Each run writes a new version, so that values from an earlier run cannot hide a loss.
+        // `fill` has written version 1 of the values. Each child writes a new version, so that an
+        // older value cannot pass for a write that was lost.
         let mut baseline = None;
         for (version, &unflushed) in (2..).zip(&args.unflushed) {
             if baseline.is_some() {

@@ -24,6 +24,7 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
+    // A sustained load starts this program again, as a child process for each store.
     let result = if let Some(result) = sustained::child::run_if_requested() {
         result.map(|()| ExitCode::SUCCESS)
     } else {

@@ -39,7 +39,8 @@ pub trait Contestant<T = Turn> {
         1
     }
 
-    /// Runs one slice and returns the result of the current turn so far.
+    /// Runs one slice, and returns the result of the current turn so far. It is called `slices()`
+    /// times in each round, and only the result of the last call is kept.
     ///
     /// # Errors
     ///
@@ -64,7 +65,7 @@ pub struct Turn {
     pub syncs_per_op: Option<f64>,
     /// Bytes written to the device per byte of payload.
     pub device_bytes_per_payload_byte: Option<f64>,
-    /// The measured quantity of a workload that is not about time, such as disk usage.
+    /// The single result of a workload that has no rate, such as disk usage or failover time.
     pub counted: Option<f64>,
 }
 
@@ -245,6 +246,7 @@ mod tests {
 
     #[test]
     fn every_contestant_runs_in_every_round_until_it_fails() {
+        /// A name and the number of turns taken.
         struct Runner(&'static str, usize);
         impl Contestant for Runner {
             fn name(&self) -> &'static str {
@@ -293,6 +295,8 @@ mod tests {
         let rounds = Rounds::run(&mut both, 1, 7, &mut Probe::open(dir.path()).unwrap()).unwrap();
         for score in rounds.scores {
             let turns = score.turns.unwrap();
+
+            // The two alternate, so their last slices are the fifth and sixth of all.
             assert!(turns == [turn(5.0)] || turns == [turn(6.0)], "{turns:?}");
         }
     }

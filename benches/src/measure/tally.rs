@@ -1,4 +1,8 @@
 //! Accumulates latencies and counters over the slices of a turn.
+//!
+//! A *turn* is one store's measurement in one round of a comparison. It may be split into *slices*
+//! that alternate with those of the other stores (see `rounds`). A workload adds up the tallies of
+//! its slices or threads, and converts the sum into a `Turn` for the report.
 
 use std::time::Duration;
 
@@ -65,6 +69,7 @@ pub(crate) const LATENCY_MAX_NS: u64 = 60_000_000_000;
 
 /// Creates a histogram of latencies in nanoseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
+    // The precision is two significant digits.
     Histogram::new_with_bounds(1, LATENCY_MAX_NS, 2).expect("the bounds are in order")
 }
 

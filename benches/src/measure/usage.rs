@@ -1,4 +1,7 @@
 //! The disk traffic, processor time and memory of this process, as the kernel counts them.
+//!
+//! The sustained load and the cold reads use these counters, because they work alike for every
+//! embedded store.
 
 use std::time::{Duration, Instant};
 
@@ -73,6 +76,7 @@ pub(crate) fn bytes_read_by_thread() -> Result<u64> {
 
 /// Returns the most memory that the process has had resident, in bytes.
 pub(crate) fn peak_memory() -> Result<u64> {
+    // The kernel reports KiB.
     Ok(counter("/proc/self/status", "VmHWM")? << 10)
 }
 
@@ -99,6 +103,8 @@ mod tests {
                     std::hint::spin_loop();
                 }
             });
+
+            // With a limit of zero, the first busy sample ends the wait.
             let busy = await_idle(Duration::from_secs(10), Duration::ZERO);
             is_over.store(true, Ordering::Relaxed);
             busy

@@ -1,4 +1,5 @@
-//! Adapters for Strandline's WAL and embedded store, with default settings.
+//! Adapters through which `compare` runs its workloads on Strandline's WAL and embedded store. The
+//! settings are the defaults, except where a comment gives a reason.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::workloads::embedded::{Change, Key, MapOpener, OrderedMap, Visitor};
 use crate::workloads::writes::{Opener, Store, Writer};
 
 const NAME: &str = "strandline";
-/// The results of both builds can appear side by side.
+/// A build with zstd has its own name, so that the results of both builds can appear side by side.
 const MAP_NAME: &str = if cfg!(feature = "zstd") { "strandline-zstd" } else { NAME };
 /// The WAL is trimmed after this many bytes, so that its segments are recycled.
 const TRIM_EVERY: usize = 16 << 20;
@@ -103,6 +104,7 @@ impl Log {
         let lsn = self.wal.append(value)?;
         self.wal.wait(lsn)?;
 
+        // Trim once per `TRIM_EVERY` bytes, unless another thread has already trimmed further.
         let records = (TRIM_EVERY / value.len().max(1)).max(1) as u64;
         if lsn.0.is_multiple_of(records) && self.trimmed.fetch_max(lsn.0, Ordering::Relaxed) < lsn.0
         {

@@ -1,4 +1,6 @@
-//! The results: one row per workload, concurrency and peer, as a table or as JSON lines.
+//! The results of `compare`, as a table or as JSON lines. There is one row per workload,
+//! concurrency and *peer*, which is a store that Strandline is compared with. In each *round*,
+//! every store is measured once.
 //!
 //! Figures are medians over the rounds. A ratio is Strandline's figure divided by the peer's,
 //! computed within each round. Scripts rely on the JSON field names.
@@ -89,7 +91,7 @@ struct Timed {
     theirs: Detail,
 }
 
-/// A quantity other than time, of which less is better.
+/// A single quantity of which less is better, such as disk usage or failover time.
 #[derive(Clone, Debug, Serialize)]
 struct Counted {
     unit: &'static str,
@@ -188,6 +190,8 @@ impl Row {
         })
     }
 
+    /// Creates a row with the `outcome` of Strandline's and the peer's turns, or a skipped row if
+    /// either has no results. The first score in `rounds` is Strandline's.
     fn compare(
         subject: Subject,
         rounds: &Rounds,

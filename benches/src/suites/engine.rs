@@ -38,6 +38,7 @@ pub(super) fn run(plan: &Plan, output: Output<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Runs a scenario, which is a series of workloads on one store, and reports each selected one.
 fn run_scenario(
     plan: &Plan,
     scenario: Scenario,
@@ -49,6 +50,8 @@ fn run_scenario(
     let subjects: Vec<_> = scenario.workloads.iter().map(subject).collect();
     let Some(openers) = select_stores(plan, &subjects, output) else { return Ok(()) };
 
+    // A workload builds on the data of the earlier ones, so all up to the last selected one must
+    // run.
     let is_wanted = |subject| openers.iter().any(|peer| plan.filter.selects(subject, peer.name));
     let workloads = subjects.iter().rposition(is_wanted).map_or(0, |last| last + 1);
     let settings = Settings { workloads, ..settings };

@@ -1,4 +1,7 @@
 //! The `machine` suite, which replicates a program's own state machine.
+//!
+//! The machine is a ledger of payments. Payments sent to the leader are compared with the same
+//! ledger on openraft. Payments sent to all nodes are compared with plain puts.
 
 use anyhow::Result;
 

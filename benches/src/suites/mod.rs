@@ -1,4 +1,7 @@
 //! The comparisons: which workloads run, at which concurrency, and against which peers.
+//!
+//! Each subcommand of `compare` is a *suite*, and `Plan::run` runs it. A *peer* is a store that
+//! Strandline is compared with. In each *round*, every store is measured once, which is its *turn*.
 
 mod engine;
 mod machine;

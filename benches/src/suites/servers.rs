@@ -41,11 +41,13 @@ const SERVER_ROWS: [(&str, Request, Loads); 11] = [
     ("zadd", Write("zadd zset # member:#"), MANY),
     ("xadd", Write("xadd stream * field *"), MANY),
     ("set-get", Mixed(&[SET, "get key:#"]), &[(1, 100)]),
+    // 99 is a multiple of the nine commands in `MIXED`.
     ("mixed", Mixed(MIXED), &[(1, 99)]),
     ("bullmq", Jobs, &[(32, 1)]),
 ];
 
-/// The workloads of the `cluster` suite, with their connections and their writes per second.
+/// The workloads of the `cluster` suite, with their connections and their writes per second. `None`
+/// means as many as possible.
 const CLUSTER_ROWS: [(&str, usize, Option<u32>); 5] = [
     ("set", 1, None),
     ("set", 64, None),

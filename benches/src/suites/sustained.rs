@@ -1,4 +1,6 @@
 //! The suites `sustained` and `sustained-server`, which measure one store after another.
+//!
+//! This module turns their flags into settings. The loads themselves are in `crate::sustained`.
 
 use std::time::Duration;
 

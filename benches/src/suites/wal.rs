@@ -1,4 +1,5 @@
-//! The `wal` and `sync-methods` suites.
+//! The suites `wal`, which compares durable appends to the WAL with raft-engine and the raw disk,
+//! and `sync-methods`, which compares the automatically chosen sync method with each fixed one.
 
 use anyhow::Result;
 
@@ -34,7 +35,9 @@ pub(super) fn sync_methods(plan: &Plan, output: Output<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Removes the sources of bias that matter when the contestants are nearly equal.
+/// Removes two sources of bias that matter when the contestants are nearly equal. They alternate in
+/// short slices, because the machine's speed varies. They also get new files for each turn, because
+/// some regions of a disk are slower than others.
 fn for_close_results(writes: DurableWrites) -> DurableWrites {
     writes.sliced().with_new_files_each_turn()
 }

@@ -1,4 +1,5 @@
-//! A memory limit that includes the page cache, which only a control group can set.
+//! The memory limit of `compare sustained --memory-mib`. It must include the page cache, so only a
+//! control group can set it.
 //!
 //! With cgroup v1, the new group is a child of the one that this process is in. In cgroup v2, a
 //! group that has processes cannot limit its children, so the new group is a sibling. systemd lets
@@ -40,6 +41,7 @@ impl Cgroup {
         std::fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let group = Cgroup { dir };
 
+        // The second limit covers memory plus swap in v1, and only swap in v2.
         let (limit, swap_limit, swap_bytes) = match version {
             Version::V1 => ("memory.limit_in_bytes", "memory.memsw.limit_in_bytes", bytes),
             Version::V2 => ("memory.max", "memory.swap.max", 0),
@@ -75,6 +77,7 @@ impl Drop for Cgroup {
 
 /// Returns the directory in which to create a group, given the text of `/proc/self/cgroup`.
 fn parent(memberships: &str) -> Option<(Version, PathBuf)> {
+    // Each line is `id:controllers:/group`. The line of v2 has no controllers.
     let group_of = |controller: &str| {
         memberships.lines().find_map(|line| {
             let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;

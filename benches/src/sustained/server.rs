@@ -119,6 +119,7 @@ fn apply_load(address: SocketAddr, duration: Duration) -> Result<Load> {
 impl Client {
     /// Runs the heavy client with this number.
     async fn write_batches(mut self, number: u64, end: Instant) {
+        // The values have no compressible words, and their seed is not the number of any key.
         let mut batch = Pairs::new(u64::MAX - number, VALUE_LEN, 0);
         // Each client has its own range of key numbers.
         let mut next = number << 48;
@@ -229,6 +230,8 @@ mod tests {
                 let len = read_len(&mut stream)?;
                 stream.read_exact(&mut vec![0; len + 2]).ok()?;
             }
+
+            // An `MSET` has its name and 500 pairs.
             let reply = if arguments == 1001 { "+OK\r\n" } else { "-UNKNOWN too slow\r\n" };
             stream.get_mut().write_all(reply.as_bytes()).ok()?;
         }
@@ -246,6 +249,8 @@ mod tests {
 
         let Load { data_bytes, heavy, light, .. } = apply_load(address, 5 * PAUSE).unwrap();
         assert!(heavy.latencies.writes >= HEAVY_CLIENTS);
+
+        // A pair has a key of 24 bytes and a value of 800.
         assert_eq!((heavy.errors, data_bytes), (0, heavy.latencies.writes * 500 * 824));
         assert_eq!(light.errors, light.latencies.writes);
         assert_eq!(light.first_error.as_deref(), Some("UNKNOWN too slow"));

@@ -1,4 +1,5 @@
-//! The sustained load of an embedded store.
+//! The load of `compare sustained` on one embedded store. `child` runs it in a process of its own,
+//! so the process's counters describe this store alone.
 //!
 //! One thread loads random keys in batches, and then overwrites some of them. Half of each value is
 //! repeated words. The store is then closed, reopened and left alone until its compactions have
@@ -160,7 +161,8 @@ struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     fn new(map: &'a dyn OrderedMap, dir: &'a Path, settings: Settings) -> Self {
-        // The seed is not the number of a key, whose bytes the values would otherwise repeat.
+        // A key is generated with its number as the seed. The values need another seed, or they
+        // would repeat the bytes of that key.
         let batch = Pairs::new(u64::MAX, settings.value_bytes, settings.value_bytes / 2);
         Writer { map, dir, settings, batch }
     }

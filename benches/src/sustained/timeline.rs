@@ -1,4 +1,5 @@
-//! The latencies of writes, in total and for each second of a run.
+//! The latencies of the writes of a sustained load, in total and for each second. The figures for
+//! each second show when a store has stalled.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use crate::workloads::writes::record;
 pub(super) struct Timeline {
     start: Instant,
     all: Histogram<u64>,
-    /// The writes of the second that follows `seconds`.
+    /// The writes of the current second, which is not in `seconds` yet.
     current: Histogram<u64>,
     current_max: Duration,
     seconds: Vec<Second>,
@@ -59,7 +60,8 @@ impl Timeline {
         let latency = ended - began;
         record(&mut self.all, latency);
         record(&mut self.current, latency);
-        // A histogram rounds its values and has an upper bound.
+        // Track the maximum separately, because a histogram rounds its values and caps them at 60
+        // s.
         self.current_max = self.current_max.max(latency);
     }
 

@@ -1,4 +1,8 @@
 //! Reads of data that is neither in the store's cache nor in the page cache.
+//!
+//! `compare engine` runs this scenario on each store. Its three results, in the order of
+//! `WORKLOADS`, are the rate of single reads, the KiB that the disk fetches for each, and the rate
+//! of keys in multi-gets.
 
 use std::path::Path;
 

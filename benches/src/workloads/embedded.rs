@@ -1,5 +1,6 @@
-//! Workloads for embedded ordered maps. Those in this file use one thread, for loading, reading, and
-//! the access patterns that are known to be hard for log-structured stores.
+//! The workloads of `compare engine` for embedded ordered maps. Those in this file use one thread,
+//! for loading, reading, and the access patterns that are known to be hard for log-structured
+//! stores.
 //!
 //! Every workload starts with an empty store and checks the results of its reads. Keys have 24
 //! bytes, values have 150 incompressible bytes, and every store gets a 256 MiB cache.
@@ -217,8 +218,8 @@ fn overwrite_and_scan(opener: MapOpener, dir: &Path, settings: Settings) -> Resu
 
 /// Uses the store as a queue: appends an entry, reads the first one and deletes it, without syncs.
 ///
-/// A store that scans its tombstones slows down with every round, so the number of rounds is fixed.
-/// A time limit stops the slowest stores early, which overstates their rate.
+/// A store that scans its tombstones slows down with every repetition, so their number is fixed
+/// (`QUEUE_ROUNDS`). A time limit stops the slowest stores early, which overstates their rate.
 fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let mut values = Load::new(1, VALUE_LEN);
@@ -242,7 +243,8 @@ fn queue(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>>
 /// Writes small and large values to each store, deletes the large ones, waits, and measures the
 /// disk usage. With two million `pairs` it writes 500,000 small and 2,000 large values.
 ///
-/// All stores share one wait. The first is filled last, so it gets the least time to reclaim space.
+/// All stores share one wait. The first, which is Strandline, is filled last, so it gets the least
+/// time to reclaim space.
 pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -> Vec<Score> {
     let fill = |opener: &MapOpener| -> Result<_> {
         let dir = store_dir(opener.name, parent)?;
@@ -350,6 +352,7 @@ pub(crate) fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
         let entry = entry?;
         total += match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path())?,
+            // `stat` counts blocks of 512 bytes, whatever the file system's block size.
             Ok(metadata) => metadata.blocks() * 512,
             // A compaction can delete a file between the listing and this call.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,

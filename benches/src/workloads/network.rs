@@ -1,4 +1,5 @@
-//! Writes to a server over many connections, as fast as possible or at a fixed rate.
+//! The load generator of `compare cluster`. It writes to a server over many connections, as fast as
+//! possible or at a fixed rate.
 //!
 //! One thread drives all connections, because on a small machine a thread per connection would use
 //! more CPU time than the servers. Each connection has one write in flight.
@@ -64,6 +65,8 @@ pub(crate) fn run<C: Client>(address: SocketAddr, shape: Shape, seed: u64) -> Re
         let count = u32::try_from(shape.threads)?;
         let mut tasks = JoinSet::new();
         for (turn, (client, load)) in (0..).zip(clients) {
+            // At 1,000 writes per second on 64 connections, the connections start 1 ms apart, and
+            // each writes every 64 ms.
             let gap = shape.rate.map(|rate| Duration::from_secs(1) / rate);
             let pace = gap.map(|gap| Pace::new(began + gap * turn, gap * count)).transpose()?;
             tasks.spawn_local(write_during(client, load, pace, measured.clone()));
@@ -108,7 +111,8 @@ async fn write_during(
 struct Pace {
     next: Instant,
     interval: Duration,
-    /// A timer of the kernel. Those of Tokio are up to a millisecond late, which is several syncs.
+    /// A `timerfd`, which Tokio reads like a pipe. Tokio's own timers are up to a millisecond late,
+    /// which is as long as several syncs.
     timer: Receiver,
 }
 

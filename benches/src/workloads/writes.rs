@@ -1,6 +1,10 @@
 //! Closed-loop durable writes: each thread waits for its write to be durable before starting the
 //! next.
 //!
+//! The suites of `compare` create one `DurableWrites` for each store. A *turn* is that store's
+//! measurement in one round. It may be split into *slices* that alternate with those of the other
+//! stores (see `measure::rounds`).
+//!
 //! Before a turn, the file system is synced and the threads warm up. Each thread records its
 //! latencies in its own histogram. A latency is the time between two consecutive acknowledgements
 //! of one thread. Only the load generator for servers can also keep a fixed rate.
@@ -32,6 +36,7 @@ pub(crate) const WARM_UP_DIVISOR: u32 = 5;
 /// The approximate length of a slice. It covers hundreds of writes even on a slow disk.
 const SLICE: Duration = Duration::from_millis(100);
 
+// The phases of a slice, which the measuring thread announces to the writers.
 const WARMING_UP: u8 = 0;
 const COUNTING: u8 = 1;
 const OVER: u8 = 2;
@@ -100,6 +105,7 @@ pub struct DurableWrites {
     open: Option<(Box<dyn Store>, TempDir)>,
     /// The number of slices per turn.
     slices: u32,
+    /// The number of slices that have run, in all turns. It also seeds the next one.
     taken: u64,
     /// The totals of the current turn's slices.
     tally: Tally,
@@ -317,6 +323,7 @@ mod tests {
 
     use super::*;
 
+    /// A store that only counts its writes. The write that finds the count at 10,000,000 fails.
     #[derive(Default)]
     struct Counter(AtomicU64);
 

@@ -9,7 +9,8 @@
 //! | E | 95% scans of up to 100 records, 5% inserts | Zipfian |
 //! | F | 50% reads, 50% reads followed by an update | Zipfian |
 //!
-//! Every write is synced. Each thread reads back only the records that it has inserted itself.
+//! `compare engine` runs them one after another on the same store. Every write is synced. In D, a
+//! thread reads the loaded records and its own inserts, but not those of other threads.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -93,6 +94,8 @@ impl Client {
     fn perform(&mut self, map: &dyn OrderedMap, operation: Operation) -> Result<()> {
         let key = random_key(match operation {
             Operation::Insert => self.first_inserted + self.inserted,
+            // Age 0 is this client's newest insert. Ages beyond its inserts continue backwards
+            // through the loaded records.
             Operation::ReadLatest => match self.random.zipf(self.loaded + self.inserted, SKEW) {
                 age if age < self.inserted => self.first_inserted + self.inserted - 1 - age,
                 age => self.loaded + self.inserted - 1 - age,
@@ -127,6 +130,7 @@ pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
         random: Random::new(number),
         values: Load::new(number, RECORD_LEN),
         loaded,
+        // Each client inserts into its own range of numbers, far above the loaded records.
         first_inserted: number << 40,
         inserted: 0,
     };
@@ -150,6 +154,8 @@ pub(super) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
         })?;
 
         let elapsed = start.elapsed();
+
+        // Only workload A, which runs first, has a second row for its updates.
         let rows = if turns.is_empty() { 2 } else { 1 };
         for row in 0..rows {
             let mut total = Tally { elapsed, ..Tally::default() };

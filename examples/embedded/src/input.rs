@@ -121,7 +121,8 @@ impl InputFile {
         &self.name
     }
 
-    /// An empty file has one empty chunk, which keeps its name.
+    /// An empty file has one empty chunk, because the store would otherwise have no key with its
+    /// name.
     fn chunk_count(&self) -> u64 {
         self.len.div_ceil(CHUNK_BYTES).max(1)
     }

@@ -95,6 +95,7 @@ impl FileStore {
 
     /// Writes the name of each file on a line.
     pub(crate) fn list(&self, output: &mut impl Write) -> Result<()> {
+        // Each file has exactly one key that ends with offset 0.
         let first_chunk = key(Path::new(""), 0);
         for pair in self.chunks.iter() {
             let (key, _) = pair?;

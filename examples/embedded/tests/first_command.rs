@@ -45,7 +45,8 @@ fn a_second_run_replaces_only_the_files_of_the_first() {
     symlink(".", dir.join("loop")).unwrap();
     UnixListener::bind(dir.join("socket")).unwrap();
 
-    // The store is inside the input.
+    // The link and the socket are skipped. The store is inside the input, and must not store
+    // itself.
     assert_eq!(run(dir, ".", 0).matches("skipped").count(), 2);
     assert_eq!(run(dir, "--list", 0), "empty\ntide\n");
 
@@ -54,6 +55,7 @@ fn a_second_run_replaces_only_the_files_of_the_first() {
     db.close().unwrap();
     fs::write(dir.join("tide"), "low").unwrap();
 
+    // The second run stores only `tide`. It must remove `empty`, and keep the key `mine`.
     run(dir, "loop/tide", 0);
     assert_eq!(run(dir, "--get tide", 0), "low");
     assert!(run(dir, "--get empty", 3).contains("--list"));

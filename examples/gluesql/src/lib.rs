@@ -239,6 +239,7 @@ impl IndexMut for Storage {
             created: Utc::now().naive_utc(),
         });
 
+        // Writing each row again under the new schema creates its entry in the new index.
         let rows = self.scan_data(table)?.collect::<Result<_>>()?;
         self.insert_schema(&schema)?;
         self.insert_data(table, rows)
@@ -260,6 +261,8 @@ impl IndexMut for Storage {
 }
 
 impl Transaction for Storage {
+    /// GlueSQL calls this with `autocommit` before each statement, and without it for `BEGIN`.
+    /// Returns whether GlueSQL must commit after the statement.
     fn begin(&mut self, autocommit: bool) -> Result<bool> {
         match self.transaction {
             Some(_) if autocommit => Ok(false),
@@ -313,8 +316,8 @@ fn indexed_value(schema: &Schema, index: &SchemaIndex, values: &[Value]) -> Resu
     value.to_cmp_be_bytes()
 }
 
-/// Joins `parts` so that the results sort like the lists, and no other part continues the last one.
-/// A zero byte becomes `00 ff`, and each part ends with `00 00`.
+/// Joins `parts` into a key prefix. A zero byte becomes `00 ff`, and each part ends with `00 00`.
+/// The results thus sort like the lists, and the prefix of table `a` matches no key of table `ab`.
 fn prefix(parts: &[&[u8]]) -> Vec<u8> {
     let mut key = Vec::new();
     for part in parts {
@@ -330,6 +333,8 @@ fn prefix(parts: &[&[u8]]) -> Vec<u8> {
 /// Returns the range of the keys that start with the [`prefix`] of `parts`.
 fn span(parts: &[&[u8]]) -> std::ops::Range<Vec<u8>> {
     let start = prefix(parts);
+
+    // The prefix ends with `00 00`, so the first key beyond its range ends with `00 01`.
     let end = [&start[..start.len() - 1], &[1]].concat();
     start..end
 }

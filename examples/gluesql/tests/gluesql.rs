@@ -51,6 +51,8 @@ impl<const IS_REPLICATED: bool> gluesql_test_suite::Tester<Storage> for Session<
         // A read waits for the election.
         nodes[0].get("").unwrap();
         let leader = nodes[0].group().unwrap().status().unwrap().leader;
+
+        // Use node 2 if node 1 leads, and node 1 otherwise.
         let follower = nodes[usize::from(leader == Some(1))].clone();
         Self { glue: Glue::new(Storage::new(follower).unwrap()), _nodes: nodes.into(), _dir: dir }
     }
@@ -160,6 +162,7 @@ fn transactions_and_indexes_survive_the_death_of_the_leader() {
         shells.insert(leader - 1, Shell::start(dir.path(), leader, &peers));
     }
 
+    // Each of the 2 * 20 transfers must have been applied once. The second query uses the index.
     for shell in &mut shells {
         assert_eq!(shell.ask("SELECT * FROM accounts"), "1 960, 2 40");
         assert_eq!(shell.ask("SELECT * FROM accounts WHERE balance < 960"), "2 40");

@@ -1,4 +1,11 @@
-//! Implements openraft's storage traits on top of the log.
+//! Implements openraft's storage traits on top of the WAL.
+//!
+//! The entry with index `i` is the record with LSN `i + 1`. An append only queues its records, and
+//! keeps copies in memory for readers. A dedicated thread writes them. The WAL's durability hook
+//! then drops the copies, and calls openraft's callbacks.
+//!
+//! In openraft, *truncating* removes the newest entries, and *purging* removes the oldest, which a
+//! snapshot covers. The last purged ID and the vote are in a separate file (see `state`).
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -90,6 +97,8 @@ where
         let inner = Arc::new(Mutex::new(inner));
         let state = inner.clone();
         wal.set_hook(Box::new(move |up_to| durable(&state, up_to)));
+
+        // This thread leads the WAL's group commit, which is unrelated to being the Raft leader.
         let (log, state) = (wal.clone(), inner.clone());
         let leader = std::thread::Builder::new().name("log".into()).spawn(move || {
             let Err(error) = log.lead() else { return };
@@ -121,6 +130,8 @@ where
             entries.push(postcard::from_bytes(payload).map_err(|error| AnyError::new(&error))?);
             Ok(true)
         };
+
+        // The index of the first entry that the WAL still holds.
         let held = self.shared.wal.first().0.saturating_sub(1);
         let (from, to, pending) = {
             let inner = self.shared.lock();
@@ -185,6 +196,8 @@ where
         assert_eq!(position(first), wal.last().next(), "openraft leaves no hole in its log");
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &**payload).collect();
         let mut flushed = Some(flushed);
+
+        // The closure runs before the records can become durable, so the hook cannot miss them.
         let lsn = wal.append_each(&slices, |lsn| {
             let mut inner = self.shared.lock();
             let lsns = (position(first).0..=lsn.0).map(Lsn);
@@ -409,6 +422,8 @@ where
     }
 
     async fn truncate(&mut self, log_id: LogId<C::NodeId>) -> Result<(), C> {
+        // The entry `log_id` is removed too. The last one to keep has `index - 1`, and so LSN
+        // `index`.
         let truncated = self.blocking(move |store| store.truncate_to(Lsn(log_id.index)));
         Ok(truncated.await.map_err(StorageIOError::write_logs)?)
     }

@@ -59,6 +59,8 @@ async fn durable_entries_survive_a_power_cut() {
     let mut store = open(disk);
     let vote = Vote::new(3, 1);
     store.save_vote(&vote).await.unwrap();
+
+    // An entry or a log ID is given by its term, its leader and its index.
     store.blocking_append((0..10).map(|index| blank_ent(3, 1, index))).await.unwrap();
     store.truncate(log_id(3, 1, 8)).await.unwrap();
     store.blocking_append([blank_ent(4, 1, 8)]).await.unwrap();
@@ -86,6 +88,8 @@ async fn durable_entries_survive_a_power_cut() {
 #[tokio::test]
 async fn entries_can_be_read_before_they_are_durable() {
     let disk = Arc::new(SimulatedDisk::new(8));
+
+    // Writes now stay in flight until `complete_one` finishes them.
     disk.set_stepped(true);
     let mut store = open(&disk);
     let writer = store.clone();
@@ -131,6 +135,8 @@ async fn entries_of_an_earlier_term_do_not_outlive_a_snapshot() {
     let disk = &*Box::leak(Box::new(disk));
     let mut store = open(disk);
     store.blocking_append((0..=10).map(|index| blank_ent(1, 1, index))).await.unwrap();
+
+    // The snapshot has term 3 at index 8, so entries 9 and 10 of term 1 are stale.
     store.purge(log_id(3, 1, 8)).await.unwrap();
     assert_eq!(store.get_log_state().await.unwrap().last_log_id, Some(log_id(3, 1, 8)));
     store.blocking_append([blank_ent(3, 1, 9)]).await.unwrap();

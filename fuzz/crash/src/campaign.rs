@@ -1,5 +1,8 @@
 //! The command of the fuzzer: runs random programs on a simulated disk, and prints the result.
 //!
+//! A *program* is a list of calls and faults, generated from a seed. A *campaign* is all programs
+//! of one invocation. An *aimed crash* hits a copy of the disk at a chosen place (see `aim`).
+//!
 //! Each processor takes the next seed until the time is up or a program fails. Of several failures
 //! the one with the earliest seed is reported. The programs share the counts by which they choose
 //! their aimed crashes. That choice depends on the scheduling, so a replay names its crash.
@@ -47,7 +50,7 @@ struct Campaign {
     programs: u64,
     tally: Tally,
     coverage: Arc<Coverage>,
-    /// Each failure, after the number of its program in the campaign.
+    /// The number of each failed program, counted from the first seed, with its failure.
     failures: Vec<(u64, Failure)>,
 }
 
@@ -92,8 +95,10 @@ pub fn run(args: &CampaignArgs, command: &str) -> Result<bool> {
     }
 }
 
-/// A disk that ignores fsync breaks a store in many ways, but the point is to show a lost write. Its
-/// other effects are reported only if none is found. It excuses no panic and no hang.
+/// Returns whether this failure stops the campaign. Without `--ignore-fsync`, every failure does.
+///
+/// A disk that ignores fsync breaks a store in many ways, but the point is to show a lost write.
+/// The other effects are reported only if none is found. Such a disk excuses no panic and no hang.
 fn ends_search(args: &CampaignArgs, failure: &Failure) -> bool {
     !args.ignore_fsync
         || matches!(failure.kind, FailureKind::LostWrite | FailureKind::Panic | FailureKind::Hang)
@@ -102,7 +107,7 @@ fn ends_search(args: &CampaignArgs, failure: &Failure) -> bool {
 fn program(args: &CampaignArgs, seed: u64, coverage: &Arc<Coverage>) -> Program {
     let program = Program::from_seed(seed);
     match args.crash {
-        // On such a disk, any power cut shows the loss.
+        // If fsync is ignored, any power cut loses writes, so no aimed crashes are needed.
         _ if args.ignore_fsync => program.ignoring_fsync(true),
         Some(number) => program.aiming(Aim::Number(number)),
         None => program.aiming(Aim::LeastTried(Arc::clone(coverage))),

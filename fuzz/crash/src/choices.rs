@@ -1,4 +1,7 @@
 //! Interprets a fuzzer input as a sequence of choices.
+//!
+//! The generator of programs and the fuzz targets use it in place of random numbers. A mutation of
+//! the input thus changes their decisions, and every input is valid.
 
 use arbitrary::{Arbitrary, Unstructured};
 
@@ -43,6 +46,7 @@ impl<'a> Choices<'a> {
 
     /// Returns true for one in `times` inputs.
     pub fn once_in(&mut self, times: usize) -> bool {
+        // Compare with 1, so that an exhausted input does not choose the rare case.
         self.below(times) == 1 % times
     }
 

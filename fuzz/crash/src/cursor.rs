@@ -1,4 +1,5 @@
-//! Compares a cursor with the pairs that the model has in its range.
+//! Compares a cursor of the store with the pairs that the in-memory model has in its range. The
+//! runner in `execute` does this whenever it checks a range scan.
 
 use std::ops::Deref;
 
@@ -32,6 +33,8 @@ where
     for _ in 0..MOVES {
         let mut key =
             targets.get(random.index(targets.len() + 1)).map_or(vec![], |key| key.to_vec());
+
+        // Appending a zero byte gives the next possible key.
         key.resize(key.len() + random.index(2), 0);
         let below = pairs.partition_point(|(other, _)| *other < &key[..]);
         let up_to = pairs.partition_point(|(other, _)| *other <= &key[..]);

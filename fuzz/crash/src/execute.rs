@@ -1,8 +1,12 @@
-//! Executes a program against the store and the model.
+//! Executes a program, which is a list of calls and faults, against the store and the *model*. The
+//! model keeps the expected contents after each commit in memory.
 //!
 //! The runner behaves like a careful application. It continues after a refused write or a failed
 //! read. It reopens the store after a crash, and after a write whose outcome is unknown. Each error
 //! must be explained by a fault, and without corruption the store must open once the faults end.
+//!
+//! For *aimed crashes*, a `Recorder` copies the disk during the calls. Each copy gets a *promise*,
+//! which is the check that it must pass when `aim` crashes it after the last step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Deref, RangeBounds};
@@ -184,6 +188,8 @@ impl Runner<'_> {
         self.promise_before_call = after;
     }
 
+    /// After the last step, records a checkpoint, backup or repair too, and tries the aimed
+    /// crashes.
     fn aim(&mut self, aim: &Aim, announce: &dyn Fn(AimedCrash)) -> Result {
         let Some(mut moments) = self.recorder.take().map(Recorder::finish) else { return Ok(()) };
         if !self.machine.is_corrupt() {
@@ -333,7 +339,8 @@ impl Runner<'_> {
         outcome
     }
 
-    /// Fills a small volume, on which the store must still be able to delete data and resume.
+    /// Fills a small volume, on which the store must still be able to delete data and resume. With
+    /// `has_rival`, another program takes the remaining free space first.
     fn fill_volume(&mut self, db: Db, has_rival: bool) -> Result {
         if self.machine.is_corrupt() {
             return Ok(());
@@ -457,7 +464,9 @@ impl Runner<'_> {
             let created = Handle::open(db, name, self.setup.has_types);
 
             let current = self.model.current();
-            // The first named keyspace takes two commits, and a fault can come between them.
+            // The first named keyspace takes two commits, and a fault can come between them. The
+            // first commit reserves the library's internal keyspace. It is certain if the position
+            // has advanced, and of unknown outcome after a storage error.
             if current.reservation.is_none() {
                 if db.position().0 > current.position {
                     self.model.reserve(true);
@@ -536,6 +545,8 @@ impl Runner<'_> {
         self.record_write(db, self.model.state().after(writes), durability, outcome.map(drop))
     }
 
+    /// Queues several WAL groups without a sync, so that the `planned` fault can hit the sync while
+    /// they are all in flight.
     fn burst(&mut self, db: &Db, planned: Planned) -> Result {
         for _ in 0..BURST_LEN {
             let value = Filler { len: BURST_VALUE_LEN, seed: self.model.current().position };
@@ -568,6 +579,7 @@ impl Runner<'_> {
             strandline::testing::purge(db),
         )?;
 
+        // A second purge must find nothing to commit.
         let after = db.position();
         strandline::testing::purge(db)?;
         ensure(db.position() == after, || "expired keys are left after their deletion".into())
@@ -590,6 +602,8 @@ impl Runner<'_> {
 
     fn ingest(&mut self, db: &Db, writes: &[Write], is_cancelled: bool) -> Result {
         let mut writes = writes.to_vec();
+
+        // Move the range deletions to the front. The sort is stable.
         writes.sort_by_key(|write| {
             !matches!(write.edit, Edit::DeleteRange(_) | Edit::DeletePrefix(_))
         });
@@ -783,6 +797,7 @@ impl Runner<'_> {
         let current = Rc::clone(self.model.current());
         let outcome = match outcome {
             Ok(()) => Ok(()),
+            // A conflict is acceptable only if another commit came after the transaction's read.
             Err(Stop::Error(Error::Conflict)) if !is_retried && !Rc::ptr_eq(&seen, &current) => {
                 return Ok(());
             }
@@ -899,6 +914,7 @@ impl Runner<'_> {
     /// Each commit in the feed must lead from one version to the next. It must also be durable,
     /// which a later power cut checks.
     fn follow_changes(&mut self, db: &Db, count: u64) -> Result {
+        // The history is newest first, so `pop` yields the versions in the order of the feed.
         let mut versions: Vec<_> = self.model.history().take(count as usize + 1).cloned().collect();
         let mut version = versions.pop().expect("there is a current version");
 
@@ -923,6 +939,8 @@ impl Runner<'_> {
 
         while let Some(commit) = feed.try_next()? {
             let Position(position) = commit.position;
+
+            // Skip the internal commits that the feed has omitted.
             while versions
                 .pop_if(|next| next.position < position && is_internal(next, &version))
                 .is_some()

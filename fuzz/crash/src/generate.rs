@@ -1,4 +1,5 @@
-//! Turns bytes into a program. Every input is valid, so no mutation by a fuzzer is wasted.
+//! Turns bytes into a program, which is a list of calls and faults for the crash fuzzer to run. The
+//! bytes come from a seed or from libFuzzer. Every input is valid, so no mutation is wasted.
 //!
 //! Each program enables only some kinds of fault (swarm testing). With all of them at once, few
 //! programs would get far enough to recycle a segment or to compact several levels.
@@ -82,7 +83,7 @@ struct Generator<'a> {
     has_corruption: bool,
     /// Filling a volume takes as long as ten programs, so it happens at most once.
     may_fill_volume: bool,
-    /// The number of values so far.
+    /// The number of values so far. It seeds the next value, so that a stale one is noticed.
     values: u64,
 }
 
@@ -156,6 +157,7 @@ impl Generator<'_> {
         }
     }
 
+    /// Chooses one of `faults`, to happen within the next `horizon` I/O operations.
     fn planned(&mut self, faults: &[Fault], horizon: usize) -> Planned {
         Planned { after: self.choices.below(horizon) as u64, fault: self.choices.pick(faults) }
     }
@@ -210,6 +212,7 @@ impl Generator<'_> {
     /// Returns a key of one, two or three `LETTERS`. Each length is equally likely, so of the 4 +
     /// 16 + 64 = 84 keys, the short ones are the most frequent.
     fn key(&mut self) -> Vec<u8> {
+        // `bits / 64` chooses the length, and each pair of the low six bits chooses a letter.
         let bits = self.choices.below(192);
         (0..=bits / 64).map(|index| LETTERS[(bits >> (2 * index)) % 4]).collect()
     }

@@ -1,4 +1,5 @@
-//! A keyspace of either kind that a program uses.
+//! A keyspace that holds either plain bytes or typed data, so that the fuzzer's programs can test
+//! both APIs with the same steps.
 //!
 //! A typed keyspace has `Vec<u8>` as both types, so the same model describes it. Its keys and values
 //! are still encoded and decoded like those of any other type.

@@ -103,6 +103,7 @@ impl Machine {
         }
     }
 
+    /// Schedules a fault, which happens after `planned.after` further I/O operations.
     pub(crate) fn plan(&self, planned: Planned) {
         self.disk.fail_at(self.disk.operations() + 1 + planned.after, planned.fault);
     }
@@ -147,6 +148,7 @@ impl Machine {
         count(crash, is_torn, tally)
     }
 
+    /// Returns whether a power cut now could keep some unsynced sectors and lose others.
     fn would_tear(&self) -> bool {
         (1..PER_MILLE).contains(&self.disk.survival().sectors)
             && self.disk.files().iter().any(|file| file.unsynced_sectors > 0)
@@ -171,6 +173,7 @@ impl Machine {
             }
             CorruptionKind::BadSector => self.disk.make_unreadable(path, offset as u64),
             CorruptionKind::MisdirectedWrite => {
+                // Dividing derives a second offset from the same random number.
                 let source = used[corruption.byte / 7 % used.len()];
                 self.copy_block(path, bytes, source, offset);
             }

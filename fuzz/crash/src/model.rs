@@ -83,6 +83,7 @@ impl State {
         Rc::make_mut(self.keyspaces.entry(keyspace.to_owned()).or_default())
     }
 
+    /// Returns the state that these writes lead to.
     pub(crate) fn after(&self, writes: &[Write]) -> State {
         let mut next = self.clone();
         for Write { keyspace, edit } in writes {
@@ -106,8 +107,8 @@ impl State {
         next
     }
 
-    /// Applies [decoded](crate::handle::decode) changes from the feed. An ingested range is read
-    /// from `store`.
+    /// Applies [decoded](crate::handle::decode) changes from the feed. For an ingestion, the feed
+    /// reports only the range, so the pairs in it are taken from the expected state `store`.
     pub(crate) fn after_changes(
         &self,
         changes: &[Change],
@@ -307,8 +308,11 @@ impl Model {
         self.durable = self.durable.max(position);
     }
 
-    /// Checks a store that was just opened, and continues from its version. The recovered state
-    /// must be durable, or a later power cut could take back what a program has read.
+    /// Checks a store that was just opened at `position` with the contents `found`, and continues
+    /// from that version. With `may_lose_unsynced`, only the durable commits are required.
+    ///
+    /// The recovered version counts as durable from now on, because a later power cut must not take
+    /// back what a program has read.
     pub(crate) fn recover(
         &mut self,
         position: u64,

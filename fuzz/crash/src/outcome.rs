@@ -79,7 +79,7 @@ impl From<Failure> for Stop {
     }
 }
 
-/// For calls that no fault hits.
+/// Handles the result of a call during which no fault is injected, so that no error is acceptable.
 pub(crate) trait OrFail<T> {
     /// Turns any error into a failure that names the `action`.
     fn or_fail(self, action: &str) -> Result<T>;
@@ -132,7 +132,7 @@ pub struct Tally {
     pub backups: u64,
     /// Corrupt logs that were repaired.
     pub repairs: u64,
-    /// Crashes of copies of the disk. The counts above include nothing that follows those.
+    /// Crashes of copies of the disk. Their power cuts and recoveries are not in the counts above.
     pub aimed_crashes: u64,
     /// Those of them that were a kill, followed by a power cut.
     pub aimed_kills: u64,

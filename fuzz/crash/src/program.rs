@@ -59,6 +59,7 @@ pub(crate) struct Setup {
     /// Whether the named keyspaces are typed.
     pub has_types: bool,
     pub memtable_size: usize,
+    /// The number of commits that the store keeps for the change feed.
     pub retained_commits: u64,
     /// The level of writes that do not choose one.
     pub durability: Durability,
@@ -91,10 +92,12 @@ pub(crate) enum Step {
         /// The index in `writes` at which a savepoint is set. The writes from there on are rolled
         /// back before the commit.
         savepoint: Option<usize>,
+        /// Whether it runs in `Db::transact`, which retries after a conflict.
         is_retried: bool,
     },
     CompareAndSwap {
         place: Place,
+        /// Whether the expected value is the current one, so that the swap must succeed.
         is_match: bool,
         new: Option<Filler>,
     },
@@ -136,6 +139,7 @@ pub(crate) enum Step {
         survival: Survival,
         in_recovery: Vec<Planned>,
     },
+    /// Schedules a fault, which hits a later step.
     Plan(Planned),
     /// Makes `count` consecutive syncs fail, starting this many operations from now.
     FailSyncs {
@@ -165,6 +169,7 @@ pub(crate) struct Corruption {
     pub kind: CorruptionKind,
     pub file: usize,
     pub byte: usize,
+    /// Whether the store is closed before the damage, and reopened after it.
     pub is_closed: bool,
 }
 

@@ -1,5 +1,8 @@
 //! Reduces a failing program by delta debugging: it keeps each simplification after which the
 //! program still fails in the same way. The result depends only on the program.
+//!
+//! The campaign and the tests call `shrink` before they print a failure, so that the report shows a
+//! few steps instead of up to 200.
 
 use strandline::Durability;
 
@@ -19,6 +22,7 @@ pub fn shrink(
     failure: Failure,
     should_stop: fn() -> bool,
 ) -> (Program, Failure) {
+    // Removing steps renumbers the aimed crashes, so select the failing one by its place and kind.
     if !matches!(program.aim, Aim::Off) {
         program.aim = Aim::Only(failure.crash.as_ref().map(|crash| crash.target));
     }
@@ -130,6 +134,7 @@ fn simpler_steps(step: &Step) -> Vec<Step> {
         Step::Batch { writes, durability } => {
             let mut steps: Vec<_> = writes.iter().cloned().map(plain).collect();
             for (index, write) in writes.iter().enumerate() {
+                // Replacing a write by `None` removes it.
                 let removal = (writes.len() > 1).then_some(None);
                 for replacement in
                     removal.into_iter().chain(simpler_writes(write).into_iter().map(Some))

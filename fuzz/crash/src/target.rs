@@ -1,4 +1,5 @@
-//! Identifies aimed crashes, and chooses those that a program tries.
+//! Identifies *aimed crashes*, which hit a copy of the disk at a chosen place, and chooses those
+//! that a program tries.
 //!
 //! A `Target` is a place in the store's code (`Site`) together with a kind of crash (`Crash`). A
 //! program passes more targets than it has time to try. The programs of a campaign therefore share
@@ -165,6 +166,8 @@ mod tests {
     #[test]
     fn no_target_is_repeated_while_another_is_untried() {
         let site = Site { activity: "a test", after: Event::Return, before: Event::Return };
+
+        // Each target is offered twice, and there are just enough targets for two programs.
         let target = |number| Target { site, crash: Crash::LoseOne(number / 2) };
         let offered: Vec<_> = (0..4 * CRASHES_MAX)
             .map(|number| AimedCrash { number, target: target(number) })

@@ -1,6 +1,7 @@
 //! Runs programs with fixed seeds. `STRANDLINE_SEED` and `STRANDLINE_SEEDS` choose others.
 //!
-//! Canaries are switched on for the whole process, so the tests take turns.
+//! A *canary* is a deliberate bug that the fuzzer must detect. Canaries are switched on for the
+//! whole process, so the tests take turns.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -48,7 +49,7 @@ fn the_store_survives_every_fault_at_every_operation() {
     // These programs make 1,000 to 2,000 operations, and the cost is quadratic in that number.
     // The second fills the disk with files of the default size, and the third with tiny ones.
     for seed in [1, 3, 10] {
-        // The sweep ends when the program does before its fault.
+        // If the planned kill never happens, the program has fewer operations, and the sweep ends.
         let is_reached = |after: &u64| {
             let program = |fault| Program::from_seed(seed).with_only_fault(*after, fault);
             Fault::ALL.map(|fault| pass(seed, program(fault))).iter().any(|tally| tally.kills > 0)
@@ -167,7 +168,8 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
     }
 }
 
-/// No program writes enough to overflow the history against which transactions are validated.
+/// Transactions are validated against a bounded history of written keys. No generated program
+/// overflows that history, so this canary needs a test of its own.
 #[cfg(debug_assertions)]
 #[test]
 fn the_canary_of_old_transactions_is_caught() {
@@ -180,6 +182,8 @@ fn the_canary_of_old_transactions_is_caught() {
         tx.get(&db, "read")?;
         tx.put(&db, "written", "")?;
 
+        // Change the key that the transaction has read. 129 keys of 64 KiB then overflow the
+        // history of 8 MiB, so that it forgets this write.
         let mut batch = db.batch();
         batch.put(&db, "read", "")?;
         for _ in 0..=128 {
@@ -189,6 +193,8 @@ fn the_canary_of_old_transactions_is_caught() {
     };
 
     let _turn = take_turn();
+
+    // With the canary, the commit wrongly succeeds. No canary has the name "none".
     let outcomes = ["library/forgotten-writes-ignored", "none"].map(|name| {
         canary::switch_on(name);
         commit()

@@ -20,8 +20,8 @@ where
     checker.assert_properties();
 }
 
-/// Checks that `property` is among the first that a model with a bug violates, and prints the
-/// shortest way to do so. Otherwise the violation could be a mere consequence of another one.
+/// Checks that a model with a bug violates `property`, and prints the shortest way to do so. The
+/// search stops at the first violations, because a later one could be a mere consequence of those.
 pub fn check_violates<M>(model: M, property: &'static str)
 where
     M: Model + Copy + Debug + Send + Sync + 'static,

@@ -1,5 +1,8 @@
 //! Runs the model of the WAL's tests on the operations and faults that an input chooses.
 //!
+//! `Model` performs each operation on a real WAL on a simulated disk, and panics if the WAL differs
+//! from the expected records. After a crash, it must hold a prefix with every acknowledged record.
+//!
 //! The corpus has inputs that once found a bug. They keep their meaning only as long as each choice
 //! reads the same bytes, so a new kind of step must depend on the set-up that the second byte
 //! chooses.
@@ -58,6 +61,9 @@ pub(crate) fn run(input: &[u8]) {
 impl<'a> Run<'a> {
     fn new(mut choices: Choices<'a>) -> Self {
         let seed = choices.any::<u8>();
+
+        // The two low bits are flags. The rest chooses which family of sync methods the disk
+        // imitates.
         let setup = choices.below(4 * Family::ALL.len());
         let family = Family::ALL[setup / 4];
         let is_resizing = setup & 1 != 0;
@@ -74,6 +80,7 @@ impl<'a> Run<'a> {
         let Run { choices, disk, model, .. } = self;
         match choices.below(20) {
             0..=5 => self.append()?,
+            // Wait until all records are durable, or all but the last few.
             6 => model.wait(0)?,
             7 => model.wait(choices.below(8))?,
             8 => model.truncate(choices.below(6))?,
@@ -108,6 +115,7 @@ impl<'a> Run<'a> {
             lens.push(match self.choices.below(8) {
                 0 => self.choices.below(4),
                 1 => self.choices.below(20_000),
+                // The largest valid payload, or one byte more.
                 2 => store::wal_options().payload_len_max() + self.choices.below(2),
                 _ => self.choices.below(700),
             });

@@ -31,6 +31,9 @@ pub(crate) fn run(input: &[u8]) {
     let choice = choices.below(fixtures.len() + 1);
     let fixture = &fixtures[choice.saturating_sub(1)];
     let disk = fixture.disk.fork(1);
+
+    // Choice 0 replaces the manifest by the rest of the input, with recomputed checksums if
+    // `is_sealed`. The other choices corrupt a file of one fixture.
     if choice == 0 {
         let is_sealed = choices.any::<bool>();
         let mut file = choices.rest().to_vec();
@@ -44,6 +47,7 @@ pub(crate) fn run(input: &[u8]) {
     let corruption = corruption(&disk, &mut choices);
     let digest = exercise(&disk);
     match corruption {
+        // An edit with valid checksums can change the contents without being detectable.
         Corruption::Forged => {}
         Corruption::None => assert_eq!(digest, Some(fixture.digest), "a good store opens"),
         _ => {

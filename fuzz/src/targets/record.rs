@@ -2,6 +2,9 @@
 //!
 //! Every accepted input must encode back to the same bytes, which also exposes a decoder that
 //! ignores a byte.
+//!
+//! The first byte of an input chooses the decoder. The second chooses whether the rest is *sealed*,
+//! which means that its checksums are recomputed so that it reaches the code behind them.
 
 use std::path::Path;
 
@@ -83,6 +86,8 @@ fn group(bytes: &mut [u8], is_sealed: bool) {
 fn segment_header(bytes: &[u8]) {
     let path = Path::new("0000000000000001.segment");
     let Ok(Some(header)) = SegmentHeader::decode(bytes, path) else { return };
+
+    // Encode the header by hand, as in `docs/format/log.md`, up to its checksum at offset 60.
     let state: u16 = if header.in_use { 2 } else { 1 };
     let mut expected = b"SLSG".to_vec();
     expected.extend(1_u16.to_le_bytes());

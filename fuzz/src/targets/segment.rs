@@ -40,6 +40,7 @@ pub(crate) fn run(input: &[u8]) {
     let mut choices = Choices::new(input);
     let logs = logs();
     match choices.below(logs.len() + 1).checked_sub(1) {
+        // The rest of the input is the only segment, with recomputed checksums if `is_sealed`.
         None => {
             let is_sealed = choices.any::<bool>();
             let mut file = choices.rest().to_vec();
@@ -64,6 +65,7 @@ fn corrupt(log: &Log, choices: &mut Choices<'_>) {
     let corruption = edit(choices, &mut file, BLOCK_LEN, seal::segment);
     replace(&disk, path, &file);
     let found = exercise(&disk);
+    // Two cases allow no comparison. A forged file has valid checksums, so it may hold any records.
     // The loss of a whole segment can go unnoticed, because no other file refers to it.
     if corruption == Corruption::Forged || (corruption == Corruption::Disk && !has_any(&file, path))
     {
@@ -80,6 +82,9 @@ fn corrupt(log: &Log, choices: &mut Choices<'_>) {
         assert!(found.1 == expected.1, "record {} has the wrong payload", found.0);
     }
     assert!(records.len() <= log.records.len(), "more records were read than written");
+
+    // If the log is intact, or was closed and has one flipped bit, a read that reports no error
+    // must return every record. Other corruption can look like a torn tail.
     let no_less =
         corruption == Corruption::None || (corruption == Corruption::Bit && log.is_closed);
     assert!(!no_less || !is_whole || records.len() == log.records.len(), "records are lost");
@@ -110,6 +115,8 @@ fn exercise(disk: &Arc<SimulatedDisk>) -> Option<(Records, bool)> {
         Err(Error::Unknown { .. } | Error::FormatVersion { .. }) => None,
         verified => Some(verified.expect("a log that opens can be verified")),
     };
+
+    // `end` is the error that ended the reading, if any.
     let (records, end) = read(&wal);
     if end.is_none() {
         assert_eq!(records.last().map_or(recovery.last, |(lsn, _)| *lsn), recovery.last);
@@ -187,6 +194,7 @@ fn append(wal: &Wal, count: usize, len: usize) {
     }
 }
 
+/// Builds a log with `write`, syncs it, and kills its process. If `is_closed`, it is closed first.
 fn written(write: impl Fn(&Wal), is_closed: bool) -> Log {
     let disk = SimulatedDisk::new(1);
     let (wal, _) = open(&disk).expect("a new log opens");
@@ -217,6 +225,8 @@ fn long() -> Log {
         append(wal, 40, 5000);
         wal.trim(Lsn(15));
         append(wal, 20, 5000);
+
+        // Do the background work of an idle log, which recycles the trimmed segment.
         wal.prepare(true).expect("a disk without faults");
         append(wal, 3, 10);
     };

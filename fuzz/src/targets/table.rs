@@ -36,11 +36,14 @@ pub(crate) fn run(input: &[u8]) {
     let disk: Arc<dyn Disk> = Arc::clone(&memory) as _;
     disk.create_dir_all(Path::new(DIR)).expect("a disk without faults");
     if choices.once_in(4) {
+        // The rest of the input is the file, with recomputed checksums if `is_sealed`.
         let is_sealed = choices.any::<bool>();
         let mut file = choices.rest().to_vec();
         if is_sealed {
             seal::table(&mut file);
         }
+
+        // The file's name must match the table number in its header.
         let id = seal::word_at(&file, 16);
         replace(&memory, &path(id), &file);
         exercise(&disk, id, &mut Choices::new(&file));
@@ -53,6 +56,8 @@ pub(crate) fn run(input: &[u8]) {
     let corruption = edit(&mut choices, &mut file, 256, seal::table);
     replace(&memory, &path, &file);
     let table = exercise(&disk, 1, &mut choices);
+
+    // An edit with valid checksums can change the cells, so the model no longer applies.
     if corruption == Corruption::Forged {
         return;
     }
@@ -70,6 +75,8 @@ fn path(id: u64) -> std::path::PathBuf {
 
 fn cells(choices: &mut Choices<'_>) -> Model {
     let mut model = Model::new();
+
+    // Each key starts with the four bytes of a keyspace number, and many share a longer prefix.
     let beginnings: [&[u8]; 4] =
         [b"\0\0\0\0", b"\0\0\0\0user:", b"\0\0\0\x01", b"\0\0\0\x01user:12345"];
     for _ in 0..=choices.below(48) {
@@ -92,6 +99,8 @@ fn write(disk: &Arc<dyn Disk>, model: &Model, choices: &mut Choices<'_>) {
     let block_size = choices.pick(&[64, 300, 4096]);
     let compression =
         choices.pick(&[Compression::None, Compression::Lz4, last_level_compression()]);
+
+    // The bool chooses whether the table has a filter.
     let options = (block_size, compression, choices.any::<bool>());
     write_table(disk, Path::new(DIR), 1, &cells, options).expect("a disk without faults");
 }
@@ -108,6 +117,8 @@ fn exercise(disk: &Arc<dyn Disk>, id: u64, choices: &mut Choices<'_>) -> Option<
     let verified = table.verify();
     let forward = walk(&table, Move::First, Move::Next);
     let backward = walk(&table, Move::Last, Move::Previous);
+
+    // These reads may return anything, but must not panic.
     for _ in 0..choices.below(16) {
         let (key, index) = (choices.bytes(12), Index(choices.below(300).try_into().unwrap_or(0)));
         let _ = table.get(key, index);
@@ -158,6 +169,7 @@ fn compare(table: &Table, model: &Model, is_valid: bool) {
         Err(_) => assert!(!is_valid),
     }
     for (key, Reverse(index)) in model.keys() {
+        // Read just before, at and after the index of each cell, and at the newest possible index.
         for at in [index.0 - 1, index.0, index.0 + 1, u64::MAX].map(Index) {
             let sort_key = (key.clone(), Reverse(at));
             let after = model.range(sort_key.clone()..).next().map(cell_of);

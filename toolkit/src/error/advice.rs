@@ -69,6 +69,8 @@ fn permission_advice(user: u32, path: &Path, metadata: &Metadata) -> String {
     let mode = metadata.mode() & 0o7777;
     let path = path.display();
     let needed = if metadata.is_dir() { OWNER_DIR } else { OWNER_FILE };
+
+    // User 0 is root, which neither the owner nor the mode restricts.
     if user != 0 && owner != user {
         return format!(
             "; running as user {user}, but {path} belongs to user {owner} (mode {mode:o}): start \

@@ -1,5 +1,8 @@
 //! Writes the results as an HTML page. The charts are inline SVG, inserted into the template
 //! `page.html`.
+//!
+//! A *load* is a number of writers and a size of values, and a *row* is the result of one load at
+//! one durability level. The *baseline* is an earlier run that was given with `--baseline`.
 
 use strandline_toolkit::error::Result;
 use strandline_toolkit::report::{self, ReportFile, count, duration};
@@ -56,6 +59,7 @@ fn throughput_chart(results: &Results) -> String {
 
 /// Draws a line from the median to the 99.9th percentile of each row, on a logarithmic scale.
 fn latency_chart(results: &Results) -> String {
+    // The axis runs from 1 microsecond to the first power of ten that covers all latencies.
     let highest = results.rows.iter().map(|row| row.speed.p99_9_us).fold(10.0, f64::max);
     let decades = highest.log10().ceil();
     let x = |micros: f64| PLOT_LEFT + PLOT_WIDTH * micros.max(1.0).log10() / decades;
@@ -128,7 +132,7 @@ fn height() -> f64 {
 }
 
 /// Lays out the rows by load. `draw` gets a row, all rows of its load and its vertical position,
-/// and returns its marks and its figure.
+/// and returns the SVG shapes of that row and the text to print on their right.
 fn chart(
     results: &Results,
     title: &str,

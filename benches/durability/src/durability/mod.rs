@@ -1,9 +1,9 @@
 //! `strandline bench` without a subcommand: what does durability cost on this machine?
 //!
-//! It measures the [`disk`] alone, then puts into [`strandline::Db`] at each level under several
-//! loads, then the [`scaling`] with threads, and then the time to recover from a kill. Every
-//! measurement of writes starts with an empty store. The [`results`] are printed as [`text`] or
-//! JSON, and can be written as an [`html`] page.
+//! It measures the [`disk`] alone, then puts into [`strandline::Db`] at each durability level under
+//! several loads, then the [`scaling`] with threads, and then the time to recover from a kill.
+//! Every measurement of writes starts with an empty store. The [`results`] are printed as [`text`]
+//! or JSON, and can be written as an [`html`] page.
 
 mod html;
 #[cfg(feature = "replicated")]
@@ -94,7 +94,8 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     written.map(|()| results.recovery.lost == 0 && results.wrong_reads() == 0)
 }
 
-/// Samples the processors, because the load average would still count the build of this program.
+/// Returns a warning if other programs keep the processors busy. It takes a sample, because the
+/// load average would still count the build of this program.
 fn busy_warning() -> Option<String> {
     let (busy_before, all_before) = processor_ticks()?;
     std::thread::sleep(BUSY_SAMPLE);
@@ -171,7 +172,8 @@ fn measure(args: &DurabilityArgs) -> Result<Results> {
     Ok(Results { machine, disk, rows, scaling, recovery, baseline, warnings, advice })
 }
 
-/// Describes the machine, and returns the free space of the disk if that is enough.
+/// Describes the machine, and returns the free bytes of the disk. Fails if they are too few for the
+/// benchmark.
 fn examine(common: &CommonArgs) -> Result<(Machine, u64)> {
     let temp = common.temp_dir(TIMED_DATA_BYTES)?;
     let found = probe(temp.path())?;

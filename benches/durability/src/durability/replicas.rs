@@ -1,4 +1,5 @@
-//! Three replicas of a store in this process.
+//! Opens three replicas of a store in this process, for the benchmark's rows "3 replicas". They
+//! talk over loopback and share one disk.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -20,6 +21,8 @@ pub(super) fn open(options: &Options, dir: &Path) -> Result<Vec<Db>> {
 
     // A write waits for the election.
     replicas[0].put("first", "")?;
+
+    // Only the leader has the key `false`, which sorts first.
     replicas.sort_by_cached_key(|db| {
         let status = db.group().and_then(|group| group.status().ok());
         status.is_none_or(|status| status.leader != Some(status.node))

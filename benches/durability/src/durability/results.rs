@@ -1,5 +1,5 @@
-//! The results of the benchmark, and the conclusions from them. The field names are those of the
-//! JSON, which a later run reads as its baseline.
+//! The results of `strandline bench`, and the warnings and advice that follow from them. The field
+//! names are those of the JSON, which a later run can read as its *baseline* to compare with.
 
 use serde::{Deserialize, Serialize};
 use strandline_toolkit::report::{count, duration};
@@ -88,6 +88,8 @@ pub(super) struct Row {
     pub speed: Speed,
     /// `None` at a level whose writes do not wait for a sync.
     pub writes_per_sync: Option<f64>,
+    /// The fraction of the raw disk's sync rate or bandwidth that the load used. See
+    /// `DiskLimit::share`.
     pub share_of_disk: f64,
     /// The throughput divided by that of the same row of the baseline.
     pub ratio_to_baseline: Option<f64>,

@@ -1,4 +1,8 @@
-//! The results in words and as a table, which the terminal and the page share.
+//! Formats the results of `strandline bench` as sentences and tables, for the terminal and for the
+//! HTML page.
+//!
+//! There are two tables. The first has a row for each load at each durability level. The second has
+//! a row for each *step*, which is one kind of work with one number of threads.
 
 use indicatif::HumanCount;
 use strandline_toolkit::report::{count, duration};
@@ -163,6 +167,7 @@ fn percent(share: f64) -> String {
     format!("{:.0}%", 100.0 * share)
 }
 
+/// Formats a ratio to the baseline, such as `+25%` for 1.25.
 pub(super) fn change(ratio: f64) -> String {
     format!("{:+.0}%", 100.0 * (ratio - 1.0))
 }

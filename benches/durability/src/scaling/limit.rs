@@ -201,8 +201,9 @@ impl Limit {
 mod tests {
     use super::*;
 
-    /// Divides 100 ms of which the threads ran, were queued, were throttled for flushes and for
-    /// compaction, waited for the WAL, and can have waited for syncs.
+    /// Returns the shares of a total of 100 ms. `millis` has the times for running, being queued,
+    /// throttling by flushes and by compaction, waiting for the WAL, and (at most) waiting for
+    /// syncs.
     fn shares(millis: [u64; 6]) -> Shares {
         let [running, queued, flushes, compaction, wal, syncs] = millis.map(Duration::from_millis);
         let time = ThreadTime { total: Duration::from_millis(100), running, queued };

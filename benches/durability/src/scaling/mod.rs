@@ -267,6 +267,7 @@ impl Sample {
         Ok(Sample { times, before, after: db.statistics()?, wrong_reads: 0 })
     }
 
+    /// Returns by how much a counter of the store has risen during the step.
     fn growth<T: Sub<Output = T>>(&self, counter: impl Fn(&Statistics) -> T) -> T {
         counter(&self.after) - counter(&self.before)
     }

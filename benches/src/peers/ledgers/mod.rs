@@ -1,5 +1,8 @@
-//! The state machine of `examples/ledger.rs` on three nodes in this process. They talk over loopback
-//! TCP, and a payment counts when two of them have synced it.
+//! The contestants of `compare machine`: the state machine of `examples/ledger.rs`, replicated by
+//! Strandline and by openraft.
+//!
+//! Each runs three nodes in this process. They talk over loopback TCP, and a payment counts when
+//! two of them have synced it.
 
 mod openraft;
 mod strandline;
@@ -46,6 +49,8 @@ mod tests {
         for opener in [THROUGH_LEADER, openraft::OPENER] {
             let dir = tempfile::tempdir().unwrap();
             let ledger = (opener.open)(dir.path()).unwrap();
+
+            // A ledger's writer ignores the key and the value, and makes up its own payment.
             ledger.writer(0).unwrap()(b"", b"").unwrap();
         }
     }

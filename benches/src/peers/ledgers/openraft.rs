@@ -1,7 +1,8 @@
-//! The ledger on openraft, which brings neither storage nor a network.
+//! The ledger of `compare machine` on openraft, which brings neither storage nor a network.
 //!
-//! Its log is that of `examples/openraft`, so both sides sync in the same way. Its state is only in
-//! memory, and it takes no snapshots and keeps no sessions. All of that is in its favour.
+//! Its log is Strandline's WAL, through `examples/openraft`, so both contestants sync in the same
+//! way. Its state is only in memory, and it takes no snapshots and keeps no sessions. Those
+//! omissions favour openraft.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Cursor};
@@ -51,7 +52,8 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
 
 /// Starts three nodes, and returns the first once it leads.
 async fn start(dir: &Path) -> Result<Raft<Types>> {
-    // The interval of heartbeats also limits the time of an append, which includes its sync.
+    // The times are in milliseconds. They are long, because openraft also uses the heartbeat
+    // interval as the timeout of an append, which includes the follower's sync.
     let config = Config {
         heartbeat_interval: 1000,
         election_timeout_min: 10_000,
@@ -227,7 +229,8 @@ impl RaftNetworkFactory<Types> for Network {
 
 struct Client {
     address: String,
-    /// It is taken during a call, so that a call that times out leaves no response behind.
+    /// `None` during a call. A call that times out thus drops the connection, and the next call
+    /// cannot read its late response.
     connection: Option<Connection>,
 }
 

@@ -1,4 +1,5 @@
-//! The ledger as a `Machine`, with the default settings. Its state is in the store.
+//! The ledger of `compare machine` as a Strandline `Machine`, on three nodes in this process with
+//! the default settings. The balances are in the store.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -18,8 +19,11 @@ pub(super) const PUTS: Opener = Opener { name: "puts", open: |dir| open(dir, Loa
 
 #[derive(Clone, Copy)]
 enum Load {
+    /// All threads send payments to the leader.
     Leader,
+    /// The threads send payments to all nodes, so the followers must forward them.
     All,
+    /// Like `All`, but with plain puts, which need no `Machine`.
     Puts,
 }
 
@@ -79,6 +83,7 @@ fn open(dir: &Path, load: Load) -> Result<Box<dyn Store>> {
 
 impl Cluster {
     fn leader(&self) -> Result<&(Db, MachineHandle<Ledger>)> {
+        // Wait until the first node knows a leader. Node ids start at 1.
         let id = self.nodes[0].0.leadership().flatten().find_map(|leadership| leadership.leader);
         Ok(&self.nodes[usize::try_from(id.context("the store has stopped")?)? - 1])
     }

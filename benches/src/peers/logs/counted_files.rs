@@ -1,7 +1,7 @@
 //! Wraps raft-engine's file system to count its sync calls.
 //!
-//! The device's flush counter is no substitute: some devices never flush, and a journal adds
-//! flushes of its own.
+//! The report of `compare wal` shows the syncs per write. The device's flush counter is no
+//! substitute: some devices never flush, and the file system's journal adds flushes of its own.
 
 use std::io::Result;
 use std::path::Path;

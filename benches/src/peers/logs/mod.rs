@@ -1,4 +1,4 @@
-//! The peers of the WAL: raft-engine and the raw disk.
+//! The logs with which `compare wal` compares Strandline's WAL: raft-engine and the raw disk.
 
 mod counted_files;
 mod raft_engine;

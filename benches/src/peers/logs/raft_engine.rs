@@ -1,8 +1,8 @@
 //! raft-engine, the log of TiKV. It uses group commit with one writer at a time and `fdatasync`.
 //!
 //! Log files are prefilled and recycled, so that a sync does not allocate. Entries of this size are
-//! not compressed. Each thread appends to its own region to avoid contention on the index, and
-//! compacts the region periodically to bound its memory.
+//! not compressed. Each thread appends to its own *region*, which is the log of one Raft group, to
+//! avoid contention on the index. It compacts the region periodically to bound its memory.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -90,6 +90,8 @@ impl Store for Log {
         Ok(Box::new(move |_, value| {
             index += 1;
             batch.add_entries::<Indexed>(region, &[Indexed::entry(index, value)])?;
+
+            // `true` asks for a sync. Writing also empties the batch.
             self.engine.write(&mut batch, true)?;
 
             if index.is_multiple_of(COMPACT_EVERY) {

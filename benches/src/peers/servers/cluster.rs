@@ -1,4 +1,7 @@
-//! Three-node clusters on this machine: Strandline, the floor, Valkey and etcd.
+//! Starts three-node clusters on this machine for `compare cluster`, and measures their failover.
+//!
+//! The systems are Strandline, Valkey, etcd and the *floor*, a minimal replicator that gives a
+//! lower bound on the cost of a write. `compare sustained-server` also starts its servers here.
 //!
 //! The same load generator drives all of them and sends all writes to the leader. A write counts
 //! once it is durable on a majority. For Valkey, that takes a `WAITAOF` after each `SET`.
@@ -46,11 +49,12 @@ pub const THREE_NODES: Opener =
 /// The Strandline server binary. It must be set before a cluster is opened.
 pub static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// The round trip between the nodes of a cluster. Unless it is set, they talk directly.
+/// The round trip between the nodes of a cluster. If it is set, a `Relay` in front of each node
+/// delays their traffic. Otherwise they talk directly.
 pub static ROUND_TRIP: OnceLock<Duration> = OnceLock::new();
 
-/// Returns the peers for a number of connections. A single Strandline node shows the cost of
-/// replication.
+/// Returns the systems to compare with, for a load with this many connections. A single Strandline
+/// node is among them, to show the cost of replication.
 pub fn peers(connections: usize) -> [Peer; 4] {
     let mut valkey =
         Peer::program(Opener { name: VALKEY, open: open_valkey }, "valkey-server is not installed");
@@ -76,6 +80,7 @@ struct Cluster {
     _nodes: Box<dyn Sync>,
     leader: SocketAddr,
     durable_by: String,
+    /// The load generator for this cluster's protocol. It gets the leader, the load and a seed.
     run: fn(SocketAddr, Shape, u64) -> Result<Tally>,
 }
 
@@ -121,12 +126,13 @@ impl Store for Cluster {
 #[derive(Clone, Copy)]
 struct Ports {
     client: SocketAddr,
-    /// Where it listens for its peers, and where they send.
+    /// The address on which it listens for the other nodes.
     peer: SocketAddr,
+    /// The address to which the other nodes send: that of its relay if it has one, or else `peer`.
     advertised: SocketAddr,
 }
 
-/// Chooses the addresses of `count` nodes, and starts their relays if they are to be distant.
+/// Chooses the addresses of `count` nodes, and starts their relays if `ROUND_TRIP` is set.
 fn connect_nodes(count: usize) -> Result<(Vec<Ports>, Vec<Relay>)> {
     let mut all = Vec::new();
     let mut relays = Vec::new();
@@ -286,7 +292,7 @@ fn open_floor(dir: &Path) -> Result<Box<dyn Store>> {
 }
 
 fn open_valkey(dir: &Path) -> Result<Box<dyn Store>> {
-    // Its clients and its replicas use the same port, but only the replicas go through the relay.
+    // Valkey has one port for clients and replicas, but only the replicas go through the relay.
     let (ports, relays) = connect_nodes(NODES)?;
     let addresses: Vec<_> = ports.iter().map(|node| node.peer).collect();
     let mut nodes = Vec::new();
@@ -416,6 +422,8 @@ impl<const REPLICAS: u8> Client for Resp<REPLICAS> {
             return self.execute(set).await;
         }
 
+        // `WAITAOF` takes the number of local syncs, the number of replicas and a timeout (0 for
+        // none). After the `OK` of `SET`, it replies with the two numbers that were reached.
         self.send(&[set, &[b"WAITAOF", b"1", &[b'0' + REPLICAS], b"0"]]).await?;
         for expected in [&["+OK"][..], &["*2"], &[":1"], &[":1", ":2"]] {
             self.expect(expected).await?;
@@ -444,7 +452,7 @@ mod tests {
                 store.own_load(shape, 0).unwrap().unwrap().latencies.len()
             };
             count(None);
-            // Late writes of the warm-up count too.
+            // In 100 ms, 100 writes are due. The 20 of the warm-up count too if they are sent late.
             assert!(count(Some(1000)) <= 120);
         }
     }

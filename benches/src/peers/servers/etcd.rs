@@ -1,4 +1,4 @@
-//! A minimal etcd client: unary gRPC calls over HTTP/2 without TLS.
+//! A minimal etcd client for `compare cluster`: unary gRPC calls over HTTP/2 without TLS.
 //!
 //! Only two calls are needed, so their messages are encoded by field number instead of from
 //! generated code. The numbers come from etcd's `rpc.proto`.
@@ -41,6 +41,8 @@ impl Etcd {
         frame.put_slice(message);
 
         std::future::poll_fn(|context| self.sender.poll_ready(context)).await?;
+
+        // The bools say whether the stream ends: not with the headers, but with the message.
         let (response, mut stream) = self.sender.send_request(request, false)?;
         stream.send_data(frame.freeze(), true)?;
 
@@ -102,6 +104,8 @@ mod tests {
 
     #[test]
     fn the_leader_is_recognized_from_its_status() {
+        // A protobuf tag is `field << 3 | wire type`. Field 1 is a header of 2 bytes, whose field 2
+        // is the member's id. Field 4 is the leader's id.
         let status = |member, leader| [1 << 3 | 2, 2, 2 << 3, member, 4 << 3, leader];
         assert!(reports_itself_as_leader(&status(7, 7)).unwrap());
         assert!(!reports_itself_as_leader(&status(7, 8)).unwrap());

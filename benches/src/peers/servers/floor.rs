@@ -1,4 +1,5 @@
-//! The floor: the least that a write costs on this machine if two of three nodes must sync it.
+//! The *floor*: a minimal replicator, which `compare cluster` runs beside the real systems. It
+//! shows the least that a write costs on this machine if two of three nodes must sync it.
 //!
 //! Each node is one thread of this process. The leader sends the requests that have arrived to both
 //! followers, syncs them, and answers `+OK` once a follower has synced them too. Nothing is parsed,
@@ -32,13 +33,14 @@ pub(super) struct Floor {
     /// The leader's address for clients.
     pub(super) address: SocketAddr,
     pub(super) durable_by: &'static str,
+    /// Closing this pipe ends the leader. The followers end when their connections close.
     _stop: io::PipeWriter,
 }
 
 impl Floor {
     /// Starts the nodes, with their files in `dir`.
     pub(super) fn start(dir: &Path) -> Result<Self> {
-        // This process has both ends of every connection.
+        // Raise the limit on open files, because this process has both ends of every connection.
         let limit = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
 
@@ -103,6 +105,8 @@ fn lead(
     let mut waiting = VecDeque::new();
     let mut events = Vec::with_capacity(EVENTS_MAX);
     let mut buffer = vec![0; READ_LEN];
+
+    // The bytes that the leader has synced, and the most that either follower has.
     let mut logged = 0;
     let mut replicated = 0;
 
@@ -132,7 +136,8 @@ fn lead(
             }
         }
 
-        // The leader has synced all that a follower can have acknowledged.
+        // One follower completes a majority, because the leader syncs the bytes that it has sent
+        // before it reads any acknowledgement of them.
         while let Some(&(ready, _)) = waiting.front().filter(|(_, end)| *end <= replicated) {
             waiting.pop_front();
             if let Some(mut client) = clients.get(&ready) {

@@ -1,5 +1,5 @@
-//! Stores that are reached over sockets: Strandline's server, Redis and its relatives, etcd and the
-//! floor.
+//! Stores that are reached over sockets: Strandline's server, Redis and its relatives, etcd, and
+//! the *floor*, a minimal replicator that gives a lower bound on the cost of a replicated write.
 
 pub mod cluster;
 mod etcd;

@@ -1,7 +1,9 @@
-//! Drives Strandline, Redis, Valkey and Kvrocks, each set to sync every write before it replies.
+//! Drives Strandline, Redis, Valkey and Kvrocks for `compare server`, each set to sync every write
+//! before it replies.
 //!
 //! Single commands use redis-benchmark. It takes a number of requests instead of a duration, so a
-//! warm-up first estimates how many requests fill a turn.
+//! warm-up first estimates how many requests fill a *turn*, which is one server's measurement in
+//! one round of the comparison.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -36,9 +38,9 @@ pub const PEERS: [&str; 3] = ["redis-server", "valkey-server", "kvrocks"];
 pub enum Request {
     /// A write.
     Write(&'static str),
-    /// A read of what the second command has usually written.
+    /// A read, and the write with which the warm-up creates most of the keys.
     Read(&'static str, &'static str),
-    /// A removal of what the second command has added before the turn.
+    /// A removal, and the command that adds enough elements before each turn.
     Pop(&'static str, &'static str),
     /// These commands, repeated to fill the pipeline of one connection.
     Mixed(&'static [&'static str]),
@@ -130,6 +132,7 @@ impl Benchmark {
         result_of(command, parse)
     }
 
+    /// Replaces each `#` in a command by `number`, and a final `*` by a value.
     fn fill(&self, line: &str, number: &str) -> String {
         // The id of a stream entry is also `*`, so only the last word can be a value.
         let value =
@@ -137,7 +140,7 @@ impl Benchmark {
         value.as_deref().unwrap_or(line).replace('#', number)
     }
 
-    /// Measures `requests` commands, after adding what they remove.
+    /// Measures `requests` commands. If they remove elements, it first adds that many.
     fn measure(&self, line: &str, requests: u64) -> Result<(f64, f64)> {
         if let Request::Pop(_, add) = self.shape.request {
             self.benchmark(add, requests, 16)?;
@@ -246,6 +249,7 @@ impl Contestant for Benchmark {
                 self.measure(line, self.requests)?
             }
             Request::Mixed(lines) => self.mixed(lines)?,
+            // The script measures no latencies.
             Request::Jobs => (self.jobs()?, 0.0),
         };
         let durable_by = match self.shape.request {

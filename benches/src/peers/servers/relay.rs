@@ -1,4 +1,5 @@
-//! Delays the TCP and UDP traffic to one port, without privileges.
+//! Delays the TCP and UDP traffic to one port, without privileges. `compare cluster --delay-ms`
+//! puts a relay in front of each node, to imitate a distant network.
 //!
 //! Every piece of data, and the end of a connection, is passed on a fixed time after it has arrived.
 //! TCP itself sees only loopback, so there is no slow start, and opening a connection takes no time.
@@ -48,7 +49,8 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // A connection and an empty datagram wake the threads. They would otherwise only stay idle.
+        // The threads are blocked in `accept` and `recv`. A connection and an empty datagram make
+        // them end. If that fails, they merely stay blocked.
         self.is_dropped.store(true, Ordering::Release);
         let _ = TcpStream::connect(self.address);
         let _ = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.send_to(&[], self.address));

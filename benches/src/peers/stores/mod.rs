@@ -1,4 +1,4 @@
-//! The peers of the embedded store.
+//! The embedded stores with which `compare engine` and `compare sustained` compare Strandline.
 
 mod fjall;
 mod lmdb;

@@ -29,6 +29,8 @@ struct RocksDb(DB);
 fn common_options(cache_size: usize) -> Options {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&Cache::new_lru_cache(cache_size));
+
+    // `false` selects one filter for the whole table, instead of one for each block.
     tables.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     let mut options = Options::default();
     options.create_if_missing(true);

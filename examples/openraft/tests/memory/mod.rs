@@ -1,4 +1,4 @@
-//! An in-memory state machine for openraft's test suite.
+//! An in-memory state machine. openraft's test suite needs one beside the log store that it tests.
 
 use std::io::Cursor;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -7,6 +7,9 @@
 //! gets a disk of its own. It also names some objects at random, so the archive is kept to one
 //! *timeline*, which is one unbroken run of archived entries. Only the names then differ between
 //! runs.
+//!
+//! `aim::maintain` calls this module after a program's last step. A `Recorder` copies the disk
+//! before syncs, and each copy is later crashed and checked against its `Promise`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -62,6 +65,9 @@ pub(super) fn back_up_and_restore(
 
     let mut recorder = Recorder::of_all(&target, "a backup");
     let mut archived = None;
+
+    // A crash during a call must keep what was archived before it. Once the call has returned, the
+    // store's current position must be restorable.
     let mut end_call = |recorder: &mut Recorder, store: &ExpectedStore| {
         let during = Backups { store: store.clone(), archived: archived.replace(store.position()) };
         recorder.end_call(during, Backups { store: store.clone(), archived });
@@ -79,6 +85,8 @@ pub(super) fn back_up_and_restore(
     let mut moments = recorder.finish();
 
     let mut recorder = Recorder::of_all(&target, "the pruning of backups");
+
+    // Keep one backup. `false` means that this is not a dry run.
     archiver.archive().prune(1, false, &progress).or_fail("prune the backups")?;
     end_call(&mut recorder, &store);
     moments.extend(recorder.finish());

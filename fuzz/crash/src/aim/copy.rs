@@ -2,6 +2,9 @@
 //!
 //! After a crash, the directory of the copy must be empty, contain the marker `RESTORING_FILE`, or
 //! hold a complete store. Once the call has returned, only the last is allowed.
+//!
+//! These operations run after a program's last step (see `aim::maintain`). A `Recorder` copies the
+//! destination disk before syncs. Each of those disks is later crashed and checked by `StoreCopy`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,6 +25,7 @@ struct StoreCopy {
     /// The source of a restore, or `None` for a checkpoint. Only a restore can be started again
     /// after a crash.
     archive: Option<Archive>,
+    /// Whether the checkpoint or restore had returned before the crash.
     is_finished: bool,
 }
 
@@ -75,6 +79,7 @@ pub(super) fn checkpoint(store: &ExpectedStore, disk: &Arc<SimulatedDisk>) -> Re
     let destination = empty_disk(disk);
     let mut recorder = Recorder::of_sample(&destination, "a checkpoint");
 
+    // `false` forbids hard links.
     db.checkpoint_to(destination, Path::new(COPY), engine_options().wal, false)
         .or_fail("write a checkpoint")?;
     StoreCopy { store: store.clone(), archive: None, is_finished: false }.end_call(&mut recorder);
@@ -89,12 +94,15 @@ pub(super) fn restore(
 ) -> Result<Vec<Moment>> {
     let mut recorder = Recorder::of_sample(destination, "a restore");
     let copy = StoreCopy { store, archive: Some(archive), is_finished: false };
+
+    // The destination is empty, so resuming performs the whole restore.
     copy.resume(destination, &mut recorder)?;
     Ok(recorder.finish())
 }
 
 pub(super) fn restore_to(disk: &SimulatedDisk, archive: &Archive, point: &Point) -> Result {
     let restored = Restore::begin(disk.mount(), Path::new(COPY)).and_then(|restore| {
+        // The store needs no state machine, and no note is left for the program that opens it.
         restore.group(archive, point, engine_options(), |_| Ok(None), &Progress::default())?;
         restore.finish(None)
     });

@@ -103,7 +103,8 @@ pub(crate) fn try_crashes(
     Ok(())
 }
 
-/// Lists the crashes that can have different outcomes with this many unsynced operations.
+/// Lists the crashes that can have different outcomes with this many unsynced operations. For
+/// example, with two of them `KeepNewest` would equal `LoseOne(1)`.
 fn crashes(unsynced: usize) -> Vec<Crash> {
     let mut crashes = vec![Crash::LoseAll];
     if unsynced > 0 {
@@ -135,6 +136,7 @@ fn try_crash(moment: &Moment, crash: Crash) -> Result {
         Crash::LoseOldest => disk.power_cut_losing(0..unsynced[0] + 1),
         Crash::KeepNewest => disk.power_cut_losing(0..from_end(0)),
         Crash::Tear => {
+            // Each unsynced change survives with a chance of 500 in 1,000.
             disk.set_survival(Survival::of(500));
             disk.power_cut();
         }

@@ -4,6 +4,9 @@
 //! the disk there. The states that a crash may leave depend on the outcome of the call to the store
 //! that is running. The copies therefore wait until `end_call` supplies their `Promise`, or
 //! `discard_call` drops them.
+//!
+//! The copies are for *aimed crashes*: after the program has ended, `aim::try_crashes` crashes them
+//! in chosen ways and runs their checks.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -68,7 +71,8 @@ impl Watcher {
 }
 
 impl Recorder {
-    /// Starts to copy the disk at every moment.
+    /// Starts to copy the disk before every sync and durable write, and at the end of every call.
+    /// `activity` names the work in the report of a failure.
     pub(crate) fn of_all(disk: &Arc<SimulatedDisk>, activity: &'static str) -> Recorder {
         let site = Site { activity, after: Event::Return, before: Event::Return };
         let watcher = Arc::new(Mutex::new(Watcher { site, visits: None, copies: Vec::new() }));

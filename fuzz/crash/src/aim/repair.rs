@@ -5,6 +5,9 @@
 //! - the repair can be run again, and loses no more than its plan said;
 //! - a copy exists of each file of which the plan promised one;
 //! - if the repair truncates the WAL, the library's journal of unsynced writes stays deleted.
+//!
+//! `aim::maintain` calls it after a program's last step. The crashes hit copies of the disk, which
+//! a `Recorder` takes during the repair.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -37,6 +40,7 @@ struct Repair {
     lose_from: Option<Lsn>,
     /// The files of which the plan promises a copy.
     originals: Rc<[(PathBuf, Vec<u8>)]>,
+    /// Whether the repair had returned before the crash. If not, the check runs it again.
     is_finished: bool,
 }
 
@@ -64,6 +68,7 @@ impl Promise for Repair {
             ensure(journal.is_empty(), || "the journal has outlived a cut of the WAL".into())?;
         }
 
+        // A repair saves the original of a file that it changes under the extension `aside`.
         let copies = files(disk, "aside");
         for (path, original) in self.originals.iter() {
             // The first block may have been unreadable.
@@ -75,7 +80,8 @@ impl Promise for Repair {
     }
 
     fn resume(&self, disk: &Arc<SimulatedDisk>, recorder: &mut Recorder) -> Result {
-        // If nothing seems left to repair, a user may as well start the store.
+        // If nothing seems left to repair, a user may as well start the store. Do that half the
+        // time.
         if Random::new(disk.operations()).chance(500) && !plan(disk, self.needed)?.is_needed() {
             self.store.check(disk)?;
         } else {
@@ -86,6 +92,8 @@ impl Promise for Repair {
     }
 }
 
+/// Writes to the store, corrupts its WAL and repairs it. Returns the moments of the repair, or none
+/// if the damage needs no repair.
 pub(super) fn damage_and_repair(
     mut store: ExpectedStore,
     disk: &Arc<SimulatedDisk>,
@@ -110,6 +118,8 @@ pub(super) fn damage_and_repair(
     }
 
     let lose_from = plan.cut.map(|cut| cut.first);
+
+    // Plant a journal file, which a repair that truncates the WAL must delete.
     if lose_from.is_some() {
         replace_file(&**disk, &Path::new(STORE).join(JOURNAL), &[]).or_fail("leave a journal")?;
     }

@@ -2,6 +2,9 @@
 //! every durable commit.
 //!
 //! `ExpectedStore` implements that check. Those of checkpoints, backups and repairs build on it.
+//!
+//! The *model* is an in-memory copy of the store's contents, with a version for each commit. The
+//! runner attaches an `ExpectedStore` to each copy of the disk that it records for aimed crashes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,13 +34,16 @@ pub(crate) struct ExpectedStore {
 }
 
 impl ExpectedStore {
+    /// With `had_power_cut`, the unsynced commits may already be gone, so only the durable ones
+    /// must survive a kill.
     pub(crate) fn new(setup: Setup, model: Model, had_power_cut: bool) -> ExpectedStore {
         let acknowledged = if had_power_cut { model.durable() } else { model.current().position };
         ExpectedStore { setup, model, acknowledged }
     }
 
-    /// Returns the promise for a crash during the call that led from `earlier` to `self`. The store
-    /// may then have the commits of that call, but must only have those that `earlier` required.
+    /// Returns the promise for a crash during the call that led from `earlier` to `self`. The
+    /// commits of that call are then optional, and those that `earlier` required are still
+    /// required.
     pub(crate) fn or_as_old_as(&self, earlier: &ExpectedStore) -> ExpectedStore {
         let acknowledged = self.acknowledged.min(earlier.acknowledged);
         ExpectedStore { acknowledged, ..self.durable_to(earlier.model.durable()) }
@@ -63,6 +69,8 @@ impl ExpectedStore {
 
     pub(super) fn open_at(&mut self, disk: &Arc<SimulatedDisk>, path: &str) -> Result<Db> {
         let db = TestDisk::new(Arc::clone(disk)).open_with(path, &options(&self.setup))?;
+
+        // `true` allows the store to lack commits that the model does not know to be durable.
         self.model.recover(db.position().0, &State::of(&db, self.setup.has_types)?, true)?;
         Ok(db)
     }

@@ -1,9 +1,14 @@
 //! The election rules for replicas that lose data, in a group of three voters.
 //!
-//! The rules are stated in `replication/src/raft/recovery/rejoin.rs`, and the model calls the functions
-//! that a replica uses to apply them. The rest is Raft with two kinds of fault: a replica restarts
-//! without any suffix of its log, or loses its disk. The cluster map gives a new disk a new id, so
-//! to this group of voters the replica is gone for ever.
+//! The rules are stated in `replication/src/raft/recovery/rejoin.rs`. In short, a replica that may
+//! have lost entries is *recovering* until it has caught up or is elected, and its vote is
+//! *conditional*. Such a vote counts by itself only for an intact candidate that has led the term
+//! of the loss or a later one. Otherwise the election must be unanimous, apart from voters whose
+//! disks were known to be lost before it began.
+//!
+//! The model calls the functions that a replica uses to apply the rules. The rest is Raft with two
+//! kinds of fault: a replica restarts without some suffix of its log, or loses its disk. The
+//! cluster map gives a new disk a new id, so to this group of voters the replica is gone for ever.
 //!
 //! A request and its effect on the recipient are one step, and the sender acts on the answers in a
 //! later one. A leader can therefore commit by an acknowledgement, and a candidate can win by a
@@ -19,6 +24,7 @@ const REPLICAS: [usize; 3] = [0, 1, 2];
 const ONE_LEADER: &str = "a term has at most one leader";
 const COMPLETE: &str = "a leader has every entry that was committed in an earlier term";
 
+/// A rule that the model breaks on purpose, to show that the search would notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     EmptyDiskKeepsItsId,
@@ -53,6 +59,7 @@ impl Log {
         Log(self.0 & ((2 << term) - 1))
     }
 
+    /// Returns whether `other` is a prefix of this log.
     fn contains(self, other: Log) -> bool {
         self.up_to(other.last_term()) == other
     }
@@ -70,6 +77,7 @@ enum Role {
     },
     /// Whether a follower has acknowledged this leader's entry.
     Leader(bool),
+    /// The replica has lost its disk.
     Gone,
 }
 
@@ -80,11 +88,13 @@ struct Replica {
     log: Log,
     /// The term in which the replica has lost entries, or 0 if it is not recovering.
     lost_in: u8,
+    /// The last term in which it was elected since its last restart, or 0.
     elected_in: u8,
     role: Role,
 }
 
 impl Replica {
+    /// Returns a hard state for the real rules, which is recovering unless `lost_in` is 0.
     fn hard_state(&self) -> HardState {
         HardState { term: Term(self.lost_in.into()), ..HardState::default() }.without_tail()
     }
@@ -130,6 +140,7 @@ enum Action {
         up_to: u8,
     },
     Commit(usize),
+    /// The replica restarts with only the entries up to the term `keep`.
     LoseTail {
         replica: usize,
         keep: u8,
@@ -168,12 +179,16 @@ impl Election {
         let Role::Candidate { votes, was_gone } = state.replicas[at].role else { return None };
         let has_granted = |id: usize| votes[id].is_some();
         let term = Term(state.replicas[at].term.into());
+
+        // The term in which a voter's disk became known as lost. 0 stands for any earlier term.
         let loss_known_in = |id: usize| {
             let is_early = was_gone[id] || self.has(Bug::DiskLostDuringTheElectionCounts);
             (state.replicas[id].role == Role::Gone).then_some(if is_early { Term(0) } else { term })
         };
         let is_unanimous = REPLICAS.into_iter().any(has_granted)
             && rules::is_unanimous(at, term, REPLICAS, has_granted, loss_known_in);
+
+        // With the candidate's own vote, one that counts makes two of three.
         let has_majority = votes.contains(&Some(true));
         if !has_majority && !is_unanimous {
             return None;
@@ -223,6 +238,8 @@ impl Model for Election {
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         for (at, replica) in state.replicas.iter().enumerate() {
             let others = REPLICAS.into_iter().filter(move |other| *other != at);
+
+            // The terms at which a prefix of the log can end. Term 0 stands for the empty prefix.
             let terms = (0..=replica.term).filter(|term| (replica.log.0 | 1) & 1 << term != 0);
             match replica.role {
                 Role::Gone => continue,

@@ -1,4 +1,8 @@
-//! Founding and joining: the nodes of one list end up in one cluster, and keep their data.
+//! Founding and joining: the nodes of one `join` list end up in one cluster, and keep their data.
+//!
+//! A new node calls the listed nodes, and decides from their replies whether to wait, to join a
+//! cluster or to found one. A member that meets a rival cluster with precedence *fences* itself,
+//! which means that it stops serving.
 //!
 //! The first model runs the real [`decide`] and [`must_yield`] on three listed nodes. A node gets
 //! each reply at any time before it decides, or never, which covers delays, losses and partitions.
@@ -6,7 +10,9 @@
 //! runs `cluster init`. A cluster takes writes while a majority of its voters have their directories.
 //!
 //! The second model runs the real [`Processes`], [`PeerPositions`] and [`Starts`] of one peer
-//! against the processes that start from a member's directory and from a snapshot of it.
+//! against the processes that start from a member's directory and from a file-system snapshot of
+//! it. The peer must not link to two of them at once, nor to one that has started behind an index
+//! that the member reported earlier.
 
 use stateright::{HasDiscoveries, Model, Property};
 use strandline_replication::cluster::joining::{
@@ -69,6 +75,7 @@ struct State {
     nodes: [Node; NODES],
     /// The directory of each voter, by cluster.
     voters: Vec<[Option<u8>; NODES]>,
+    /// The number of wipes, rollbacks and `cluster init` commands so far.
     mistakes: u8,
     has_init: bool,
     /// The property that the last action has broken.
@@ -143,6 +150,7 @@ impl Founding {
         self.bug == Some(bug)
     }
 
+    /// Lets two members introduce themselves to each other. Each may then have to fence itself.
     fn call_between_members(&self, state: &mut State, pair: [usize; 2]) {
         let before = state.clone();
         let oldest = (0..before.voters.len()).find(|cluster| before.takes_writes(*cluster));
@@ -150,11 +158,17 @@ impl Founding {
         for [own, other] in [pair, [pair[1], pair[0]]] {
             let mut heard = before.reply(other);
             heard.has_leader |= self.has(Bug::DeadClusterFences);
+
+            // `false` leaves out the evidence of the cluster map. The equal `join` lists already
+            // show that the two were meant to be one cluster.
             let yields =
                 must_yield(&introduce(own, before.reply(own)), &introduce(other, heard), false);
 
             if yields && !self.has(Bug::OlderClusterIsIgnored) {
                 state.nodes[own].stage = Stage::Fenced;
+
+                // A node may yield only if some cluster takes writes, and its own is not the oldest
+                // of those.
                 state.require(RIGHTFUL, oldest.is_some() && before.served_by(own) != oldest);
             }
         }
@@ -204,7 +218,7 @@ impl Founding {
                     (0..NODES).any(|other| other != node && holds_data(other) && !was_empty(other));
                 state.require(DATA_KEPT, state.has_init || !hides_data);
 
-                // A founder with data is the only voter until the others have copied that.
+                // A founder with data is the only voter until the others have copied its data.
                 let mut voters = [None; NODES];
                 if founders.len() > 1 && !has_data {
                     voters = heard.map(|reply| Some(reply?.directory));
@@ -235,6 +249,8 @@ impl Model for Founding {
             has_init: false,
             broken: None,
         };
+
+        // None, one or two of the nodes start with the data of a standalone store.
         [[false; NODES], [false, true, false], [false, true, true]].map(state).into()
     }
 
@@ -323,12 +339,14 @@ struct Process {
     is_linked: bool,
 }
 
+/// In the arrays here and in `CopyAction`, 0 is the original directory and 1 is its snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct CopyState {
     /// The index that the original directory has reached, and that of its snapshot.
     indexes: [u64; 2],
     starts: [Starts; 2],
     running: [Option<Process>; 2],
+    /// The number of processes that have started, which also gives each its run id.
     runs: u64,
     has_snapshot_run: bool,
     is_original_fenced: bool,
@@ -361,6 +379,7 @@ fn position(index: u64) -> [Position; 1] {
 
 impl Copies {
     fn link(&self, state: &mut CopyState, at: usize, process: Process) {
+        // The time is always 0, so an accepted process never times out.
         if !state.processes.accept(NODE, process.run, 0) && self.bug != Some(Bug::CloneIsLinked) {
             return;
         }

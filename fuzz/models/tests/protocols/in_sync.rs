@@ -1,5 +1,9 @@
 //! The in-sync set of the commit rule `all`: every member holds every committed entry.
 //!
+//! Under that rule, a leader commits an entry only once all members of the set have it. The set is
+//! stored in the cluster map, with a version number called its *epoch*, and the leader requests
+//! changes to it. `replication/src/group/mode/in_sync.rs` states the rules.
+//!
 //! The model runs the real [`InSyncTracker`] and the real changes of a [`GroupPlan`] on top of an
 //! abstract Raft with three replicas and two terms. The cluster map is one register that each
 //! replica learns at any later time. A requested change is applied at any later time or never, so
@@ -45,8 +49,10 @@ struct InSync {
 struct Plan {
     commit: CommitRule,
     in_sync: [bool; 3],
+    /// The latest leader's term that the map has recorded.
     term: u8,
     epoch: u8,
+    /// The map version that switched the rule to `All`, while that switch is pending.
     changed_in: Option<u8>,
 }
 
@@ -60,6 +66,7 @@ struct Leader {
     matched: [u8; 3],
     /// It is 0 until an entry of this term is committed.
     committed: u8,
+    /// Whether each replica has confirmed that it knows of the switch to `All`.
     confirmed: [bool; 3],
 }
 
@@ -67,6 +74,7 @@ struct Leader {
 struct Replica {
     term: u8,
     log: Log,
+    /// Its copy of the map, which may be stale.
     plan: Plan,
     leader: Option<Leader>,
 }
@@ -74,6 +82,7 @@ struct Replica {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     map: Plan,
+    /// The changes that leaders have requested, and that the map may still apply.
     requests: BTreeSet<InSyncChange>,
     replicas: [Replica; 3],
     /// The longest log that any leader has committed.
@@ -82,6 +91,9 @@ struct State {
     successor: Option<usize>,
 }
 
+/// The steps of Raft, and those of the set: `Review` lets a leader request a change, `Decide`
+/// applies one to the map, and `Learn` gives a replica the current map. `ChangeRule` switches to
+/// `All`, and `Confirm` tells the leader whether a replica knows of that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Action {
     Elect { candidate: usize, voter: usize },
@@ -122,6 +134,7 @@ impl Log {
         self.0[usize::from(self.len())] = term;
     }
 
+    /// Returns the last term and the length, by which Raft decides which log is more up to date.
     fn rank(self) -> (u8, u8) {
         (self.term(self.len()), self.len())
     }
@@ -198,8 +211,13 @@ impl InSync {
         matched[at] = log.len();
         let mut sorted = matched;
         sorted.sort_unstable();
+
+        // The median of three indexes is on a majority. It counts only if its entry is of this
+        // term.
         let by_majority = Some(sorted[1]).filter(|index| log.term(*index) == *term)?;
         let mut index = by_majority;
+
+        // The gate names the replicas to wait for, and the term that the map has recorded.
         if let Some(mut gate) = leader.tracker.gate(&plan.real()) {
             if gate.term.0 != u64::from(*term)
                 && self.bug != Some(Bug::CommitsBeforeItsTermIsRecorded)

@@ -1,4 +1,5 @@
-//! Single-decree Paxos: at most one value is chosen.
+//! Single-decree Paxos, by which the nodes decide each version of the cluster map: at most one
+//! value is chosen. An *attempt* is one ballot of one proposer.
 //!
 //! The model runs the real [`Acceptor`], [`Proposer`] and [`Learner`] with three acceptors and two
 //! proposers. A message that was sent stays in the network for ever and may be delivered at any time,
@@ -225,6 +226,7 @@ fn breaking_any_rule_is_found() {
         Bug::QuorumIsAMinority,
         Bug::BallotIsReusedAfterARestart,
     ] {
+        // Two attempts suffice for each bug: those of proposer 1 before and after its restart.
         check_violates(Paxos { attempts: &ONE_RESTART.attempts[..2], bug: Some(bug) }, INVARIANT);
     }
 }

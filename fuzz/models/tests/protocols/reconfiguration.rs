@@ -8,6 +8,15 @@
 //! The leader's log holds the membership changes and then one ordinary entry. It appends an entry
 //! only after the one before is committed. All entries have the same term, so a log is represented
 //! by its length.
+//!
+//! A replica that may have lost entries is *recovering*. The comments below refer to these rules:
+//!
+//! | rule | summary |
+//! |---|---|
+//! | 1 | A vote by or for a recovering replica usually counts only in a unanimous election. |
+//! | 2 | Recovery ends when the replica has caught up with the leader. |
+//! | 3 | A replica remembers the newest committed membership change, even if it loses the entry. |
+//! | 4 | A recovering replica trusts a commit index only as far as it has acknowledged entries. |
 
 use stateright::{Model, Property};
 use strandline_replication::election_rules::{self as rules, Admission, CandidateLog};
@@ -22,6 +31,7 @@ const TERM: Term = Term(1);
 const COMPLETE: &str = "the winner has every committed entry that a voter still holds";
 const WITHIN_LOG: &str = "a commit index is never beyond the end of the log";
 
+/// A rule that the model breaks on purpose, to show that the search would notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     ChangeIsForgotten,
@@ -117,6 +127,8 @@ impl Reconfiguration {
     /// Returns the sets of voters that each need a majority once `index` is applied.
     fn membership(&self, index: u8) -> &'static [&'static [usize]] {
         let applied = usize::from(index.min(self.changes()));
+
+        // An odd number of changes ends in a joint membership, which has two sets.
         &self.voters[applied / 2..=applied.div_ceil(2)]
     }
 
@@ -138,6 +150,8 @@ impl Reconfiguration {
 
     fn append(&self, state: &mut State, follower: usize) {
         let (last, replica) = (state.replicas[LEADER].len, &mut state.replicas[follower]);
+
+        // The leader has appended the new entry only after all earlier ones were committed.
         self.learn(replica, replica.len);
         replica.len += 1;
         replica.matched = replica.len;
