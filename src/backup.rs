@@ -22,7 +22,8 @@
 //! ```
 //!
 //! All calls block, and no thread outlives a call. To back up on a schedule, keep the [`Archiver`]
-//! on a thread of your own. [`Archiver::archive`] leads to listing, verification and pruning.
+//! on a thread of your own. [`Archiver::archive`] returns the `Archive`, which lists, verifies and
+//! prunes backups.
 //!
 //! With the feature `encryption`, [`Target::with_key`] encrypts the backups.
 
@@ -39,7 +40,8 @@ use strandline_engine::{EngineOptions, GroupId};
 
 use crate::{Db, testing};
 
-/// The program name in the backups of replicated stores.
+/// Each backup names the kind of program that wrote it, so that a restore can refuse the wrong
+/// kind. This is the name for replicated stores. Local ones use `EMBEDDED`.
 #[cfg(feature = "replicated")]
 pub(crate) const REPLICATED: &str = "replicated";
 
@@ -97,11 +99,14 @@ fn check_default_store(node: &strandline_node::Node) -> Result<()> {
 /// or the disk fails. A directory with an unfinished restore cannot be opened, but can be restored
 /// into again.
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Restored> {
+    // A target has one archive for each replication group, and a local store is a single group.
     let archive = target.only_store()?.remove(0);
     let dir = dir.as_ref();
     let mut options = EngineOptions::default();
     let restore = match testing::disk_for(dir) {
         Some(disk) => {
+            // A crash test is running. It must be repeatable, so it gets no threads and no random
+            // ID.
             options.background = false;
             options.wal.new_log_id = testing::log_id(dir);
             Restore::begin(disk.mount(), &testing::resolve(dir))?
@@ -109,11 +114,15 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         None => Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?,
     };
 
+    // This chooses the state machine that replays the archived log. A local store needs none. The
+    // backups of a server or a replicated store are refused.
     let machine = |backup: &Backup| match backup.program() {
         EMBEDDED => Ok(None),
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
     let progress = Progress::default();
     let restored = restore.group(&archive, point, options, machine, &progress)?;
+
+    // `None`, because a local store has no cluster layout to save in the directory.
     restore.finish(None).map(|()| restored)
 }

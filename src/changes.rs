@@ -158,12 +158,12 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// The fragments of a replicated store's large commits that the feed has passed, by index. They
     /// are kept because the WAL may be trimmed before the commit is complete.
     fragments: BTreeMap<Index, Vec<u8>>,
-    /// The term in which they were logged.
+    /// The Raft term in which those fragments were logged.
     fragments_term: u64,
     store: Arc<Store>,
     /// The keyspace to which the feed is limited.
     only: Option<KeyspaceId>,
-    /// A position at which that keyspace is known to have been dropped.
+    /// A position by which the keyspace `only` is known to have been dropped. The feed ends there.
     end: Option<Position>,
     /// A linearizable read that runs while this node knows no leader. Its timeout gives the feed
     /// its `Unavailable` error. It is kept between calls, so that short calls add up to the request
@@ -461,6 +461,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
     /// Returns the changes of an entry. There are none if it is internal or had no effect.
     fn decode(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
+        // The kinds above `KEYSPACE` include a replicated store's requests. A request encloses a
+        // batch or a change of keyspaces, and counts only if the replicas have executed it.
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.store.replica()
             && entry.header.kind > EntryKind::KEYSPACE
@@ -506,7 +508,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         })
     }
 
-    /// A renaming without effect is either not logged, or is marked as skipped.
+    /// Returns the changes of a renaming that has taken effect. No other gets here: a local store
+    /// does not log it, and `decode` leaves out the requests that replicas have refused.
     fn decode_renaming(&self, renaming: &Renaming<'_>) -> Vec<ChangeOf<K, V>> {
         if !renaming.iter().any(|rename| self.covers(rename.keyspace)) {
             return Vec::new();
@@ -550,7 +553,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         Ok(self.decode_batch(ranges)?.into_iter().map(ingested).collect())
     }
 
-    /// Returns `None` for an internal row, or one of the index of deadlines.
+    /// Returns `None` for a row that the program cannot see: one in an internal keyspace, or in an
+    /// expiring keyspace's index of deadlines (see `keys::layout`).
     fn decode_op(&self, op: engine::Op<'_>) -> Result<Option<ChangeOf<K, V>>> {
         let layout = self.layout(op.keyspace)?;
         let key = layout.key_of(op.key.to_vec()).filter(|_| !is_internal(layout.name()));
@@ -577,6 +581,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let engine = self.store.engine()?;
         match engine.keyspace_name_at(keyspace, Index(self.position.0 + 1)) {
             Some(name) => Ok(Layout::decode(&name)),
+            // The keyspace has been renamed so often since that the engine has forgotten its old
+            // name.
             None if engine.keyspace_name(keyspace).is_some() => {
                 let oldest = Position(engine.applied().0);
                 Err(Error::ChangesTrimmed { position: self.position, oldest })

@@ -1,5 +1,9 @@
 //! `Db`, the handle through which a program opens keyspaces and starts batches, snapshots and
 //! transactions.
+//!
+//! A `Db` is a thin layer over the `Store` that all handles share. A keyspace's name, its types and
+//! whether its keys expire form its `Layout`, which is encoded into the name that the engine stores
+//! (see `keys::layout`).
 
 use std::ops::Deref;
 use std::path::Path;
@@ -79,7 +83,8 @@ impl Db {
         Options::default()
     }
 
-    /// Opens a local store for writing. `page_cache` is called once its directory exists.
+    /// Opens a local store for writing. `page_cache` is called once the directory exists. Its
+    /// result lets recovery tell a killed process from a power cut (see `store::journal`).
     pub(crate) fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -189,7 +194,8 @@ impl Db {
         Ok(self.handle(id, found))
     }
 
-    /// Returns a handle of a keyspace that was found.
+    /// Returns a handle of an existing keyspace. If its keys expire, this also starts the
+    /// background job that deletes them.
     pub(crate) fn handle<K, V>(&self, id: KeyspaceId, found: Layout) -> Keyspace<K, V> {
         if found.expires() {
             self.store().wake_purger();
@@ -211,6 +217,8 @@ impl Db {
             if let Some(found) = self.find(wanted.name())? {
                 return Ok(found);
             }
+
+            // The entry is encoded here only to refuse an invalid name before anything is written.
             engine::keyspace_create_entry(&wanted.encode())?;
             self.reserve_internal_keyspace()?;
             self.store().commit(Write::durable(Action::CreateKeyspace(wanted.encode())))?;
@@ -539,6 +547,8 @@ impl Db {
         let engine = self.store().current()?;
         let mut wal = strandline_wal::Options::default();
         let is_writer = !self.store().is_read_only();
+
+        // Under a crash test, the copy goes to the simulated disk.
         let of_test = || Some(crate::testing::disk_for(path)?.mount());
         let (disk, path) = match self.store().simulated_disk().cloned().or_else(of_test) {
             Some(disk) => {

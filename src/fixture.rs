@@ -17,7 +17,8 @@ pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Opens the only node of a cluster, with a small memtable.
+/// Opens the only node of a cluster, with a small memtable. It has no peers, so it announces a
+/// dummy address and listens on any free port.
 pub(crate) fn open_replicated(dir: &Path) -> Db {
     let open = || {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

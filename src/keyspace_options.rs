@@ -1,4 +1,8 @@
 //! The options that are set for single keyspaces, and how a keyspace's name selects them.
+//!
+//! `Options` collects the settings by name or by a pattern such as `photos/*`. The engine knows
+//! nothing of patterns, so it gets a function, `PerKeyspace::choose`, that returns the settings for
+//! one keyspace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,10 +75,12 @@ impl PerKeyspace {
     /// Returns the options for a name from the engine's catalogue.
     fn choose(&self, stored: &str) -> KeyspaceOptions {
         let layout = Layout::decode(stored);
-        // The tables of a copy are written before it has its name.
+        // `copy_keyspace` writes its tables under a temporary name, but they need the options of
+        // the final one.
         let name = future_name(layout.name()).unwrap_or(layout.name());
 
-        // The key of a row can have a tag before the program's key.
+        // An expiring keyspace stores a tag before each key, which the filter's prefix must cover
+        // too.
         let row_len = |len: usize| layout.row_key((&[][..]).into()).len() + len;
         KeyspaceOptions {
             compression: self.compression.get(name),
@@ -128,7 +134,7 @@ impl Options {
     }
 
     fn with_keyspaces(mut self, change: impl FnOnce(&mut PerKeyspace)) -> Self {
-        // The old rules share the options, which would then have to be copied.
+        // The old rules hold a clone of the `Arc`. Dropping them first saves `make_mut` a copy.
         self.engine.engine.keyspaces = None;
         change(Arc::make_mut(&mut self.keyspaces));
 

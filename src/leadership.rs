@@ -72,6 +72,8 @@ impl LeadershipFeed {
     pub async fn next_async(&mut self) -> Result<Leadership> {
         loop {
             let writer = self.store.writer()?;
+
+            // Listen before looking, so that an election in between is not missed.
             let changed = writer.listen_to_leadership();
             self.store.lifecycle().check()?;
 

@@ -1,5 +1,9 @@
-//! A program's own state machine. This module encodes its commands and replies, and calls `apply`.
-//! The [writer](crate::store::writer) of a local store or the leader's executor decides when.
+//! A program's own state machine.
+//!
+//! `MachineHandle::execute` encodes a command, and commits it like any other write. When the
+//! command has its place in the order of writes, the store calls `run`, which decodes it, calls
+//! `apply`, and returns the writes and the encoded reply. In a local store that caller is the
+//! [writer](crate::store::writer). In a replicated store it is the leader's executor.
 
 use std::fmt::Display;
 use std::marker::PhantomData;
@@ -116,7 +120,8 @@ pub struct MachineHandle<M> {
     machine: PhantomData<fn() -> M>,
 }
 
-/// The machine's keyspaces refer to the store that owns it. Dropping this breaks that cycle.
+/// Unregisters the machine when it is dropped. The store owns the machine, whose keyspaces keep the
+/// store alive, so without this neither would ever be freed.
 struct Registration(Arc<Store>);
 
 impl Drop for Registration {
@@ -239,6 +244,7 @@ fn apply<M: Machine>(
         Err(error) => Err(CommandError::Failed(message(error))),
     };
 
+    // A cluster test records the command's reads, to check them when its result is applied.
     #[cfg(feature = "simulation")]
     if let Some(replica) = store.replica().filter(|_| store.is_in_cluster_test()) {
         let detail = reply.clone().unwrap_or_else(|error| encode_failure(&error));

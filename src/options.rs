@@ -226,7 +226,8 @@ impl Options {
         Db::open_on(disk, path.as_ref(), &options, PageCache::of)
     }
 
-    /// One `Options` can create many stores, which a reader tells apart by the ids of their logs.
+    /// Returns a copy with a new random ID for the WAL. One `Options` can create many stores, and a
+    /// read-only store uses that ID to notice that its directory now holds another one.
     pub(crate) fn with_new_log_id(&self) -> Self {
         let new_log_id = strandline_wal::Options::default().new_log_id;
         self.clone().with_engine(|engine| engine.wal.new_log_id = new_log_id)

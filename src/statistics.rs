@@ -197,7 +197,9 @@ mod tests {
             disk.power_cut();
             drop(db);
 
-            // The watermark, or a marker in the next block, would prove that the write was durable.
+            // Corrupt the last write, and remove all proof that it was durable: the watermark file,
+            // and any marker in the next block. With such proof, recovery would refuse to open the
+            // store.
             for file in disk.files().iter().filter(|_| is_corrupt) {
                 if file.path.ends_with("WATERMARK") {
                     disk.lose(&file.path);

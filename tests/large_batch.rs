@@ -86,7 +86,8 @@ fn a_replica_holds_one_copy_of_a_large_batch() {
         PEAK.store(before, Ordering::Relaxed);
         batch.commit().unwrap();
 
-        // The caches of the log and the memtables take a part of the rest.
+        // The caller's batch is already in `before`. The commit may add one copy, and less than
+        // another for the log's caches and the memtables.
         let copies = (PEAK.load(Ordering::Relaxed) - before) as f64 / BATCH_LEN as f64;
         println!("values of {value_len} bytes: {copies:.2} times the batch");
         assert!(copies < 2.0);

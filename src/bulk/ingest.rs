@@ -12,6 +12,9 @@
 //!
 //! The entry also states the range of keys that it changes in each keyspace. Transactions are
 //! validated against these ranges, and the change feed reports them.
+//!
+//! In a keyspace whose keys expire, a put with a time to live also writes an *index row*, by which
+//! the background *purge* finds the key when it is due (see `keys::layout`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,8 +73,9 @@ struct Target {
     has_orphans: bool,
     /// The range of the rows that the full batches change, apart from the index of deadlines.
     changed: Option<Bounds>,
-    /// The range of the index rows that they put. It makes a concurrent purge conflict, which could
-    /// otherwise delete a new row because of the value that it read before the ingestion.
+    /// The range of the index rows that the full batches put. The entry states it too, so that a
+    /// concurrent purge conflicts. The purge could otherwise read an old index row, and then delete
+    /// the new one that has replaced it.
     indexed: Option<Bounds>,
 }
 
@@ -326,6 +330,7 @@ impl Sink {
         // An interrupted attempt may still hold the space that this one needs.
         abandoned::discard(&writer)?;
 
+        // An archiver holds the log, and needs all data to pass through it.
         if writer.is_local() && !writer.engine().is_log_held() {
             return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));
         }
@@ -403,6 +408,8 @@ fn commit_staged(
         Err(Error::Unknown) => resolve(db, &staging),
         outcome => outcome,
     };
+
+    // Applying the entry has dropped the staging keyspace, so it needs no discarding.
     outcome.inspect(|_| staging.hand_over())
 }
 
@@ -439,6 +446,8 @@ mod tests {
             let entry = Ingest { ranges: &[], source: IngestSource::Staged(staging.id()) };
             let commit = || commit(Action::Entry(entry.encode().unwrap()));
 
+            // The entry arrives either before `resolve`, which must find it, or afterwards, when it
+            // must be refused.
             let position = has_arrived.then(|| commit().unwrap());
             assert_eq!(resolve(&db, &staging).ok(), position);
             assert!(matches!(commit(), Err(Error::KeyspaceDropped { .. })));

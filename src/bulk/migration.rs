@@ -128,7 +128,8 @@ impl Db {
         Ok(())
     }
 
-    /// Copies the rows as they are stored, so with their deadlines and the index of those.
+    /// Copies the rows as they are stored. The target is opened as plain bytes without expiry, so
+    /// that an expiring keyspace's deadlines and their index are copied unchanged.
     fn copy_rows(&self, from: KeyspaceId, to: KeyspaceId) -> Result<()> {
         let view = self.store().view()?;
         self.store().check_keyspace_in(&view, from)?;
@@ -142,7 +143,8 @@ impl Db {
         ingestion.commit().map(drop)
     }
 
-    /// Commits the entry that `plan` makes for the current catalogue.
+    /// Commits the renaming entry that `plan` builds from the current names. After a conflict it
+    /// calls `plan` again.
     fn commit_renaming(&self, plan: impl Fn() -> Result<Vec<u8>>) -> Result<()> {
         for _ in 0..ATTEMPTS_MAX {
             match self.store().commit(Write::durable(Action::Entry(plan()?))) {

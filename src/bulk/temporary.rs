@@ -28,6 +28,8 @@ impl Temporary {
     pub(crate) fn create(db: &Db, layout: &Layout) -> Result<Self> {
         let store = db.store();
         let writer = store.writer()?;
+
+        // Shorten the name at a character boundary.
         let future = (0..=FUTURE_NAME_LEN_MAX).rev().find_map(|len| layout.name().get(..len));
         let name = format!(
             "{PREFIX}{}.{:x}.{}.",
@@ -54,6 +56,8 @@ impl Temporary {
 
     /// Drops the keyspace, unless an entry has already dropped or renamed it.
     pub(crate) fn discard(&self) -> Result<()> {
+        // A drop is unconditional, so the keyspace is first *marked* by renaming it. That conflicts
+        // if an entry with an unknown outcome has meanwhile given the keyspace its final name.
         let (marked, write) = abandoned::mark(self.id, &self.name)?;
         match self.db.store().commit(write) {
             Ok(_) => {}
@@ -99,7 +103,7 @@ mod tests {
     use super::*;
     use crate::fixture::{open_replicated, wait_until};
 
-    /// Regression: they stayed until the next large ingestion.
+    /// Regression: abandoned keyspaces stayed until the next large ingestion.
     #[test]
     #[ignore = "slow"]
     fn abandoned_keyspaces_are_dropped_in_the_background() {
@@ -113,6 +117,8 @@ mod tests {
 
             let db = open(dir.path());
             let in_use = Temporary::create(&db, &layout).unwrap();
+
+            // This name says that node 9 owns the keyspace, and there is no such node.
             let (of_former_node, _) =
                 db.find_or_create(&layout.renamed(&format!("{PREFIX}9.0.."))).unwrap();
 

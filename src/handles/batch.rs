@@ -2,6 +2,10 @@
 //!
 //! A batch encodes the program's writes as operations on the engine's rows. Transactions,
 //! ingestions and single writes all collect their writes in one.
+//!
+//! A put is normally one row. With a time to live it is two: the *data row* with the deadline and
+//! the value, and an *index row*, by which the background job finds the key when it is due. See
+//! `keys::layout`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -173,7 +177,8 @@ impl Batch {
         value: &[u8],
         deadline: Option<Deadline>,
     ) -> Result<()> {
-        // The local state is enough for this check, without a round trip: a value that was read
+        // Once a read has ignored an unknown field of a typed value, a put could erase that field
+        // (see `keys::losses`). The check needs no round trip, because any value that was read
         // through this node has been applied here.
         if self.store.losses().has_any() {
             keyspace.check_put(&self.store, &self.store.engine()?.view(), &key, value)?;

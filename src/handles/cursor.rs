@@ -145,7 +145,8 @@ impl<K: KeyType, V: ValueType> Cursor<K, V> {
         self.advance(direction, restart)
     }
 
-    /// Takes the next pair of the scan, after starting it again on the rows in `restart`.
+    /// Takes the next pair of the scan. If `restart` is set, the scan first starts again on those
+    /// rows.
     fn advance(
         &mut self,
         direction: Direction,

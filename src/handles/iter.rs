@@ -48,10 +48,12 @@ pub struct Iter<K = Bytes, V = Bytes> {
 /// A scan of the rows of a snapshot or a transaction.
 pub(crate) struct Scan {
     pub merge: Merge,
+    /// Set in a transaction, whose commit is validated against the keys that the scan has passed.
     pub recorder: Option<ScanRecorder>,
     /// The time by which keys count as expired.
     pub now_ms: u64,
     pub keyspace: KeyspaceId,
+    /// Remembers the stored fields that decoding has ignored, so that no later put erases them.
     pub losses: Arc<Losses>,
 }
 

@@ -1,4 +1,7 @@
 //! The handle of a keyspace.
+//!
+//! Its methods are shortcuts. Reads go to `view`, each put or deletion commits a `Batch` of its
+//! own, and a compare-and-swap runs as a transaction.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! Runs a transaction until it commits.
+//! Runs a transaction until it commits, for `Db::transact` and `compare_and_swap`.
+//!
+//! An optimistic transaction can starve, so its retries take a *turn*: a lock on some keys that is
+//! granted in order of arrival and has a time limit. Those keys are the turn's *claim*.
 //!
 //! Each stage holds up more writers than the one before:
 //!
@@ -58,8 +61,8 @@ struct Attempts {
 
 impl Attempts {
     /// Sets the time limit of the next turn, after a closure that `took` this long in a turn of
-    /// `granted`. Returns whether that turn ran out. The turn began a little before the closure, so
-    /// `is_kept` says whether the thread still has it.
+    /// `granted`. Returns whether that turn ran out. `is_kept` says whether the thread still has
+    /// the turn. It may not, even if `took < granted`, because the turn began before the closure.
     ///
     /// ```text
     /// finished in time:  limit = max(limit, 2 * took)
@@ -114,6 +117,8 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     mut body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     refuse_nesting()?;
+
+    // A crash test must be repeatable, so it cannot use another thread.
     if store.simulated_disk().is_some() {
         return transact(store, body);
     }
@@ -135,7 +140,7 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     let (reply, outcome) = async_channel::bounded(1);
     let own = Arc::clone(store);
     let run = move || {
-        // Nobody sees the error of a future that was dropped.
+        // Stop retrying once the future is dropped. Any error will do, because nobody sees it.
         let body = |tx: &mut Transaction| {
             let is_wanted = !reply.is_closed();
             if is_wanted { body(tx) } else { Err(Error::Closed.into()) }
@@ -184,6 +189,8 @@ fn retry<T, E: From<Error>>(
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<T, E> {
     let writer = store.writer()?;
+
+    // The turn of the previous attempt, if it still has its place in the wait queue.
     let mut kept: Option<Turn<'_>> = None;
     let mut overruns = 0;
     let mut expiries = 0;
@@ -195,6 +202,9 @@ fn retry<T, E: From<Error>>(
 
         let is_announced = is_escalated && writer.is_replicated();
         let reach = if is_announced { Reach::AllNodes } else { Reach::ThisProcess };
+
+        // Reuse the previous turn if possible. `Turn::take` then blocks until no earlier claim
+        // conflicts with this one.
         let turn = kept.take().filter(|turn| turn.reach() == reach);
         let turn = turn.unwrap_or_else(|| writer.turn(reach));
         let granted = turn.take(&attempts.claim, attempts.turn_length)?;
@@ -235,7 +245,8 @@ fn retry<T, E: From<Error>>(
     Err(Error::Conflict.into())
 }
 
-/// Runs `body` on top of the pending writes, and appends what it has written.
+/// Runs `body` on top of the *pending* writes, which are logged but not visible yet, and appends
+/// what it has written.
 fn attempt<T, E>(
     store: &Arc<Store>,
     writer: &Writer,
@@ -268,6 +279,8 @@ mod tests {
         let rival = db.clone();
 
         let transaction = db.transact_async(move |tx| {
+            // The first attempt causes its own conflict. The rate is limited only after that put,
+            // so any pause belongs to the retry.
             if tx.get(&rival, "key")?.is_none() {
                 rival.put("key", "conflict")?;
                 rival.store().engine()?.limit_write_rate(Some(1 << 20));

@@ -119,7 +119,7 @@ impl Snapshot {
     }
 }
 
-/// The rows behind a [`View`].
+/// The reads of undecoded rows, which a [`View`] calls.
 impl Snapshot {
     pub(super) fn store(&self) -> &Arc<Store> {
         &self.store
@@ -129,6 +129,7 @@ impl Snapshot {
         self.now_ms
     }
 
+    /// Returns the engine's view, unless the store is closed or the keyspace cannot be read in it.
     fn source(&self, keyspace: KeyspaceId) -> Result<&Arc<engine::View>> {
         self.store.lifecycle().check()?;
         let view = self.view.as_ref().map_err(Error::clone)?;

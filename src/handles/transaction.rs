@@ -4,6 +4,11 @@
 //! it reads them. It also records the keys and ranges that it reads. The
 //! [`writer`](crate::store::writer) validates those, and explains why transactions are serializable
 //! and do not starve.
+//!
+//! The writer compares the reads with its *history*, which has the keys of recent writes. A retry
+//! of `Db::transact` is *speculative*: its snapshot includes the *pending* writes, which are logged
+//! but not visible yet. A *command*, which is a call of the program's `Machine`, also uses a
+//! transaction, but needs no validation.
 
 use std::any::TypeId;
 use std::borrow::Cow;
@@ -109,6 +114,7 @@ type OwnDeadlines = RedBlackTreeSetSync<(KeyspaceId, Deadline, Vec<u8>)>;
 /// A snapshot for which the writer keeps the history of later writes.
 pub(super) struct OpenSnapshot {
     snapshot: Layered,
+    /// The sequence number of the last write in the snapshot. Later writes can cause a conflict.
     sequence: u64,
     is_speculative: bool,
     store: Arc<Store>,
@@ -467,6 +473,8 @@ impl Transaction {
 
         if needs_check && !set.ranges().is_empty() {
             write.reads = Some(Reads {
+                // The history lacks the writes of other nodes, so the replicas validate the reads
+                // again, by the hashes in this proof.
                 #[cfg(feature = "replicated")]
                 proof: match open.store.replica() {
                     Some(_) => proof::limit(proof::prove(&set, &open.snapshot)?, deadline),
@@ -485,7 +493,7 @@ impl Transaction {
     }
 }
 
-/// The rows behind a [`View`].
+/// The reads of undecoded rows, which a [`View`] calls.
 impl Transaction {
     pub(super) fn store(&self) -> &Arc<Store> {
         self.batch.store()
@@ -505,7 +513,8 @@ impl Transaction {
         lock(&self.workspace).record_live(keyspace, row_key, deadline);
     }
 
-    /// Records that a read has lost a field, so that puts of a `V` fail with `error`.
+    /// Records that decoding a `V` has ignored a stored field. A put of a `V` could erase that
+    /// field, so from now on it fails with `error` (see `keys::losses`).
     pub(super) fn record_loss<V: ValueType>(&self, error: Error) {
         lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
     }
@@ -578,7 +587,8 @@ pub(crate) struct ScanRecorder {
     keyspace: KeyspaceId,
     /// The whole range of the iterator.
     bounds: Bounds,
-    /// The positions in `ranges_read` of what the front and the back have passed.
+    /// The positions in `ranges_read` of the ranges that were passed backwards (0) and forwards
+    /// (1).
     slots: [Option<usize>; 2],
     /// The transaction's rollbacks when the iterator copied its writes.
     rollbacks: u64,
@@ -605,7 +615,8 @@ impl ScanRecorder {
     pub(crate) fn record(&mut self, merge: &mut Merge, direction: Direction, has_found: bool) {
         let workspace = &mut *lock(&self.workspace);
 
-        // After a rollback, the keys that the iterator has skipped may no longer be deleted.
+        // If the step has passed only deleted keys in some range, later scans may jump over it.
+        // That does not hold after a rollback, which may have undone those deletions.
         if let Some(skipped) = merge.take_skipped()
             && self.rollbacks == workspace.rollbacks
         {

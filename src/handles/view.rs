@@ -1,4 +1,8 @@
 //! The one implementation of reading, for keyspaces, snapshots and transactions.
+//!
+//! A `View` pairs a keyspace with one of those three sources. A read encodes the key, fetches the
+//! engine's row from the source, hides it if it has expired, and decodes the value. In an expiring
+//! keyspace, a row holds the key's expiry time, or *deadline*, before the value.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -48,9 +52,9 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
     /// Returns the value of each of `keys`, in the same order and as of one moment.
     ///
-    /// Outside of a transaction, values that are not in memory are read from the disk at the same
-    /// time, through io_uring where it is available. That is several times as fast as one
-    /// [`get`](Readable::get) after another.
+    /// Values that are not in memory are read from the disk at the same time, through io_uring
+    /// where it is available. That is several times as fast as one [`get`](Readable::get) after
+    /// another.
     fn multi_get(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
         let view = self.as_view();
         let layout = view.keyspace.layout();
@@ -196,7 +200,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         self.live(id, &key, row, self.now_ms())
     }
 
-    /// Splits a row unless it has expired. A transaction then depends on its deadline.
+    /// Returns a row's deadline and value, unless it is missing or has expired. A transaction
+    /// records the deadline, because it conflicts if the key expires before its commit.
     fn live(
         &self,
         id: KeyspaceId,
@@ -213,6 +218,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         Ok(entry)
     }
 
+    /// Decodes a value. If `V` ignores a stored field, this records that *loss*, so that a later
+    /// put cannot erase the field (see `keys::losses`).
     fn decode(&self, entry: Option<(Deadline, Value)>) -> Result<Option<V::Owned>> {
         let Some((_, value)) = entry else { return Ok(None) };
         let on_loss = |error| {

@@ -81,6 +81,7 @@ impl Deadline {
         let step = 1 << (self.0.saturating_sub(now_ms) / 2).max(1).ilog2();
 
         // Without an offset, the rows of all keys would come due at the same moment.
+        // Multiplying by this large odd number spreads the 32-bit hash over 64 bits.
         let offset = u64::from(crc32fast::hash(key)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Self(self.0 - self.0.wrapping_add(offset) % step)
     }
@@ -113,7 +114,8 @@ impl Layout {
 
     /// Returns the same properties under another name.
     pub(crate) fn renamed(&self, name: &str) -> Self {
-        // The choice must not depend on the other attributes, which a later caller does not know.
+        // If the names of the types do not fit, their hash is stored instead. That must not depend
+        // on `expires`, which a later caller need not know when it opens the keyspace.
         let is_long = name.len() + FLAGS_LEN_MAX + self.types.len() > KEYSPACE_NAME_LEN_MAX;
         let types =
             if is_long && self.types != UNTYPED { self.types_hash() } else { self.types.clone() };
@@ -129,7 +131,8 @@ impl Layout {
         format!("{:08x}", crc32fast::hash(self.types.as_bytes()))
     }
 
-    /// Decodes a name from the engine's catalogue.
+    /// Decodes a name from the engine's catalogue. It is `NAME` for plain bytes, `NAME\0TYPES` with
+    /// types, and `NAME\0+TYPES` if keys expire.
     pub(crate) fn decode(stored: &str) -> Self {
         let (name, attributes) = stored.split_once('\0').unwrap_or((stored, UNTYPED));
         let expiring = attributes.strip_prefix('+');

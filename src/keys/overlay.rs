@@ -1,5 +1,8 @@
 //! Writes that are not in the engine yet, and reads that see them on top of a view.
 //!
+//! A transaction reads its own writes in this way. Commands and retried transactions also use an
+//! overlay for the writes that are logged but not applied yet. A *view* is the engine's snapshot.
+//!
 //! The maps are persistent data structures, so an iterator takes its own copy of an overlay in
 //! constant time.
 
@@ -226,6 +229,7 @@ impl Merge {
         &self.remaining
     }
 
+    /// Returns a range in which the last step found only deleted keys, for `Overlay::skip`.
     pub(crate) fn take_skipped(&mut self) -> Option<Bounds> {
         self.skipped.take()
     }
@@ -248,6 +252,9 @@ impl Merge {
 
         let is_forward = direction == Direction::Forward;
         let own = self.source.overlay.first_put(self.keyspace, &self.remaining, direction);
+
+        // Take whichever key comes first in this direction. On a tie, the overlay's put wins. A
+        // stored pair that comes later is kept for the next step.
         let next = match own.map(|(key, value)| (key, Content::Value(value))) {
             None => stored,
             Some(own) => match stored {
@@ -260,6 +267,7 @@ impl Merge {
             },
         };
 
+        // Shrink the range past the key. Appending a zero byte gives the next higher key.
         match &next {
             Some((key, _)) if is_forward => {
                 self.remaining.start.clone_from(key);

@@ -1,4 +1,8 @@
-//! Ranges of keys.
+//! Ranges of keys: the public `KeyRange`, and the half-open `Bounds` of bytes to which it is
+//! converted.
+//!
+//! The next key after `k` is `k` followed by a zero byte. That turns any range into a half-open
+//! one.
 
 use std::borrow::Cow;
 use std::ops::{self, Bound, RangeBounds};

@@ -1,5 +1,9 @@
 //! The disk on which a read-only store runs.
 //!
+//! Such a store, or *reader*, opens with the ordinary recovery, which rewrites the end of the WAL
+//! and the manifest. The files may belong to a running *writer* in another process, so each
+//! recovery gets one of these disks.
+//!
 //! It reads the real files, but never changes them. A file that is created or opened for writing
 //! becomes a `Shadow`, which keeps the written pages in memory. Removals and renamings are only
 //! recorded, and syncs and locks do nothing.
@@ -43,8 +47,9 @@ impl CopyOnWrite {
 
     /// Opens a table with a descriptor of its own if possible, because the writer may remove it.
     fn open_table(&self, path: &Path) -> DiskResult<Arc<dyn File>> {
-        // One state opens up to a quarter of the process's descriptors. While it catches up, a
-        // reader has two states.
+        // One recovery opens up to `limit` tables in this way, which is a quarter of the process's
+        // descriptors. While it catches up, a reader has those of two recoveries. Further tables
+        // are opened as `Immutable`, and may have to give their descriptors up.
         let limit = 2 * descriptors_max();
         let mut held = lock(&self.descriptors);
         if self.tables.fetch_add(1, Ordering::Relaxed) >= limit || held.len() >= 2 * limit {
@@ -272,8 +277,9 @@ impl File for Shadow {
                 page[in_page].copy_from_slice(&bytes[in_bytes]);
                 continue;
             }
-            // Most writes fill a new file with zeros. A page that equals the original is kept all
-            // the same, because the writer may change that.
+            // Most writes fill a new file with zeros, and such pages need no memory. A page of an
+            // existing file is kept even if it is unchanged, because the writer may change the
+            // original.
             let mut page = vec![0; PAGE_LEN];
             self.read_original(&mut page, start)?;
             if self.original.is_some() || page[in_page.clone()] != bytes[in_bytes.clone()] {
@@ -298,6 +304,7 @@ impl File for Shadow {
     }
 }
 
+/// A write queue that completes each write at once, because it only reaches memory.
 #[derive(Debug)]
 struct Immediate;
 

@@ -71,6 +71,9 @@ pub(crate) fn recover(
     let mut repeats = 0;
     for attempt in 0..ATTEMPTS_MAX {
         let disk = Arc::new(CopyOnWrite::new(Arc::clone(real), Arc::clone(descriptors)));
+
+        // The last argument makes a retry copy the newest WAL segments first, so that they cannot
+        // change.
         let error = match recover_once(disk, path, options, attempt > 0) {
             Ok(engine) => return Ok((engine, tail)),
             Err(error @ Error::Unavailable(_)) => return Err(error),
@@ -97,8 +100,9 @@ fn recover_once(
         return Err(Error::NotFound { path: path.into() });
     }
 
-    // The evidence of written entries is collected first. Collected later, it could prove an entry
-    // that was added after the files were copied, which would look like a loss.
+    // The journal has the writes that are not synced yet, and its records prove which entries were
+    // written. That proof is collected first. Collected later, it could cover an entry that was
+    // added after the files were copied, which would then look lost.
     let written = journal::Written::read(&*disk, path, PageCache::of(path))?;
     // The writer overwrites the journal once the WAL has its entries. The journal must therefore be
     // copied before the WAL is read, or an entry could be missed in both.

@@ -1,4 +1,8 @@
-//! Recovers a replica's data without its group.
+//! Recovers a replica's data without its Raft group, for `Options::stale_replica`.
+//!
+//! This lets a program read the data of a lone survivor. The log holds requests and not plain
+//! batches, so it is replayed through the replicated store's state machine, `RequestApplier`. The
+//! caller passes a disk that keeps all changes in memory.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -51,6 +55,7 @@ impl StateMachine for WithoutMembers {
     }
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
+        // The saved state starts with that of Raft, such as the membership, which is skipped.
         self.0.restore(&state[replication_state_len(state).unwrap_or(0)..])
     }
 }

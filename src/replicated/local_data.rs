@@ -4,6 +4,8 @@
 //! Nothing is changed until the cluster is founded, so if the node never finds its peers, the
 //! directory remains a local store. After a crash at any step of the conversion, the next start
 //! repeats or completes it.
+//!
+//! `Node::open` calls `bring_local_store`, which only passes `convert` to the node as a callback.
 
 use std::path::Path;
 
@@ -44,6 +46,8 @@ fn has_data(dir: &Path) -> Result<bool> {
     let db = Db::open(dir)?;
     let engine = db.store().engine()?;
     let has_data = engine.applied().0 > 0;
+
+    // A replicated store needs this keyspace ID for its own rows. Local stores now reserve it.
     let first_named = engine.keyspace_name(INTERNAL);
     db.close()?;
 
@@ -70,7 +74,8 @@ fn convert(dir: &Path) -> Result<()> {
         return Ok(());
     }
 
-    // The store may have been used locally since an earlier attempt, and have a journal again.
+    // The store may have been used locally since an earlier attempt. Opening it as a `Db` moves any
+    // writes from its journal of unsynced writes, which the engine does not read, into the WAL.
     Db::open(dir)?.close()?;
     let engine = open()?;
     prepare_founder(&engine, dir)?;

@@ -45,10 +45,12 @@ use crate::{Db, Error, Options, Position, Result};
 pub struct Node(Arc<Inner>);
 
 struct Inner {
-    /// It is shared so that a forked child can keep it from being dropped.
+    /// The running node, which may still be waiting to found or join its cluster. It is in an `Arc`
+    /// so that a forked child can leak a clone, and never drops the node.
     joining: Arc<Joining>,
     options: NodeOptions,
     stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
+    /// Answers the requests with which a node prepares the replicas for a large ingestion.
     preparations: Arc<PreparationService>,
     lifecycle: Lifecycle,
 }
@@ -124,7 +126,8 @@ impl Node {
         let options = Options { node: None, creates: true, ..options.clone() };
         check_options(&options)?;
 
-        // A node that has just been fenced would otherwise release its port only a little later.
+        // After an error the node is closed explicitly. One that has just been fenced would
+        // otherwise still hold its port when this call returns.
         let node = Node::open(dir, node)?;
         node.start(DEFAULT_DATABASE, &options, true).inspect_err(|_| drop(node.clone().close()))
     }
@@ -145,6 +148,7 @@ impl Node {
         self.start(name, options, false)
     }
 
+    /// Opens the replica of one store. If it `owns_node`, closing the store closes the node too.
     fn start(&self, name: &str, options: &Options, owns_node: bool) -> Result<Db> {
         check_options(options)?;
         let node = self.member()?;

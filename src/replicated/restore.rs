@@ -25,6 +25,8 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         return Err(Error::InvalidInput(crate::testing::replication_refused().to_string()));
     }
 
+    // Each store is a replication group with an archive of its own. The layout lists the groups
+    // that the cluster had at `point`.
     let archives = target.only_store()?;
     let dir = dir.as_ref();
     let layout = Layout::at(&archives, point)?;
@@ -36,6 +38,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     let mut restored = Vec::new();
     let progress = Progress::default();
     for archive in archives.iter().filter(is_wanted) {
+        // The archived log holds requests, which only the store's state machine can replay.
         let machine = |backup: &Backup| {
             if backup.program() != REPLICATED {
                 return Err(backup.of_another_program(REPLICATED));

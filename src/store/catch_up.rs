@@ -1,5 +1,8 @@
 //! Brings a *reader*, which is a read-only store, up to date without repeating its recovery.
 //!
+//! `Db::catch_up` tries this first. The *journal* is the set of files in which the writing process
+//! keeps the entries that it has not synced to its WAL yet.
+//!
 //! The reader reads the entries that the writing process has added to its journal and its WAL. It
 //! appends them to its own copy of the WAL, which is in memory, so they are applied and reach its
 //! change feed as in any other store.
@@ -128,6 +131,7 @@ impl Tail {
 
 /// Returns whether applying an entry needs neither a state machine nor a file.
 fn is_self_contained(entry: &[u8]) -> bool {
+    // Only the kind and the command matter here, so any index will do.
     Entry::decode(Index(1), entry).is_ok_and(|entry| match entry.header.kind {
         EntryKind::BATCH => true,
         // The writer may remove the tables of an ingestion before the reader has opened them.
@@ -237,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_reader_does_not_take_a_corrupt_group_for_the_end_of_the_wal() {
-        // The first byte is in the group's header, and the other in its record.
+        // These are offsets in the WAL group: 0 is in its header, and 100 in its record.
         for distance in [0, 100] {
             let (disk, writer, reader) = open(Db::options());
             writer.put("damaged", [7; 100]).unwrap();

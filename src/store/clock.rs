@@ -1,4 +1,6 @@
-//! Notices when the clock by which keys expire is set back.
+//! Notices when the clock by which keys expire is set back, which can make expired keys visible
+//! again. `Store::now_ms` passes each reading through here, and `Statistics::clock_set_back`
+//! reports the largest step.
 //!
 //! The store still follows such a clock. If it kept the later time, a clock that was a year ahead
 //! for a moment would stop all expiry for that year.
@@ -58,6 +60,8 @@ mod tests {
     #[test]
     fn overlapping_readings_are_no_step_back() {
         let watch = ClockWatch::default();
+
+        // The outer call reads 8, but another call reads 9 and finishes first.
         watch.observe(|| watch.observe(|| 9) - 1);
         assert_eq!(watch.set_back(), Duration::ZERO);
     }

@@ -4,6 +4,8 @@
 //! its parent would thus keep the store from being opened again. Close-on-exec does not help a child
 //! that never calls `exec`, so a fork handler points those descriptors at `/dev/null`. Closing them
 //! would let the child reuse numbers that the store's objects still own.
+//!
+//! Each store also saves `count` when it is opened, and refuses all calls once that has changed.
 
 #![allow(unsafe_code)]
 
@@ -100,6 +102,7 @@ impl Prepared {
     }
 }
 
+/// Runs in the parent just before each `fork`.
 extern "C" fn prepare() {
     let resources = lock(&RESOURCES);
     let mut files = BTreeSet::new();

@@ -250,6 +250,8 @@ impl Store {
         }
 
         let mut options = Options::clone(options);
+
+        // The new engine reuses the tables that the old one has open.
         options.engine.engine.predecessor = current.engine().as_predecessor();
         let (engine, tail) = recover(&self.disk, &self.dir, &options, &progress.descriptors)?;
         if !continues(&engine, current.engine(), &options) {

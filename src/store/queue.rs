@@ -77,7 +77,8 @@ impl Queue {
     }
 
     pub(crate) fn submit(self: &Arc<Self>, write: Arc<Write>) -> Result<Submitted<'_>> {
-        // A long transaction may have to repeat its reads. That happens here, on the caller's
+        // If the writer has forgotten the keys of writes since a transaction's snapshot, the
+        // transaction is validated by repeating its reads. That happens here, on the caller's
         // thread. In the job it would delay all other writes, and on any other thread it would let
         // the caller's later writes overtake this one.
         if !self.writer.validate_if_old(&write)? {
@@ -259,7 +260,7 @@ mod tests {
         let mut tx = db.transaction();
         tx.get(&db, "read").and_then(|_| tx.put(&db, "written", "")).unwrap();
 
-        // The history cannot hold these keys.
+        // These keys exceed the 8 MiB of the writer's history, so it forgets the write to `read`.
         let mut batch = db.batch();
         batch.put(&db, "read", "").unwrap();
         for _ in 0..=128 {
@@ -267,6 +268,7 @@ mod tests {
         }
         batch.commit().unwrap();
 
+        // The first poll must already find the conflict, without the job.
         let outcome = block_on(poll_once(tx.commit_async()));
         assert!(matches!(outcome, Some(Err(crate::Error::Conflict))));
     }

@@ -567,7 +567,8 @@ impl Writer {
         self.notify_listeners();
         waited?;
 
-        // Without background threads, writers do their work. A failure does not affect this write.
+        // Without background threads, the writing thread flushes and compacts. A failure of that
+        // does not affect this write.
         while self.periodic_sync.is_none() && matches!(self.engine.work(), Ok(Worked::Done)) {}
         Ok(Position(index.0))
     }
@@ -911,9 +912,9 @@ impl Turn<'_> {
         self.writer.turns.take(self.id, claim, length);
         self.announce(claim, length)?;
 
-        // A concurrent write may have passed its check of the claims just before this one was
-        // added. It holds `order` until it is in the history, where the speculative snapshot finds
-        // it.
+        // Taking `order` waits for any write that passed its check of the claims just before this
+        // claim was added. Such a write holds the lock until it is in the history, where the
+        // speculative snapshot finds it.
         drop(self.writer.exclusive());
         Ok(length)
     }
@@ -1036,7 +1037,7 @@ mod tests {
             Arc::new(Write { reads, ..Write::durable(Action::Batch(batch)) })
         });
 
-        // The history cannot hold these keys.
+        // These keys exceed the 8 MiB of the history, so it forgets the write to `b`.
         let mut batch = engine::Batch::new();
         batch.put(KeyspaceId::DEFAULT, b"b", b"").unwrap();
         while batch.encoded().len() <= 8 << 20 {

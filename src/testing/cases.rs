@@ -1,5 +1,9 @@
 //! Lists and runs the cases of a crash test.
 //!
+//! `crash_test_with` and its Python counterpart call `run` with two functions of the user. The
+//! *workload* writes to a store on a simulated disk. The *check* reopens the store after the fault,
+//! and verifies it.
+//!
 //! A *run* of the workload has one fault at one I/O operation. A *case* is a run and one
 //! [`Outcome`] of it, and is checked on its own copy of the disk. The runs are ordered by their
 //! operation and the outcomes from the simplest, so the first case that fails is also the shortest.
@@ -135,6 +139,7 @@ pub fn run<'a>(faults: &[Fault], workload: Call<'a>, check: Call<'a>) -> Result<
         test.checks = 0;
     }
 
+    // Move each fault one I/O operation further, until the workload ends before reaching it.
     let mut runs: Vec<_> = faults.iter().flat_map(|fault| Run::first(*fault)).collect();
     while !runs.is_empty() {
         for run in std::mem::take(&mut runs) {
@@ -195,7 +200,8 @@ impl Test<'_> {
             _ => {}
         }
 
-        // On a copy, the process has ended, and the writes that were in flight count as unsynced.
+        // `fork` copies the disk as a dead process would leave it: without locks, and with the
+        // writes that were in flight as unsynced.
         let left = disk.disk.fork(run.operation);
         left.set_capacity(None);
         for outcome in Outcome::all(run.fault, &left) {
@@ -314,12 +320,13 @@ impl Run {
 /// The change to the disk between the workload and the check. Losses come from a power cut, and
 /// their numbers are those of I/O operations.
 enum Outcome {
-    /// Only the program restarts.
+    /// Only the program restarts, and the page cache survives.
     Restart,
     NoLoss,
     LossFrom(u64),
     /// The disk wrote the later changes first.
     LossOf(u64),
+    /// A random half of the unsynced sectors is lost.
     Torn,
     /// `file` is the position of `path` among all files, which is shorter in a command.
     Flip {

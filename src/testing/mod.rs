@@ -175,6 +175,8 @@ impl TestDisk {
 
         for (store, is_due) in stores.into_iter().filter(|(store, _)| store.writer().is_ok()) {
             let db = Db::of(store);
+
+            // Delete expired keys in steps, until one commits nothing.
             let mut position = None;
             while position.replace(db.position()) != Some(db.position()) {
                 purge(&db)?;

@@ -1,5 +1,8 @@
 //! Decides which threads open their stores on the disk of a crash test.
 //!
+//! `Options::open`, checkpoints and restores call `disk_for`, so that the code under test needs no
+//! change.
+//!
 //! Other tests run in the same process and must keep the real disk, so each crash test has a *mark*
 //! that its threads carry. Rust has no thread-local value that a new thread inherits. Linux does
 //! pass on one number per thread, the timer slack, which is the time by which the kernel may delay
@@ -104,7 +107,8 @@ fn current_disk() -> Option<TestDisk> {
     lock(&TESTS).get(&mark)?.disk.clone()
 }
 
-/// Spares all other programs the system call, and a lock that a `fork` could leave locked.
+/// Returns whether this process has ever started a crash test. Checking this first spares all other
+/// programs a system call, and a lock that a `fork` could leave locked.
 fn has_any_test_run() -> bool {
     MARKS.load(Ordering::Relaxed) > 0
 }

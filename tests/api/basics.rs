@@ -1,4 +1,5 @@
-//! Opening a local store.
+//! Tests of opening a local store: locking, read-only stores, `fork`, options and foreign
+//! directories.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,6 +28,9 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
     const KEYS: u8 = 20;
     let dir = tempfile::tempdir().unwrap();
     let db = Db::options().memtable_size(256 << 10).open(&dir).unwrap();
+
+    // Each commit sets all keys to its own position, so a snapshot with only some of a commit is
+    // noticed.
     let write = |round: u64| {
         let mut batch = db.batch();
         let value = round.to_le_bytes().repeat(200);
@@ -109,7 +113,7 @@ fn a_forked_child_gets_an_error_and_leaves_the_store_alone() {
     let (dir, db) = open();
     db.put("before", "").unwrap();
 
-    // This much is written to a table at once.
+    // This ingestion is large enough to write a table at once. The child must not remove that file.
     let other_dir = tempfile::tempdir().unwrap();
     let other = Db::options().memtable_size(64 << 10).open(&other_dir).unwrap();
     let mut ingestion = other.ingest();

@@ -22,6 +22,8 @@ fn retained_commits_survive_flushes_and_restarts_and_older_ones_are_trimmed() {
     let Err(Error::ChangesTrimmed { oldest, .. }) = db.changes(Position::START) else {
         panic!("the log was not trimmed");
     };
+
+    // The last 20 of the 60 commits must be retained.
     assert!(oldest <= Position(40));
     assert_eq!(drain(db.changes(oldest).unwrap()).len() as u64, 60 - oldest.0);
     db.close().unwrap();

@@ -1,4 +1,4 @@
-//! The directories and addresses of a cluster in this process.
+//! Starts the nodes of a test cluster in this process, and slows down or cuts their connections.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -24,6 +24,8 @@ pub(crate) struct Cluster {
 pub(crate) fn unused_address() -> SocketAddr {
     static TRIED: AtomicU32 = AtomicU32::new(0);
     loop {
+        // The ports are 10,000 to 29,999. Each process starts elsewhere, so that they rarely
+        // collide.
         let step =
             std::process::id().wrapping_mul(256) % 20_000 + TRIED.fetch_add(1, Ordering::Relaxed);
         let address = SocketAddr::from(([127, 0, 0, 1], 10_000 + (step % 20_000) as u16));
@@ -34,7 +36,8 @@ pub(crate) fn unused_address() -> SocketAddr {
 }
 
 impl Cluster {
-    /// Returns a cluster whose nodes are stopped, and open without waiting for each other.
+    /// Returns a cluster whose nodes are stopped. A cluster of several is founded first, so that a
+    /// test can open its nodes one at a time without waiting for the others.
     pub(crate) fn new(size: u64) -> Self {
         let cluster = Self::unfounded(size);
         if size > 1 {
@@ -54,6 +57,8 @@ impl Cluster {
         Self { dir: tempfile::tempdir().unwrap(), peers }
     }
 
+    /// Returns the directory of a node. IDs start at 1, so tests use `dir(0)` as a scratch
+    /// directory.
     pub(crate) fn dir(&self, id: u64) -> PathBuf {
         self.dir.path().join(id.to_string())
     }

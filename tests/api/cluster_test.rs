@@ -1,4 +1,5 @@
-//! `testing::cluster_test`. The example `ledger` tests its handling of `Unknown`, and its replay.
+//! Tests that `testing::cluster_test` passes a correct program and fails faulty ones. The example
+//! `ledger` tests its handling of `Unknown`, and its replay.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -86,6 +87,7 @@ fn test_blocking(client: fn(&Client<OrderBook>) -> Result<()>) {
 #[should_panic(expected = "another client has got the number")]
 fn blocking_clients_of_different_nodes_race() {
     test_blocking(|client| {
+        // This client is wrong on purpose: it assumes that no order arrives between its two calls.
         let next = OrderBook::open(client.db())?.0.iter().try_count()?;
         let (number, _) = client.machine().execute(&1)?;
         assert_eq!(number, next as u64, "another client has got the number");

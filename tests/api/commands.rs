@@ -14,6 +14,12 @@ use crate::cluster::Cluster;
 use crate::{PATIENCE, wait_for};
 
 /// Each command first adds 1 to the count.
+///
+/// - `Draw` then sets the count to a random number.
+/// - `Reply` returns this many bytes, and `Carry` only makes the command large.
+/// - `Wait` blocks at the `Gate` with this path.
+/// - `Fenced` fails unless it runs in this Raft term.
+/// - `ReadOutside` and `WriteOutside` bypass the transaction, which is forbidden.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Op {
     Add,
@@ -168,6 +174,8 @@ fn commands_take_effect_once_and_a_task_is_fenced_when_the_leader_stops() {
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
     replies.sort_unstable();
+
+    // A lost or repeated command would leave a duplicate or a gap in the counts.
     assert_eq!(replies, Vec::from_iter(1..=counts.get(0).unwrap().unwrap()));
 
     let stale = counters[0].execute(&Op::Fenced { term });
@@ -229,6 +237,8 @@ fn a_leader_without_the_machine_or_with_another_version_says_so() {
 
     let counts = Counter::open(&nodes[0]).counts;
     let newer = witness.register(Newer).unwrap();
+
+    // Only the witness has a machine so far. Its command must fail, but not the write behind it.
     let (early, put) = block_on(zip(
         newer.execute_async(&NewerOp::Add),
         witness.put_async("large", vec![1; 1 << 20]),
@@ -243,6 +253,8 @@ fn a_leader_without_the_machine_or_with_another_version_says_so() {
     let mut waiting = Box::pin(newer.execute_async(&NewerOp::Add));
     assert!(block_on(poll_once(&mut waiting)).is_none());
     let _counters = nodes.each_ref().map(register);
+
+    // `Counter` executes the command, but its reply is not the `bool` that `Newer` expects.
     assert!(matches!(block_on(waiting), Err(Error::UnreadableReply(_))));
 
     for op in [NewerOp::Subtract, NewerOp::Fenced { term: 0, is_dry_run: true }] {

@@ -1,4 +1,7 @@
 //! `crash_test` must find the usual mistakes of programs, every time.
+//!
+//! It runs a workload on a simulated disk with a fault at each I/O operation, and calls a check
+//! after each fault. Most workloads here are wrong on purpose, so the tests expect it to panic.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
@@ -56,7 +59,8 @@ fn a_missing_sync_is_found_wherever_it_is() {
     }
 }
 
-/// No suffix shows this mistake: the earlier write must be lost while the later one survives.
+/// Losing only the last unsynced writes cannot show this mistake. The earlier write must be lost
+/// while the later one survives.
 #[test]
 fn relying_on_the_order_of_unsynced_writes_to_two_stores_is_found() {
     let workload = |disk: &TestDisk, _: &mut ()| {
@@ -300,6 +304,9 @@ fn the_printed_case_fails_again_in_a_single_run() {
     };
     let report = failure(|| crash_test(workload, |_, _| has_both_or_none(Db::open("/store"))));
     let case = report.split_once("STRANDLINE_REPLAY=").unwrap().1.split(' ').next().unwrap();
+
+    // This branch is the child process that is started below. The failing case needs one run. The
+    // other case passes, so the whole crash test must follow.
     if let Ok(replayed) = std::env::var("STRANDLINE_REPLAY") {
         return assert_eq!(runs == 1, replayed != "power_cut/1/none");
     }

@@ -1,4 +1,5 @@
-//! Readers report damage to the WAL, and damage to data that is not needed is no obstacle.
+//! Tests corruption of the WAL and of the journal of unsynced writes. It must be reported, also by
+//! a read-only store (a *reader*), unless it hits only data that is no longer needed.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ fn noise(len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Returns the offset of the WAL group that begins with a write of `key`.
+/// Returns the offset of the WAL group that begins with a write of `key`. A group starts at a block
+/// boundary, with the magic `SLGR`.
 fn group_of(segment: &[u8], key: &str) -> Option<u64> {
     let has_key = |block: &[u8]| block[..200].windows(key.len()).any(|word| word == key.as_bytes());
     let mut blocks = segment.chunks_exact(BLOCK_LEN);
@@ -48,8 +50,9 @@ fn file_with(disk: &SimulatedDisk, part: &str) -> PathBuf {
     paths.filter(|path| path.to_string_lossy().contains(part)).min().unwrap()
 }
 
-/// Checks that `holds` is true, but not with a canary. That is switched on for the whole process,
-/// so no other test may reach its code or switch on another one meanwhile.
+/// Checks that `holds` is true, and that it is false with the canary (deliberate bug) `name`. A
+/// canary is on for the whole process, so no other test may reach its code or switch on another one
+/// meanwhile.
 fn assert_with_canary(name: &str, holds: impl Fn() -> bool) {
     static SWITCH: std::sync::Mutex<()> = std::sync::Mutex::new(());
     let _switch = SWITCH.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -134,6 +137,8 @@ fn a_store_opens_if_only_flushed_entries_are_damaged() {
 
 #[test]
 fn a_replica_opens_without_an_old_segment_unless_that_held_its_flushed_entry() {
+    // The first segment is lost. With `flushed_later` = 0 it held the last flushed entry, and with
+    // 1 only an older one.
     let opens = |commit, flushed_later| {
         let disk = SimulatedDisk::new(1);
         let options =
@@ -154,6 +159,7 @@ fn a_replica_opens_without_an_old_segment_unless_that_held_its_flushed_entry() {
         Engine::open_on_disk(disk.mount(), "/db".as_ref(), options).is_ok()
     };
 
+    // These modes are those of a local store, a replica, and a witness, which has only its log.
     assert!(opens(Commit::WhenDurable, 0));
     assert!(opens(Commit::External, 1));
     assert!(!opens(Commit::WithoutState, 1));
@@ -162,7 +168,8 @@ fn a_replica_opens_without_an_old_segment_unless_that_held_its_flushed_entry() {
 
 #[test]
 fn a_bad_sector_in_the_journal_matters_only_if_it_may_hide_an_unsynced_write() {
-    // Each write takes about one page. The first five are synced.
+    // Returns the number of recovered keys if a page of the journal is unreadable, or `None` if
+    // opening fails. Each write takes about one page. The first five are also synced to the WAL.
     let count_without = |page: usize, is_reader| {
         let disk = SimulatedDisk::new(1);
         let options = Db::options().durability(Durability::Memory);

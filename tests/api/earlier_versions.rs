@@ -37,6 +37,8 @@ fn high() -> Tide {
     Tide::High { metres: 6.5, notes: vec![None, Some("spring".into())] }
 }
 
+/// Makes every kind of write. `place` labels the data by where the archived store has it, such as
+/// `table`, `log` or `journal`.
 fn write(db: &Db, place: &str) {
     db.put(place, "value").unwrap();
 

@@ -1,4 +1,5 @@
-//! Runs the shared tests on a follower of three.
+//! Runs the tests in `shared` on a follower in a cluster of three. They open their stores through
+//! `Place`, which `local` defines for a local store.
 
 #[path = "shared/mod.rs"]
 #[allow(clippy::duplicate_mod)]
@@ -25,6 +26,8 @@ impl Place {
         let options = options.clone().replicated(self.cluster.options(3));
         let db = options.open(self.cluster.dir(3)).unwrap();
         let group = db.group().unwrap();
+
+        // If node 3 was elected, make it hand over, and wait until another node leads.
         wait_for(|| match group.status().unwrap().leader? {
             3 => group.transfer_leadership(1).ok().and(None),
             _ => Some(()),

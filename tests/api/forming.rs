@@ -1,4 +1,8 @@
 //! Founding, joining and recovering a cluster, and the fencing of a node whose directory is wrong.
+//!
+//! A *fenced* node has evidence that its directory is wrong, and neither votes nor serves. A
+//! directory is *rolled back* by replacing it with an older copy, which these tests keep in
+//! `cluster.dir(0)`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -128,6 +132,8 @@ fn a_directory_that_was_rolled_back_is_fenced() {
     for _ in 0..20 {
         third.put("late", "").unwrap();
     }
+
+    // The peers can expose the rollback only once they have saved how far node 3's log has reached.
     let reached = third.position().0;
     wait_for(|| [1, 2].iter().all(|id| has_seen(&cluster.dir(*id), 3, reached)).then_some(()));
     third.close().unwrap();
@@ -167,13 +173,17 @@ fn a_node_keeps_the_writes_that_a_rolled_back_majority_has_lost() {
         pair[0].put(key, "").unwrap();
         pair
     };
+
+    // Nodes 1 and 2 commit `old`. Node 2 is then rolled back, and forms a majority with node 3 in
+    // which nobody has that write.
     for db in write([1, 2], "old") {
         db.close().unwrap();
     }
     std::fs::remove_dir_all(cluster.dir(2)).unwrap();
     std::fs::rename(cluster.dir(0), cluster.dir(2)).unwrap();
 
-    // The other history must get the later term, so that its leader prevails.
+    // Each restart causes an election. The history of nodes 2 and 3 must get the later term, so
+    // that its leader prevails over node 1.
     for _ in 0..3 {
         for db in write([3, 2], "other") {
             db.close().unwrap();
@@ -192,7 +202,7 @@ fn a_node_keeps_the_writes_that_a_rolled_back_majority_has_lost() {
     }
     assert!(matches!(open(1), Err(Error::Diverged(_))));
 
-    // The steps of the guide keep the history of the first node.
+    // An operator chooses the history of node 1: empty the others, remove the fence, and recover.
     for id in [2, 3] {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
@@ -238,6 +248,8 @@ fn a_survivor_recovers_all_its_stores() {
     });
     let plan = wait_for(|| node.plan_recovery().ok().filter(|plan| plan.silent_nodes.is_empty()));
     assert!(plan.is_needed && plan.rebuilt_stores.len() == 2, "{plan:?}");
+
+    // The argument must list exactly the nodes that do not answer, and there are none.
     assert!(matches!(node.recover(&[2]), Err(Error::InvalidArgument(_))));
 
     assert_eq!(node.recover(&[]).unwrap(), plan);

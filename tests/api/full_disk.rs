@@ -1,4 +1,5 @@
-//! Fills and empties a small real file system. `server/tests/system/end_to_end/full_disk.py` does so with servers.
+//! Fills and empties a small real file system. The tests are skipped without the right to mount
+//! one. `server/tests/system/end_to_end/full_disk.py` does the same with servers.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader, Write};
@@ -131,6 +132,8 @@ fn fill_and_kill(dir: &Path) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn a_full_disk_is_emptied_five_times() {
+    // This branch is the child process of `fill_and_kill`. It blocks on its input until it is
+    // killed.
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         let db = Db::open(dir).unwrap();
         let [data, _] = ["data", "other"].map(|name| db.keyspace(name).unwrap());
@@ -227,7 +230,8 @@ fn an_ingestion_is_refused_if_another_replica_has_no_room_for_it() {
     let options = Db::options().memtable_size(256 << 10);
     let [db, other] = nodes.each_ref().map(|node| node.store("default", &options).unwrap());
 
-    // The replica can stage 10 MiB, but cannot sort them.
+    // The small replica has room for the 10 MiB that arrive through the log, but not for sorting
+    // them into tables. Multiplying by 997 shuffles the keys.
     let mut ingestion = db.ingest();
     for n in 0..6500 {
         ingestion.put(&db, key(n * 997 % 6500), value(n)).unwrap();

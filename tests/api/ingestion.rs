@@ -1,4 +1,7 @@
 //! Ingestion in a local store: what it writes, and how it meets faults and backups.
+//!
+//! A large ingestion normally writes tables directly. With replicas or an archiver it is *staged*:
+//! its batches are logged into a temporary keyspace, and a last entry turns them into tables.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +27,9 @@ fn open_engine(disk: &Arc<SimulatedDisk>) -> engine::Engine {
     engine::Engine::open_on_disk(disk.mount(), "/store".as_ref(), options).unwrap()
 }
 
-/// Stages `count` batches that each put a value of `len` bytes, and appends the entries that
-/// `commit` makes of their entry and its index, as a writer does that dies before it applies them.
+/// Leaves a store whose writer has died after logging the commit of a staged ingestion, but before
+/// applying it. There are `count` batches, which each put a value of `len` bytes. `commit` gets the
+/// ingestion's entry and the next log index, and returns the entries to append.
 fn leave_unapplied(
     disk: &Arc<SimulatedDisk>,
     (count, len): (u8, usize),
@@ -72,6 +76,7 @@ fn sorted_data_is_written_once_however_its_keyspaces_are_interleaved() {
     assert_eq!(ingestion.commit().unwrap().0, before.0 + 1);
     db.compact_range(..).unwrap();
 
+    // The tables are numbered without a gap, so none was rewritten and removed.
     let tables = tables(&disk);
     assert!(tables.len() > 10 && tables.iter().max() == Some(&(tables.len() as u64)), "{tables:?}");
     assert_eq!([plain.iter().count(), expiring.iter().count()], [3000; 2]);
@@ -83,7 +88,7 @@ fn the_last_operation_on_a_key_wins_in_any_order() {
     let mut random = Random::new(1);
     let mut model = BTreeMap::new();
 
-    // There are more runs than one merge takes.
+    // The small memtable produces more sorted runs than one merge takes, so sorting needs several.
     let mut ingestion = db.ingest();
     for step in 0..8000_u32 {
         let key = random.below(5000).to_string().into_bytes();
@@ -183,6 +188,8 @@ fn a_backup_has_an_ingestion_or_reports_the_gap() {
 
 #[test]
 fn a_reader_applies_only_a_small_staged_ingestion_itself() {
+    // A read-only store builds the tables in memory, but only up to 16 MiB. `Err(true)` stands for
+    // `Unavailable`.
     for (count, expected) in [(1, Ok(1)), (17, Err(true))] {
         let disk = SimulatedDisk::new(1);
         leave_unapplied(&disk, (count, 1 << 20), |entry, _| vec![entry]);
@@ -211,6 +218,8 @@ fn a_fragmented_entry_that_ingests_deletes_its_fragments() {
 fn keyspaces_of_the_former_load_are_refused() {
     let disk = SimulatedDisk::new(1);
     let db = open_engine(&disk);
+
+    // An earlier version marked a bulk-loaded keyspace with `@` in its stored name.
     db.create_keyspace("loaded\0@000000000000001fBytes, Bytes").unwrap();
     db.close().unwrap();
 

@@ -1,4 +1,5 @@
-//! Runs the shared tests on a local store.
+//! Runs the tests in `shared` on a local store. They open their stores through `Place`, which
+//! `follower` defines for a replicated store.
 
 #[path = "shared/mod.rs"]
 mod shared;

@@ -53,6 +53,8 @@ fn size_estimates_follow_the_data_in_memory_and_in_tables() {
         batch.put(&db, format!("{key:04}"), [0; 2000]).unwrap();
     }
     batch.commit().unwrap();
+
+    // The data is in the memtable at first, and in tables the second time.
     for _ in 0..2 {
         let megabytes = [db.estimate_size(..), db.estimate_size("2000"..), db.estimate_size("x"..)]
             .map(|size| size.unwrap() as f64 / 1e6);
@@ -83,6 +85,8 @@ fn a_checkpoint_taken_during_writes_is_an_independent_store() {
             let position = db.checkpoint(backup).unwrap();
             db.compact_range(..).unwrap();
             let copy = Db::open(backup).unwrap();
+
+            // Each commit adds one key, so a consistent copy has as many keys as its position says.
             assert_eq!((copy.position(), copy.iter().count() as u64), (position, position.0));
             assert_eq!(copy.get("first").unwrap().unwrap(), [1; 5000]);
             assert!(matches!(copy.changes(Default::default()), Err(Error::ChangesTrimmed { .. })));
@@ -135,5 +139,7 @@ fn a_small_memory_budget_limits_the_keys_of_a_table() {
     }
 
     db.compact_range(..).unwrap();
+
+    // By their bytes, the 70,000 keys would fit into one table.
     assert_eq!(db.statistics().unwrap().tables_per_level.iter().sum::<usize>(), 2);
 }

@@ -1,6 +1,6 @@
 //! Random workloads compared with a sorted map, with and without a power cut at every operation.
 //!
-//! Set `STRANDLINE_SEED` to run one seed.
+//! Set `STRANDLINE_SEED` to run one seed. All chances are per mille.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -67,6 +67,7 @@ impl Workload {
         }
     }
 
+    /// Returns one of a few short keys, so that operations often meet.
     fn key(&mut self) -> Vec<u8> {
         (0..=self.random.below(2)).map(|_| [0, 1, 7, 8, 9, 255][self.random.index(6)]).collect()
     }
@@ -207,6 +208,8 @@ fn the_store_and_its_snapshots_match_a_sorted_map() {
 }
 
 fn crash_at_every_operation(seed: u64, steps: usize, large_len: usize, options: &Options) {
+    // `crash_test` tolerates a panic after a power cut. This counts the workloads that never
+    // returned.
     let mut unfinished = 0;
     let runs = crash_test(
         |disk, workload: &mut Workload| {

@@ -1,9 +1,11 @@
-//! The cost of scanning a short prefix.
+//! Tests that a prefix filter saves a scan from reading the tables that lack its prefix.
 
 use strandline::testing::TestDisk;
 use strandline::{Db, Error, Keyspace};
 use strandline_disk::SimulatedDisk;
 
+/// The number of sorted runs in level 0. Their key ranges overlap, but each prefix of two bytes is
+/// in only one of them.
 const RUNS: u8 = 6;
 const PREFIXES: u8 = 20;
 
@@ -39,6 +41,8 @@ fn with_a_filter_a_scan_of_a_prefix_reads_one_block_instead_of_one_in_each_run()
             }
         }
         batch.commit().unwrap();
+
+        // A checkpoint flushes the memtable, which makes the batch a run of its own.
         db.checkpoint(format!("/flushed-{low}")).unwrap();
     }
     let names = keyspaces.map(|keyspace| keyspace.name().to_owned());

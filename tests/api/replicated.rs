@@ -1,4 +1,6 @@
 //! Failover and membership of a replicated store.
+//!
+//! Node IDs start at 1, so `cluster.dir(0)` serves as a scratch directory.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -85,6 +87,7 @@ fn without_a_majority_requests_fail_and_say_whether_they_may_have_an_effect() {
     other.close().unwrap();
     assert!(matches!(db.put("key", "second"), Err(Error::Unknown | Error::Unavailable(_))));
 
+    // Even if the outcome of `second` is unknown, it must never take effect after `third`.
     let other = cluster.open(2);
     wait_for(|| db.put("key", "third").ok());
     assert_eq!(other.get("key").unwrap().unwrap(), "third");
@@ -229,6 +232,7 @@ fn a_write_outlasts_the_request_timeout_on_a_full_link() {
     });
     wait_for(|| nodes[0].put("small", "").ok());
 
+    // At 100 kB/s this takes 11 s, and the default request timeout is 10 s.
     nodes[leader(&nodes[0]) as usize - 1].put("large", vec![7; 1_100_000]).unwrap();
 }
 
@@ -276,6 +280,9 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
         first.put(key, value).unwrap();
         count += 1;
     };
+
+    // Write until both running nodes have trimmed entries that node 3 lacks, so that it needs a
+    // snapshot.
     let is_trimmed = |db: &Db| matches!(db.changes(missed), Err(Error::ChangesTrimmed { .. }));
     wait_for(|| {
         write();
@@ -308,6 +315,7 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
     wait_for(|| (leader(&third) != 3 || group.transfer_leadership(1).is_ok()).then_some(()));
     let mut feed = third.changes(Position::START).unwrap();
 
+    // Cut node 3 off, and write until both other nodes have trimmed entries that it lacks.
     relay.set_cut(true);
     wait_for(|| {
         for _ in 0..10 {
@@ -379,9 +387,11 @@ fn a_witness_serves_no_reads_and_a_lone_survivor_is_read_if_stale_data_is_asked_
     nodes[0].put("logged", "").unwrap();
     drop(nodes);
 
+    // The store `default` has the ID 1, and there is no store 2.
     let open = |node, store| Db::options().stale_replica(store).open(cluster.dir(node));
     assert!(matches!(open(1, 2), Err(Error::NotFound { .. })));
-    // A witness has the data only for as long as it has the whole log.
+    // A witness has the data only for as long as it has the whole log. It may therefore fail, but
+    // must not report the key as missing.
     assert!(!matches!(open(2, 1).and_then(|witness| witness.get("flushed")), Ok(None)));
 
     let survivor = open(1, 1).unwrap();
@@ -411,7 +421,9 @@ fn a_forked_child_holds_neither_the_lock_nor_the_port() {
         }
     }
 
-    // Closing the store would release the lock for the child too, unlike the parent's death.
+    // Wait until the child's fork handler has given up the log's files. Reopening alone would prove
+    // nothing about the lock, because `close` unlocks for both processes, unlike the parent's
+    // death.
     let log_dir = strandline_engine::log_dir(&cluster.dir(1)).canonicalize().unwrap();
     wait_for(|| {
         let mut open = std::fs::read_dir(format!("/proc/{child}/fd")).unwrap().flatten();

@@ -41,8 +41,8 @@ fn a_closed_store_takes_little_more_space_than_its_data() {
     }
 }
 
-/// A quarter of the stores, in a quarter of the usual limit. The limit belongs to the process, so
-/// the test runs itself in another one.
+/// To save time, this opens 25 stores with a limit of 256 descriptors. The limit belongs to the
+/// process, so the test runs itself in another one.
 #[test]
 #[ignore = "slow"]
 fn a_hundred_small_stores_fit_in_1024_descriptors() {

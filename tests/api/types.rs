@@ -1,4 +1,8 @@
 //! Keys, values and types that must not be mistaken for others.
+//!
+//! A put refuses a typed value that would decode as another. It skips that check for a *familiar*
+//! value, whose fields and variants have all passed it before (see `keys::typed::value`). Values
+//! are MessagePack, in which a sequence of `u8` is *packed* into an extension of type 127.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -158,6 +162,9 @@ fn a_refused_put_leaves_no_index_row_in_its_batch() {
     let value = vec![0; 8 << 20];
     let mut batch = db.batch();
     while batch.put_with_ttl(&sessions, "key", &value, PATIENCE).is_ok() {}
+
+    // Fifteen puts fit into a batch of 128 MiB. Each is a data row and a row in the index of
+    // deadlines.
     assert_eq!(batch.len(), 2 * 15);
 }
 
@@ -188,14 +195,16 @@ fn a_put_serialises_a_familiar_value_once() {
     assert_eq!(CALLS.load(Ordering::Relaxed), 10);
 }
 
-/// Encodes a value often enough for each of its parts to have been tested with a decoy.
+/// Encodes a value often enough for it to become familiar. If it contains a tagged enum, each
+/// encoding tests only one of its fields.
 fn make_familiar<V: AsValue<V>>(value: &V) {
     for _ in 0..32 {
         value.to_value().unwrap();
     }
 }
 
-/// Regression: each one was read back, which took ten times as long as serialising it.
+/// Regression: every tagged enum was decoded as a check, which took ten times as long as
+/// serialising it.
 #[test]
 fn a_familiar_tagged_enum_is_not_read_back() {
     static READS: AtomicUsize = AtomicUsize::new(0);
@@ -313,7 +322,7 @@ where
     first
 }
 
-/// Regression: each byte from 128 on took two.
+/// Regression: each `u8` from 128 up took two bytes.
 #[test]
 fn bytes_in_a_typed_value_take_their_own_size() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -378,7 +387,7 @@ fn bytes_of_another_length_are_refused() {
     }
 }
 
-/// Regression: they were refused, taken for text, or dropped with an optional part.
+/// Regression: packed bytes were refused, taken for text, or dropped with an optional field.
 #[test]
 fn packed_bytes_are_read_by_a_later_version_of_their_type() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -436,7 +445,8 @@ fn no_other_part_is_taken_for_packed_bytes() {
     #[serde(rename = "_ExtStruct")]
     struct Extension((i8, CString));
 
-    // The bytes D4 7F start a packed sequence.
+    // The bytes D4 7F start a packed sequence. These values contain them in every other kind of
+    // MessagePack item, where unpacking must leave them alone.
     let bits = 0xd47f_d47f_d47f_d4d4_u64;
     stored((bits, 127, bits as u32, 127, bits as u16, 127, bits as u8, 127, [200_u8]));
     stored((bits as i64, 127, bits as i32, 127, bits as i16, 127, bits as i8, 127, [200_u8]));

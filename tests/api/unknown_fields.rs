@@ -1,4 +1,7 @@
 //! Programs with different versions of a type, which must not erase each other's fields.
+//!
+//! `old::Account` lacks the field `deposits`. It can read a value that has the field, but the store
+//! must then refuse the puts that could erase it. `keys::losses` has the rules.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -87,7 +90,8 @@ fn a_swap_does_not_erase_a_field() {
     assert!(is_refused(accounts.compare_and_swap(1, Some(&expected), Some(&CHANGED))));
 }
 
-/// A canary is on for a whole process, so this runs the test above in another one.
+/// The test above must fail with the canary, which is a deliberate bug. A canary is on for a whole
+/// process, so this runs that test in another one.
 #[test]
 #[cfg(debug_assertions)]
 fn the_canary_of_a_lost_field_is_caught() {
@@ -265,6 +269,8 @@ fn a_tuple_struct_that_has_grown_is_not_read() {
 
     let db = Db::temporary().unwrap();
     let points = db.typed_keyspace::<strandline::Bytes, Untagged<Point>>("points").unwrap();
+
+    // This is the MessagePack for an array of three numbers.
     db.raw_keyspace("points").unwrap().unwrap().put("key", [0x93, 1, 2, 3]).unwrap();
     assert!(matches!(points.get("key"), Err(Error::WrongType { .. })));
 }

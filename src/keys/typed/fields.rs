@@ -1,5 +1,9 @@
 //! Finds a field that a type ignores when it decodes a value from another version of itself.
 //!
+//! Writing the value back would erase that field, so `keys::losses` then refuses such a put.
+//! `value::decode_with_loss` calls this module whenever decoding may have ignored something. The
+//! *path* of a field is the series of map keys that leads to it.
+//!
 //! Serde ignores unknown fields, and inside a tagged enum or a flattened struct no decoder can see
 //! that. This module therefore works on the encodings:
 //!
@@ -40,6 +44,9 @@ pub(super) fn unknown_field(
     let [stored_names, kept_names] = [&fields, &kept].map(|all| count(all, |one| one.name));
 
     let mut tried = BTreeMap::<u64, BTreeSet<Place>>::new();
+
+    // `outer_*` is the outermost suspect around the current field: its path, and the offset at
+    // which its value ends.
     let mut outer_path = 0;
     let mut outer_end = 0;
     for Field { name, place, value } in fields {
@@ -47,7 +54,9 @@ pub(super) fn unknown_field(
             continue;
         }
 
-        // All paths within a renamed field have changed, so only the names count there.
+        // A field after `outer_end` is a new outermost suspect. Otherwise it is nested in one. If
+        // that one was renamed, all paths in it differ, so a nested field is a suspect only if its
+        // name has become rarer too.
         if value.start >= outer_end {
             outer_path = place.path;
             outer_end = value.end;
@@ -55,6 +64,7 @@ pub(super) fn unknown_field(
             continue;
         }
 
+        // Try one decoy for each path and enum variant.
         let places = tried.entry(outer_path).or_default();
         if places.len() == DECOYS_MAX || !places.insert(place) {
             continue;
@@ -78,10 +88,11 @@ struct Field<'a> {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
-    /// A hash of the keys that lead to a part. All elements of a sequence have the same.
+    /// A hash of the map keys that lead to a value. All elements of a sequence have the same path.
     path: u64,
-    /// A hash of what may tell apart the variants of the enums around a part: the length of each
-    /// map, and its first value if that is a string, as a tag is.
+    /// A hash of what may tell apart the variants of the enclosing enums: the length of each map,
+    /// and its first value if that is a string, as a tag is. One variant may know a field that
+    /// another ignores at the same path, so each needs its own decoy.
     variant: u64,
 }
 
@@ -101,7 +112,8 @@ fn fields_of(bytes: &[u8]) -> Vec<Field<'_>> {
     walk.fields
 }
 
-/// Collects the fields of a value. That was decoded or encoded before, which limits its depth.
+/// Collects the fields of a MessagePack value. The recursion needs no limit, because serde has
+/// already decoded or encoded the value to the same depth.
 struct Walk<'a> {
     bytes: &'a [u8],
     offset: usize,
@@ -109,7 +121,7 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Passes one part with all that it contains, and returns where it is.
+    /// Advances past one MessagePack value, collects the fields in it, and returns its byte range.
     fn part(&mut self, place: Place) -> Option<Range<usize>> {
         let start = self.offset;
         let input = &self.bytes[start..];

@@ -1,4 +1,11 @@
 //! Reverses the [encoder](super::key_encoder) of keys.
+//!
+//! Scans and change feeds decode typed keys here. A key is also decoded after it is encoded, to
+//! refuse one that would be read back as another.
+//!
+//! The bytes name no fields or types, so the Rust type drives the decoding. Numbers are big-endian,
+//! with bits flipped so that negative ones sort first. A string, sequence or map runs up to the
+//! byte `END`. An element that starts with `END` or `ESCAPE` is preceded by `ESCAPE`.
 
 use serde::de::value::{Error, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Error as _, Visitor};
@@ -33,13 +40,14 @@ impl Decoder<'_> {
         Ok(*bytes)
     }
 
+    /// Reads the tag of an enum with `count` variants. `bool` and `Option` count as enums of two.
     fn variant(&mut self, count: usize) -> Result<u8> {
         let [tag] = self.fixed()?;
         let variant = tag.checked_sub(FIRST_TAG).filter(|variant| usize::from(*variant) < count);
         variant.ok_or_else(|| Error::custom(format!("the key has the unknown tag {tag}")))
     }
 
-    /// Takes the end of a sequence, unless an element follows.
+    /// Returns whether the sequence has another element. If not, this consumes its `END`.
     fn has_element(&mut self) -> Result<bool> {
         let (&first, rest) = self.rest.split_first().ok_or_else(truncated)?;
         self.is_at_element = first != END;

@@ -51,8 +51,9 @@ impl Encoder {
         self.fixed(&[tag.ok_or_else(|| Error::custom("an enum has more than 254 variants"))?])
     }
 
-    /// `serde` passes a `Reverse` on as its content, so it would sort the wrong way. Only the name
-    /// of the type shows it, also behind a pointer.
+    /// Encodes a key or anything nested in it, but refuses a `Reverse`. `serde` passes that on as
+    /// its content, so it would sort the wrong way. Only the name of the type shows it, also behind
+    /// a pointer.
     fn part<T: Serialize + ?Sized>(&mut self, part: &T) -> Result {
         let name = type_name::<T>();
         if name.ends_with('>') && name.contains("::cmp::Reverse<") {
@@ -112,6 +113,9 @@ impl ser::Serializer for &mut Encoder {
 
     fn serialize_f32(self, number: f32) -> Result {
         let bits = number.to_bits();
+
+        // Setting the sign bit puts positive numbers last. Negative ones are inverted, so that a
+        // larger magnitude sorts first.
         self.serialize_u32(if number.is_sign_negative() { !bits } else { bits | 1 << 31 })
     }
 

@@ -115,8 +115,12 @@ macro_rules! slices {
 
 slices!(&[T], &[T; LEN] where LEN);
 
-/// Lets `&str` stand for any of the `String`s in a tuple. The brackets collect a mark for each
-/// `&str`, the generic types, and the position and both types of each field.
+/// Lets `&str` stand for any of the `String`s in a tuple. For pairs, this implements `AsKey` for
+/// `(&str, &str)`, `(&str, B)` and `(A, &str)`.
+///
+/// The last rule makes the next field once a `&str` and once generic. The three brackets collect a
+/// mark for each `&str`, the generic types, and the position and both types of each field. The
+/// first rule drops the tuple without a mark, `(A, B)`, which `pointers!` covers.
 macro_rules! tuples_with_str {
     ([] $generics:tt $fields:tt) => {};
     ([$($mark:tt)+] [$($generic:ident)*] [$(($position:tt, $argument:ty, $field:ty))*]) => {

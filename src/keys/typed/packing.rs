@@ -1,5 +1,8 @@
-//! Packs sequences of `u8`. Serde presents them as numbers, of which MessagePack stores half in two
-//! bytes.
+//! Stores the sequences of `u8` in a typed value with one byte for each element. Serde presents
+//! them as numbers, and MessagePack takes two bytes for each number from 128 up.
+//!
+//! `tracer` calls `pack` while it encodes a value, and `value` calls `unpack` before it decodes
+//! one.
 //!
 //! A packed sequence is a MessagePack extension, which becomes an array again before the value is
 //! decoded. No type can therefore tell that it was packed, whatever type has written it.
@@ -12,7 +15,8 @@ use std::borrow::Cow;
 use rmp::{Marker, decode, encode};
 use serde::{Serialize, Serializer};
 
-/// The type of the extension. Text does not contain this byte, so many values need no parsing.
+/// The type of the extension. Text rarely contains this byte, and a value without it needs no
+/// unpacking.
 const PACKED: u8 = 0x7f;
 
 /// Writes a sequence of `u8` to a serializer of `rmp_serde`.
@@ -63,6 +67,9 @@ pub(super) fn next_token(mut input: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     use Marker as M;
 
     let mut is_packed = false;
+
+    // A fixed length includes the marker byte. The `read_*` calls consume the header instead, and
+    // return the length of the payload.
     let len = match M::from_u8(*input.first()?) {
         M::Null
         | M::True

@@ -1,7 +1,14 @@
 //! A deserializer that wraps another one, and notices a type whose decoding may depend on the data.
 //! Such a type calls `deserialize_any`, or ignores a part that was stored.
 //!
-//! It also refuses a sequence of which the type reads only the start.
+//! `value` decodes every typed value through this wrapper, and uses its `Findings` twice. A put
+//! learns whether similar values can later be accepted without decoding them as a check. A read
+//! learns whether it must search for unknown fields.
+//!
+//! A *part* is a field, an element or the content of a variant. It is *opaque* if it is read with
+//! `deserialize_any`, as for an untagged enum, because the wrapper cannot see how it is used.
+//!
+//! The wrapper also refuses a sequence of which the type reads only the start.
 
 use std::fmt;
 

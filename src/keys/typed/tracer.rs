@@ -2,6 +2,12 @@
 //! It reports only the parts that one value of a type can have and another can lack, such as a
 //! variant or the content of an `Option`.
 //!
+//! A *part* is a field, an element or the content of a variant, and its *path* is the series of
+//! fields and variants that leads to it. Each put of a typed value runs this serializer. If all
+//! paths were seen in values that decoded correctly, `value` skips decoding this one as a check. On
+//! request, the serializer replaces one part by a *decoy* of another type, with which `value` tests
+//! whether decoding depends on the data.
+//!
 //! It also [packs](super::packing) vectors and arrays of `u8`.
 
 use std::any::type_name;
@@ -17,7 +23,7 @@ const NONE: u64 = u64::MAX;
 const SOME: u64 = u64::MAX - 1;
 const SKIPPED: u64 = u64::MAX - 2;
 
-/// Returns the hash of a path with one more step.
+/// Returns the hash of a path with one more step. The constants only mix the bits.
 #[inline]
 pub(super) fn extend(path: u64, step: u64) -> u64 {
     (path.rotate_left(29) ^ step).wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -71,6 +77,7 @@ impl<'a> Place<'a> {
         }
     }
 
+    /// Reports the path to `findings`.
     #[inline]
     fn visited(self) -> Self {
         self.findings.visit(self.path);
@@ -178,7 +185,8 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
     }
 
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
-        // A flattened struct looks like this. The names of its fields are data.
+        // A struct with a flattened field is a map of unknown length. The names of its fields
+        // arrive as map keys, which the paths do not cover, so the value must always be read back.
         if len.is_none() {
             self.place.findings.note_dependence_on_data();
         }
@@ -220,7 +228,8 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         name: Name,
         value: &T,
     ) -> Result<S::Ok, S::Error> {
-        // The program's own extension may have the type of a packed sequence.
+        // A MessagePack extension that the program writes itself could be mistaken for a packed
+        // sequence, so the value must always be read back.
         if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME {
             self.place.findings.note_dependence_on_data();
         }
@@ -336,7 +345,8 @@ impl<S: ser::SerializeMap> ser::SerializeMap for Tracer<'_, S> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
-        // A variant that holds a map shares it with the tag, whose name a key may repeat.
+        // If a variant of an internally tagged enum holds a map, the tag becomes an entry of that
+        // map. A key could collide with it, so the value must always be read back.
         if self.place.is_internal_tag::<T>() {
             self.place.findings.note_dependence_on_data();
         }

@@ -18,6 +18,9 @@
 //! them apart, one part is replaced by a *decoy* of another type, and the result is decoded. The
 //! part is *strict* if that fails with "invalid type", and *lenient* otherwise. Each put tests at
 //! most one part, and the paths are cached once all parts are known to be strict.
+//!
+//! Reads decode their values here too. `decode_with_loss` also reports a *loss*, which is a stored
+//! field that the type has ignored (see `keys::losses`).
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -72,8 +75,9 @@ pub(super) struct Findings {
     expects_tags: bool,
     /// The path of the last unit variant.
     last_variant: Cell<u64>,
-    /// The decoy until it has been placed, and then the path of its place.
+    /// The decoy that is still to be placed.
     decoy: Cell<Option<Decoy>>,
+    /// The path of the part that the decoy has replaced.
     replaced: Cell<Option<u64>>,
 }
 
@@ -184,6 +188,8 @@ fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, De
 pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     value: &(impl Serialize + ?Sized),
 ) -> Result<Vec<u8>> {
+    // Once a type is known to have an opaque part, its paths also include the tags of enums. They
+    // then start from another root, so that the paths cached before do not count.
     let plain_root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
     let opaque = extend(plain_root, HAS_OPAQUE_PART);
     let expects_tags = is_proven(opaque);
@@ -215,7 +221,8 @@ fn trace(value: &(impl Serialize + ?Sized), root: u64, findings: &Findings) -> R
     Ok(bytes)
 }
 
-/// Tries the first part that is not known to be strict. Returns true if there is none.
+/// Tests the first part that is not known to be strict with decoys, and caches the result. Returns
+/// true if all parts were already known to be strict.
 fn test_next_part<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
     for decoy in [Decoy::Bool, Decoy::Float] {
         let findings =
@@ -239,8 +246,9 @@ fn test_next_part<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: 
     false
 }
 
-/// Finding out at the next read would be too late. `V` need not be comparable, but its encodings
-/// are. The second one tells apart variants that MessagePack encodes alike.
+/// Fails unless `bytes` decode to `value` again. `V` need not implement `PartialEq`, so this
+/// compares encodings: MessagePack, and also `postcard`, which tells apart variants that
+/// MessagePack encodes alike.
 fn read_back<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + ?Sized),
     bytes: &[u8],

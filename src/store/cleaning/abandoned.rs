@@ -1,5 +1,9 @@
 //! Drops the [temporary](crate::bulk::temporary) keyspaces whose owners are gone.
 //!
+//! Such a keyspace holds the data of an unfinished ingestion or copy, and a crash leaves it behind.
+//! The store's background job calls `discard`. So does each large ingestion or copy before it
+//! starts, because it may need the space.
+//!
 //! The name of such a keyspace contains the id of the node that created it. A node drops those that
 //! have its own id and that it is not using. The leader also drops those of nodes that have left
 //! the store. This adds no data, so it works on a full disk.
@@ -40,7 +44,7 @@ pub(crate) struct Temporaries {
     /// An applied index at which there were no temporary keyspaces. An idle store stays at that
     /// index, and so does not search again.
     none_at: AtomicU64,
-    /// The sequence number of the last write that was proposed for them.
+    /// The sequence number of the last mark or drop that `discard` has proposed.
     #[cfg(feature = "replicated")]
     proposed: AtomicU64,
 }
@@ -154,5 +158,7 @@ fn has_left(writer: &Writer, node: u64) -> bool {
             && status.cluster.is_some_and(|own| own.replica.membership.on_node(node).is_none())
             && host.node().map().is_some_and(|map| !map.hosts(host.group().id(), node));
     }
+
+    // A local store has no other nodes. The keyspace came with the copy of a replica.
     true
 }

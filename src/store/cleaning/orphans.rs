@@ -1,5 +1,8 @@
 //! Removes the index rows of deleted keys from expiring keyspaces.
 //!
+//! A put with a time to live writes an *index row* besides the key (see `keys::layout`). The
+//! *purge* is the background job that follows those rows to delete expired keys.
+//!
 //! A deletion reads nothing, so it cannot know the index rows of its key, and leaves them behind as
 //! *orphans*. The [purge] would remove them only when they are due, which may be years later. The
 //! node that has made the deletion therefore scans the keyspace's index once, and removes each row
@@ -79,6 +82,8 @@ pub(crate) fn credits_of(write: &Write) -> BTreeMap<KeyspaceId, usize> {
         return BTreeMap::new();
     }
     let all = |credit| write.orphans_in.iter().map(move |keyspace| (*keyspace, credit));
+
+    // An ingestion is not a batch, and its deletions cannot be counted.
     let Action::Batch(batch) = &write.action else { return all(UNLIMITED).collect() };
 
     let mut credits: BTreeMap<KeyspaceId, usize> = all(0).collect();
@@ -173,7 +178,8 @@ impl Lap {
         }
     }
 
-    /// Visits up to `limit` rows, and appends the removal of the orphans. An error ends the lap.
+    /// Visits up to `limit` rows, and appends a transaction that removes the orphans to the log. An
+    /// error ends the lap.
     fn advance(
         &mut self,
         writer: &Writer,
@@ -255,7 +261,7 @@ pub(super) fn step(writer: &Writer) -> bool {
     counts.removed >= HURRY_ROWS
 }
 
-/// Runs a whole lap now.
+/// Runs a whole lap now, without needing credit. `Keyspace::compact_range` calls this.
 pub(crate) fn run(writer: &Writer, keyspace: KeyspaceId) -> Result<()> {
     let mut lap = Lap { on_conflict: OnConflict::Wait, ..Lap::new(keyspace) };
     while lap.rest.is_some() {

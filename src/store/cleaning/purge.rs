@@ -11,8 +11,8 @@
 //! | has the row's deadline, which has passed | delete the key |
 //! | has the row's deadline, which is in the future | write a new index row at exactly that deadline |
 //!
-//! Each step is a transaction, so a key that is renewed meanwhile survives. In a replicated store
-//! only the leader does this, by its own clock.
+//! A *step* handles a bounded number of rows. It is a transaction, so a key that is renewed
+//! meanwhile survives. In a replicated store only the leader does this, by its own clock.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -225,6 +225,8 @@ mod tests {
         batch.put_with_ttl(&sessions, "idle", "", TTL).unwrap();
         batch.put_with_ttl(&sessions, "renewed", "", TTL).unwrap();
         batch.commit().unwrap();
+
+        // Each live key has two rows: its data and its index row.
         assert_eq!(rows_after_step(deadline - 1), 4);
 
         sessions.put_with_ttl("renewed", "", 10 * TTL).unwrap();
@@ -246,6 +248,8 @@ mod tests {
         ingest();
         sessions.delete("key").unwrap();
 
+        // The step plans to delete the index row that the deleted key has left. Before it commits,
+        // the second ingestion writes that row again.
         let (snapshot, sequence) = writer.begin_visible();
         let later_ms = writer.now_ms() + TTL.as_millis() as u64;
         let write = prepare(&writer, &snapshot, sequence, keyspace, sessions.layout(), later_ms);
@@ -268,6 +272,8 @@ mod tests {
         disk.advance_clock(TTL / 10);
         assert!(matches!(db.put("key", ""), Err(crate::Error::DiskFull(_))));
 
+        // The index row of `alive` is due, but moving it needs space. Only that key's two rows must
+        // remain.
         step(&writer, deadline - 1).1.unwrap();
         assert_eq!(writer.engine().view().range(keyspace, engine::Range::all()).count(), 2);
     }

@@ -1,5 +1,9 @@
 //! Finds the keyspaces that have expired keys, without any cost for an idle store.
 //!
+//! The job in `purge` calls `Sweep::step` before it deletes anything. An expiring keyspace has
+//! *index rows*, sorted by the time at which the job must look at their keys. The keyspace is *due*
+//! once the first of those times has passed.
+//!
 //! A *sweep* reads the first index row of each expiring keyspace, which has its earliest time. Each
 //! step covers a bounded number of keyspaces. The next sweep begins only when the store has been
 //! written since the last one began, or when the earliest time that it found has passed. An idle
@@ -74,7 +78,8 @@ pub(crate) fn expiring_keyspaces(view: &View) -> Vec<(KeyspaceId, Layout)> {
     layouts.filter(|(_, layout)| layout.expires()).collect()
 }
 
-/// A keyspace whose index cannot be read counts as due, so that the deletion reports the error.
+/// Returns the time of a keyspace's first index row. If that cannot be read, the keyspace counts as
+/// due, so that the purge reports the error.
 fn earliest_deadline(view: &View, keyspace: KeyspaceId) -> Deadline {
     let index = due_bounds(Deadline::NEVER.0 - 1).to_range();
     let Some(row) = view.range(keyspace, index).next() else { return Deadline::NEVER };

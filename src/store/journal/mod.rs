@@ -118,6 +118,7 @@ pub(crate) struct Journal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     cache: PageCache,
+    /// A number that differs for each opening of the store, and starts each record.
     salt: u32,
     pairs: [Mutex<FilePair>; PAIRS],
 }
@@ -241,9 +242,10 @@ impl Journal {
             }
         };
 
-        // An empty record follows, and the next write replaces it. Without it, corruption of the
-        // last entry would look like a write that the process did not finish. Its index bounds those
-        // of the whole file, so that recovery can judge a page that it cannot read.
+        // An end record follows, and the next write replaces it. Without it, corruption of the last
+        // entry would look like a write that the process did not finish. The end record has the
+        // highest index in the file, so that recovery can tell whether an unreadable page may hide
+        // a needed entry.
         half.highest = half.highest.max(record.index);
         let end = Record { index: half.highest, previous: record.index, entry: &[], ..record };
         record.encode(self.salt, &mut pair.record);
@@ -406,9 +408,11 @@ impl Contents {
         Ok(Self { cache, salt, bytes, unreadable })
     }
 
-    /// Returns the error of an unreadable page, unless the file's series of records is seen to end
-    /// before that page, or to hold no entry after `last`. A file that `may_be_reused` can also hold
-    /// the ends of earlier series.
+    /// Fails if an unreadable page may hide an entry after `last`, the end of the recovered WAL.
+    ///
+    /// A *series* is the records of one use of the file, up to their end record. The page is
+    /// harmless if the current series ends before it, or has no entry after `last`. A file that
+    /// `may_be_reused` can also hold the end records of earlier series.
     fn check_unreadable(self, last: Index, may_be_reused: bool) -> Result<()> {
         let Some((offset, error)) = self.unreadable else { return Ok(()) };
         let end_in = |bytes| records(self.salt, bytes).find(|record| record.entry.is_empty());
@@ -549,7 +553,7 @@ mod tests {
         open_in(disk, CACHE).unwrap()
     }
 
-    /// Leaves a journal with these bytes in a new store.
+    /// Leaves a journal with these bytes in a new store. Its name states `CACHE` and the salt 7.
     fn with_journal(bytes: &[u8]) -> Arc<SimulatedDisk> {
         let disk = SimulatedDisk::new(1);
         drop(open(&disk));
@@ -602,6 +606,7 @@ mod tests {
         disk.power_cut();
         disk.make_unreadable(&path, 0);
 
+        // The bad sector hides entry 12, so it is harmless only if the WAL has that entry.
         let check = |last| Contents::read(&*disk, &path)?.check_unreadable(Index(last), false);
         assert!(check(11).is_err());
         assert!(check(12).is_ok());
@@ -609,7 +614,8 @@ mod tests {
 
     #[test]
     fn a_missing_record_is_corruption_only_if_the_page_cache_has_survived() {
-        // The second entry had been applied, or had been written to the pair of the third.
+        // Entry 2 is missing. The record of entry 3 proves that it was written, either by `applied`
+        // or by `previous`.
         for third in [[3, 2, 0], [3, 0, 2]] {
             let disk = with_journal(&encode_puts(&[[1, 0, 0], third]));
             for cache in [PageCache(6), PageCache::UNKNOWN] {
@@ -806,6 +812,8 @@ mod tests {
             drop(first);
             disk.restart();
 
+            // This write gets index 1 and so closes the gap. If the old journal came back after the
+            // power cut, its entry 2 would add a second key.
             let db = open(&disk);
             db.put("new", "").and_then(|()| db.sync()).unwrap();
             disk.power_cut();

@@ -1,5 +1,8 @@
 //! Reads the records that another process adds to its [journal](super).
 //!
+//! The journal has the writes that are acknowledged but not yet synced to the WAL. A read-only
+//! store needs those too, so `catch_up` calls this module before it reads the WAL.
+//!
 //! From its start, a file holds a chain of records, each of which has the index of the one before.
 //! An empty end record ends the chain, and the writer's next record overwrites it. A reader
 //! therefore continues at the end record. If the file's first record has changed, the writer has

@@ -3,6 +3,9 @@
 //! The store knows a machine only as a function from bytes to a batch and a reply. A command must
 //! see all earlier writes, including the *pending* ones, which are in the log but not visible yet.
 //! `PendingWrites` keeps those in an overlay on top of a view.
+//!
+//! Commands are run by the `Writer` of a local store, or by the executor of a replicated store's
+//! leader.
 
 #![cfg_attr(not(feature = "replicated"), allow(dead_code))]
 
@@ -141,8 +144,10 @@ impl MachineSlot {
 /// first batch, and none after the last.
 #[derive(Default)]
 pub(crate) struct PendingWrites {
-    /// Each encoded batch, with the number at which `forget_through` may forget it.
+    /// Each encoded batch, with the number at which `forget_through` may forget it: a log index in
+    /// a local store, and the number of the executor's round in a replicated one.
     batches: VecDeque<(u64, Vec<u8>)>,
+    /// The total size of `batches`, in bytes.
     len: usize,
     overlay: Overlay,
     /// The bytes of the visible batches that are still in the overlay.

@@ -1,5 +1,8 @@
 //! The keys of recent writes, against which transactions are validated.
 //!
+//! The `Writer` records the keys of each write, its *footprint*, when it appends the write. A
+//! committing transaction conflicts if a footprint after its snapshot overlaps its `ReadSet`.
+//!
 //! Writes are identified by a *sequence number*, which increases in log order. In a local store it
 //! is the log index. A replicated store counts the writes of this process.
 //!
@@ -357,6 +360,8 @@ mod tests {
             watch
         });
 
+        // Write 1 (`a`) is in the snapshot, write 2 (`b`) follows it, and `c` is never written. The
+        // long keys then push both writes out of the history.
         let long_key = vec![0; engine::KEY_LEN_MAX];
         let ballast = std::iter::repeat_n(&long_key[..], SIZE_MAX / long_key.len() + 1);
         for (sequence, key) in (1..).zip([&b"a"[..], b"b"].into_iter().chain(ballast)) {

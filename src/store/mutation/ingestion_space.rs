@@ -10,6 +10,9 @@
 //! 3. It proposes the entry that adds them to the store.
 //!
 //! A claim ends when its staging keyspace has been ingested or dropped.
+//!
+//! `bulk::ingest` takes these steps at its commit. It reaches the other replicas through
+//! `replicated_log::preparation`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

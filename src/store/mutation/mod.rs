@@ -50,7 +50,9 @@ pub(crate) struct Write {
     pub reads: Option<Reads>,
     /// The expiring keyspaces in which it deletes keys, and so may leave their index rows behind.
     pub orphans_in: Vec<KeyspaceId>,
-    /// Set when a write other than a batch enters the WAL of a local store.
+    /// Set when a write other than a batch enters the WAL of a local store. From then on, an
+    /// ingestion must keep its tables even if its commit fails, because recovery may find the
+    /// entry.
     pub is_appended: AtomicBool,
 }
 
@@ -68,7 +70,8 @@ pub(crate) enum Action {
     Request(Vec<u8>),
 }
 
-/// The reaction of a committing transaction to another write, or another's claim.
+/// How a committing transaction reacts to a conflicting write, or to keys that a retried
+/// transaction has claimed (see `turns`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnConflict {
     /// It waits for the claim to end, and reports a conflict only once the other write is visible.

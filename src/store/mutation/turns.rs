@@ -1,5 +1,9 @@
 //! The wait queue that keeps a contended transaction from starving.
 //!
+//! After a conflict, `Db::transact` waits here before it runs its closure again. The `Writer`
+//! checks other writes with `blocks`, and makes them wait here too if they would disturb that
+//! closure.
+//!
 //! The queue is called the *line*, and an entry in it a *place*. Each place has a [`Claim`]: the
 //! keys that its owner expects to read and to write. Two claims conflict if one reads what the
 //! other writes. The *turn* of a place begins when no earlier claim conflicts with it, so turns on

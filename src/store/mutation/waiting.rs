@@ -24,7 +24,8 @@ use crate::store::mutation::lock;
 /// journal its pages, whereas new memory would make writes wait for page faults.
 const UNSYNCED_LEN_MAX: usize = 2 << 20;
 
-/// Syncs the WAL at most one interval after the first write that has not been synced.
+/// Syncs the WAL at most one interval after the first write that has not been synced. This bounds
+/// the writes at `Durability::Memory` that a power cut can lose.
 pub(crate) struct PeriodicSync {
     job: Job,
     unsynced: Arc<Unsynced>,

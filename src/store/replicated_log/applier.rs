@@ -1,5 +1,9 @@
 //! The state machine that every replica of a replicated store runs on the committed requests.
 //!
+//! A *request* is one write of a process, numbered within that process's *session*. A *command* is
+//! a call of the program's `Machine`, which the leader has run before logging it. A transaction's
+//! *proof* is its read ranges with hashes of their contents.
+//!
 //! Every decision depends only on the entry and on the replicated state, so all replicas agree on
 //! it:
 //!
@@ -203,6 +207,9 @@ impl RequestApplier {
         let ops = engine::Batch::decode(batch).flatten();
         let footprint =
             Footprint::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)));
+
+        // If a command has changed keys that a retried transaction has claimed, later commands must
+        // wait for that transaction (see `turns`).
         if command_reply.is_some() {
             self.0.turns.contest(&footprint);
         }
@@ -483,6 +490,8 @@ mod tests {
         let mut other = open_session(&log, 2);
         assert_eq!(log.attempt(&mut other, &["other"]), 1);
 
+        // Request 1 of `lost` collides with the other owner's and is refused, but request 2 is
+        // executed.
         assert_eq!(log.attempt(&mut lost, &["first", "second"]), 0);
         let has = |key: &[u8]| log.db.get(KeyspaceId::DEFAULT, key).unwrap().is_some();
         assert!(!has(b"first") && has(b"second"));
@@ -511,6 +520,8 @@ mod tests {
             let session = log.session();
             let create = |name| engine::keyspace_create_entry(name).unwrap();
             let remove = |id| engine::keyspace_drop_entry(KeyspaceId(id));
+
+            // `gone` gets the keyspace ID 2, and `kept` gets 3.
             for (number, entry) in (1..).zip([create("gone"), create("kept"), remove(2)]) {
                 assert_eq!(log.change_keyspaces((session, number), &entry), Outcome::Done);
             }
@@ -554,8 +565,12 @@ mod tests {
         }
     }
 
-    /// The first hash is wrong on purpose, which shows whether the replica has computed it. The write
-    /// in between changes no value.
+    /// A proof hashes its ranges in *parts* of 256 KiB. The first part's hash is wrong on purpose,
+    /// so a conflict shows that the replica has computed it. The write to `key` in between changes
+    /// no value.
+    ///
+    /// That write is outside the prefix `other`, but a restarted replica no longer knows that. It
+    /// is inside the prefix `k`, but a large value under `k` pushes it into the second part.
     #[test]
     fn a_part_is_read_again_only_if_it_may_have_been_written() {
         for (prefix, first_len, is_restarted, expected) in [
@@ -570,6 +585,8 @@ mod tests {
             log.db.put(KeyspaceId::DEFAULT, b"k", &vec![0; first_len]).unwrap();
             log.put((session, 1), b"", "");
             let mut proof = log.prove(Bounds::of_prefix(prefix));
+
+            // The hash follows the index (8 bytes) and a flag.
             proof[9] ^= 1;
 
             log.put((session, 2), b"", "");

@@ -1,5 +1,9 @@
 //! Runs the commands of a program's machine on the leader, and replaces each by its result.
 //!
+//! The Raft group calls this through the trait `Executor`. Each request has a number within its
+//! sender's *session*, by which the applier skips repeated requests and those that arrive too
+//! early.
+//!
 //! From the first command of a term on, all requests pass through here before they are logged. A
 //! *round* handles the requests of one proposal. Every request stays one log entry, so it keeps its
 //! own position, and the [applier](super::applier) still decides its outcome.
@@ -274,6 +278,8 @@ impl Executor for CommandExecutor {
 
     fn end_round(&mut self, _: &mut Vec<u8>) -> bool {
         self.view = None;
+
+        // `execute` has returned all entries, so the round adds none of its own.
         false
     }
 

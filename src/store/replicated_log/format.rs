@@ -1,4 +1,11 @@
 //! The log entries, replies and internal rows of a replicated store. See `docs/format/library.md`.
+//!
+//! Each write is logged as a *request*, numbered within its process's *session* so that a retry is
+//! executed only once. The proposer encodes requests, and every replica's applier decodes them and
+//! answers with a `Reply`.
+//!
+//! After the entry's header, a request has its session (8 bytes), its number (8), its owner (4) and
+//! a `Body`, which starts with a tag (1). Numbers are little-endian.
 
 use strandline_engine as engine;
 use strandline_engine::{EntryHeader, EntryKind, Index, KeyspaceId};
@@ -19,9 +26,9 @@ pub(crate) const FOLLOWING_REQUEST: EntryKind = EntryKind(34);
 /// The keyspace of the cached replies and of the rows below. It is the first that a group creates.
 pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
 
-/// The index of a request without effect is stored in the internal row number
-/// `index % SKIPPED_SLOTS`. Reusing these slots bounds their space. It affects only a change feed
-/// that is at least this many entries behind, which then gets `ChangesTrimmed`.
+/// The change feed must skip the requests that had no effect. The applier stores the index of each
+/// in the internal row number `index % SKIPPED_SLOTS`. Reusing these slots bounds their space. It
+/// affects only a feed that is at least this many entries behind, which then gets `ChangesTrimmed`.
 pub(crate) const SKIPPED_SLOTS: u64 = 1 << 20;
 
 /// The most bytes of a batch. The rest of the engine's limit is left for the internal rows.
@@ -47,7 +54,8 @@ pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
 pub(crate) enum Body<'a> {
     /// Applies a batch, if the [proof](super::proof) is empty or still holds.
     Write { proof: &'a [u8], batch: &'a [u8] },
-    /// Announces a claim for a turn of this length, or [ends](END_OF_TURN) it. It changes no data.
+    /// Asks all nodes to hold back writes that conflict with a retried transaction for this long
+    /// (see `turns`), or [ends](END_OF_TURN) that. It changes no data.
     Claim { id: PlaceId, length_ms: u32, claim: Claim },
     /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),

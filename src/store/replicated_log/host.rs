@@ -1,4 +1,7 @@
 //! The interface from a store to the node that runs its replica, which is real or simulated.
+//!
+//! The proposer submits writes through it, reads use it to wait until the replica is current, and
+//! feeds to wait for commits and elections.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -13,8 +16,8 @@ use crate::{Error, Leadership, Result};
 
 pub(crate) type Wait<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// The Raft node below a store. A cluster test replaces it by a simulated one. The methods without
-/// a comment are those of [`GroupHandle`].
+/// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test
+/// replaces the node by a simulated one.
 pub(crate) trait Host: Send + Sync {
     /// Returns the node and its group, unless they are simulated.
     fn real(&self) -> Option<&RealHost>;
@@ -26,10 +29,14 @@ pub(crate) trait Host: Send + Sync {
     /// Proposes `entries`, and reports the outcome to `waiter`. They are either the opening of a
     /// session, or consecutive writes of which the first has the sequence number `first`.
     fn submit(&self, first: u64, entries: Vec<Vec<u8>>, waiter: Waiter);
+    /// Makes the group handle the proposals that were submitted.
     fn flush(&self);
+    /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>>;
 
+    /// Completes when more entries may have been applied.
     fn progress(&self) -> Wait<'_>;
+    /// Completes when the leader may have changed.
     fn role_change(&self) -> Wait<'_>;
     /// Returns the index up to which this node's log is committed and applied.
     fn committed(&self) -> Result<Index>;

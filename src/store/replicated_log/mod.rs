@@ -187,6 +187,8 @@ impl ReplicatedLog {
         if !matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST) {
             return Ok(None);
         }
+
+        // The applier stores the index of each request without effect in a ring of internal rows.
         let slot = self.host().engine().get(INTERNAL, &skipped_key(entry.index))?;
         let skipped =
             slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes);

@@ -1,5 +1,9 @@
 //! Prepares the other replicas for an ingestion, before its entry is proposed.
 //!
+//! The data has already reached them through the log, as batches in a temporary *staging* keyspace.
+//! Each replica must turn those into tables, and cannot refuse once the entry is committed.
+//! `Ingestion::commit` therefore calls `prepare`, and each node's `PreparationService` answers.
+//!
 //! The ingesting node makes two kinds of request to each replica that holds data:
 //!
 //! 1. It claims the [disk space](crate::store::mutation::ingestion_space) for the tables. If a
@@ -96,6 +100,8 @@ impl PreparationService {
             // and reports it.
             let prepare = move || drop(space.prepare(staging, Index(last)));
             let Ok(thread) = thread::Builder::new().name("ingestion".into()).spawn(prepare) else {
+                // Without a thread, report the end so that nobody waits. Applying the entry writes
+                // the tables.
                 return Ok(true);
             };
             threads.insert((group, staging), thread);

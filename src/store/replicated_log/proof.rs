@@ -1,6 +1,10 @@
 //! The *proof* of what a transaction has read: its key ranges, and hashes of the pairs in them. If
 //! a later state gives the same hashes, the transaction would read the same there, and may commit.
 //!
+//! The writing node does not know the concurrent writes of other nodes. It therefore calls `prove`
+//! at the commit and logs the result with the batch. Every replica calls `Proof::holds` before it
+//! applies that batch.
+//!
 //! Comparing version numbers would be cheaper, but the replicas could disagree: one may have
 //! compacted away a tombstone that another still has. The live pairs are the same on all of them.
 //!

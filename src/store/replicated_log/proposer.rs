@@ -1,5 +1,9 @@
 //! Proposes one process's writes to its Raft group, in order and exactly once.
 //!
+//! An *attempt* is one proposal with one or more writes. The session numbers the writes, so that
+//! the replicas recognize a repeated one. A write is *uncertain* if an attempt with it has ended
+//! without a known outcome. A *setback* is any reason to propose writes again.
+//!
 //! A write passes through these states:
 //!
 //! 1. *Queued.* `push` gives it a sequence number, and returns a `Ticket`.
@@ -93,6 +97,7 @@ struct State {
     is_stopped: bool,
 }
 
+/// A write that is queued or proposed.
 struct Job {
     write: Arc<Write>,
     submitted: Instant,

@@ -1,8 +1,9 @@
 //! The keys that the latest entries have written, whichever node has proposed them.
 //!
-//! A proof has the index of its transaction's snapshot. If no later entry has written to the ranges
-//! of one of its parts, the hash of that part must still be the same, and the replica need not
-//! compute it. That keeps a long scan from delaying the writes behind it.
+//! Each replica's applier records them, to validate transactions faster. A transaction carries a
+//! *proof*: the index of its snapshot, and the ranges that it has read, in *parts* with a hash
+//! each. If no later entry has written to a part, its hash must still be the same, and the replica
+//! need not compute it. That keeps a long scan from delaying the writes behind it.
 //!
 //! This is only an optimisation. A replica that has just restarted knows no recent writes, computes
 //! all hashes, and reaches the same decision.
@@ -15,7 +16,7 @@ use strandline_engine::Index;
 use super::proof::Proof;
 use crate::store::mutation::history::Footprint;
 
-/// The memory for the footprints, in bytes.
+/// The memory for the recorded keys, in bytes. A `Footprint` holds those of one write.
 const SIZE_MAX: usize = 16 << 20;
 
 #[derive(Default)]

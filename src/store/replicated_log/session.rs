@@ -283,6 +283,8 @@ mod tests {
         use Outcome::{Done, Early, Expired};
         let refused = || Err(Failure::Refused(Refusal::DiskFull));
 
+        // Each case has the outcomes of three attempts with one request each, the number of
+        // requests that finish, and the number that may have taken effect without finishing.
         for (ends, finished, unknown) in [
             ([Ok(Done), Ok(Done), Ok(Done)], 3, 0),
             ([Ok(Done), refused(), Ok(Early)], 1, 0),
@@ -298,6 +300,8 @@ mod tests {
             }
 
             let mut finish = |at: usize| session.finish_attempt(completion(at as u64, &ends[at]));
+
+            // The outcomes arrive newest first, so nothing finishes before the last of them.
             assert_eq!([2, 1, 0].map(|at| finish(at).len()), [0, 0, finished], "{ends:?}");
             assert_eq!(session.setback().is_some(), finished < 3, "{ends:?}");
             assert_eq!(session.give_up(), unknown, "{ends:?}");

@@ -1,10 +1,15 @@
-//! Compares what the callers are told with what the replicas apply.
+//! Compares what the callers in a cluster test are told with what the replicas apply.
+//!
+//! The simulated host reports each proposal and each outcome, and `AuditedApplier` each applied
+//! entry. A write must be executed at most once, in the order of its process, and alike on all
+//! replicas.
 //!
 //! Each write gets an id that does not depend on its session. The id travels in two fields of the
 //! entry's header that only the Redis server uses.
 //!
-//! A machine need not be deterministic, so its commands cannot be run again. Instead each run leaves
-//! a proof of what it has read, which must hold in the state to which its result is applied.
+//! A machine need not be deterministic, so its commands cannot be repeated as a check. Instead each
+//! *run*, which is one execution of a command on a leader, leaves a *proof*: hashes of what it has
+//! read. The proof must hold in the state to which the run's result is applied.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -33,6 +38,7 @@ const SHOWN_LEN_MAX: usize = 200;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProcessId {
     pub node: u64,
+    /// Counts the starts of the node.
     pub lifetime: u64,
 }
 
@@ -54,7 +60,8 @@ type RunKey = (u64, Vec<u8>, Vec<u8>);
 pub(super) struct Audit {
     pub history: History,
     pub stats: Stats,
-    /// The processes that have recovered the state on their own disk.
+    /// The processes that have recovered the state on their own disk. Any state that they restore
+    /// later is a Raft snapshot.
     pub started: Vec<ProcessId>,
     show_command: fn(&[u8]) -> String,
     show_reply: fn(&[u8]) -> String,
@@ -245,6 +252,8 @@ impl Audit {
             ensure!(first == (id, reply), Agreement, "two replicas differ at entry {index}");
             return Ok(());
         }
+
+        // This entry decides nothing: it is a retry that got the cached reply, or was not executed.
         if reply.index != index || !reply.outcome.is_final() {
             return Ok(());
         }

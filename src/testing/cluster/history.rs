@@ -1,5 +1,5 @@
-//! The events of a run, as a failed cluster test prints them. They show the program's own commands
-//! and replies.
+//! The events of one seed of a cluster test, which a failure prints. `scenario` adds faults and
+//! elections, and `audit` adds the program's commands and replies.
 
 use std::fmt::Display;
 
@@ -19,6 +19,7 @@ pub(super) struct History {
 struct Line {
     time: Time,
     text: String,
+    /// Whether the event belongs in the summary, even if it is not among the last.
     is_notable: bool,
 }
 

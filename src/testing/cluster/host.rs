@@ -1,5 +1,9 @@
-//! The [`Host`] of a simulated store. It queues the requests of the process's threads for the event
-//! loop, and keeps what that has last seen of the replica.
+//! The [`Host`] of a store in a cluster test, which stands in for a real Raft node.
+//!
+//! The program's threads never call the simulated replica. They queue their proposals and reads
+//! here, and the event loop in `scenario` takes them. In return, the loop stores the replica's
+//! leader and commit index here. Proposals and outcomes are also reported to the `Audit`, which
+//! checks them.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -35,6 +35,8 @@ pub use speculation::Speculation;
 const SEEDS: &str = "STRANDLINE_SEEDS";
 const SEEDS_DEFAULT: u64 = 24;
 
+/// The faults of a cluster of three. Every seed has those that are `On`, and chooses among the
+/// `Free` ones.
 const PROFILE: Profile = {
     use FaultClass::*;
     Profile {
@@ -127,7 +129,8 @@ where
 
     let mut acknowledged = 0;
     for (seed, is_replayed) in replayed.into_iter().chain((1..=count).map(|seed| (seed, false))) {
-        // The first runs are short, so that a shallow bug has a short history.
+        // A `Swarm` is the faults and the cluster shape that one seed chooses. The first seeds get
+        // less time for faults, so that a shallow bug has a short history.
         let mut swarm = Swarm::generate(seed, &PROFILE);
         swarm.shape.fault_phase = seed.min(10) * 200 * MILLISECOND;
 

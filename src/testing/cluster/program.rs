@@ -1,4 +1,8 @@
-//! The program under test, and the thread that runs it in each process.
+//! The program under a cluster test, and the thread that runs it in each simulated process.
+//!
+//! `scenario` calls `serve` whenever a node starts. That registers the program's machine, and calls
+//! its clients until each has succeeded after the end of the faults. A *run* is the simulation of
+//! one seed.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,10 @@
-//! One run of a program: its faults, the time in which it must recover, and the final checks.
+//! Simulates one seed of a cluster test: a phase of faults, the time in which the program must
+//! recover, and the final checks.
+//!
+//! The driver of `strandline_simulation` owns the replicas, disks and network, which together are
+//! the *world*, and calls this module through `Scenario`. This module adds a store and the
+//! program's threads to each node. The *swarm* is the faults and the cluster shape that the seed
+//! has chosen.
 //!
 //! Crashes and partitions are mostly aimed at the leader. Besides, proposals are held up on their
 //! way to the replica and their outcomes are lost, so that a short run has many unknown outcomes.
@@ -99,7 +105,7 @@ enum Event {
 struct Process {
     id: ProcessId,
     applier: Arc<ApplierState>,
-    /// They exist once the replica has been opened.
+    /// `None` until the replica has been opened.
     store: Option<(Db, Arc<SimulatedHost>)>,
     threads: Vec<Thread>,
     readers: BTreeMap<u64, Reader>,
@@ -334,6 +340,9 @@ impl<P: Program> Cluster<P> {
         }
 
         let waiter = &mut proposal.waiter;
+
+        // Of all proposals, 2% are delayed and 2% lose their reply. For 6%, the proposer is told
+        // that the outcome is unknown, although the proposal continues.
         match world.random.below(100) {
             0..2 => return world.random.below(DELAY_MAX),
             2..4 => waiter.sink = Arc::<Mutex<Vec<Completion>>>::default(),
@@ -346,6 +355,7 @@ impl<P: Program> Cluster<P> {
         0
     }
 
+    /// Injects a fault, and schedules the next one. The chances are per mille.
     fn strike(world: &mut World<P>) {
         world.queue.after(100 * MILLISECOND + world.random.below(800 * MILLISECOND), Event::Fault);
         if world.swarm.has(FaultClass::Blackouts) && world.random.chance(150) {

@@ -1,4 +1,9 @@
-//! Transactions that skip the validation within their process, so that only the replicas judge them.
+//! Transactions that skip the validation within their process, so that only the replicas judge
+//! them.
+//!
+//! A real transaction with stale reads is usually refused before it is proposed. Strandline's own
+//! simulator uses this module to get such transactions into the log, and so tests how replicas
+//! check a *proof*: the hashes of what a transaction has read.
 
 use std::sync::Arc;
 

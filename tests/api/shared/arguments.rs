@@ -26,7 +26,7 @@ fn borrowed_arguments_stand_for_owned_ones() {
     assert_eq!(blobs.get(vec![0]).unwrap().unwrap(), "raw");
 }
 
-/// Equal hash sets have different bytes.
+/// Equal hash sets can have different encodings, so comparing bytes would fail here.
 #[test]
 fn a_typed_compare_and_swap_compares_values() {
     let (_place, db) = open();

@@ -64,7 +64,7 @@ fn many_async_writes_complete_from_one_thread() {
         future
     }
     let (place, db) = open();
-    // More than one round takes.
+    // The queue of async writes commits at most 1,024 together, so these need several passes.
     let mut writes: Vec<_> =
         (0..3000).map(|key| Box::pin(sendable(db.put_async(key.to_string(), "")))).collect();
     while !writes.is_empty() {
@@ -168,7 +168,8 @@ fn a_cancelled_write_never_lands_after_a_later_one() {
     for round in 0..50 {
         let mut earlier = Box::pin(db.put_async("key", "cancelled"));
         block_on(poll_once(&mut earlier));
-        // A future that is forgotten rather than dropped cannot withdraw its write.
+        // Every other future is dropped here. The rest stay alive without being polled, so their
+        // writes are not withdrawn.
         let kept = (round % 2 == 0).then_some(earlier);
         db.put("key", "acknowledged").unwrap();
         block_on(db.put_async("other", "")).unwrap();
@@ -184,7 +185,8 @@ fn queued_writes_are_charged_to_the_budget_until_they_are_cancelled() {
     let db = place.open(&Db::options().memory_budget(budget.clone()));
     let idle = budget.usage().reserved;
 
-    // The second attempt of a transaction holds back the queue.
+    // A retried transaction has a *turn*, during which writes to the keys that it read must wait.
+    // The first attempt causes its own conflict, so that the second keeps the async writes queued.
     let mut attempts = 0;
     let hold_back = |tx: &mut strandline::Transaction| {
         attempts += 1;
@@ -200,6 +202,8 @@ fn queued_writes_are_charged_to_the_budget_until_they_are_cancelled() {
             writes.retain_mut(|write| block_on(poll_once(write)).is_none());
             assert!(budget.usage().reserved >= idle + ((writes.len() / 2) << 20));
             drop(writes);
+
+            // The queue may already have taken about 4 MiB to commit, which cannot be withdrawn.
             assert!(budget.usage().reserved < idle + (6 << 20));
         }
         tx.put(&db, "done", "")

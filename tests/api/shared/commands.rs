@@ -1,4 +1,5 @@
-//! The commands of a program's machine.
+//! The commands of a program's machine. Each successful command of the test machine, `Counter`,
+//! adds 1 to a count and returns it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -51,6 +52,8 @@ fn async_commands_and_writes_of_any_size_keep_their_order_and_share_syncs() {
     let counts = Counter::open(&db).counts;
     let syncs = db.statistics().unwrap().syncs;
 
+    // Every hundredth step sets the count with a plain write, and the commands after it must
+    // continue from there. One write is so large that commands must wait until it is applied.
     let step = async |number: u64| match number % 100 {
         0 => {
             let mut batch = db.batch();
@@ -103,6 +106,8 @@ fn a_slow_transaction_finishes_beside_a_stream_of_commands_on_its_key() {
             attempts += 1;
             let count = tx.get(&counts, 0)?.unwrap();
             std::thread::sleep(Duration::from_millis(100));
+
+            // Any error ends the retries, and so fails the test if the transaction starves.
             if attempts > 30 { Err(Error::Closed) } else { tx.put(&counts, 0, count + 1_000_000) }
         });
         is_done.store(true, Ordering::Relaxed);

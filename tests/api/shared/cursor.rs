@@ -1,4 +1,4 @@
-//! The cursor.
+//! Tests of a cursor's moves, and of the keys that they count as read in a transaction.
 
 use std::time::Duration;
 
@@ -66,6 +66,7 @@ fn a_transaction_reads_what_its_cursor_passes_but_not_what_it_jumps_over() {
         db.put(key, "").unwrap();
     }
 
+    // The cursor passes `b` to `d`, jumps to `w`, and passes from `x` back to `m`.
     for (rival, conflicts) in [("c", true), ("p", true), ("g", false), ("y", false)] {
         let mut tx = db.transaction();
         assert_eq!(walk(&mut tx.view(&db).cursor(..), ">b + >w -"), "b d x m");

@@ -35,6 +35,9 @@ fn an_ingestion_changes_several_keyspaces_at_its_commit() {
     other.put("b", "meanwhile").unwrap();
     assert_eq!(other.keyspace_names().unwrap(), ["default", "replaced"]);
     let before = db.snapshot();
+
+    // The ingestion changes the range from `b` to `d`. Only a transaction that reads inside it
+    // conflicts.
     let [mut inside, mut outside] = [other.transaction(), other.transaction()];
     inside.get(&other, "b").and_then(|_| inside.put(&other, "z", "inside")).unwrap();
     outside.get(&other, "a").and_then(|_| outside.put(&other, "z", "outside")).unwrap();
@@ -87,7 +90,8 @@ fn an_ingestion_that_is_dropped_refused_or_interrupted_changes_nothing() {
     db.close().unwrap();
     assert!(matches!(interrupted.commit(), Err(Error::Closed)));
 
-    // The next one discards what that has left, but not what another one is still filling.
+    // A new ingestion discards the data of the interrupted one, but not that of one which is still
+    // being filled.
     let db = place.open(&Db::options());
     let ingestions = ["first", "second"].map(|key| {
         let mut ingestion = db.ingest();
@@ -136,6 +140,7 @@ fn a_feed_finds_an_ingested_keyspace_that_has_been_swapped_since() {
     ingestion.commit().unwrap();
     db.swap_keyspaces("users", "users-new").unwrap();
 
+    // The feed passes the ingestion and then the swap, and resolves the name as of each.
     for expected in ["new", "old"] {
         feed.next_timeout(PATIENCE).unwrap().unwrap();
         assert_eq!(keys(feed.keyspace("users-new").unwrap().unwrap().iter()), expected);

@@ -35,7 +35,9 @@ fn keyspaces_in_one_table_have_their_own_compression_and_cache_priority() {
     assert!(hot.estimate_size(..).unwrap() > 30_000);
     assert!(warm.estimate_size(..).unwrap() < 5_000);
 
-    // Either of the large keyspaces is twice the size of the cache.
+    // `scan` returns the cache misses. Either of the large keyspaces is twice the size of the
+    // cache. `archive` has a low priority and must evict neither small one. `bulk` must not evict
+    // `hot`.
     let scan = |keyspace: &Keyspace| misses(&db, || assert!(keyspace.iter().count() > 0));
     assert!([&hot, &warm, &archive, &archive].map(scan)[3] > 0);
     assert_eq!([&hot, &warm].map(scan), [0, 0]);

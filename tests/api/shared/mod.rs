@@ -1,4 +1,8 @@
-//! Tests that run unchanged on a local store and on a follower of three.
+//! Tests that run unchanged on a local store and on a follower in a cluster of three.
+//!
+//! `local` and `follower` both include this module, and each defines its own `Place`, which owns
+//! the directories. `Place::elsewhere` returns another node's handle in the cluster, and a clone
+//! for a local store.
 
 mod arguments;
 mod basics;

@@ -185,6 +185,8 @@ fn a_transaction_conflicts_if_a_key_that_it_saw_has_expired() {
         tx.put(&db, "result", "ada").unwrap();
         assert!(matches!(tx.commit(), Err(Error::Conflict)));
     }
+
+    // A transaction does not depend on the deadline of a key that it has put itself.
     assert!(own.get(&leases, "other").unwrap().is_some());
     own.put(&db, "result", "bob").unwrap();
     own.commit().unwrap();

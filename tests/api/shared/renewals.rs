@@ -1,4 +1,7 @@
 //! The space that keys with a time to live take.
+//!
+//! Each such put also writes an *index row*, by which the background job finds the key when it
+//! expires. Renewing or deleting keys must not let those rows pile up.
 
 use std::time::Duration;
 
@@ -9,6 +12,7 @@ use crate::wait_for;
 
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
 
+/// Returns a key that looks random, so that it compresses badly.
 fn key(number: u32) -> String {
     format!("{:032x}", u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
 }
@@ -51,7 +55,8 @@ fn space_follows_the_live_keys() {
     }
     assert_eq!(left, 0);
 
-    // The background job does the same, in a commit of its own.
+    // The background job removes such rows too, in a commit of its own. `compact_range` then finds
+    // none, so the position stays the same.
     renew(&db, &sessions, 1);
     let mut batch = db.batch();
     batch.delete_range(&sessions, "0"..).unwrap();
@@ -65,12 +70,16 @@ fn space_follows_the_live_keys() {
 fn the_index_rows_of_keys_that_an_ingestion_deletes_are_removed() {
     let (_place, db) = open();
     let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+
+    // A small ingestion is committed as a batch, and a large one as tables.
     for len in [0, 1 << 20] {
         renew(&db, &sessions, 1);
         let mut ingestion = db.ingest();
         ingestion.delete_range(&sessions, "0"..).unwrap();
         ingestion.put(&db, "other", vec![7; len]).unwrap();
         let deleted = ingestion.commit().unwrap();
+
+        // Nothing else writes, so a further commit is the background job's removal of the rows.
         wait_for(|| (db.position() > deleted).then_some(()));
     }
 }

@@ -1,4 +1,8 @@
 //! Isolation of transactions and compare-and-swap.
+//!
+//! The store validates a transaction against its *history*, which holds up to 8 MiB of recently
+//! written keys. Tests overflow it with 130 keys of 64 KiB. After a conflict, `transact` retries in
+//! a *turn*, during which writes to the keys that it read must wait, up to a time limit.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,6 +23,8 @@ fn a_transaction_conflicts_exactly_when_its_reads_were_written() {
     type Write = fn(&Db, &Keyspace) -> strandline::Result<()>;
     let get: Read = |tx, keyspace| drop(tx.get(keyspace, "b").unwrap());
     let scan: Read = |tx, keyspace| assert_eq!(tx.range(keyspace, "b".."d").count(), 0);
+
+    // Each case has the transaction's read, a concurrent write, and whether the two conflict.
     let cases: [(Read, Write, bool); 14] = [
         (get, |_, keyspace| keyspace.put("b", ""), true),
         (get, |_, keyspace| keyspace.put("c", ""), false),
@@ -193,6 +199,8 @@ fn compare_and_swap_loses_no_increment() {
 fn a_scan_conflicts_only_on_the_part_that_it_has_passed() {
     let (place, db) = open();
     let other = place.elsewhere(&db);
+
+    // The scan below passes everything up to `b` from the front, and down to `y` from the back.
     let cases = [("a", true), ("b", true), ("c", false), ("x", false), ("y", true), ("z", true)];
     for (key, conflicts) in cases {
         db.transact(|tx| tx.delete_range(&db, ..)).unwrap();
@@ -279,10 +287,15 @@ fn a_contended_transaction_holds_back_only_the_writes_to_what_it_reads() {
         let contended = db.transact(|tx| {
             attempts += 1;
             tx.prefix(&db, "scanned/").try_count()?;
+
+            // The transaction causes its own conflicts. After 16 of them, its turn applies to all
+            // nodes.
             if attempts < 18 {
                 db.put("scanned/key", [attempts])?;
             } else {
-                // If the first thread had to wait until the turn ran out, the second would win.
+                // The first thread uses other keys, and must finish within the turn. If it had to
+                // wait until the turn ran out, the second thread's write would get through and
+                // cause a conflict in every attempt.
                 scope.spawn(unrelated).join().unwrap()?;
                 let other = &other;
                 scope.spawn(move || other.put("scanned/key", [attempts]).unwrap());
@@ -320,6 +333,9 @@ fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
         attempts += 1;
         tx.get(&db, "key")?;
         let put = || db.put("key", attempts.to_le_bytes());
+
+        // The write comes first without a turn, then from the thread that has the turn, and then
+        // from another thread, which must wait for the turn's time limit.
         match attempts {
             1 | 2 => put()?,
             3 => std::thread::scope(|scope| scope.spawn(put).join().unwrap())?,

@@ -1,4 +1,7 @@
 //! Runs a script file and compares its outputs, or regenerates them if `UPDATE_GOLDEN` is set.
+//!
+//! The *subject* is the thing under test, such as a store. An output *fits* if it equals the
+//! expected text after the arrow `=>`, in which `...` stands for any text.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -91,6 +94,8 @@ pub(crate) fn regenerate(script: &str, outcomes: &[Outcome]) -> String {
             updated.push(text.to_owned());
             continue;
         };
+
+        // Skip the lines of the old expected output.
         while lines.next_if(|(_, text)| output_line(text).is_some()).is_some() {}
 
         let before_arrow = text.split_once(" => ").map(|(command, _)| command);

@@ -1,6 +1,9 @@
+//! Tests of the script parser, and of regenerating expected outputs.
+
 use super::*;
 
-/// Describes each run of a script in one line.
+/// Describes each run of a script as `TITLE: LINE COMMAND (EXPECTED), ...`. A test has one run for
+/// each combination of the values of its loops that repeat the rest of the test.
 fn runs(script: &str) -> Vec<String> {
     let step = |step: &Step| match &step.expected {
         Some(expected) => format!("{} {} ({expected})", step.line, step.command),
