@@ -11,6 +11,9 @@
 //!
 //! These are hints for routing, repair and alerts. Raft has its own heartbeats, so the detector
 //! never starts an election.
+//!
+//! The `Controller` owns the detector, and sends and receives its heartbeats. The *acceptors* are
+//! the one, three or five nodes that decide the next version of the cluster map.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,23 +1,27 @@
 //! Lets a replica notice that it has missed a broadcast.
 //!
 //! A *broadcast* carries the effects of an executor's round that are not logged, such as pub/sub
-//! messages (see `Execution`), so nothing repairs the loss of one. The sender numbers them for each
-//! recipient, which reveals a gap. It also repeats the last number regularly, even when it no
+//! messages (see `Execution`), so nothing repairs the loss of one. A replica can only report the
+//! loss to its driver, so that the subscribers are disconnected instead of silently missing a
+//! message. `GroupMember` passes every broadcast through this module. The sender numbers them for
+//! each recipient, which reveals a gap. It also repeats the last number regularly, even when it no
 //! longer leads, which reveals the loss of the last ones.
 //!
 //! The numbers that one process sends to one replica form a *series*, which continues if the sender
 //! leads again. The upper half of a number names its series, with the low bits of two values:
 //!
 //! ```text
-//! | the recipient's generation (16) | the term of the first broadcast (16) | count from 1 (32) |
+//! | recipient's generation (16) | 0 (1) | term of the first broadcast (15) | count from 1 (32) |
 //! ```
 //!
 //! - The term tells the processes of a sender apart, because only one of them leads in it.
 //! - The generation, a part of the replica id, tells successive replicas on a node apart. A new
-//!   replica need not report the broadcasts to its predecessor as missed, because only a voter has
-//!   subscribers. If a replica gets a number from the series for another one, it may have been
-//!   replaced without knowing it, and so have missed broadcasts. It then reports a loss, unless the
-//!   number continues the last one that it got.
+//!   replica starts as a learner, and gets subscribers only as a voter, so none of them has missed
+//!   the broadcasts to its predecessor. If a replica gets a number from the series for another
+//!   replica, it may have been replaced without knowing it, and so have missed broadcasts. It then
+//!   reports a loss, unless the number continues the last one that it got.
+//!
+//! In messages, the whole number is called `serial` or `count`.
 
 use std::collections::BTreeMap;
 
@@ -56,13 +60,15 @@ pub(super) struct Broadcasts {
     newest_term: u64,
     repeated_at_us: Option<u64>,
     /// The term, number and bytes of a broadcast that is withheld until the driver has handled the
-    /// loss of an earlier one.
+    /// loss of an earlier one. One slot is enough, because the driver clears `has_missed_broadcast`
+    /// before it steps the next message, and each step starts with `deliver`.
     deferred: Option<(u64, u64, Vec<u8>)>,
 }
 
 impl Broadcasts {
-    /// Gives a broadcast the next number of the series for `replica`. It comes with the serial
-    /// number of its round, which cannot reveal a loss, because not every round has a broadcast.
+    /// Overwrites the `serial` of a broadcast with the next number of the series for `replica`.
+    /// Until then that field holds the number of the executor's round, which cannot reveal a loss,
+    /// because not every round has a broadcast.
     pub(super) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
             let to = NodeId::hosting(replica);
@@ -112,6 +118,9 @@ impl Broadcasts {
             _ => return false,
         };
 
+        // Continue from the last number of this series. If the series is new, continue from its
+        // start, provided that it is meant for this replica. Otherwise nothing is expected, and any
+        // number is a gap. A broadcast must add one, and a repeated count must be equal.
         let is_for_own = number >> GENERATION_SHIFT == series(own, 0) >> GENERATION_SHIFT
             || canary!("group/broadcast-recipient-ignored");
         let start = is_for_own.then_some(number - number % SERIES_LEN);
@@ -120,7 +129,8 @@ impl Broadcasts {
         let expected = last.map(|last| last.saturating_add(is_new.into()));
         let has_gap = expected != Some(number) && !canary!("group/broadcast-gap-ignored");
 
-        // A broadcast that arrives after one of a later leader is dropped, so it is lost too.
+        // A broadcast that arrives after one of a later leader is dropped by `Execution::receive`,
+        // so it is lost too.
         self.newest_term = self.newest_term.max(term);
         has_gap || is_new && term < self.newest_term
     }
@@ -166,6 +176,7 @@ fn series(recipient: ReplicaId, term: u64) -> u64 {
 mod tests {
     use super::*;
 
+    /// Two successive replicas on node 2, with the generations 0 and 1.
     const OLD: ReplicaId = ReplicaId(2);
     const NEW: ReplicaId = ReplicaId((1 << 32) | 2);
 

@@ -252,7 +252,8 @@ struct Queued {
     origin: Option<NodeId>,
     /// How often the proposal has left the queue to wait for a `Load`.
     parkings: u32,
-    /// The value of `Pipeline::losses` when the proposal was first queued.
+    /// The value of `Pipeline::losses` when the proposal was first queued. A change shows that some
+    /// node has failed while the proposal was parked.
     losses: Option<u64>,
 }
 
@@ -441,7 +442,7 @@ struct Pipeline {
     open: Option<Round>,
     /// The nodes that the executor must be told to forget before its next round.
     lost_nodes: Vec<NodeId>,
-    /// Counts the calls of `Execution::forget`, for any node.
+    /// Counts the suspected failures of any node, which are the calls of `Execution::forget`.
     losses: u64,
     executor_has_work: bool,
     executor_holds_memory: bool,
@@ -547,7 +548,8 @@ impl Pipeline {
         released
     }
 
-    /// Asserts the rules X2, X3, X5 and X7 of `docs/internals/invariants.md`.
+    /// Asserts the rules on uncommitted changes at the top of this file. See X2, X3, X5 and X7 in
+    /// `docs/internals/invariants.md`.
     fn assert_invariants(&self) {
         if let Some((term, _)) = self.started {
             assert!(
@@ -1332,6 +1334,8 @@ mod tests {
             execution.submit(proposal, origin.map(NodeId), 1);
         }
 
+        // Park the proposals of clients 1 and 2. Node 2 has forwarded those of client 4, which
+        // `forget` finds in the queue, and of client 2, which is refused when it returns there.
         let parked: Vec<_> = lock(&execution.pipeline).queue.drain(..2).collect();
         execution.forget(NodeId(2));
         for queued in parked {

@@ -19,6 +19,9 @@
 //!   entry, which deletes its fragments, before the next proposal starts.
 //! - A proposal does not pass an earlier one from the same [`Source`]. An executor's round has read
 //!   the changes of the rounds before it, and a client expects the order of its proposals.
+//!
+//! `GroupMember` queues such proposals in the `Fragmenter`, and asks it for the next entries after
+//! each batch of inputs. The `Fragmenter` appends nothing itself.
 
 use std::collections::VecDeque;
 

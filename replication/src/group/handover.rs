@@ -1,6 +1,7 @@
 //! Lets a member give up its leadership, shut down or leave its group without failing a request.
 //!
-//! `Handover` only decides. `GroupMember` asks it at each tick or pass, and acts on the answers.
+//! `Handover` only decides. `GroupMember` asks it at each tick or after each batch of inputs, and
+//! acts on the answers.
 //!
 //! | Situation | Rule |
 //! |---|---|
@@ -148,6 +149,9 @@ impl Handover {
     /// Whether the shutdown has nothing left to wait for, or has run out of time.
     pub(super) fn may_close(&self, duties: Duties, status: &Status, now_us: u64) -> bool {
         let Some(stop) = &self.stop else { return false };
+
+        // A leader waits for a successor, unless it has no peers. Any other member waits until it
+        // has been idle for `linger_us`.
         let is_relieved = if duties.is_leader {
             status.peers.is_empty() || canary!("group/closed-as-leader")
         } else {

@@ -237,6 +237,10 @@ impl StateMachine for GroupMachine {
 
     fn apply(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> Result<()> {
         let mut entry = *entry;
+
+        // The entry of a round has the changes of requests that the leader has already executed.
+        // The replies to forwarded requests precede its command, so that the follower which sent
+        // them can answer its clients even if the leader has died (see `round`).
         let mut forwarded = Vec::new();
         if matches!(entry.header.kind, ROUND | READING_ROUND) {
             if let Some(execution) = self.shared.execution() {

@@ -16,6 +16,10 @@
 //! A leader *holds* proposals while it cannot append, for example during a membership change, and
 //! tries them again at the end of each pass (see `Input`). Once a proposal is in the log, it is
 //! registered in `Shared`, and the thread that applies its entries completes it.
+//!
+//! An *executor* runs requests on the leader before they are logged. A *round* is one batch of
+//! those requests, whose changes become one log entry (see `execution`). A *token* identifies a
+//! request to the replica in its outcome.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
@@ -67,7 +71,7 @@ const CONGESTED_ELECTION_US: u64 = 3_000_000;
 /// `CONGESTED_ELECTION_US` also applies once this many bytes of one fragmented entry are logged.
 /// All nodes then apply and flush that entry at the same time, which delays their heartbeats.
 const HEAVY_ENTRY_LEN: usize = 4 << 20;
-/// The longer election timeout lasts for this long after the last fragment of such an entry.
+/// `CONGESTED_ELECTION_US` lasts for this long after the last fragment of such an entry.
 const HEAVY_ENTRY_US: u64 = 10_000_000;
 
 /// This bit marks the token of a read that confirms a round. The other bits are its serial number.
@@ -664,6 +668,7 @@ impl GroupMember {
         execution.wake();
     }
 
+    /// Tells the executor to drop the blocked requests of a node that has probably failed.
     fn forget_clients(&self, node: NodeId) {
         if let Some(execution) = self.execution() {
             execution.forget(node);
@@ -1012,9 +1017,9 @@ impl GroupMember {
         };
 
         for event in events {
-            // A learner has missed the broadcasts from before it was opened, and must notice that
-            // before it becomes a voter. A voter gets subscribers, and a report of missed
-            // broadcasts would disconnect them.
+            // A learner has missed the broadcasts from before it was opened. Repeat their numbers
+            // now, so that it reports the gap before it is promoted. As a voter it gets
+            // subscribers, which that report would disconnect.
             if matches!(event, Event::ChangeMembership { .. }) {
                 let membership = self.replica.status().membership;
                 self.broadcasts.repeat(|id| membership.contains(id), effects);
@@ -1401,6 +1406,8 @@ impl GroupMember {
         self.is_leader() || self.leader.is_none_or(|leader| self.clock.follows(leader))
     }
 
+    /// Handles `Input::Wait`. Only the leader knows which nodes have an entry, so a follower asks
+    /// it.
     fn wait(&self, token: u64, entry: LogId, effects: &mut Effects) {
         // The caller may not know the entry's term. An entry that is applied here has at most this
         // replica's current term, so that term is a safe substitute.

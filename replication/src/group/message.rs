@@ -93,7 +93,8 @@ pub enum PeerMessage {
     Backlog(Backlog),
     /// The bytes per second to which the leader limits the writers of each node.
     WriteRate(u64),
-    /// The effects of a round that has no entry, for the listener of each executor.
+    /// Effects of requests that are not logged, such as pub/sub messages. The recipient passes them
+    /// to its executor's listener.
     Broadcast {
         /// The term of the leader.
         term: u64,
@@ -248,6 +249,8 @@ impl PeerMessage {
             }
             Self::WaitReply { id, copies } => {
                 begin(WAIT_REPLY, &[*id, copies.map_or(0, |copies| copies.replicas as u64)]);
+
+                // 0: unknown, 1: not on the leader's disk, 2: on the leader's disk.
                 out.push(copies.map_or(0, |copies| 1 + u8::from(copies.on_leader)));
             }
         }
@@ -315,7 +318,7 @@ impl PeerMessage {
     }
 }
 
-/// Reads the length of a list (8), which must be in `allowed`.
+/// Reads the length of a list as a `u64`, which must be in `allowed`.
 pub(super) fn take_count(input: &mut Reader<'_>, allowed: RangeInclusive<u64>) -> Result<u64> {
     let count = input.take()?;
     if allowed.contains(&count) { Ok(count) } else { Err(input.invalid("invalid count")) }

@@ -4,6 +4,9 @@
 //! follower acknowledges. That doubles the messages of a client that writes one key after another.
 //! While commits are frequent, a leader therefore holds each notice back briefly, and drops it if
 //! another append follows. Raft tolerates both the delay and the loss of any message.
+//!
+//! `GroupMember` passes the outgoing messages of each step through `filter`, and calls `release`
+//! after each batch of inputs.
 
 use std::collections::BTreeMap;
 
@@ -143,6 +146,8 @@ mod tests {
     #[test]
     fn a_frequent_notice_waits_for_the_next_message_or_the_timer_unless_a_client_may_need_it() {
         let mut notices = Notices::default();
+
+        // `append(0)` is a notice. After this many, the next tick starts to hold them back.
         for _ in 0..PER_TICK_MIN {
             assert_eq!(pass(&mut notices, append(0)), [append(0)]);
         }

@@ -16,8 +16,8 @@
 //!    term in which it sends the proposal.
 //! 2. The leader appends the proposal only in that term.
 //! 3. If the follower applies an entry of that term with that id, the proposal is committed. If the
-//!    leader has an executor, the id is instead listed in the entry of the round, together with the
-//!    replies.
+//!    leader has an executor, the id is instead listed in the entry of the *round*, the batch in
+//!    which the executor ran the proposal, together with the replies.
 //! 4. If the follower applies an entry of a later term without having seen the id, the proposal was
 //!    lost, and is safe to repeat.
 //!
@@ -471,6 +471,7 @@ mod tests {
             self.matcher.executed();
         }
 
+        /// Returns the client, the replies and the failure of each newly completed proposal.
         fn completed(&mut self) -> Vec<(u64, Vec<u8>, Option<Failure>)> {
             self.matcher.deliver();
             let all = std::mem::take(&mut *lock(&self.sink));

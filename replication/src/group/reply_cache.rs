@@ -1,5 +1,9 @@
 //! Exactly-once execution of numbered requests, with the reply cached for retries.
 //!
+//! A client that does not know the outcome of a write sends it again with the same session and
+//! number. A state machine calls `begin` before it executes such a request, and `record`
+//! afterwards.
+//!
 //! A table of sessions records which requests have been executed and is part of the state machine's
 //! small state. The replies are stored in a keyspace, in the same atomic batch as the request's
 //! writes.

@@ -1,5 +1,8 @@
 //! The log entry of a round of the [executor](super::Executor).
 //!
+//! A *round* is a batch of requests that the leader has executed together. Its entry holds their
+//! changes. `Execution` builds the entry, and `GroupMachine` splits it on each replica.
+//!
 //! ```text
 //! | entry header | count (4) | forwarded reply ... | command |
 //!
@@ -14,7 +17,8 @@ use strandline_engine::{EntryHeader, EntryKind, Error, Result};
 
 pub use crate::raft::storage::log::READING_ROUND;
 
-/// The kind of these entries, unless it is [`READING_ROUND`].
+/// The kind of these entries, unless applying one reads the store. Such an entry has the kind
+/// [`READING_ROUND`].
 pub const ROUND: EntryKind = EntryKind(22);
 
 /// The replies to one proposal are omitted if they are longer than this. If the leader then fails,

@@ -1,4 +1,5 @@
 //! Remembers which numbered requests have been executed, so that a retry is recognized.
+//! `ReplyCache` owns this table, and stores the replies.
 //!
 //! A session is named by the index of the entry that opened it, and its client numbers requests
 //! from 1. Requests may be executed out of order within a window of [`SESSION_WINDOW`] numbers. A

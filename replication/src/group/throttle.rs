@@ -344,7 +344,9 @@ mod tests {
     fn writers_get_the_speed_of_a_replica_at_the_target_lag() {
         let mut control = LagControl::default();
 
-        // The columns are the replica's lag and the resulting rate, in MiB. It takes 10 MiB/s.
+        // The columns are the replica's lag and the resulting rate, in MiB. The replica takes in 10
+        // MiB/s. The first measurement above half of the target only starts the interval, so it
+        // gives no rate.
         for (lag, expected) in
             [(16, None), (20, None), (20, Some(16)), (32, Some(10)), (900, Some(5)), (8, None)]
         {

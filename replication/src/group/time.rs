@@ -1,8 +1,8 @@
 //! Tracks the leader's wall clock on followers.
 //!
 //! The leader stamps each entry with its own wall clock. A follower must use the same clock when it
-//! reads, or a key could be expired on one node and live on another. The leader therefore
-//! broadcasts its time, and each follower keeps the offset from its own monotonic clock. A message
+//! reads, or a key could be expired on one node and live on another. The leader therefore sends its
+//! time regularly, and each follower keeps the offset from its own monotonic clock. A message
 //! always arrives late, so the largest recent offset is the most accurate one.
 //! ```text
 //! sample      = leader's wall clock in the message - own steady clock on arrival
@@ -11,7 +11,7 @@
 
 use super::NodeId;
 
-/// The interval between the leader's broadcasts.
+/// The interval at which the leader sends its time.
 const BROADCAST_INTERVAL_US: u64 = 200_000;
 
 /// A sample counts for one to two windows. One delayed message then does no harm, and a leader's

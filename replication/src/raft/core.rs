@@ -1,4 +1,4 @@
-//! The parts of a replica that every feature works on.
+//! The state that all parts of a replica share: Raft, the log, the hard state and the applier.
 //!
 //! Reads, recovery, snapshots and proposals are separate types that keep their own state. Each
 //! receives the [`Core`] as an argument when it needs Raft, the log or the store.
@@ -157,7 +157,9 @@ impl Core {
         output.messages.push(Envelope { from: self.id(), to, cluster, message, history });
     }
 
-    /// Returns the part of this replica's history that must accompany a message to `to`.
+    /// Returns the part of this replica's history that must accompany a message to `to`. A history
+    /// lists where each term starts in the log. The recipient compares it with its own, and stops
+    /// if the logs conflict in a way that Raft rules out (see `recovery/history.rs`).
     fn history_for(&self, to: ReplicaId, message: &Message) -> History {
         let (count_max, committed) = match message.body {
             Body::Heartbeat { committed, .. } => (HEARTBEAT_TERMS_MAX, Some(committed)),

@@ -1,5 +1,10 @@
 //! The decisions behind the election rules for a replica that may have lost the end of its log.
 //!
+//! Such a replica is *recovering*. It may have forgotten a committed entry that it had
+//! acknowledged, so in plain Raft its vote could elect a candidate that lacks that entry. Its votes
+//! therefore count only under extra conditions, until it has caught up with a leader. It learns
+//! where the leader's log ends by sending a *probe*.
+//!
 //! `recovery/rejoin.rs` states and numbers the rules, and applies them to a running replica. The
 //! functions here have no state, so the models in `fuzz/models` can check the same code.
 

@@ -1,4 +1,8 @@
 //! Creates and drops databases, and chooses the nodes of new groups.
+//!
+//! `ClusterMap::apply` calls `edit` on a copy of the map, and discards the copy after an error. A
+//! change can be applied again to a map that already has it, and must then change nothing. Only the
+//! map is edited here; the nodes create and delete their replicas when they receive it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +32,7 @@ pub enum DatabaseChange {
         copies: u8,
         /// The nodes that may hold it. An empty set allows all nodes.
         nodes: BTreeSet<NodeId>,
-        /// Nodes that seem to be down. A new group cannot start until all its founders run.
+        /// Nodes that seem to be down. A new group cannot start until all its initial members run.
         avoid: BTreeSet<NodeId>,
     },
     /// Deletes a database with all its data.

@@ -1,4 +1,9 @@
 //! Drains nodes, and carries out the steps of the planner.
+//!
+//! These are edits of the cluster map, which `ClusterMap::apply` makes on a copy. To *drain* a node
+//! is to mark it for removal. The planner (`cluster/planner`) then moves its replicas and slots
+//! away, one `Step` at a time. `suspected` has the nodes that the proposer of the change does not
+//! hear.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -119,6 +124,8 @@ pub(super) fn perform(map: &mut ClusterMap, step: &Step) -> Result<(), MapError>
         Step::SetZone(node, zone) => map.node_mut(*node)?.zone.clone_from(zone),
         Step::RemoveNode(node) => nodes::remove(map, *node)?,
         Step::CreateGroup { database, nodes } => {
+            // The planner has chosen the nodes already, so rule out all others. The first one
+            // leads.
             let avoid = map.nodes.keys().copied().filter(|id| !nodes.contains(id)).collect();
             databases::new_group(map, database, nodes[0], &avoid, &BTreeMap::new());
         }

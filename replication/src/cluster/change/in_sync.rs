@@ -1,6 +1,14 @@
 //! Changes a group's replication mode and its in-sync set.
 //!
-//! The leader's side of the protocol, with its rules, is in `group/mode/in_sync.rs`.
+//! Under the commit rule `all`, the *in-sync set* lists the replicas that hold every committed
+//! entry. It is stored in the cluster map. The leader replaces it by compare-and-swap on
+//! `in_sync_epoch`, so that a late request cannot undo a newer one.
+//!
+//! A switch to `all` is *pending* at first, because a replica that has not heard of it could be
+//! elected and commit by majority. `commit_changed_in` holds the version of the map that made the
+//! switch. Once all replicas have reported that version, the leader records a first set that is not
+//! empty, which clears the field. The leader's side of the protocol, with its rules, is in
+//! `group/mode/in_sync.rs`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -76,14 +84,15 @@ impl GroupPlan {
         GroupPlan { route, commit, min_in_sync, in_sync, ..self }
     }
 
-    /// Whether writes must be refused because too few replicas are in sync.
+    /// Whether writes must be refused because too few replicas are in sync. The empty set of a
+    /// pending switch to `all` refuses none.
     pub fn has_too_few_in_sync(&self) -> bool {
         self.commit == CommitRule::All
             && self.commit_changed_in.is_none()
             && self.in_sync.len() < usize::from(self.min_in_sync)
     }
 
-    /// Changes the commit rule in `version` of the map.
+    /// Changes the commit rule in `version` of the map. A switch to `all` starts as pending.
     pub fn set_commit(&mut self, commit: CommitRule, version: u64) {
         if commit != self.commit {
             self.commit = commit;
@@ -106,6 +115,8 @@ impl GroupPlan {
         self.in_sync = change.members.clone();
         self.in_sync_term = change.term;
         self.in_sync_epoch += 1;
+
+        // An empty set only records the leader's term, and leaves a switch pending.
         self.commit_changed_in.take_if(|_| !change.members.is_empty());
     }
 
@@ -230,6 +241,9 @@ mod tests {
             let change = InSyncChange { epoch, term: Term(term), members: [ReplicaId(1)].into() };
             MapChange::SetInSync { group: GroupId::FIRST, change }
         };
+
+        // The switch has raised the epoch to 1. An older epoch, a repetition and an older term all
+        // change nothing.
         assert_eq!(map.apply(&set(0, 5)), Ok(None));
         let map = map.apply(&set(1, 5)).unwrap().unwrap();
         assert_eq!(map.groups[&GroupId::FIRST].commit_changed_in, None);

@@ -1,4 +1,12 @@
-//! Adds and removes nodes.
+//! Adds nodes to the cluster map, and removes them.
+//!
+//! `ClusterMap::apply` calls these functions on a copy of the map, possibly more than once for one
+//! request. `suspected` has the nodes that the proposer of the change does not hear.
+//!
+//! Only a node without replicas can leave the map. Any other is first marked as *draining*, and the
+//! planner moves its replicas elsewhere. The exception is the *ordinary* group, the only group of
+//! an undivided default database: a new member gets a replica of it, and a leaving member's replica
+//! is not replaced.
 
 use std::collections::BTreeSet;
 
@@ -119,6 +127,8 @@ pub(super) fn join_group(map: &mut ClusterMap, group: GroupId, id: NodeId) -> Re
     Ok(())
 }
 
+/// Removes a node that has no replicas, and otherwise starts to take its replicas away. A later
+/// repetition of the change can therefore complete the removal.
 pub(super) fn remove_member(
     map: &mut ClusterMap,
     id: NodeId,
@@ -138,6 +148,7 @@ pub(super) fn remove_member(
         }
     }
 
+    // Replicas of any group but the ordinary one must have somewhere to go, which `drain` checks.
     if map.replica_count(id) > usize::from(ordinary.is_some()) {
         super::groups::drain(map, id, true, suspected)?;
     }

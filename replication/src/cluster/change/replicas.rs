@@ -95,7 +95,9 @@ pub(super) fn prefer_leader(
     Ok(())
 }
 
-/// Rebuilds `group` from the log of `seed`. See `MapChange::RecoverGroup`.
+/// Rebuilds a group that has lost its majority from the log of the survivor `seed`, which ends at
+/// `last`. The `others` are survivors too, and keep their directories. See
+/// `MapChange::RecoverGroup`.
 pub(super) fn recover(
     map: &mut ClusterMap,
     group: GroupId,
@@ -145,7 +147,8 @@ pub(super) fn recover(
     Ok(())
 }
 
-/// The least number of generations that are skipped when a map is forced.
+/// The least number of generations that are skipped when a map is *forced*: written by one
+/// survivor, without Paxos. A generation is the counter that makes each new replica id unique.
 const GENERATION_GAP: u32 = 100_000;
 
 impl ClusterMap {

@@ -1,6 +1,10 @@
 //! The changes behind Redis Cluster's commands `MEET`, `ADDSLOTS`, `REPLICATE` and `FAILOVER`.
 //!
 //! A Redis master corresponds to the preferred leader of a group, which is that node's *own* group.
+//!
+//! A *follower* here is a Redis replica: a node that keeps a copy of its primary's own groups
+//! because of `CLUSTER REPLICATE`. The word does not mean the role in Raft. `ClusterMap::apply` may
+//! apply a change twice, so each must have no effect the second time.
 
 use std::collections::BTreeSet;
 

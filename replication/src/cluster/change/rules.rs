@@ -1,4 +1,13 @@
 //! Adds the rules that spread prefixes, and takes them through their stages.
+//!
+//! An unsharded database keeps all its keys in one group, its *home*. A *rule* gives the keys with
+//! one prefix a block of hash slots, which can then move to other groups. An operator spreads a
+//! prefix with the steps `Try`, `Relocate` and `Release`, and brings it back with `Gather`. During
+//! the first stage, the *trial*, the nodes only count the requests that spreading would break.
+//! `cluster/map/rules.rs` has a diagram of the stages.
+//!
+//! Only the cluster map is edited here. The home follows the map through its own log, and its
+//! leader reports the result with `MapChange::FollowHome`.
 
 use super::databases::database_mut;
 use super::{MapError, invalid, nodes};
@@ -27,7 +36,8 @@ pub struct RuleChange {
 /// The steps of spreading and gathering a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RuleStep {
-    /// Starts a trial, or starts it again. Keys that are returning stay apart instead.
+    /// Starts a trial, or starts it again. If the slots are on their way back to the home, this
+    /// cancels their return instead.
     Try {
         /// See [`Rule::until`].
         until: Vec<u8>,
@@ -67,7 +77,9 @@ pub(super) fn edit(map: &mut ClusterMap, change: &RuleChange) -> Result<(), MapE
 
     rule.stage = next_stage(&rule, step)?;
     match step {
-        // Clients may depend on splitting by now, so repeating the command does not turn it off.
+        // `splits` lets a request such as `MSET` run in several slots, without atomicity. Once the
+        // keys are apart, clients may depend on that, so repeating the command does not turn it
+        // off.
         RuleStep::Try { splits, .. } => {
             rule.splits = *splits || rule.splits && rule.stage.is_apart();
             rule.version = version;
@@ -216,6 +228,7 @@ mod tests {
         &map.databases[DEFAULT_DATABASE].rules
     }
 
+    /// Reports the rules in the home's log to the map. Returns `None` if that changes nothing.
     fn report(map: &ClusterMap, held: Rules) -> Option<ClusterMap> {
         map.apply(&MapChange::FollowHome { database: DEFAULT_DATABASE.into(), held }).unwrap()
     }

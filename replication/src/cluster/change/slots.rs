@@ -1,5 +1,10 @@
 //! Starts, cancels and ends slot moves. The logs of the two groups decide a move's outcome, and the
 //! map only records it.
+//!
+//! The planner or an operator queues a move in the cluster map. The leader of the source group
+//! carries out its moves one at a time, and reports each outcome with `MapChange::EndMove`. A move
+//! with the intent `Once` is dropped if it fails. A `Promised` move is queued again, because a
+//! client has already been told that the slots will move.
 
 use strandline_disk::canary;
 
@@ -51,7 +56,7 @@ pub(super) fn start(
     Ok(())
 }
 
-/// Returns the divided database that has both groups of `order`.
+/// Returns the database that has both groups of `order`, provided that it lets those slots move.
 fn database_of<'a>(
     map: &'a mut ClusterMap,
     order: &SlotMove,
@@ -168,6 +173,8 @@ mod tests {
         };
         let end = |id, has_moved| MapChange::EndMove { id, has_moved };
 
+        // Each queued move is written as `id:slots`. Its id is the version of the map that queued
+        // it.
         for (change, expected) in [
             (promise(0, 2), "2:0"),
             (promise(1, 2), "2:0 3:1"),

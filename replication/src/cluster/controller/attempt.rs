@@ -1,4 +1,9 @@
 //! One ballot of this node, from its first request until it succeeds or is rejected.
+//!
+//! The `Controller` starts an `Attempt` to decide the next version of the cluster map with Paxos.
+//! It sends the request from `outstanding`, and passes each reply to `on_reply`. Phase 1 collects
+//! promises from a majority of the acceptors, and phase 2 asks them to accept a map. After a
+//! rejection, the controller starts another attempt with a higher ballot.
 
 use std::collections::BTreeSet;
 

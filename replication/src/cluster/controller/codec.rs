@@ -16,7 +16,8 @@ use crate::cluster::{ClusterMap, MAP_LEN_MAX};
 use crate::ids::NodeId;
 
 /// The version of the format. Postcard does not describe its fields, so any change to the types in
-/// the map or its file needs a new version. One to the messages needs a new peer protocol.
+/// the map or its file needs a new version. A change to the messages needs a new version of the
+/// peer protocol.
 pub(in crate::cluster) const FORMAT: u16 = 5;
 
 const HEADER_LEN: usize = 10;

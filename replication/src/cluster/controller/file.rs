@@ -1,4 +1,5 @@
-//! The file that holds a node's newest map and its acceptor.
+//! The file that holds a node's newest cluster map, and its state as a Paxos acceptor. The
+//! `Controller` saves it before it uses a new map or answers a proposer.
 //!
 //! The file holds the same record twice, in different pages, so one bad sector loses nothing. A
 //! save overwrites and syncs one copy after the other, so a crash tears at most one. If both
@@ -252,6 +253,9 @@ mod tests {
         let (dir, mut losses) = (Path::new("/node"), 0);
         for seed in 0..120 {
             let (disk, mut file) = saved(seed, dir);
+
+            // The seed chooses the corrupt copy, and the disk operation at which the power fails.
+            // The file may be lost altogether, but record 1 must never return.
             corrupt_copy(&disk, dir, seed % 2);
             disk.set_survival(Survival::of(500));
             disk.fail_at(disk.operations() + 1 + seed / 2 % 6, Fault::PowerCut);
@@ -276,6 +280,8 @@ mod tests {
         let dir = Path::new("/node");
         let (disk, file) = saved(1, dir);
         drop(file);
+
+        // Stage a save of record 3 that has written only the first copy.
         disk.corrupt(&dir.join(MAP_FILE), 0, &encode(&record(3)));
         disk.set_full(true);
 
@@ -325,6 +331,8 @@ mod tests {
     #[test]
     fn a_fault_at_any_point_of_a_save_leaves_the_old_record_or_the_new_one() {
         let dir = Path::new("/node");
+
+        // Each of the five faults is tried at each of the next six disk operations.
         for (seed, fault) in (0..200).zip(Fault::ALL.into_iter().cycle()) {
             let disk = SimulatedDisk::new(seed);
             let mut file = MapFile::create(disk.mount(), dir, record(0)).unwrap();

@@ -22,6 +22,9 @@
 //! acknowledged because of the earlier process's report, without a wait for any lease to end.
 //!
 //! Clocks need not agree, but none may run more than 1.5 times as fast as another.
+//!
+//! The `Controller` calls `advance` at the start of each step and `review` at its end. The
+//! *acceptors* are the nodes whose majority decides the next version of the map.
 
 use std::sync::Arc;
 
@@ -225,8 +228,9 @@ impl Lease {
         is_since_start.then(|| echoed_us - age_us)
     }
 
-    /// Returns a time before which the peer cannot have sent `heard`. An echo from an earlier run of
-    /// this node has another nonce, and so yields a random number that is not a recent time.
+    /// Returns a time before which the peer cannot have sent `heard`. The peer echoes
+    /// `nonce + sent_us` of this node's last heartbeat. An echo from an earlier process of this
+    /// node has another nonce, and so yields a random number that is not a recent time.
     pub(super) fn echoed_us(&self, heard: &Heartbeat) -> Option<u64> {
         Some(heard.lease.echo?.wrapping_sub(self.nonce)).filter(|time_us| *time_us <= self.now_us)
     }

@@ -18,8 +18,9 @@
 //!   later version answers with that map, so it needs to remember only one instance.
 //! - A message for a node that cannot be reached is handed to a node that hears both ends.
 //!
-//! The controller also sends the heartbeats, which feed the failure detector, the lease on the
-//! users (`lease`) and the measurement of round trips (`round_trips`).
+//! The controller also sends the heartbeats, which feed the failure detector, the lease that keeps
+//! a node from using revoked passwords (`lease`) and the measurement of round trips
+//! (`round_trips`).
 
 mod attempt;
 pub(super) mod codec;
@@ -60,9 +61,10 @@ pub use self::round_trips::{RoundTrips, election_timeout_for};
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;
 
-/// A proposer that has lost waits for a random time, so that the winner can finish. The longest
-/// wait is `BACKOFF_MIN_US << min(earlier losses in a row, BACKOFF_DOUBLINGS_MAX)`: 20 ms, 40 ms
-/// and so on up to 1.28 s.
+/// A proposer that has lost to another proposer waits for a random time, so that the winner can
+/// finish. The longest wait is
+/// `BACKOFF_MIN_US << min(earlier losses in a row, BACKOFF_DOUBLINGS_MAX)`: 20 ms, 40 ms and so on
+/// up to 1.28 s.
 const BACKOFF_MIN_US: u64 = 20_000;
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 
@@ -219,9 +221,9 @@ pub struct Controller {
     attempt: Option<Attempt>,
     /// The serial number of the newest change that was waiting when `attempt` began.
     attempt_serial: u64,
-    /// The highest round that was used or seen in the current instance.
+    /// The highest `Ballot::round` that was used or seen in the current instance.
     round: u64,
-    /// The number of attempts in a row that were lost.
+    /// The number of attempts in a row that another proposer has defeated.
     losses: u32,
     /// The ballot that the acceptor had accepted at the last maintenance.
     accepted_before: Option<Ballot>,
@@ -587,6 +589,9 @@ impl Controller {
             Message::Request { base, request } => {
                 let version = base.version + 1;
                 self.adopt(base, effects)?;
+
+                // If that version is already decided, the proposer is behind and gets the newer
+                // map.
                 if self.version() >= version {
                     self.send_map(from, via, effects);
                 } else if self.is_acceptor() {
@@ -766,7 +771,8 @@ impl Controller {
         })
     }
 
-    /// The version that a map needs in order to be confirmed by this node, if it is an acceptor.
+    /// If this node is an acceptor, the lowest version of the map for which it renews leases. That
+    /// is its own version, or the next one if it has accepted a proposal that must end the leases.
     fn confirmed_version(&self) -> Option<u64> {
         let accepted = self.file.get().acceptor.accepted();
         let is_pending = accepted.is_some_and(|next| ends_confirmations(&self.map, &next.value));
@@ -810,6 +816,9 @@ impl Controller {
                 let message = Message::Heartbeat { heartbeat, wants_reply };
                 (to, codec::encode(&Envelope { from, to, message }))
             };
+
+            // The ordinary heartbeat asks for no reply. If the peer's datagrams are missing, a
+            // second one goes by TCP and asks for the peer's heartbeat over TCP.
             let datagram = encode(false);
             if datagram.1.len() <= DATAGRAM_PAYLOAD_MAX {
                 effects.datagrams.push(datagram)

@@ -2,6 +2,9 @@
 //! Only the oldest change is proposed, so each version contains one change. Every change is
 //! answered with a map that contains it, or with an error. Once it has been proposed, an error is
 //! reported as `ChangeError::Unknown`, unless this node has seen that another value was chosen.
+//!
+//! The `Controller` calls `next_version` when phase 1 of Paxos leaves it free to propose its own
+//! value, and `on_chosen` for each new map, whichever node has proposed it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -133,7 +136,8 @@ impl Queue {
         let Some(first) = self.waiting.front_mut() else { return false };
         let proposed = std::mem::take(&mut first.proposed);
 
-        // If this node has skipped the version that it proposed, that may have had the change.
+        // If this node has skipped the version that it proposed, the skipped version may have
+        // contained the change.
         first.has_unseen_outcome |= proposed.iter().any(|value| value.version != map.version);
         let has_won = proposed.contains(map);
         if has_won {

@@ -6,6 +6,9 @@
 //! ```text
 //! round trip = now - echoed time - time held by the peer
 //! ```
+//!
+//! The `Controller` feeds the `Meter`. Groups use the results to lengthen their election timeouts
+//! for distant voters, and to move the leadership to a node with better links.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -61,7 +64,8 @@ impl Meter {
         let peer = self.peers.entry(from).or_default();
         peer.heard_us = self.now_us;
 
-        // The heartbeats that have queued up during a pause all have the same echo.
+        // The heartbeats that have queued up during a pause all have the same echo. Only the first
+        // is a sample, or one pause would replace all samples.
         let Some(sent_us) = echoed_us.filter(|_| echoed_us > peer.echoed_us) else { return };
         peer.echoed_us = echoed_us;
         peer.samples_us.truncate(SAMPLES_MAX - 1);
@@ -86,6 +90,9 @@ mod tests {
     fn a_longer_route_counts_and_a_pause_does_not() {
         let peer = NodeId(2);
         let mut meter = Meter::default();
+
+        // The peer holds each heartbeat for 70 microseconds, so the first round trip is
+        // `100 - 0 - 70`.
         let mut hear = |now_us, echoed_us| {
             meter.set_time(now_us);
             meter.hear(peer, Some(echoed_us), 70);

@@ -1,4 +1,9 @@
 //! Tests of whole controllers on a network without delay.
+//!
+//! Each controller is one node's part in deciding the cluster map by Paxos. `Cluster::step` panics
+//! if two nodes get different maps for one version. Nodes are named by their ids, and `run` and
+//! `serve` take milliseconds. A *lease* lets a node use the users in its map for 2 s. A change of
+//! the users waits 3 s for a node that does not report it as applied.
 
 use std::collections::BTreeMap;
 
@@ -152,6 +157,7 @@ impl Cluster {
         self.outcome(token)
     }
 
+    /// Lets node `via` propose to add node `id` to the map, and waits for the outcome.
     fn add(&mut self, via: u64, id: u64) -> Outcome {
         self.change(via, MapChange::add_node(&info(id)))
     }
@@ -264,6 +270,8 @@ fn a_change_that_was_proposed_without_an_answer_is_unknown() {
 fn a_wiped_acceptor_is_silent_until_the_map_names_its_new_directory() {
     let mut cluster = Cluster::founded(3);
     cluster.crash(2);
+
+    // Node 3 returns with an empty disk, so node 1 is the only acceptor left.
     cluster.admit(1, 3);
     assert_eq!(cluster.add(1, 4), Err(ChangeError::NoQuorum));
     assert_eq!(cluster.map(3).version, 1);
@@ -343,6 +351,8 @@ fn five_acceptors_decide_through_a_hub_while_one_is_dead() {
 fn fifty_nodes_that_propose_at_once_all_succeed() {
     let mut cluster = Cluster::founded(50);
     let remove = |id| MapChange::RemoveReplica { group: GroupId::FIRST, node: NodeId(id) };
+
+    // Drop the requests until every node has started a ballot, so that they all compete.
     cluster.drops = Box::new(|_, _, it| matches!(it, Message::Request { .. }));
     let tokens: Vec<u64> = (2..=50).map(|id| cluster.submit(id, remove(id))).collect();
     cluster.drops = Box::new(|_, _, _| false);
@@ -402,6 +412,8 @@ fn maps_of_clusters_that_were_founded_separately_do_not_mix() {
 #[test]
 fn a_node_is_down_only_if_a_majority_of_the_acceptors_suspect_it() {
     let mut cluster = Cluster::founded(3);
+
+    // Cut only the link between nodes 1 and 3.
     cluster.drops = Box::new(|from, to, _| from + to == 4);
     cluster.run(1000);
     assert_eq!((cluster.health(1, 3), cluster.health(2, 3)), (Health::Suspected, Health::Up));
@@ -502,6 +514,8 @@ fn a_node_that_reaches_only_one_other_keeps_its_lease() {
 fn acceptors_that_have_not_learnt_the_outcome_do_not_confirm_the_old_users() {
     let mut cluster = Cluster::founded(3);
     cluster.serve(500);
+
+    // Nodes 2 and 3 accept the proposal, but can neither hear that it was chosen nor finish it.
     cluster.drops = Box::new(|from, _, message| match message {
         Message::Request { .. } => from != 1,
         _ => matches!(message, Message::Chosen(_)),
@@ -604,6 +618,7 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
     for _ in 0..3000 {
         let mut bytes = samples[random.index(samples.len())].clone();
         for _ in 0..=random.below(3) {
+            // Spare the header of 10 bytes.
             let at = 10 + random.index(bytes.len() - 10);
             bytes[at] = [0, 1, 0x7f, 0xff, random.next_u64().to_le_bytes()[0]][random.index(5)];
         }
@@ -647,6 +662,8 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
         }
     }
     println!("{count} datagrams with {bytes} bytes of payload per second");
+
+    // Each of the 49 peers gets ten heartbeats in a second.
     assert!(count == 490 && bytes < 64 * count);
 }
 

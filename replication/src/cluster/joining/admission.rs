@@ -1,4 +1,5 @@
-//! Decides which id a member gives to a waiting node.
+//! Decides which id a member gives to a *waiting* node, one that has no cluster map yet. The member
+//! calls these functions when such a node asks to join.
 //!
 //! A node that has the address of a member, or is known to replace one, gets that member's id. Any
 //! other node is added to the map with the next id.
@@ -64,8 +65,9 @@ pub fn admit(
     let is_sharded = map.databases.get(DEFAULT_DATABASE).is_some_and(|default| default.is_sharded);
     check_switch("cluster-enabled", is_sharded, applicant.settings.is_sharded)?;
 
-    // A node with a part of a restore can join only the cluster that it has helped to found. The
-    // first map then has its directory, and has placed the groups of its part there.
+    // A backup can be restored into several directories, each a *part* with some of its groups. A
+    // node with such a part can join only the cluster that it has helped to found. The first map
+    // then has its directory, and has placed the groups of its part there.
     if applicant.part.is_some() {
         let is_founder = |node: &NodeEntry| {
             node.directory == entry.directory && node.peer_address == entry.peer_address

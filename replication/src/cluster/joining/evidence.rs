@@ -12,8 +12,10 @@
 //! | a clone | a peer still hears another process with this id | [`Processes`], [`Duplicates`] |
 //! | a rollback | a peer has seen this directory further on | [`Starts`] |
 //!
-//! A member calls a peer before each link, and sends it nothing until the answer shows no such
-//! evidence. Only the node that is wrong acts on it, so the others are not disturbed.
+//! A *call* is one request and its answer, a *link* is the lasting connection for Raft and Paxos,
+//! and a *run* is the random id of one process of a node. A member calls a peer before each link,
+//! and sends it nothing until the answer shows no such evidence. Only the node that is wrong acts
+//! on it, so the others are not disturbed.
 //!
 //! Unrelated clusters may share a credential, and an address may lead to another node than it
 //! names. A second cluster therefore counts only after each of the two nodes has dialled the

@@ -13,6 +13,10 @@
 //!    parts of one restore. The first part then writes the map, and the others join.
 //! 5. A cluster that calls an empty node's address may only have forgotten to remove an earlier
 //!    node there. The node does not join that cluster if its list is evidently meant for another.
+//!
+//! A node is *waiting* until it has a cluster map. It *has data* if its directory holds a
+//! standalone store or a restored backup. A backup can be restored into several directories, each a
+//! *part* with some of its groups. `Introduction::run` identifies the process of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,7 +162,8 @@ pub fn decide_when_called(
     decide(own, replies, trigger)
 }
 
-/// Rule 1.
+/// Rule 1: chooses the members to ask for admission. Returns `None` if no suitable member has
+/// answered.
 fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
     let answered =
         replies.iter().filter_map(|(address, node)| Some((address, node.as_ref().ok()?)));
@@ -200,7 +205,8 @@ fn join_existing(applicant: &Applicant, replies: &Replies) -> Option<Decision> {
     Some(Decision::Join(members.iter().map(|(address, ..)| (*address).clone()).collect()))
 }
 
-/// Rule 2, for the nodes that are waiting.
+/// Rule 2: returns the reason to wait if a waiting node, possibly this one, is known to replace a
+/// member.
 fn find_former_member(own: &Introduction, replies: &Replies) -> Option<String> {
     [own].into_iter().chain(replies.values().flatten()).find_map(|node| {
         let (cluster, id) = node.applicant()?.replaces?;

@@ -2,8 +2,8 @@
 //!
 //! A peer that has moved cannot record its new address in the map before a majority of the
 //! acceptors reach it there. Until then, a member uses the address at which it has [seen](Sighting)
-//! the peer itself. That process may have been a clone that is long gone, so a sighting is dropped
-//! as soon as anything contradicts it.
+//! the peer itself. The process that it saw may have run on a copy of the peer's directory and be
+//! long gone, so a sighting is dropped as soon as anything contradicts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,6 +6,8 @@ use super::*;
 use crate::cluster::{DirectoryId, Formats, MapChange};
 use crate::golden;
 
+/// A node without a cluster at the address `host:1`. Each letter of `join` is a host in its list,
+/// so "ab" lists `a:1` and `b:1`.
 fn waiting(host: &str, join: &str) -> Introduction {
     let run = u64::from(host.as_bytes()[0]);
     let entry = NodeEntry {
@@ -24,6 +26,8 @@ fn with(mut node: Introduction, change: impl FnOnce(&mut Applicant)) -> Introduc
     node
 }
 
+/// Like `waiting`, for node 1 of a cluster of two nodes. The cluster's id is also its founding
+/// time, so cluster 7 is older than cluster 8.
 fn member(host: &str, join: &str, cluster: u64, has_leader: bool) -> Introduction {
     let place = Affiliation {
         cluster: ClusterId(cluster),
@@ -179,6 +183,9 @@ fn a_founder_of_another_cluster_is_not_admitted_through_a_relay() {
 #[test]
 fn only_the_younger_of_two_clusters_that_were_meant_as_one_yields() {
     let own = member("a", "ab", 8, true);
+
+    // `is_listed` is whether the other cluster's map has a member at the address of `own`, and
+    // `expected` whether `own` must stop serving.
     for (other, is_listed, expected) in [
         (member("b", "ab", 7, true), false, true),
         (member("b", "bc", 7, true), true, true),
@@ -224,6 +231,7 @@ fn a_call_shows_a_rival_only_to_the_node_that_was_dialled() {
 
 #[test]
 fn a_member_is_dialled_at_its_announced_or_its_recorded_address() {
+    // The map has node 1 at `a:1`, but it now announces `d:1`.
     let moved = member("d", "abc", 7, true);
     for (dialled, expected) in [("d:1", true), ("a:1", true), ("b:1", false)] {
         let (from, purpose) = (member("c", "abc", 7, true), Purpose::Link(NodeId(1)));
@@ -298,6 +306,8 @@ fn a_second_process_is_accepted_only_once_the_first_is_gone() {
 fn a_process_at_another_address_waits_longer_for_a_silent_one() {
     let node = NodeId(2);
     let mut processes = Processes::default();
+
+    // The arguments are the node, the id of its process, whether it has moved, and the time.
     assert_eq!(processes.check_link(node, 1, false, 0), None);
 
     assert_eq!(processes.check_link(node, 2, true, 100_000), Some(Verdict::Duplicate));
@@ -338,6 +348,7 @@ fn only_an_unbroken_series_of_refusals_shows_a_clone() {
     let peer = NodeId(2);
     let mut duplicates = Duplicates::default();
 
+    // Each answer takes 0.1 s. The second series thus starts at 3.1 s, and must last for 2 s.
     for (verdict, asked_us, is_clone) in [
         (Verdict::Duplicate, 0, false),
         (Verdict::Noted, 1_000_000, false),
@@ -376,7 +387,8 @@ fn a_rollback_is_still_found_after_the_node_has_caught_up_and_restarted() {
     }
     let starts = Starts::decode(&starts.encode()).unwrap();
 
-    // The snapshot was taken in run 1, and does not know of run 2.
+    // The directory was rolled back to a copy from run 1, so it has no record of run 2. Each row is
+    // an index that a peer has seen in some run, and whether that proves the rollback.
     for (run, index, expected) in [(1, 50, false), (1, 100, true), (2, 100, true), (3, 200, false)]
     {
         assert_eq!(starts.find_rollback(&[(run, at(index))]).is_some(), expected, "run {run}");

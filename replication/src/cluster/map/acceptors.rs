@@ -1,4 +1,5 @@
-//! Chooses the acceptors of the next version of the map.
+//! Chooses the *acceptors*: the nodes whose majority decides the next version of the map. Every
+//! change of the map chooses them again.
 //!
 //! Each version is decided by its own instance of Paxos, so the set may change completely from one
 //! version to the next. The choice affects only availability.

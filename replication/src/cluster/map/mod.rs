@@ -216,7 +216,8 @@ pub struct GroupPlan {
     pub in_sync_term: Term,
     /// Grows with every change of `in_sync`, `in_sync_term` or `commit`.
     pub in_sync_epoch: u64,
-    /// The version that changed `commit` to `All`, until the first in-sync set is recorded.
+    /// While a switch of `commit` to `All` is pending, the version of the map that made it. Once
+    /// all replicas have that version, the leader records the first in-sync set, which clears this.
     pub commit_changed_in: Option<u64>,
 }
 

@@ -182,6 +182,9 @@ impl Database {
         let mut list = Vec::new();
         for rule in &self.rules.list {
             let stage = held.list.iter().find(|own| own.places_like(rule)).map(|own| own.stage);
+
+            // The gather is complete if the home no longer keeps the keys apart, and has all their
+            // slots.
             let has_joined = !stage.is_some_and(RuleStage::is_apart) && is_at_home(rule);
             let is_displaced = stage.is_none() && held.list.iter().any(|own| own.excludes(rule));
             match rule.stage {

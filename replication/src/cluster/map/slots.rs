@@ -161,6 +161,7 @@ pub struct SlotTable(
     Vec<Run>,
 );
 
+/// A range of slots of one group, including `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Run {
     first: u16,

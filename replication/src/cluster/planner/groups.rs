@@ -3,6 +3,11 @@
 //! A group's *owner* is its preferred leader. A balanced database should have `groups_per_node`
 //! groups for each node that can own one. A *surplus* group is one that is no longer needed: the
 //! module `slots` moves its slots away, and it is then deleted.
+//!
+//! `next_step` calls `tidy`, `create` and `balance_owners` for each database, which a `Scope`
+//! describes. Each returns at most one change of the map. A database is *balanced* if the planner,
+//! not the operator, assigns its slots. A node is *lost* if it is down and is no longer waited for.
+//! A *follower* is a node that replicates another because of `CLUSTER REPLICATE`.
 
 use std::collections::BTreeSet;
 
@@ -86,6 +91,8 @@ pub(super) fn balance_owners(scope: &Scope<'_>) -> Option<Step> {
             plan.preferred_leader == Some(*owner)
                 && plan.founders.iter().map(|founder| NodeId::hosting(*founder)).eq([*owner])
         });
+
+        // The owner keeps the first of those groups.
         let mut movable = founded_alone.skip(1).filter(|(id, _)| scope.is_idle(**id));
         let (id, _) = movable.find(|(_, plan)| has_room || plan.placement_on(poorest).is_some())?;
         Some(Step::PreferLeader(*id, poorest))

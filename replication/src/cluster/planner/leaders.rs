@@ -7,8 +7,9 @@
 //! - A hears all nodes that B hears, and more.
 //! - Both hear the same nodes, and `distance(B) > 2 * distance(A) + 15 ms`.
 //!
-//! A node is *poor* while another is clearly better. The node that runs the planner may be at one
-//! end of a cut link, so each replica's node judges for itself, and the map does not change.
+//! A node is *poor* while another is clearly better. This is not a step of the planner, whose node
+//! may be at one end of a cut link. Each node calls `LeaderAdvisor::review` for its own replicas,
+//! and a leader acts on the advice without a change of the map.
 //!
 //! Three rules prevent flapping: the difference must be large, it must last for [`POOR_SURVEYS`],
 //! and the poor node is then avoided until it has been good for [`AVOIDED_SURVEYS`].

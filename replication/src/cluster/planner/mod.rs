@@ -1,5 +1,8 @@
 //! The planner: decides the next change that repairs, drains or balances the cluster.
 //!
+//! The running node with the lowest id collects the nodes' reports, calls the planner, and proposes
+//! each step as a change of the map.
+//!
 //! [`next_step`] is a pure function of the map and of what the nodes report. It keeps no state, so
 //! any node can take over from another. A step is applied only to the version of the map from which
 //! it was derived, so two planners that run at once cannot make conflicting decisions.

@@ -1,4 +1,7 @@
 //! Describes the work that is left after a node has joined or begun to leave.
+//!
+//! The text is for an operator who waits until the planner has finished moving replicas and slots.
+//! To *spread a prefix* is to divide the keys with that prefix among several groups.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +41,9 @@ pub fn progress(
     }));
     for (id, plan) in map.groups.iter().filter(|(id, _)| !cluster.is_settled(**id)) {
         let voters = seen.groups.get(id).map(|report| &report.voters);
+
+        // The outer `None` means that no leader has reported. The inner value is a wanted replica
+        // that does not vote yet.
         let new = voters.map(|voters| {
             plan.replicas.iter().find(|placement| !voters.contains(&placement.replica))
         });

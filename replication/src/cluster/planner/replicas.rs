@@ -1,14 +1,23 @@
 //! Decides on which nodes the replicas of each group are.
 //!
+//! `next_step` calls `repair`, and with the lowest priority `balance`, for each database. Each
+//! returns at most one change of the map.
+//!
 //! A placement is judged by three criteria, in this order:
 //!
 //! 1. Few pairs of the group's replicas share a zone.
 //! 2. Few of its replicas are witnesses.
 //! 3. Each node has few replicas for the size of its disk. The measure is the node's *fill*,
-//!    `load * cost`, where `load` counts its replicas and `cost` is `Scope::cost`.
+//!    `load * cost`, where `load` counts its replicas and `cost` is higher for a smaller disk
+//!    (`Scope::cost`).
 //!
 //! The first two are the group's *risk*. Every move improves one criterion without making an
 //! earlier one worse, so the moves come to an end.
+//!
+//! A group's *owner* is its preferred leader, and a *follower* is a node that replicates the owner
+//! because of `CLUSTER REPLICATE`. A node is *lost* if it is down and is no longer waited for. A
+//! *surplus* group is being emptied. The parent module defines *ordinary* databases and the *home*
+//! group.
 
 use std::collections::BTreeMap;
 

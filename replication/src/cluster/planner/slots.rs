@@ -1,4 +1,5 @@
-//! Decides which slots move between the groups of a divided database.
+//! Decides which slots move between the groups of a database. `next_step` calls `balance`, which
+//! returns at most one move.
 //!
 //! Each slot has a weight, and slots go from groups above the mean weight to groups below it. A new
 //! node therefore receives its share and nothing else moves, as with consistent hashing.
@@ -12,8 +13,12 @@
 //! For example, with groups of 400, 400, 400 and 0 MiB, the mean is 300 MiB, and each of the first
 //! three gives 100 MiB to the last.
 //!
-//! In a spread database, each prefix is balanced by itself. Prefixes differ in their load, so every
-//! group must get a part of each.
+//! In a *spread* database, only the keys with certain prefixes have slots that can move, and all
+//! others stay in the *home* group. Each prefix is balanced by itself. Prefixes differ in their
+//! load, so every group must get a part of each.
+//!
+//! A *surplus* group is no longer needed, and gives up all its slots. A node's *cost* is higher the
+//! smaller its disk is (`Scope::cost`).
 
 use std::cmp::Reverse;
 

@@ -195,8 +195,8 @@ impl Forwarding {
         });
     }
 
-    /// Moves the deadlines forward for the proposals whose leader may never answer. The wait is
-    /// longer if this replica's own log can still reveal the outcome.
+    /// Shortens the deadlines of the proposals whose leader may never answer. The wait is longer if
+    /// this replica's own log can still reveal the outcome.
     pub(super) fn hurry(&self, now_us: u64, is_lost: impl Fn(NodeId) -> bool) {
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
@@ -284,7 +284,8 @@ impl Forwarding {
         self.received.is_full()
     }
 
-    /// Notes a peer's proposal for `term`. Returns false if it must be dropped without a reply.
+    /// Notes a peer's proposal for `term`, so that a later query does not refuse it. Returns false
+    /// if it must be dropped without a reply.
     pub(super) fn admit(&mut self, from: NodeId, number: ForwardNumber, term: u64) -> bool {
         self.received.admit(from, number, term)
     }

@@ -1,5 +1,10 @@
 //! Records the proposals that a leader has admitted or refused in its term, and its replies.
 //!
+//! A follower sends each proposal to the leader only once. If no reply comes, it sends a *query*
+//! about it. A refusal in answer to a query makes the proposer try again, so the leader must never
+//! execute the original afterwards. `Forwarding` consults these records for each proposal and
+//! query.
+//!
 //! A *run* is the lifetime of one follower process. Each run numbers its forwarded proposals
 //! from 1. The leader's decision about a proposal depends on what arrives first, and is final:
 //!
@@ -222,6 +227,7 @@ mod tests {
         assert!(admit(&mut received, RUN, 2) && admit(&mut received, RUN, 1));
         received.keep_reply(FOLLOWER, &reply(2, None));
 
+        // Proposal 1 is in progress and gets no answer, 2 has a reply, and 3 has not arrived.
         for _ in 0..2 {
             assert_eq!(query(&mut received, RUN, &[1, 2, 3]), [reply(2, None), reply(3, LOST)]);
             assert!(!admit(&mut received, RUN, 3) && !admit(&mut received, RUN, 1));

@@ -1,5 +1,8 @@
 //! The leader's side of the route `chain`: which members form the chain, and what is sent down it.
 //!
+//! In a chain, the leader sends each entry once, and each member passes it to the next. `ModeLayer`
+//! calls `route` for every message of the leader, and `Leader` calls `relink` on every tick.
+//!
 //! Raft produces separate appends for each member, and the flow control of each member splits the
 //! entries at different points. The chain needs one stream instead. The first append that contains
 //! a new entry therefore sends it to all members of the chain, and the entry is removed from the
@@ -209,6 +212,7 @@ mod tests {
 
     #[test]
     fn one_cut_link_leaves_no_member_out() {
+        // The columns are the cut link and the resulting chain. `(0, 0)` cuts nothing.
         let table = [
             ((0, 0), [2, 3, 4, 5]),
             ((2, 3), [2, 4, 5, 3]),

@@ -16,6 +16,9 @@
 //! 5. After the rule has changed from `majority` to `all`, the set stays empty until every replica
 //!    has confirmed that it has the new rule on disk. A replica without it could be elected and
 //!    commit by majority.
+//!
+//! The leader calls `review` on each tick and for each new map. It proposes the returned change to
+//! the map, and gives the result of `gate` to Raft, which then waits for those members.
 
 use std::collections::BTreeSet;
 
@@ -118,6 +121,8 @@ impl InSyncTracker {
 
     /// Returns the members that the set can safely have now.
     fn next_set(&self, plan: &GroupPlan, view: &LeaderView) -> BTreeSet<ReplicaId> {
+        // `commit_changed_in` is set from a switch to `all` until the map has a set that is not
+        // empty (rule 5).
         let is_first_set = plan.commit_changed_in.is_some();
         if is_first_set && !view.is_rule_confirmed {
             return BTreeSet::new();

@@ -1,6 +1,9 @@
 //! The state that a leader keeps for its replication mode during one term.
 //! At each tick, `Leader` turns Raft's status and the members' reports into a judgement of which
 //! members are healthy. It passes that to `Chain` and to `InSyncTracker`.
+//!
+//! `Chain` orders the members that pass entries from node to node. `InSyncTracker` maintains the
+//! in-sync set: the members for which commits wait under the commit rule `all`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -142,8 +145,10 @@ impl Leader {
         self.in_sync.review(plan, &view)
     }
 
-    /// Whether every replica that could ever be elected knows the commit rule. One that is placed
-    /// later learns of its placement from a newer map.
+    /// Whether every replica that could ever be elected knows the commit rule. A replica that did
+    /// not know of a switch to `all` would commit by majority as leader. `commit_changed_in` is the
+    /// version of the map with that switch. A replica that is placed later learns of its placement
+    /// from a newer map.
     fn is_rule_confirmed(&self, Facts { status, plan, .. }: Facts<'_>) -> bool {
         let Some(version) = plan.commit_changed_in else { return true };
         let knows =

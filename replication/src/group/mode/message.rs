@@ -1,5 +1,9 @@
 //! The messages of chains and of the in-sync set, and their encoding.
 //!
+//! In a chain, appends pass from member to member, and acknowledgements return the same way. The
+//! leader uses the members' reports to route around cut links, and to learn that all of them know a
+//! new commit rule.
+//!
 //! `docs/format/peer-protocol.md` describes the fields of each kind.
 
 use std::ops::RangeInclusive;

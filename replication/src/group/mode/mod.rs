@@ -17,6 +17,10 @@
 //!
 //! The commit rule **all** holds Raft's commit index back until every member of the in-sync set has
 //! the entry. That set does need agreement. See `in_sync`.
+//!
+//! `GroupMember` passes the replica's messages, its ticks and each new map through `ModeLayer`. The
+//! layer enforces the rule `all` by setting the replica's *commit gate*: the members that must have
+//! an entry, in addition to a majority.
 
 mod chain;
 mod in_sync;

@@ -1,4 +1,5 @@
-//! Derives a replica's identity from the cluster map.
+//! Derives a replica's identity from the cluster map. `Reconciler::review` calls `judge` regularly
+//! on every replica, and carries out the verdict.
 //!
 //! A replica in a new directory is *dormant*: it has no id, and ignores all messages. It *claims*
 //! its node's placement with a change of the map, and takes the id once the map names its
@@ -13,7 +14,9 @@
 //! | has an id | has given it a new id after `cluster recover` | takes the new id |
 //! | has an id | does not list it | is fenced |
 //!
-//! Paxos decides each claim once, so an id never belongs to two directories.
+//! A *placement* is the entry of the map that gives a node a replica id in a group. Paxos decides
+//! each claim once, so an id never belongs to two directories. Otherwise a node with a new disk
+//! could vote a second time in a term.
 
 use std::cmp::Ordering;
 
@@ -39,8 +42,8 @@ pub(super) fn judge(map: &ClusterMap, group: GroupId, status: &Status) -> Verdic
     match status.participation {
         Participation::Dormant => plan.map_or(Verdict::Wait, |plan| claim(plan, group, status)),
         Participation::Changing => Verdict::Wait,
-        // This map is older than the replica, so it must not fence it. A node that has lost its
-        // copy of the map can be given an old version by a peer.
+        // This map has not allocated the replica's id or group yet, so it is too old to fence the
+        // replica. A node that has lost its copy of the map can be given an old version by a peer.
         _ if status.id.generation() > map.last_generation || group.0 > map.last_group => {
             Verdict::Wait
         }
@@ -61,6 +64,8 @@ fn claim(plan: &GroupPlan, group: GroupId, status: &Status) -> Verdict {
     }
 }
 
+/// Judges a replica that has an id. After `cluster recover`, the group continues from the log of
+/// one survivor, the *seed*, and all survivors get new ids.
 fn check_member(plan: &GroupPlan, status: &Status) -> Verdict {
     if let Some(recovery) = &plan.recovery
         && let Some(id) = recovery.new_ids.get(&status.id)

@@ -171,6 +171,8 @@ impl Reconciler {
         Ok(Vec::new())
     }
 
+    /// Tells the replica of newly lost disks, so that an election which needs all voters does not
+    /// wait for their replicas.
     fn report_lost_disks(&mut self, plan: &GroupPlan) -> Option<Event> {
         // The set never shrinks. A replica that has left the plan can still be in this replica's
         // older membership.
@@ -180,6 +182,8 @@ impl Reconciler {
         (self.lost_disks.len() > known).then(|| Event::DisksLost(self.lost_disks.clone()))
     }
 
+    /// Returns the change that makes the operator's choice the preferred leader. It is repeated
+    /// until the preference has changed, or the chosen node has no placement.
     fn record_manual_transfer(&mut self, plan: &GroupPlan) -> Option<MapChange> {
         self.manual_transfer.take_if(|(before, after)| {
             plan.preferred_leader != Some(*before) || plan.placement_on(*after).is_none()
@@ -188,6 +192,7 @@ impl Reconciler {
         Some(MapChange::PreferLeader { group: self.group, node, instead_of: Some(instead_of) })
     }
 
+    /// Steps 2 to 4 of a review. They run only on a leader without a membership change in progress.
     fn lead(
         &mut self,
         map: &ClusterMap,
@@ -269,7 +274,9 @@ impl Reconciler {
     }
 
     /// Tells the map which leaving replicas are out of the group, after which their directories are
-    /// deleted. A deposed leader must not do that, so a read confirms the leadership first.
+    /// deleted. A deposed leader must not do that, so it takes two reviews: one starts a
+    /// linearizable read, and a later one reports the replicas once that read has confirmed the
+    /// leadership.
     fn report_departures(
         &mut self,
         plan: &GroupPlan,
@@ -317,7 +324,8 @@ impl Reconciler {
             (is_fit && steps::is_caught_up(peer)).then_some(id)
         })?;
 
-        // Without a majority of the acceptors, the map may have missed a manual transfer.
+        // Without a majority of the acceptors, which decide the map, the map may have missed a
+        // manual transfer.
         let missing = map.acceptors.keys().filter(|node| suspected.contains(node)).count();
         let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
 

@@ -1,5 +1,8 @@
 //! Chooses the leader's next step from Raft's membership toward the map's plan.
 //!
+//! `Reconciler` calls `next` every few ticks on the leader. A replica is *wanted* if the group's
+//! plan in the cluster map lists it among its `replicas`.
+//!
 //! ```text
 //! new data replica:   learner ... caught up -> voter
 //! new witness:        claimed by its directory -> witness

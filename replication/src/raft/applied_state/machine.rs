@@ -1,5 +1,8 @@
 //! Wraps the user's state machine to maintain the state that replication needs.
 //!
+//! A replica gives this wrapper to its engine when it is opened. The engine calls `observe` for
+//! every committed entry, and then `apply` for commands and membership entries.
+//!
 //! That state consists of the terms of the log and the membership, as of the last applied entry.
 //! Only entries change it, so it is identical on all replicas at the same index. It is saved in the
 //! manifest with every flush, in front of the user's state, and is sent with every snapshot.
@@ -27,9 +30,11 @@ pub(crate) struct Replicated {
     pub(crate) terms: Terms,
     /// The membership at the applied index.
     pub(crate) membership: Membership,
-    /// The membership before the last change, if that change removed a voter. It is kept until an
-    /// entry proposed after the change is applied. Until then a removed voter that has not seen the
-    /// change could still be elected.
+    /// The membership before the last change, if that change removed a voter. Otherwise it is
+    /// empty. While it is set, the change counts as in progress and the removed voter must keep
+    /// running, because voters that have not learned of the change may need its vote. It is cleared
+    /// when an entry proposed after the change is applied. See "Removed voters" in
+    /// `raft/membership.rs`.
     pub(crate) former: Membership,
     /// Whether the entry that records the initial members has been applied.
     pub(crate) has_initial_members: bool,
@@ -58,7 +63,8 @@ impl SnapshotMeta {
 }
 
 const STATE_VERSION: u8 = 3;
-/// The previous version, whose terms have no marks.
+/// The previous version, whose terms have no marks. A mark is the random number that a leader puts
+/// into the first entry of its term.
 const UNMARKED_VERSION: u8 = 2;
 /// Flags in the second byte of the encoded state.
 const HAS_INITIAL_MEMBERS: u8 = 1;
@@ -104,6 +110,8 @@ impl Replicated {
         Ok((Self { terms, membership, former, has_initial_members, ..Self::default() }, rest))
     }
 
+    /// Applies a membership entry, and queues it for Raft in `applied_changes`. Only the first list
+    /// of initial members counts.
     fn change_membership(&mut self, entry: MembershipEntry) {
         match &entry {
             MembershipEntry::Initial(members) if !self.has_initial_members => {
@@ -233,6 +241,8 @@ mod tests {
     fn the_saved_state_matches_the_golden_file() {
         let member = |id, role| Member { id: ReplicaId(id), role };
         let members = [member(1, MemberRole::Voter), member(2, MemberRole::Voter)];
+
+        // The `seed` of a term's first entry holds the mark of that term.
         let noop = |term, seed| EntryHeader { term, seed, ..EntryHeader::of_kind(EntryKind::NOOP) };
         let mut state = Replicated::default();
         state.observe(Index(1), &noop(1, 0));
@@ -246,6 +256,8 @@ mod tests {
             MembershipChange::Set(member(4, MemberRole::Learner)),
         ]));
         let joint = state.encode();
+
+        // An empty change ends the joint phase. Replica 2 then stops voting, which sets `former`.
         state.change_membership(MembershipEntry::Change(Vec::new()));
 
         let samples = [initial, joint, state.encode()];

@@ -1,5 +1,8 @@
 //! A run-length encoding of the terms of log entries.
 //!
+//! Raft needs the terms of entries that are no longer cached, or even in the log. The log and the
+//! applied state each keep a `Terms` for that, and the manifest saves the latter.
+//!
 //! A *run* here is a range of consecutive entries with the same term. Only its start is stored. For
 //! example, entries 1 to 6 with the terms 1, 1, 1, 4, 4, 5 are stored as `(1, term 1)`,
 //! `(4, term 4)` and `(6, term 5)`. Each run also has the *mark* of its term: a random number by
@@ -77,7 +80,8 @@ impl Terms {
     }
 
     /// Whether any two adjacent entries in `first..=last` have the same term. `last` must be the
-    /// last entry of the log.
+    /// last entry of the log. Such a pair proves that a membership change at `first` is committed
+    /// (see `Log::proven_committed`).
     pub(crate) fn has_pair_from(&self, first: u64, last: u64) -> bool {
         // Each of the `last - first` entries after `first` either starts a term, or has the same
         // term as its predecessor.

@@ -1,4 +1,7 @@
 //! Converts memberships and their changes to the types of raft-rs.
+//!
+//! A membership takes effect when its entry is applied. `replica/reconfigure.rs` then passes it to
+//! Raft through the methods here. Every ordinary change uses joint consensus.
 
 use raft_rs::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
@@ -8,11 +11,13 @@ use strandline_disk::canary;
 use super::{Consensus, raft_error};
 use crate::{Member, MemberRole, Membership, MembershipChange, ReplicaId, Result};
 
+/// Converts a membership for the start of Raft or for a snapshot. To raft-rs, a witness is a voter.
 pub(super) fn conf_state(membership: &Membership) -> ConfState {
     let mut state = ConfState::default();
     for member in &membership.members {
         let list = match member.role {
             MemberRole::Voter | MemberRole::Witness => &mut state.voters,
+            // A demoted voter keeps its vote until the joint phase ends.
             MemberRole::Learner if membership.outgoing.contains(&member.id) => {
                 &mut state.learners_next
             }
@@ -21,6 +26,8 @@ pub(super) fn conf_state(membership: &Membership) -> ConfState {
         list.push(member.id.0);
     }
     state.voters_outgoing = membership.outgoing.iter().map(|id| id.0).collect();
+
+    // The leader appends the entry that ends the joint phase by itself.
     state.auto_leave = membership.is_joint();
     state
 }
@@ -80,7 +87,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Corrects Raft's view of the membership directly, without a joint phase.
+    /// Corrects Raft's view of the membership directly, without a joint phase. This is for a
+    /// group's initial members, and for a group that is rebuilt after it has lost its majority.
     pub(crate) fn force_membership(&mut self, changes: &[MembershipChange]) -> Result<()> {
         for change in changes {
             let mut correction = conf_change(std::slice::from_ref(change));

@@ -93,9 +93,11 @@ pub(crate) struct Consensus {
     tick_credit: u64,
     /// A witness has the longest election timeout, so that other voters campaign first.
     is_witness: bool,
-    /// The term whose leader is suspected to be gone, and the ticks after which to campaign.
+    /// The term whose leader is suspected to be gone, and the ticks from the start of that
+    /// suspicion until this replica campaigns.
     suspicion: Option<(u64, u64)>,
-    /// Consecutive ticks on which a `Ready` was stalled.
+    /// Consecutive ticks on which a `Ready` was stalled, because the log could not take its
+    /// entries.
     stalled_ticks: u64,
     /// The latest term that is known to have had a leader.
     last_led_term: u64,
@@ -125,7 +127,7 @@ const STALL_TIMEOUTS: u64 = 5;
 /// Votes are synced before they are sent, so on slow disks a fixed timeout would never elect one.
 const DOUBLINGS_MAX: u64 = 4;
 
-/// The random part of an election timeout. It depends only on its arguments, so runs can be
+/// The random part of an election timeout. It depends only on its arguments, so simulations can be
 /// replayed.
 fn timeout_jitter(seed: u64, term: u64, role: StateRole) -> u64 {
     let role = match role {
@@ -206,7 +208,8 @@ impl Consensus {
     }
 
     /// Replaces the election timeout that raft-rs has drawn from its own random source, and
-    /// enforces the commit gate. This must follow every call into raft-rs.
+    /// enforces the commit gate, which can make commits wait for more than a majority. This must
+    /// follow every call into raft-rs.
     ///
     /// ```text
     /// timeout   = (base_ticks + more) * 2^doublings
@@ -368,6 +371,7 @@ impl Consensus {
         voters.ids().iter().eq([self.id])
     }
 
+    /// Advances the timers of raft-rs. Without `may_campaign`, the election timer never expires.
     pub(crate) fn tick(&mut self, may_campaign: bool) {
         self.stalled_ticks = 0;
         // A replica that may not campaign stops just before its timeout and forgets its leader, so
@@ -407,7 +411,8 @@ impl Consensus {
         self.stalled_ticks >= self.base_ticks
     }
 
-    /// Notes a heartbeat of the known leader that was not passed to Raft.
+    /// Notes a heartbeat of the known leader that was not passed to Raft, because the log is
+    /// stalled.
     pub(crate) fn hear_leader(&mut self) {
         self.node.raft.election_elapsed = 0;
         self.stalled_ticks = 0;

@@ -1,4 +1,9 @@
 //! A leader's view of its peers, and the limit on appends in flight to each.
+//!
+//! This module also overrides the progress that raft-rs tracks, in two cases. `recovery/rejoin.rs`
+//! resets it for a peer that may have lost entries, and `replica/space.rs` pauses the appends to a
+//! peer whose disk is full. A *probe* here is the state in which raft-rs sends one append at a
+//! time.
 
 use raft_rs::{ProgressState, StateRole};
 
@@ -110,7 +115,8 @@ impl Consensus {
     /// [paused](Self::is_paused_after). The answer still counts for the quorum and for reads.
     pub(crate) fn receive_paused(&mut self, from: ReplicaId, answer: Message) -> Result<()> {
         // raft-rs resumes a probe and reads its entries in the same call, with no hook in between.
-        // The only peer that it leaves alone is one that is receiving a snapshot.
+        // The only peer that it leaves alone is one that is receiving a snapshot, so the peer has
+        // that state during the call.
         if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) {
             progress.state = ProgressState::Snapshot;
         }

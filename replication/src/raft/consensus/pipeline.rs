@@ -1,5 +1,9 @@
 //! Tracks each [`Ready`] from the moment Raft produces it until its entries are durable.
 //!
+//! A `Ready` is a numbered batch of work from raft-rs: entries to append and messages to send. The
+//! replica appends the entries without waiting for the sync. Messages that depend on them, such as
+//! a follower's acknowledgement, wait here until the log is durable.
+//!
 //! A `Ready` *stalls* if the log cannot take its entries at once: too many writes are pending, the
 //! disk is full, or a conflicting suffix must be truncated while writes or an apply task are in
 //! flight. It is retried after every event. Until it succeeds Raft receives no messages, and the

@@ -23,7 +23,8 @@ pub(super) struct Store {
     pub(super) start: RaftState,
     /// The snapshot to offer to a peer that is too far behind.
     pub(super) snapshot_meta: Option<SnapshotMeta>,
-    /// The last peer for which no snapshot was recent enough.
+    /// The last peer for which no snapshot was recent enough. On its next tick, the snapshot sender
+    /// takes this and updates `snapshot_meta`.
     pub(super) wanted: Cell<Option<ReplicaId>>,
     /// See [`Options::prefers_snapshots`](crate::Options::prefers_snapshots).
     pub(super) prefers_snapshots: bool,
@@ -60,6 +61,7 @@ impl Storage for Store {
             // that it applies directly from the log.
             return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
         }
+        // The peer needs the whole log. With this option it gets the flushed state instead.
         if low == 1 && self.prefers_snapshots && self.log.engine().flushed().0 > 0 {
             return Err(StorageError::Compacted.into());
         }

@@ -13,7 +13,7 @@ use crate::{Error, Result, SnapshotBody, Term};
 const NUMBER_MAX: u64 = 1 << 62;
 /// The limit on the context of a heartbeat or a read answer.
 const CONTEXT_LEN_MAX: usize = 64;
-/// The longest quiet period that a heartbeat may request.
+/// The most ticks for which a heartbeat may ask a follower not to vote, to protect a lease.
 const QUIET_TICKS_MAX: u32 = 1 << 20;
 
 fn invalid<T>(reason: String) -> Result<T> {
@@ -42,7 +42,8 @@ pub(crate) fn validate(envelope: &Envelope, recipient: &Consensus, own_cluster: 
     if term.0 > NUMBER_MAX {
         return invalid(format!("term {term} exceeds the limit"));
     }
-    // Term 0 belongs to a replica that has seen no election, which only exchanges probes.
+    // Term 0 belongs to a replica that has seen no election, which only exchanges the probes by
+    // which a recovering replica learns where the logs of its peers end.
     let may_have_none = matches!(message.body, Body::Probe { .. } | Body::ProbeAnswer { .. });
     if term.0 == 0 && !may_have_none {
         return invalid("term 0 is invalid for this kind of message".into());

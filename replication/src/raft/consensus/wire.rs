@@ -1,4 +1,8 @@
 //! Converts messages and entries to and from the types of raft-rs.
+//!
+//! Our `Message` has fields and kinds that raft-rs lacks. `Consensus` calls `encode` for each
+//! message that raft-rs emits, and `decode` for each one that it passes in. Neither function deals
+//! with the bytes on the network; `message/codec.rs` does.
 
 use bytes::Bytes;
 use raft_rs::CAMPAIGN_TRANSFER;
@@ -10,7 +14,9 @@ use crate::raft::message::{Body, Message, SnapshotBody, VoteKind};
 use crate::{Membership, ReplicaId, Term};
 
 impl Consensus {
-    /// The log payload for an entry that raft-rs generated: a header with an empty command.
+    /// The log payload for an entry that raft-rs generated: a header with an empty command. Such an
+    /// entry either starts a term, with the term's random mark in `seed`, or ends a joint
+    /// membership.
     pub(super) fn generated_entry(&self, entry: &Entry) -> Bytes {
         let (kind, seed) = match entry.get_entry_type() {
             EntryType::EntryNormal => (EntryKind::NOOP, self.mark(entry.term)),
@@ -100,7 +106,8 @@ impl Consensus {
         Some((ReplicaId(raw.to), Message { term: Term(term), body }))
     }
 
-    /// The payload of an entry, as it is stored in the log.
+    /// The payload of an entry, as it is stored in the log. raft-rs holds a proposed membership
+    /// change in its own encoding, so that entry is read from the log.
     fn payload(&self, entry: Entry) -> Option<Bytes> {
         match (entry.get_entry_type(), entry.data.is_empty()) {
             (_, true) => Some(self.generated_entry(&entry)),

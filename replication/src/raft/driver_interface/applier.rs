@@ -98,7 +98,8 @@ pub(crate) struct TaskResult {
     pub(crate) has_advanced: bool,
     /// The membership entries that were applied, in log order.
     pub(crate) changes: Vec<MembershipEntry>,
-    /// Whether the former voters stopped counting. See [`Applier::former`].
+    /// Whether the group has stopped needing the voters that the last change removed. See
+    /// [`Applier::former`].
     pub(crate) has_retired_former: bool,
     pub(crate) error: Option<strandline_engine::Error>,
 }
@@ -171,8 +172,8 @@ impl Applier {
         &self.membership
     }
 
-    /// The membership before the last change, while a voter that it removed could still be
-    /// elected. Empty at other times.
+    /// The membership before the last change, while an election may still need a voter that the
+    /// change removed. Empty at other times.
     pub(crate) fn former(&self) -> &Membership {
         &self.former
     }

@@ -58,6 +58,7 @@ mod tests {
     use super::*;
     use crate::Term;
 
+    /// An append of `count` entries of 10 bytes each.
     fn append(previous: u64, count: usize, committed: u64) -> Message {
         let body = Body::Append {
             previous: Index(previous),
@@ -75,6 +76,7 @@ mod tests {
         }
     }
 
+    /// Merges messages, each of which is paired with the id of its recipient.
     fn merged(messages: &[(u64, Message)], len_max: usize) -> Vec<(u64, Message)> {
         let mut all: Vec<_> = messages.iter().map(|(to, m)| (ReplicaId(*to), m.clone())).collect();
         merge(&mut all, len_max);

@@ -1,4 +1,4 @@
-//! Encodes and decodes messages.
+//! Encodes and decodes the messages between Raft replicas, for the code that sends them.
 //!
 //! ```text
 //! 0       4         6      7          8          12         16     24   32      40     48
@@ -7,8 +7,9 @@
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
 //! ```
 //!
-//! The checksum covers every other byte. `docs/format/message.md` lists the fields and limits. The
-//! decoder allocates in proportion to the bytes that it was given, never to a declared length.
+//! The checksum covers all bytes except itself. `docs/format/message.md` lists the fields and
+//! limits. The decoder allocates in proportion to the bytes that it was given, never to a declared
+//! length.
 
 use bytes::Bytes;
 
@@ -25,7 +26,9 @@ const MAGIC: [u8; 4] = *b"SLMG";
 const VERSION: u16 = 4;
 const CHECKSUM: std::ops::Range<usize> = 12..16;
 
-/// The values of byte 7, which says whether terms follow the fields of the body.
+/// The values of byte 7, which says whether a history follows the fields of the body. A history
+/// lists the newest terms of the sender's log, by which the receiver detects conflicting logs.
+/// `LEADERS_HISTORY` adds that the sender was elected in the last of those terms.
 const NO_HISTORY: u8 = 0;
 const HISTORY: u8 = 1;
 const LEADERS_HISTORY: u8 = 2;

@@ -176,7 +176,7 @@ pub enum Body {
     },
     /// Sent by a replica that may have lost data, to learn where the log of a peer ends.
     Probe {
-        /// The sender's run id. The answer repeats it.
+        /// The sender's run id, which changes whenever its Raft restarts. The answer repeats it.
         nonce: u64,
         /// The sender's last index.
         last: Index,
@@ -199,7 +199,8 @@ pub enum Body {
     },
     /// Part of a snapshot transfer.
     Snapshot(SnapshotBody),
-    /// Requests entries that are corrupt or missing in the sender's log.
+    /// Requests entries that are corrupt or missing in the sender's log. From the terms at both
+    /// ends, the recipient checks that its own entries are the same ones.
     RepairRequest {
         /// The first requested index.
         first: Index,

@@ -1,5 +1,9 @@
 //! Collects reads into *read batches*, each of which obtains one read index.
 //!
+//! A read index is a commit index for which a quorum has confirmed the leader. A linearizable read
+//! may proceed once that entry is applied. `Reads` in the parent module exchanges the messages with
+//! Raft; this module only tracks the reads, each by its caller's token.
+//!
 //! One batch is in flight at a time. Reads that arrive meanwhile wait for the next one.
 //!
 //! A batch also bounds staleness. Suppose that it starts at time T on the local clock and gets the
@@ -9,8 +13,9 @@
 //! that purpose alone.
 //!
 //! The *context* of a batch is the id that Raft carries in its requests and answers. It consists of
-//! the replica id, the run id and the number of the batch. It is thus unique across replicas and
-//! restarts, so an old answer cannot confirm a new batch.
+//! the replica id, a random *run id* that differs each time that the replica is opened, and the
+//! number of the batch. It is thus unique across replicas and restarts, so an old answer cannot
+//! confirm a new batch.
 //!
 //! A leader also adds a unique suffix to each request from a follower. In raft-rs, the heartbeat
 //! answers for one request confirm all requests that were queued before it. If the network

@@ -22,7 +22,9 @@
 //! | a new membership has a different quorum | no lease during a change; only later batches renew it |
 //! | the leader's process is paused | the clock keeps running and is read after the read arrives |
 //!
-//! A read in the second half of a lease starts a renewal, so under load no read waits for a batch.
+//! A *batch* is a set of reads that one round of heartbeats confirms (see `batches`). Each
+//! confirmed batch renews the lease. A read in the second half of a lease starts a renewal, so
+//! under load no read waits for a batch.
 
 use super::batches::BatchStart;
 use crate::raft::core::Core;

@@ -105,6 +105,8 @@ impl Reads {
         if self.lease.is_held(core) {
             let count = self.batches.confirm_waiting(consensus.committed(), now_us);
             self.lease.count_reads(count);
+
+            // The reads are served. A batch without reads follows only to renew the lease.
             if !self.lease.needs_renewal(core) {
                 return;
             }
@@ -139,6 +141,8 @@ impl Reads {
         if core.consensus.pending_reads() >= PEER_REQUESTS_MAX {
             return Ok(());
         }
+        // The network may duplicate a request. Without a unique context, late heartbeat answers for
+        // the first copy could confirm newer reads (see `batches`).
         let is_leader = core.consensus.is_leader();
         let context = if is_leader { self.batches.make_unique(&context) } else { context };
         core.consensus.receive(from, Message { term, body: Body::ReadRequest { context } })

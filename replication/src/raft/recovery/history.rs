@@ -142,6 +142,8 @@ impl CommitPoint {
 
         let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         let point = Self { index: word(8), term: Term(word(16)), mark: word(24) };
+
+        // Encoding the point again checks the magic bytes, the version and the checksum at once.
         Ok((point.encode() == bytes).then_some(point))
     }
 }
@@ -333,7 +335,8 @@ pub(crate) fn commits_other_entry(core: &Core, envelope: &Envelope) -> bool {
         && envelope.history.at(committed).is_some_and(is_other)
 }
 
-/// Compares this replica's committed entries with the commit point of a replica that has left.
+/// Compares this replica's committed entries with the commit point of a replica that has left. The
+/// result tells whether that replica's directory may hold committed entries which the group lacks.
 pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
     // A gap this large means that the group was rebuilt from a seed, which gives up entries on
     // purpose. If the other replica is the one with the higher term, this one is out of date.

@@ -353,9 +353,9 @@ impl Rejoin {
         let voters = core.consensus.progress().into_iter().filter(|peer| peer.votes);
         let voters = voters.map(|peer| peer.id);
         let has_granted = |id| self.votes.granted.contains(&id);
-        // A restart of Raft can lower the term, if it was not saved yet. The term in which a loss
-        // became known is therefore capped at the current one. Otherwise no pre-vote could count
-        // that loss, and the term would never rise again.
+        // A restart of Raft can lower the term, if it was not saved yet. The term in which the loss
+        // of a disk became known is therefore capped at the current one. Otherwise no pre-vote
+        // could count that loss, and the term would never rise again.
         let loss_known_in = |id| Some(core.consensus.term().min(*self.lost_disks.get(&id)?));
         if rules::is_unanimous(core.id(), term, voters, has_granted, loss_known_in) {
             counted.extend(std::mem::take(&mut self.votes.held));

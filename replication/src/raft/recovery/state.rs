@@ -1,5 +1,8 @@
 //! Replaces a corrupt state with a snapshot from the leader.
 //!
+//! The *state* is the result of applying the log: the engine's memtables, tables and manifest. The
+//! replica calls `StateRepair` on every tick.
+//!
 //! A corrupt table or manifest can be found on open, or by a read, a scrub, a compaction or an
 //! apply task. The replica then applies nothing, rejects reads and proposals, does not campaign,
 //! and transfers leadership if it leads. Its log is intact, so it still appends, acknowledges and

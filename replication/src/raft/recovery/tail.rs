@@ -1,7 +1,8 @@
 //! Fetches the end of the log from a peer when no leader can be elected without it.
 //!
-//! A recovering replica needs the vote of every voter, and no voter grants its vote to a shorter
-//! log. Normally the replica with the longest log campaigns. But that replica may know that it was
+//! A *recovering* replica is one that may have lost acknowledged entries (see `rejoin`). To be
+//! elected it needs the vote of every voter, and no voter grants its vote to a shorter log.
+//! Normally the replica with the longest log campaigns. But that replica may know that it was
 //! removed, while the others still count it as a voter. It then does not campaign, and nobody else
 //! can win.
 //!

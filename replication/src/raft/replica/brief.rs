@@ -2,8 +2,9 @@
 //!
 //! A step can sync the term and vote, truncate the log, read old entries for a slow peer, or handle
 //! a snapshot. None of that happens while one leader replicates new entries to peers that keep up.
-//! A driver may run such *brief* steps on a thread that must not block. A wrong answer here delays
-//! that thread, but cannot change what the replica decides.
+//! A driver may run such *brief* steps on a thread that must not block, which saves the handoff to
+//! the group's own thread. It asks through `GroupMember::is_brief`. A wrong answer here delays that
+//! thread, but cannot change what the replica decides.
 
 use bytes::Bytes;
 use strandline_engine::{Entry, EntryKind, Index};
@@ -42,6 +43,7 @@ impl RaftReplica {
             Body::Append { previous, entries, .. } => {
                 previous.0 == core.log().last() && !entries.iter().any(changes_membership)
             }
+            // The appends to a peer with a full disk stay paused, so no entries are read for it.
             Body::HeartbeatAnswer { .. } if self.full_disks.keeps_paused(core, envelope.from) => {
                 true
             }

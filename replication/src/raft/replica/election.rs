@@ -1,5 +1,9 @@
 //! Decides when a replica may campaign, and makes a leader give up leadership.
 //!
+//! `RaftReplica` asks these functions on each tick, and when its driver requests a campaign or a
+//! transfer. They add the conditions that raft-rs does not know: leases, lost entries, corrupt
+//! state and witnesses.
+//!
 //! # Witnesses
 //!
 //! A witness has no state and cannot serve clients, but sometimes it must lead. A leader may
@@ -34,7 +38,9 @@ pub(super) fn may_campaign_on_request(core: &Core, lease: &Lease) -> bool {
     can_lead && !is_unsynced_sole_voter(core) && is_eligible(core, lease)
 }
 
-/// The conditions for any campaign. raft-rs does not check that the candidate is a voter.
+/// The conditions for any campaign. The replica must be a voter, which raft-rs does not check. It
+/// must have applied every membership change that it has acted on, must not be a sole voter that
+/// has lost its log, and must not be waiting for a leader's lease to end.
 fn is_eligible(core: &Core, lease: &Lease) -> bool {
     core.consensus.is_voter()
         && core.knows_membership()

@@ -63,7 +63,8 @@ impl Invariants {
 /// Asserts that the entries of `ready` replace none that the applier has been told to apply.
 pub(super) fn assert_keeps_committed(core: &Core, ready: &Ready) {
     let committed = core.applier.committed();
-    // The tests must find these canaries by comparing the replicas.
+    // A canary is a deliberate bug. The tests must find these by comparing the replicas, so the
+    // assertion lets them pass.
     assert!(
         ready.entries.is_empty()
             || ready.first > committed.0
@@ -140,6 +141,9 @@ mod tests {
     #[should_panic(expected = "is below")]
     fn a_step_panics_if_the_saved_term_has_fallen() {
         let mut replica = sole_leader();
+
+        // Pretend that the previous step saw a higher term. Not even a restart of Raft excuses
+        // that.
         replica.invariants.saved_term.0 += 1;
         replica.invariants.raft_restarted();
 

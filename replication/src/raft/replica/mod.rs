@@ -16,6 +16,10 @@
 //! A message passes three filters on its way to Raft. `receive` compares the sender's history with
 //! this replica's and validates the message. It then diverts or drops the message if the log is
 //! corrupt or stalled. Finally, `dispatch` applies the rules for leases and for lost entries.
+//!
+//! The log is *stalled* while it cannot take entries that Raft has accepted, for example on a full
+//! disk. To *restart Raft* is to rebuild the raft-rs node from the disk, without reopening the
+//! store. `raft/mod.rs` defines the other terms.
 
 mod brief;
 mod election;
@@ -174,7 +178,8 @@ impl RaftReplica {
         let is_log_corrupt = self.log_repair.is_log_corrupt();
         self.invariants.assert_raft(&self.core, is_log_corrupt);
 
-        // The store's locks would cost every write, so a release build takes them only on ticks.
+        // Taking the store's locks would slow every write, so a release build takes them only on
+        // ticks.
         if is_tick || cfg!(debug_assertions) {
             invariants::assert_store(&self.core, is_log_corrupt);
         }
@@ -618,6 +623,8 @@ impl RaftReplica {
         self.continue_with(next)
     }
 
+    /// Reports a full disk to the leader. A leader offers snapshots to the followers that have no
+    /// room for the entries that they lack, but have room for a snapshot.
     fn tick_full_disks(&mut self, output: &mut Output) {
         let core = &mut self.core;
         self.full_disks.tick(core, &self.receiver, output);

@@ -1,4 +1,8 @@
 //! Observes Raft on behalf of the driver: role changes, the minimum match index and peer lag.
+//!
+//! The replica calls `report` after each step and `tick` on each tick. The *minimum match index* is
+//! the last applied entry that every voter has on disk. Raft knows a peer's lag only in entries, so
+//! a leader also samples the end of its log over time, to express that lag in ticks.
 
 use std::collections::VecDeque;
 

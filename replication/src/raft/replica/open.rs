@@ -133,8 +133,9 @@ pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf>
     Err(Error::Identity { reason })
 }
 
-/// An id for this run of the replica. The open count alone is not unique, because it restarts from
-/// 1 on a replaced disk.
+/// An id that differs each time that the replica is opened, so that it can ignore answers to
+/// requests from before a restart. The open count alone is not unique, because it restarts from 1
+/// on a replaced disk.
 pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -163,6 +164,8 @@ fn open_hard_state(
     let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
     let state = hard.get();
 
+    // With `starts_dormant`, the cluster map assigns the replica id, and `options.id` names only
+    // the node.
     let is_own = if options.starts_dormant {
         NodeId::hosting(state.id) == NodeId::hosting(options.id)
     } else {
@@ -268,6 +271,7 @@ mod tests {
         disk.power_cut();
         assert_eq!(identity(&*disk, dir).unwrap(), Some((77, NodeId(2))));
 
+        // First the cluster is wrong, and then the node.
         for (cluster, id) in [(1, 2), (77, 1)] {
             let refused = open(&disk, cluster, id).unwrap_err();
             assert!(matches!(refused, Error::Identity { .. }), "{refused}");

@@ -169,7 +169,8 @@ pub(super) fn check_entries(
     if lacks_space(core, full_disks, entries) { Err(Refusal::DiskFull) } else { Ok(()) }
 }
 
-/// Checks that a client's entries are not fragments, which only the leader creates.
+/// Checks that a client's entries are not fragments. Only the leader creates those, when it splits
+/// a large entry (see `group/fragments.rs`).
 pub(super) fn check_kinds(entries: &[Vec<u8>]) -> Result<(), Refusal> {
     let mut kinds = entries.iter().filter_map(|entry| entry.first().copied().map(EntryKind));
     match kinds.find(|kind| kind.is_fragmenting()) {

@@ -1,5 +1,9 @@
 //! Checks proposed membership changes, and carries out those that are committed.
 //!
+//! The replica calls this module at three points: `check` before a leader proposes a change,
+//! `save_committed_change` whenever the commit index may have risen, and `apply` once entries are
+//! applied. Raft uses a new membership only from that last point on.
+//!
 //! [`membership`](crate::raft::membership) explains why these steps are safe.
 
 use strandline_disk::canary;
@@ -54,6 +58,7 @@ pub(super) fn apply(core: &mut Core, result: &TaskResult) -> Result<()> {
 /// Makes Raft use exactly these members, on which the later changes in the log build.
 pub(super) fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
     if core.consensus.is_joint() {
+        // An empty change ends the joint phase.
         core.consensus.change_membership(&[])?;
     }
     let known = core.consensus.progress();

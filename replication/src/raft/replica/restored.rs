@@ -3,6 +3,9 @@
 //! A store that is restored from a backup has tables, but no Raft metadata. This module adds a hard
 //! state, and puts a membership and a term in front of the machine state in the manifest. Other
 //! replicas then join as usual and get a snapshot.
+//!
+//! A node calls `found_group` when it founds a cluster with data in its directory, before it opens
+//! the replica.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -66,6 +66,8 @@ pub(super) struct FullDisks {
 }
 
 impl FullDisks {
+    /// Expires old reports. A follower with a full disk sends its own report once per heartbeat
+    /// interval.
     pub(super) fn tick(&mut self, core: &Core, receiver: &Receiver, output: &mut Output) {
         self.ticks += 1;
         let oldest = self.ticks.saturating_sub(core.election_timeouts(REPORT_TIMEOUTS));
@@ -195,7 +197,8 @@ fn room(core: &Core, reserve: &Reserve) -> u64 {
     reserve.room().saturating_sub(core.log().bytes_after(core.applier.flushed().0))
 }
 
-/// Whether a follower can make no use of more entries until it has more space.
+/// Whether a follower can make no use of more entries until it has more space: its log cannot grow,
+/// or it cannot apply an entry that ingests tables.
 fn is_stuck(core: &Core) -> bool {
     is_log_stuck(core) || core.engine().is_ingestion_postponed()
 }

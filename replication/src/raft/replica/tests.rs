@@ -65,10 +65,16 @@ fn append(from: u64, term: u64, count: usize) -> Event {
 fn no_message_waits_for_truncated_entries() {
     let disk = SimulatedDisk::new(1);
     let mut replica = open(&disk, 3);
+
+    // Writes now complete only on request, so the three entries from the leader of term 1 stay in
+    // flight.
     disk.set_stepped(true);
     let mut output = Output::default();
     replica.step_and_apply(append(2, 1, 3), &mut output).unwrap();
     assert_eq!((replica.core.log().last(), replica.core.log().durable()), (3, 0));
+
+    // The leader of term 2 overwrites entry 1. Run the stages of that step by hand, so that the old
+    // entries become durable after `report_durable`, but before the new `Ready` is handled.
     replica.handle_event(append(3, 2, 1), &mut output).unwrap();
     replica.report_durable(&mut output).unwrap();
     while disk.complete_one().is_some() {}
@@ -76,6 +82,8 @@ fn no_message_waits_for_truncated_entries() {
     assert!(replica.core.log().is_idle());
     let ready = replica.core.consensus.next_ready().unwrap();
     replica.handle_ready(ready, &mut output).unwrap();
+
+    // Let the replica finish. A `Ready` that still waited for entry 3 would stay in the pipeline.
     for _ in 0..5 {
         replica.step_and_apply(Event::LogMoved, &mut output).unwrap();
         while disk.complete_one().is_some() {}

@@ -667,6 +667,8 @@ impl Receiver {
         }
     }
 
+    /// Removes the files of an abandoned transfer once the log grows again. `last` is the log's
+    /// last index.
     fn remove_leftovers(&mut self, last: u64) -> Result<()> {
         match self.leftovers_until {
             Some(until) if self.current.is_none() && last > until => return self.clear(),

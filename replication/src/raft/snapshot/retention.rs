@@ -1,9 +1,9 @@
-//! Decides how much of the log to keep, and slows writers so that a peer can catch up after a
-//! snapshot.
+//! Decides on each tick how much of the log to keep, and slows writers so that a peer can catch up
+//! after a snapshot.
 //!
 //! Only entries that are flushed to tables are ever trimmed. The *limit* on the log's size is the
 //! lesser of [`retention_bytes_max`](crate::Options::retention_bytes_max) and the *log share*,
-//! which is the disk space that the reserve allows this store for its log.
+//! which is this store's share of the disk space for logs (`Reserve::log_share`).
 //!
 //! - A log above the limit is trimmed to the limit.
 //! - Below the limit, a leader trims the entries that every peer has.
@@ -57,7 +57,7 @@ pub(crate) struct Retention {
     ticks: u64,
     /// The bytes that the log had written at the last check for idleness.
     written_at_check: u64,
-    /// Whether the log was idle before that check.
+    /// Whether the log was idle at that check, and has hardly grown since.
     is_idle: bool,
     throttle: Option<Throttle>,
 }

@@ -8,6 +8,10 @@
 //!    until the peer has nearly caught up.
 //!
 //! A transfer lives only in memory, and ends when this replica stops leading.
+//!
+//! A *checkpoint* is the manifest and the tables that hold the state at the flushed index. To *pin*
+//! a checkpoint or the log is to keep compaction or trimming from deleting what the peer needs.
+//! `retention` limits how large a pinned log may grow.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -249,6 +253,8 @@ impl Sender {
         core.send(to, self.transfers[&to].offer.clone(), output);
     }
 
+    /// Starts a transfer of the current checkpoint. Returns `None` if this replica has no state,
+    /// the checkpoint's membership does not list `to`, or `to` is a witness that must wait.
     fn prepare(&mut self, core: &Core, rejoin: &Rejoin, to: ReplicaId) -> Option<Outgoing> {
         if core.lacks_state() {
             return None;

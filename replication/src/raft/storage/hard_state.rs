@@ -459,6 +459,8 @@ mod tests {
         let path = Path::new(DIR).join(HARD_STATE_FILE);
         let text = inspect_hard_state(&*disk, &path).unwrap();
         assert!(text.contains("term 6") && text.contains("(current)"), "{text}");
+
+        // Byte 33 of a slot is part of the term. `flip_bit` counts bits.
         for slot in [0, 1] {
             let fork = disk.fork(2);
             fork.flip_bit(&path, 8 * (4096 * slot + 33));
@@ -494,6 +496,8 @@ mod tests {
 
             let is_restored = !inspect_hard_state(&*disk, &path).unwrap().contains("not valid");
             assert!(is_restored || intact(&disk) == before, "the valid slot was written first");
+
+            // The last power cut comes too late to interrupt the scrub, which must then succeed.
             assert!(is_restored || at < 9);
             check(&disk, 6, &format!("slot {slot}, power cut at {at}"));
         }

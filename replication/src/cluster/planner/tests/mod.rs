@@ -1,4 +1,8 @@
 //! Runs the planner against a model in which replicas and slots move in random order.
+//!
+//! The model applies the planner's steps to a real cluster map, and plays the groups that carry
+//! them out. A node in `down` does not answer. One that is also in `lost` has been down for so long
+//! that its replicas should be rebuilt.
 
 mod spreading;
 
@@ -41,6 +45,7 @@ impl Model {
         }
     }
 
+    /// A cluster of `count` nodes with three copies of each slot. Node n leads group n.
     fn sharded(count: u64) -> Model {
         Model::new(ClusterMap::founding_sharded(&numbered(count), 3))
     }
@@ -351,6 +356,8 @@ fn proxies_get_nothing_and_witnesses_only_fill_a_gap() {
 #[test]
 fn a_database_stays_on_its_nodes_and_keeps_its_last_copy() {
     let mut model = Model::sharded(5);
+
+    // The new database is group 6, with one copy.
     model.create(1, [3, 4, 5]);
     for _ in 0..2 {
         model.drain(model.holders(6)[0]).unwrap();
@@ -382,6 +389,7 @@ fn a_database_with_its_own_nodes_regains_a_copy_when_one_is_replaced() {
 
 #[test]
 fn the_groups_of_a_restored_node_spread_over_the_nodes_that_join() {
+    // Imitate a restore: one node starts as the only member of three groups.
     let mut model = Model { groups_per_node: 3, ..Model::sharded(1).fill(MIB / 16) };
     model.settle();
     model.groups_per_node = 1;
@@ -457,6 +465,8 @@ fn progress_is_reported_until_nothing_is_left_to_do() {
         "node 4: slots 0, replicas 0; node 4 does not answer"
     );
     model.down.clear();
+
+    // First the node joins, and then it is removed.
     for _ in 0..2 {
         while describe(&mut model).is_some() {
             assert!(model.round());

@@ -1,4 +1,9 @@
 //! Spreads and gathers prefixes in the model.
+//!
+//! An *ordinary* cluster keeps all keys in one group, the *home*. To *spread* a prefix gives its
+//! keys a *block* of slots, which the planner divides among new groups. To *gather* it moves them
+//! back. With the delimiter `until`, all keys of one job queue share a slot. `Model::settle` runs
+//! the planner until it has nothing left to do.
 
 use super::*;
 use crate::cluster::nodes::NodeInfo;
@@ -35,7 +40,8 @@ impl Model {
         block
     }
 
-    /// Settles, and plays a home that joins the blocks which have returned.
+    /// Settles, reports in the home's place that the returning blocks have arrived, and settles
+    /// again.
     fn settle_with_home(&mut self) {
         self.settle();
         let mut held = self.rules().clone();
@@ -253,6 +259,8 @@ fn a_node_that_is_down_is_awaited_only_while_a_prefix_is_uneven() {
     let block = model.spread("s:", "", MIB);
     model.settle();
     model.join();
+
+    // Group 5 belongs to the new node 4. Stop as soon as it has its first slots.
     while !model.map.groups.contains_key(&GroupId(5)) || model.slots(GroupId(5)).is_empty() {
         assert!(model.round());
     }

@@ -100,6 +100,8 @@ fn encoded(envelope: &Envelope) -> Vec<u8> {
 fn every_message_round_trips() {
     for body in bodies() {
         let envelope = envelope(body);
+
+        // `encode` appends to its buffer, so start with one that is not empty.
         let mut bytes = vec![0xaa];
         encode(&envelope, &mut bytes);
         assert_eq!(decode(&bytes[1..]).unwrap(), envelope);

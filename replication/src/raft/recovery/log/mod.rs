@@ -169,7 +169,8 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     let log = core.log();
     let matches_end = end_term.0 > 0 && log.read_term(end.0) == Some(end_term.0);
     let before = first.0.saturating_sub(1);
-    // In a log with holes, the in-memory term of an unreadable entry is only a guess.
+    // In a log that was opened with unreadable ranges (*holes*), the in-memory term of an
+    // unreadable entry is only a guess.
     let own_before_term = if log.has_holes() && before > core.applier.flushed().0 {
         log.read_term(before)
     } else {
@@ -337,6 +338,8 @@ impl LogRepair {
         //
         // 1. If the whole segment is flushed, trim it.
         // 2. If the corrupt entries are applied but not flushed, flush them. A later round trims.
+        //    `corrupt_end` is exclusive, so the test means
+        //    `flushed < last corrupt entry <= applied`.
         // 3. If this leader cannot commit them, restart Raft. The replica is then log-corrupt, and
         //    another one can lead.
         if trim_end <= flushed + 1 && trim_end <= core.log().last() {
@@ -473,8 +476,8 @@ impl LogRepair {
             flushed => flushed?,
         }
 
-        // Save the loss before discarding the log. In the other order, a crash would leave a
-        // replica that lacks acknowledged entries and votes as if it had them.
+        // Save that entries are lost before discarding the log. In the other order, a crash would
+        // leave a replica that lacks acknowledged entries and votes as if it had them.
         core.hard_state.save(core.hard_state.get().without_log())?;
         self.current = None;
 
@@ -492,6 +495,7 @@ impl LogRepair {
         Ok(Next::RestartRaft)
     }
 
+    /// Lets a log-corrupt replica rejoin Raft once no entry that it needs is corrupt.
     fn restart_if_repaired(&self, core: &Core) -> Next {
         let is_repaired =
             !core.engine().log().corruptions().iter().any(|found| is_needed(core, found));

@@ -1,4 +1,8 @@
-//! Answers that arrive late or belong to another request.
+//! Tests of log repair with answers that arrive late, never arrive or belong to another request.
+//!
+//! No file is damaged. Each test takes a healthy sole leader, and sets up a `Fetch` by hand, as if
+//! it had asked replica 2 for corrupt entries. The arguments of `Fetch::new` are the range, the end
+//! of the corruption, and whether it is a *tail request*: one for entries after the end of the log.
 
 use super::*;
 use crate::Event;
@@ -58,6 +62,8 @@ fn a_leader_that_times_out_does_not_cause_the_log_to_be_discarded() {
     let term = core.consensus.term();
     repair.is_log_corrupt = true;
     repair.last_leader = Some(ReplicaId(2));
+
+    // The request is so many ticks old that the next tick times it out.
     let asked = Some((ReplicaId(2), 1 << 20));
     let leader = Some((ReplicaId(2), term));
     repair.current = Some(Fetch { asked, leader, ..Fetch::new((3, applied.0 + 1), 4, false) });

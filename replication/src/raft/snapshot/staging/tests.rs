@@ -13,10 +13,12 @@ use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 use super::*;
 
 const DIR: &str = "/incoming";
-/// The size of one part.
+/// The bytes that `fetch` writes at a time.
 const PART: u64 = 4 << 10;
+/// The bytes between two progress lines, which record how much of a file is synced.
 const NOTE: u64 = 64 << 10;
 
+/// The contents of a manifest and two tables.
 fn contents() -> Vec<Vec<u8>> {
     let bytes = |len: usize, seed: usize| -> Vec<u8> {
         (0..len).map(|at| at.wrapping_mul(seed).to_le_bytes()[1]).collect()
@@ -84,6 +86,8 @@ fn any_fault_loses_at_most_one_progress_interval() {
     for fault in [Fault::PowerCut, Fault::Kill, Fault::Eio] {
         for at in 1..=operations {
             let disk = SimulatedDisk::new(at);
+
+            // A power cut keeps each unsynced change with a probability of 500 per mille.
             disk.set_survival(Survival::of(500));
             disk.fail_at(at, fault);
             let mut fetched = 0;
@@ -126,6 +130,8 @@ fn a_newer_offer_reuses_the_files_of_an_older_one() {
 fn a_partial_file_that_was_corrupted_is_fetched_again() {
     let contents = contents();
     let disk = interrupted(&contents);
+
+    // Damage the byte at 8 KiB, within the 64 KiB that the progress line covers.
     disk.flip_bit(&Path::new(DIR).join("1-a.table.part"), 8 << 13);
     let mut fetched = 0;
     let staging = fetch(&disk, &contents, &mut fetched).unwrap();

@@ -1,4 +1,8 @@
 //! Queries about the membership entries in the log that are not yet applied.
+//!
+//! A membership takes effect only when its entry is applied. The replica uses these queries to hold
+//! proposals back during a change, and to find out after a restart which changes it must apply
+//! before it may campaign. `raft/membership.rs` explains why that is needed.
 
 use super::Log;
 use crate::raft::membership::MembershipEntry;

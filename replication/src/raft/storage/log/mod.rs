@@ -21,9 +21,9 @@ use crate::raft::applied_state::terms::Terms;
 use crate::raft::membership::{self, MembershipEntry};
 use crate::{Error, Result};
 
-/// The kind of a [round](crate::group::ROUND), which is an entry with the rows that a batch of
-/// requests has changed, if applying it reads the store. That can wait for the disk however short
-/// the entry is, so a thread that must not block never applies it.
+/// The entry kind of a [round](crate::group::ROUND) that reads the store when it is applied. A
+/// round is an entry with the rows that a batch of requests has changed. The read can wait for the
+/// disk however short the entry is, so a thread that must not block never applies it.
 pub const READING_ROUND: EntryKind = EntryKind(23);
 
 /// The bytes of entries to cache. The cache is larger if more than this is not yet durable.
@@ -263,6 +263,7 @@ impl Log {
         if matches!(header.kind, EntryKind::FRAGMENT | EntryKind::JOIN) {
             self.last_fragmented = index;
         }
+        // A `NOOP` counts, because the first entry of a term discards the stored fragments.
         if matches!(header.kind, EntryKind::NOOP | EntryKind::JOIN | READING_ROUND) {
             self.last_reading = index;
         }

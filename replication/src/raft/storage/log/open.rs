@@ -85,7 +85,7 @@ impl Log {
     fn hole_at(&self, next: u64) -> Result<Option<(u64, u64)>> {
         let wal = self.db.log();
         while !wal.scrub(SCRUB_LEN)?.finished {}
-        // A corrupt group without records has an empty range, so `end` may equal `next`.
+        // A corrupt WAL write without records has an empty range, so `end` may equal `next`.
         let corruptions =
             wal.corruptions().into_iter().filter(|corruption| corruption.end.0 >= next);
         let mut holes = corruptions.filter_map(|corruption| {
