@@ -185,7 +185,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Returns the pauses, in milliseconds, after two simultaneous slices of 1 MiB each.
+    /// Returns the pauses, in milliseconds, after two simultaneous slices of 1 MiB each. The second
+    /// pause includes the first, because pauses queue behind each other.
     fn pauses(committed_per_second: u64, took_ms: u64) -> [u128; 2] {
         let budget = IoBudget::default();
         let now = budget.schedule.lock().unwrap().end + Duration::from_secs(1);

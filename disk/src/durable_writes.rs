@@ -1,4 +1,5 @@
-//! Helpers that perform durable writes and wait for them.
+//! Helpers that perform durable writes and wait for them. A *durable write* is a write and its sync
+//! in one operation.
 //!
 //! Several concurrent writes take hardly longer than one, because the device flushes its cache once
 //! for all of them. A queue that works in the background receives all writes at once. With a queue
@@ -125,6 +126,8 @@ mod tests {
                 let (disk, writes) = case(12, failing);
                 disk.set_stepped(stepped);
                 let before = disk.operations();
+
+                // The last write always fails too, but the error must be that of the earlier one.
                 disk.fail_at(before + failing, Fault::Eio);
                 disk.fail_at(before + 12, Fault::Eio);
                 let queue = disk.write_queue().unwrap();

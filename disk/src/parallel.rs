@@ -1,4 +1,5 @@
-//! A parallel map for work that mostly waits for the disk.
+//! A parallel map for work that mostly waits for the disk, such as reading the header of every
+//! segment while a log is opened.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

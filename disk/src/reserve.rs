@@ -11,6 +11,9 @@
 //!                                 |<----------- free ---------->|  ballast   |
 //! ```
 //!
+//! A store calls `Reserve::register` when it opens, and asks `Reserve::admit` before a write that
+//! may add data.
+//!
 //! # The ballast file
 //!
 //! Another program can take free space, so a part of the required space is held in a preallocated

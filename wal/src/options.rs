@@ -58,7 +58,7 @@ pub struct Options {
     ///   Reading their records fails.
     /// - If an earlier segment is missing, cut off or without a header, the log is trimmed up to
     ///   the end of that segment.
-    /// - A preallocated segment with an unreadable header is removed.
+    /// - A preallocated segment with an unreadable header is set aside under another name.
     ///
     /// The default is `None`, with which all of these fail.
     pub unneeded: Option<Lsn>,
@@ -93,6 +93,8 @@ impl Default for Options {
             must_exist: false,
             background: true,
             events: false,
+            // `RandomState` supplies the randomness. Setting the lowest bit keeps the id from
+            // being 0.
             new_log_id: RandomState::new().hash_one(std::process::id()) | 1,
         }
     }
@@ -148,6 +150,8 @@ impl Options {
         // One block is set aside for the group's header and padding.
         let room = segment_capacity(self.segment_size) - BLOCK_LEN;
         let room = usize::try_from(room).unwrap_or(usize::MAX) - RECORD_HEADER_LEN;
+
+        // A large payload is followed by a table with one checksum per 64 KiB, which must fit too.
         PAYLOAD_LEN_MAX.min(room - parts::table_len(room))
     }
 }

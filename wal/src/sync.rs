@@ -26,7 +26,8 @@ pub(crate) mod futex {
     #[cfg(target_os = "linux")]
     use rustix::thread::futex as linux;
 
-    /// Words share these wait queues by address. A collision only causes a spurious wakeup.
+    /// Words share these wait queues by address. A collision only causes a spurious wakeup. The
+    /// count is prime, so that aligned addresses spread over all queues.
     static QUEUES: [(Mutex<()>, Condvar); 61] = [const { (Mutex::new(()), Condvar::new()) }; 61];
 
     fn queue_of(word: &AtomicU32) -> &'static (Mutex<()>, Condvar) {

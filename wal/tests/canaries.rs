@@ -2,6 +2,10 @@
 //!
 //! This is a separate binary because canaries are switched on for the whole process. Release builds
 //! contain no canaries.
+//!
+//! A *canary* is such a bug, behind a `canary!` switch in the log's code. Each one is tried on
+//! every `Family`, which is a configuration of the simulated disk that imitates some real sync
+//! methods.
 #![cfg(debug_assertions)]
 
 #[path = "wal/common/mod.rs"]
@@ -66,7 +70,8 @@ const CANARIES: [(&str, u64, Checker, &str); 15] = [
     ("wal/needed-records-skipped", 1, skip_unneeded, "a needed record was skipped"),
 ];
 
-/// Runs a checker on its own thread, so that a hang can be detected.
+/// Runs a checker on its own thread, so that a hang can be detected. Returns the message of its
+/// panic, or `None` if it has noticed nothing.
 fn caught(checker: Checker, seed: u64, family: Family) -> Option<String> {
     let panic = catch_unwind(|| common::within(TIMEOUT, move || checker(seed, family))).err()?;
     let text = panic.downcast_ref::<String>().map(String::as_str);

@@ -1,5 +1,8 @@
 //! The portable backend, for macOS and other Unix systems. It uses only POSIX calls, plus
 //! `F_FULLFSYNC` on Apple systems.
+//!
+//! The parent module forwards its calls here. A function for a feature that only Linux has does
+//! nothing, or reports that the feature is missing. The module `linux` says what each one is for.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};

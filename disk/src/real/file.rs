@@ -68,7 +68,8 @@ impl Access {
 pub(crate) struct RealFile {
     /// The descriptor, opened with `O_CLOEXEC`.
     file: Arc<fs::File>,
-    /// Whether the file is marked for [`orphaned_writes`].
+    /// Whether the file has the shared `flock` that makes the next process wait for its writes in
+    /// flight. See [`orphaned_writes`].
     is_marked: AtomicBool,
     /// The path used to open the file, for error messages.
     path: PathBuf,

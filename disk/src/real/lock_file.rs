@@ -9,8 +9,8 @@
 //! An operator may still remove a file named `LOCK`, taking it for stale, so its directory is
 //! locked as well where the file system allows that.
 //!
-//! Writes submitted through io_uring can outlive their process, so taking the lock also waits for
-//! [`orphaned_writes`].
+//! Writes submitted through io_uring can outlive their process, so taking the lock also waits until
+//! those of a killed process have ended. See [`orphaned_writes`].
 //!
 //! On a network file system whose `flock` is local, the lock does not exclude other machines.
 
@@ -35,6 +35,8 @@ pub(crate) struct LockFile {
 
 impl Drop for LockFile {
     fn drop(&mut self) {
+        // Remove the shared `flock`s that mark this directory's files as having writes in flight. A
+        // reader may keep such a file open, and the next holder of the lock would wait for it.
         orphaned_writes::release(&self.path);
         // Closing the descriptor is not enough, because a child process shares it between `fork`
         // and `exec`. A forked child that drops this guard must not release its parent's lock.

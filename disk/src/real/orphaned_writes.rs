@@ -169,6 +169,9 @@ mod tests {
             let other = fs::File::open(&path).unwrap();
             rustix::fs::flock(&other, FlockOperation::NonBlockingLockExclusive).is_err()
         };
+
+        // `wait_for` locks the file briefly. The clone stands for a child's descriptor, which would
+        // keep that lock alive if `wait_for` did not unlock explicitly.
         let inspected = fs::File::open(&path).unwrap();
         let childs = inspected.try_clone().unwrap();
         wait_for(&inspected, Instant::now()).unwrap();

@@ -8,6 +8,9 @@
 //! Invariant: the cache equals the durable image plus the unsynced effects, unless a sync or a
 //! durable write failed or the test corrupted the file. Such differences belong to no effect, so a
 //! later sync does not repair them and the next power cut exposes them.
+//!
+//! The simulated disk keeps one `Content` for each file. Its `Survival` gives the probability, in
+//! thousandths, that an unsynced sector or length reaches the disk.
 
 use std::ops::Range;
 

@@ -1,7 +1,13 @@
 //! The implementation of [`Disk`] for [`SimulatedDisk`]: directories, opening files, and locks.
 //!
-//! Each operation locks the shared state, and takes the three steps that the module `state`
-//! describes. Operations on an open file are in the module `file`, and durable writes in `queue`.
+//! Each operation locks the shared state, and takes three steps: `begin` numbers it and returns the
+//! fault that the test has planned for it, the operation is performed as far as that fault allows,
+//! and `fail` returns the fault's error. Operations on an open file are in the module `file`, and
+//! durable writes in `queue`.
+//!
+//! A *generation* is the number of a simulated process. Every crash increments it, which
+//! invalidates the older handles. A *lying* disk reports successful syncs without making anything
+//! durable.
 
 use std::io;
 use std::panic::Location;
@@ -50,7 +56,8 @@ impl SimulatedDisk {
     }
 }
 
-/// Opens or creates a file and increments its user count.
+/// Opens or creates a file and increments its user count. Returns the file and the current
+/// generation.
 fn open_file(state: &mut DiskState, path: &Path, is_new: bool) -> io::Result<(FileId, u64)> {
     let file = if is_new { create_file(state, path)? } else { state.names.file(path)? };
     state.content(file).users += 1;

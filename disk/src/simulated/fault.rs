@@ -1,4 +1,6 @@
 //! Injectable faults, the operations that they apply to, and operation counters.
+//!
+//! The simulated disk numbers its operations, and a test plans a `Fault` for one of those numbers.
 
 use std::io;
 

@@ -1,4 +1,9 @@
 //! File handles and lock guards of the simulated disk.
+//!
+//! An operation first calls `DiskState::begin`, which returns the fault that the test has planned
+//! for it, if any. It then takes effect as far as the fault allows, and `DiskState::fail` returns
+//! the error. A handle records the *generation*, which is the number of the simulated process that
+//! opened it. A crash releases all files and locks, so dropping an older handle does nothing.
 
 use std::io;
 use std::ops::Range;
@@ -66,6 +71,7 @@ impl SimulatedFile {
             Some(fault) if !fault.is_crash() => {
                 content.sync_failed(&state.survival, &mut state.random)
             }
+            // After a crash, or on a disk that only pretends to sync, the data stays unsynced.
             _ => {}
         }
         fault.map_or(Ok(()), |fault| Err(state.fail(fault, call)))

@@ -1,4 +1,7 @@
 //! One version of a file's bytes, including its unreadable sectors.
+//!
+//! Each file of the simulated disk has two images: the one that reads see, and the one that
+//! survives a power cut. The module `content` moves data between them.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -58,6 +61,7 @@ impl Image {
         }
     }
 
+    /// Makes the sectors readable again that `written` covers completely.
     fn heal(&mut self, written: Range<usize>) {
         let len = self.len();
         self.unreadable.retain(|sector| {

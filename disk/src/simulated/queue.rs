@@ -1,5 +1,9 @@
 //! The write queue of the simulated disk. Writes complete immediately or, in stepped mode, when the
 //! test completes them.
+//!
+//! Stepped mode lets a test reorder writes, or crash while they are in flight. A write that a
+//! killed process leaves in flight is *orphaned*: as with io_uring, it can still reach the file
+//! later. The argument of `chance` is a probability in thousandths.
 
 use std::io;
 use std::path::PathBuf;

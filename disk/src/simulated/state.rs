@@ -191,6 +191,8 @@ impl DiskState {
     pub(super) fn begin(&mut self, call: Call<'_>, bytes: &[u8]) -> Result<Option<Fault>> {
         let Call { generation, operation, path, offset } = call;
         self.check_alive(generation).map_err(|error| call.error(error))?;
+
+        // Some of the writes that a killed process has left in flight may land now.
         self.apply_orphaned_writes(false);
         if let Some(speed) = self.write_speed {
             self.idle_time +=
@@ -236,7 +238,8 @@ impl DiskState {
         if self.down.is_some() { Err(fault::down()) } else { Ok(()) }
     }
 
-    /// Decides whether an operation takes effect despite this fault.
+    /// Decides whether an operation takes effect despite this fault. At a power cut it does, but
+    /// stays unsynced. At a kill it does half of the time.
     pub(super) fn is_issued(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::PowerCut => true,

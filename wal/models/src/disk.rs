@@ -9,6 +9,9 @@
 //!
 //! It tracks the records that recovery would find. A durable segment header invalidates all records
 //! from its first LSN onwards.
+//!
+//! The loom models in `main.rs` run the real log on this disk. They report each acknowledgement
+//! through `acknowledged` or `settled`, which panic if the record is not durable yet.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -61,6 +64,7 @@ struct State {
     acknowledged: u64,
 }
 
+/// The last segment header of a file, and the ranges that have been written since.
 #[derive(Debug, Default)]
 struct Use {
     header: Option<SegmentHeader>,
@@ -110,6 +114,8 @@ impl ModelDisk {
         state.acknowledged = state.acknowledged.max(lsn.0);
     }
 
+    /// Checks a submitted write against the rules, and adds it to those in flight. A write at
+    /// offset 0 is a segment header.
     fn start(&self, write: DurableWrite) {
         let mut state = self.state();
         let end = write.offset + u64::try_from(write.bytes.len()).expect("it is in memory");

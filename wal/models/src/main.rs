@@ -5,15 +5,18 @@
 //! illegal write and on any panic. Most models also list canaries, which are deliberate bugs that
 //! they must detect.
 //!
-//! | Model | Scenario | Canaries |
-//! |---|---|---|
-//! | waking | Threads append, wait, write for each other and wake each other. | 34 |
-//! | reservation | Batches get their LSNs while groups are sealed and memory is limited. | 37 |
-//! | sealing | Segments end while other threads append, preallocate, write markers and trim. | 38 |
-//! | reaping | Queued writes complete in any order, and leadership passes between threads. | 35, 36 |
-//! | prefix | Writes complete newest first, and some fail. | 39, 19 |
-//! | closing | One thread closes the log while another commits. | |
-//! | following | One thread follows the tail while another commits a batch and closes. | |
+//! | Model | Scenario |
+//! |---|---|
+//! | waking | Threads append, wait, write for each other and wake each other. |
+//! | reservation | Batches get their LSNs while groups are sealed and memory is limited. |
+//! | sealing | Segments end while other threads append, preallocate, write markers and trim. |
+//! | reaping | Queued writes complete in any order, and leadership passes between threads. |
+//! | prefix | Writes complete newest first, and some fail. |
+//! | closing | One thread closes the log while another commits. |
+//! | following | One thread follows the tail while another commits a batch and closes. |
+//!
+//! A *leader* is a thread that submits a write for the waiting ones. To *reap* is to collect the
+//! completions of queued writes.
 
 mod disk;
 
@@ -36,6 +39,7 @@ struct Model {
     /// Loom's bound on preemptions.
     preemptions: usize,
     order: Order,
+    /// The most writes in flight.
     depth: usize,
     /// The numbers of the durable writes that fail, starting at 1. Each range is a separate run.
     fails: &'static [Range<usize>],
@@ -323,6 +327,8 @@ fn check_canary(at: usize, model: &Model, (bug, word): (&str, &str)) {
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
+
+    // `check_canary` starts this program again with the arguments `canary MODEL BUG`.
     if let [_, at, bug] = &arguments[..] {
         canary::switch_on(bug);
         return MODELS[at.parse::<usize>().expect("the number of a model")].run();

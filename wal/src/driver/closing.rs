@@ -1,4 +1,7 @@
-//! Writes markers, starts a new segment on request, and closes the log.
+//! Writes markers, starts a new segment on request, and closes the log. The public methods of `Wal`
+//! and the background worker call this. A *marker* is a group without records, which only stores
+//! the durable LSN. The *pool* holds the preallocated segments, and keeps the last one, the
+//! *reserve*, for repeating a failed write.
 //!
 //! A clean close has these steps:
 //!
@@ -21,7 +24,8 @@ use crate::{Error, Lsn, Result};
 pub(super) const HEADER_ATTEMPTS: usize = 2;
 
 impl Shared {
-    /// Writes a marker after the last group if one is due.
+    /// Writes an ordinary marker, without the flag of a clean close, if nothing in the segment
+    /// proves the last group durable yet.
     pub(super) fn write_marker(&self) -> Result<()> {
         let marker = self.lock_now().core.marker(false);
         marker.map_or(Ok(()), |(write, _)| self.perform_and_leave(write))
@@ -30,8 +34,8 @@ impl Shared {
     /// Makes the marker of a clean close durable, in a new segment if the active one is full.
     fn write_closing_marker(&self) -> Result<()> {
         loop {
-            // A marker that needs a new segment takes a second round, which writes the footer of
-            // the old one here.
+            // If the active segment is full, the first iteration only starts a new one. The second
+            // writes the footer of the old segment here, and then the marker.
             while self.lock_idle()?.core.segments().is_footer_due() {
                 self.write_footers();
             }
@@ -42,6 +46,9 @@ impl Shared {
                 // A marker would overwrite the suspect tail that the owner has asked to keep.
                 return Ok(());
             }
+
+            // `true` asks for the marker of a clean close. The core returns the write of that
+            // marker, or that of a new segment's header, or `None` if it lacks a segment.
             let marker = state.core.marker(true);
             drop(state);
 
@@ -117,8 +124,9 @@ impl Shared {
 
             let result = self.perform_and_leave(write);
             self.wait_for_writes()?;
-            // The result of a queued write goes to whichever thread reaps it, so the counter is the
-            // only reliable sign of a failure. The next round tries another file.
+            // The result of a queued write goes to whichever thread reaps it, so the count of
+            // rewrites is the only reliable sign of a failure. The next iteration tries another
+            // file.
             let has_failed = self.lock().core.counters().rewrites > rewrites;
             failures = if has_failed { failures + 1 } else { 0 };
             if failures == HEADER_ATTEMPTS {
@@ -162,7 +170,7 @@ impl Shared {
     /// Removes the files that a closed log does not need. The reserve stays, because the disk may
     /// be full when the log is opened again.
     fn remove_free_segments(&self) -> Result<()> {
-        // The first round moves the released segments into the pool.
+        // This call moves the released segments into the pool.
         self.preallocate_one(&mut unthrottled)?;
         self.lock().core.pool_mut().keep_only_reserve();
         self.preallocate_all()

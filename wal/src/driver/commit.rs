@@ -1,7 +1,8 @@
 //! Group commit without a dedicated thread: the threads that wait for a commit also perform it.
 //!
 //! A thread that waits for an LSN repeats these steps until that LSN is *acknowledged*, which means
-//! that it is durable and the hook has been called for it:
+//! that it is durable and the *hook*, the owner's callback from `Wal::set_hook`, has been called
+//! for it:
 //!
 //! 1. If a group is due, submit it. The thread is then a *leader*, as in RocksDB's write groups.
 //!    Several leaders can have a write in flight at once.
@@ -122,6 +123,8 @@ impl Shared {
                 continue;
             }
 
+            // The *commit delay* holds a group back briefly, so that writers that were just
+            // acknowledged can join it. One thread waits it out and then submits the group.
             let delay = lsn.and_then(|_| state.core.delay_until());
             if let Some(until) = delay
                 && !state.waiters.is_delaying
@@ -146,6 +149,7 @@ impl Shared {
                 continue;
             }
 
+            // Step 2: become the reaper.
             if state.waiters.queued > 0 && !state.waiters.is_reaping {
                 state.waiters.is_reaping = true;
                 drop(state);
@@ -154,6 +158,7 @@ impl Shared {
                 continue;
             }
 
+            // Step 3: park. If the write completes during a few yields first, no wake-up is needed.
             if lsn.is_some() && yielded < YIELDS_BEFORE_PARK && state.core.yields() {
                 yielded += 1;
                 drop(state);
@@ -280,6 +285,7 @@ impl Shared {
         self.process(completions);
     }
 
+    /// Passes the reaper's completions to the core, and gives up the role of reaper.
     fn process(&self, completions: Vec<strandline_disk::Completion>) {
         let ended: Vec<_> = completions
             .into_iter()

@@ -76,7 +76,8 @@ pub(crate) struct State {
     watermark: WatermarkSaver,
     /// The job that commits for async tasks, once one has waited.
     committer: Option<Job>,
-    /// Why a closed log had been poisoned. A tail must not take that for a clean end.
+    /// Why a closed log had been poisoned. An iterator from `Wal::tail` must report this error, and
+    /// not end as it does after a clean close.
     failure_before_close: Option<String>,
     /// The bytes of records that the disk's I/O budget has been told about.
     reported_bytes: u64,

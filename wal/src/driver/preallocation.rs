@@ -3,6 +3,12 @@
 //! An append is accepted only if the segments for it exist. On a full disk it therefore fails
 //! without any effect. The condition clears by itself when space is freed, the log is trimmed or a
 //! reader releases a segment.
+//!
+//! The background worker normally creates the segments ahead of need. A blocking append that finds
+//! too few creates one itself, and a non-blocking one is woken when the worker has done so. The
+//! last segment of the pool is the *reserve*, which is kept for a *rewrite*: repeating a failed
+//! write in a new file. It is unrelated to `Disk::reserve`, which tracks the free space of the
+//! volume.
 
 use std::path::{Path, PathBuf};
 use std::sync::TryLockError;
@@ -22,8 +28,8 @@ use crate::{Error, Lsn, Result};
 /// How often a blocked append checks whether another thread has finished a segment.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// How often a non-blocking append may fill the pool itself in a log without a worker. One round
-/// can enlarge the segments, and a second can add more of them.
+/// How often a non-blocking append may fill the pool itself in a log without a worker. The first
+/// time can enlarge the segments, and the second can add more of them.
 const PREALLOCATION_ROUNDS: usize = 2;
 
 /// Serializes the creation and removal of segment files.
@@ -231,6 +237,7 @@ impl Shared {
         self.preallocate_locked(&mut lock(&self.preallocator.files), pace)
     }
 
+    /// Runs `refill_pool`, and passes its outcome on to the callers that wait for a segment.
     fn preallocate_locked(&self, files: &mut Files, pace: Pace<'_>) -> Result<bool> {
         let result = self.refill_pool(files, pace);
         let mut state = self.lock();
@@ -265,6 +272,7 @@ impl Shared {
         result
     }
 
+    /// Does the file operations of `preallocate_one`. Returns whether more work remains.
     fn refill_pool(&self, files: &mut Files, pace: Pace<'_>) -> Result<bool> {
         let space = self.disk.reserve().map(|reserve| (reserve.is_low(), reserve.spare()));
         {
@@ -301,10 +309,12 @@ impl Shared {
         match created {
             Ok(segment) => pool.add(segment),
             Err(error) if pool.creation_failed(now, len, error.is_full()) => return Err(error),
+            // Only an optional resize has lacked space. The next call continues at the old size.
             Err(_) => return Ok(true),
         }
 
-        // Another round switches to the staged segments and removes the old ones.
+        // During a resize, segments of the new size are *staged* until there are enough of them.
+        // The next call then switches to them and removes the old ones.
         let is_staged = pool.staged_size().is_some();
         drop(state);
         Ok(is_staged || self.next_segment_size().is_some())

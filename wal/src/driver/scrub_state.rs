@@ -1,4 +1,8 @@
 //! The progress of the [scrub](crate::Wal::scrub) and the corruption that it has found.
+//!
+//! The scrub verifies the checksums of an open log step by step, in `repair::scrub`, which adds its
+//! findings here. A repair, a trim or a truncation removes them. `Wal::corruptions` reports them,
+//! and readers consult them to avoid searching for a record that is known to be unreadable.
 
 use std::path::PathBuf;
 

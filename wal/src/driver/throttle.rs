@@ -1,9 +1,10 @@
 //! Paces preallocation so that it does not starve commits.
 //!
-//! A durable write waits for any large write that the disk is working on. While a segment was
-//! filled at full speed, commits took up to 70 times as long. The worker therefore writes the zeros
-//! in *slices* of 1 MiB, and spreads them over the time until the segment is needed. Between two
-//! slices, the log must write this many bytes:
+//! The background worker preallocates a segment by filling it with zeros. A durable write waits for
+//! any large write that the disk is working on. While a segment was filled at full speed, commits
+//! took up to 70 times as long. The worker therefore writes the zeros in *slices* of 1 MiB, and
+//! spreads them over the time until the segment is needed. Between two slices, the log must write
+//! this many bytes:
 //!
 //! ```text
 //! share = 1 MiB * (usable space of the log - segment size / 4) / zeros left to write
@@ -122,6 +123,7 @@ impl Throttle {
 
     /// Returns whether the log has `written` enough since the last slice for another one.
     fn earn_slice(&mut self, headroom: Headroom, written: u64, left: u64) -> bool {
+        // The first slice does not wait, nor does any slice while the reserve segment is missing.
         let Some(spent) = self.spent.filter(|_| headroom.segments > 0) else {
             self.spent = Some(written);
             return true;
@@ -194,7 +196,8 @@ mod tests {
         }
     }
 
-    /// Regression: more than 1% were, which tripled the 99th percentile of a new store.
+    /// Regression: more than 1% of the commits were delayed, which tripled the 99th percentile of a
+    /// new store.
     #[test]
     fn fewer_than_one_small_commit_in_200_is_delayed_while_nothing_is_recycled() {
         let mut model = Model::new(LEN);

@@ -6,7 +6,7 @@
 //! writes that header at once, and a truncation leaves it to the next append.
 //!
 //! Both first wait until every record is acknowledged, so that no write in flight and no running
-//! hook refers to an LSN that will be assigned again.
+//! call of the owner's durability hook refers to an LSN that will be assigned again.
 
 use super::Shared;
 use super::closing::HEADER_ATTEMPTS;
@@ -49,6 +49,7 @@ impl Shared {
         let mut attempts = 0;
         let failed = || Error::Poisoned { reason: "the log could not be reset".into() };
 
+        // Write the new header. If that fails, try again in another file.
         let mut state = loop {
             let mut state = self.lock_quiescent()?;
             if attempts > 0 && state.core.last() >= first {
@@ -57,6 +58,8 @@ impl Shared {
             }
 
             let rewrites = state.core.counters().rewrites;
+
+            // `None` means that no preallocated segment is available for the header.
             let Some((write, sealed)) = state.core.reset(first) else {
                 drop(state);
                 let preallocated = self.preallocate_all();
@@ -123,6 +126,8 @@ mod tests {
         wal.prepare(false).unwrap();
         assert!(wal.stats().segments_held > 0, "more segments than the pool accepts");
 
+        // Fail the header that would record the trim, and then give the log a chance to remove
+        // files. It must still open after the power cut.
         let header = wal.shared.lock().core.seal_active().unwrap();
         disk.fail_writes_from(0, 1);
         assert!(wal.shared.perform(header).is_err());

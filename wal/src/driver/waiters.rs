@@ -1,4 +1,6 @@
-//! The threads and tasks that wait for records to become durable.
+//! The threads and tasks that wait for records to become durable. The module `commit` registers and
+//! wakes them under the log's lock. The log has no commit thread, so one of the waiting threads,
+//! the *leader*, submits each write.
 //!
 //! A thread is woken for one of two reasons. If its record is acknowledged, it returns without
 //! taking the lock. If the log has stopped, or the thread is to become the next leader and submit a

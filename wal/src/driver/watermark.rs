@@ -1,4 +1,6 @@
-//! Saves the [watermark](crate::format::watermark) in the background. No commit waits for it.
+//! Saves the [watermark](crate::format::watermark) in the background. No commit waits for it. The
+//! watermark is a copy of the durable LSN in a separate file, by which recovery notices that the
+//! disk has lost synced writes.
 //!
 //! A completed write starts a timer unless one is running, and the watermark is saved when the
 //! timer expires. An idle log therefore has no timer. This is a separate job on the thread pool,
@@ -72,7 +74,8 @@ impl Shared {
             }
 
             let mut state = shared.lock();
-            // The first turn only starts the timer.
+            // The first call after a wake-up only starts the timer. A later call has just saved the
+            // watermark, and starts the timer again only if more has been committed meanwhile.
             has_waited = !has_waited || state.unsaved_watermark().is_some();
             state.watermark.is_scheduled = has_waited;
             if has_waited { Next::After(DELAY) } else { Next::WhenWoken }

@@ -5,6 +5,11 @@
 //!
 //! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
 //! or has memory or disk space to give back.
+//!
+//! A *marker* is a group without records. It proves to recovery that the last group was durable,
+//! which in a busy log the next group does. To *reap* a write is to collect its completion from the
+//! disk's queue. In the code, `core.pool()` is the pool of preallocated segments, not that of
+//! threads.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -17,7 +22,7 @@ use super::{Shared, State};
 use crate::segments::create::unthrottled;
 use crate::{Lsn, Result};
 
-/// How long a log must receive no appends before its tail is marked. This is long compared with a
+/// How long a log must receive no appends before it gets a marker. This is long compared with a
 /// sync, and short compared with the time in which a disk corrupts data.
 const MARKER_DELAY: Duration = Duration::from_millis(20);
 /// How often the worker checks whether a log has been idle for long enough to shrink.
@@ -130,6 +135,8 @@ impl Worker {
         self.schedule(&mut shared.lock(), has_more, may_need_marker && !is_idle)
     }
 
+    /// Decides when the next turn runs. `has_more` says that preallocation has work left, and
+    /// `is_busy` that a marker is being put off because appends still arrive.
     fn schedule(&mut self, state: &mut State, has_more: bool, is_busy: bool) -> Next {
         let core = &state.core;
         self.must_reap &= core.has_writes_in_flight();
@@ -162,8 +169,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Lets a process with many logs stay within its limit on open files. Small sealed segments
-    /// then share descriptors in the same way as tables do.
+    /// Lets a process with many logs stay within its limit on open files. Small sealed segments are
+    /// reopened as immutable files, which the disk closes and reopens on demand, as it does the
+    /// engine's tables.
     fn save_descriptors(&self) {
         if !self.disk.is_short_of_descriptors() {
             return;

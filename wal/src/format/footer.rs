@@ -9,8 +9,8 @@
 //!   first group.
 //!
 //! A final footer also proves that a later segment existed. If the newest segment has one, a file
-//! has been lost. It is therefore written durably between the next segment's header and its first
-//! record.
+//! has been lost. The footer is therefore written durably between the next segment's header and its
+//! first record.
 //!
 //! A **closing footer** is written into the active segment on a clean close. It has no index and
 //! implies no later segment. It proves that the records before its `end` were durable, which stays
@@ -19,6 +19,9 @@
 //! After a truncation, a footer may list LSNs that no longer belong to its segment, because only
 //! the next header defines where the segment ends. Its other entries stay correct, since a durable
 //! block is never rewritten during one use of a file. See `docs/format/log.md`.
+//!
+//! Segment files are recycled. One *use* of a file lasts from one segment header to the next, and
+//! is identified by the sequence number in that header.
 
 use strandline_disk::{ALIGNMENT_MAX, Buffer};
 

@@ -373,6 +373,7 @@ mod tests {
     #[test]
     fn invalid_values_with_a_valid_checksum_are_refused() {
         // Corrupt the first LSN and the durable LSN.
+        // Each pair is an offset in the header and the byte to put there.
         for (at, byte) in [(24, 0), (31, 0x80), (40, 17)] {
             let mut bytes = header().encode(5);
             bytes[at] = byte;

@@ -1,4 +1,6 @@
-//! Builds groups from records, and decodes the records of a group.
+//! Builds groups from records, and decodes the records of a group. A *group* holds the records of
+//! one group commit, which are written and synced together. The write path and the repair build
+//! groups, and readers and recovery decode them.
 //!
 //! ```text
 //! payload -> FramedRecord -> PendingGroup --seal--> Group
@@ -6,6 +8,9 @@
 //! ```
 //!
 //! The checksum of the body is computed as records are added, so sealing does not read them again.
+//!
+//! A payload of more than 64 KiB is checksummed in *parts* of that size, and followed by a *table*
+//! of those checksums. See the module `parts`.
 
 use std::sync::Arc;
 use std::time::Duration;

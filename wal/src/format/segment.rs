@@ -123,6 +123,9 @@ impl SegmentHeader {
         bytes[32..40].copy_from_slice(&self.chain.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.len.to_le_bytes());
         bytes[48..56].copy_from_slice(&self.trimmed.0.to_le_bytes());
+
+        // The predecessor is stored as the distance between the two sequence numbers, or 0 for
+        // none.
         let back = if self.previous == 0 { 0 } else { self.sequence - self.previous };
         let back = u32::try_from(back).expect("fewer than 2^32 uses lie between two segments");
         bytes[56..60].copy_from_slice(&back.to_le_bytes());
@@ -296,6 +299,8 @@ mod tests {
     #[test]
     fn a_free_segment_with_an_impossible_predecessor_is_refused() {
         let free = SegmentHeader { sequence: 3, previous: 1, ..SegmentHeader::default() };
+
+        // Byte 56 is the distance to the predecessor, which would be number 3 - 3 = 0.
         let error = refusal(free, 56, 3);
         assert!(matches!(error, Error::Corruption { .. }), "{error}");
     }
@@ -317,6 +322,8 @@ mod tests {
     /// nor free. Regression: it was taken for a free one and would have been overwritten.
     #[test]
     fn unknown_states_and_versions_are_reported() {
+        // The offset to change and its new byte, then the offset and the value that the error must
+        // name. The version is at offset 4, and the state at 6.
         for (at, byte, field, value) in
             [(4, 0, 4, "0"), (6, 3, 6, "3"), (6, 0, 6, "0"), (7, 1, 6, "258")]
         {

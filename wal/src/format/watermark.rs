@@ -1,7 +1,8 @@
 //! The watermark: a copy of the durable LSN, in a file of its own.
 //!
 //! If a disk loses the last writes to a segment, the rest is a valid log that is only shorter.
-//! Nothing in that segment can reveal this, so the evidence is kept outside it.
+//! Nothing in that segment can reveal this, so the evidence is kept outside it. A background job
+//! saves the watermark shortly after a commit, and recovery compares the end of the log with it.
 //!
 //! A watermark `(sequence, durable)` makes two statements:
 //!

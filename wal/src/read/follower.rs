@@ -12,9 +12,10 @@
 //!
 //! 1. Once per segment, the follower searches all blocks after the end, and keeps their checksums.
 //! 2. Each call searches until [`PROOF_DISTANCE`] bytes in a row have no intact group header.
-//! 3. If those differ from step 1, they may be the body of a large group that has lost its header.
-//!    The follower then searches all blocks again. It also does that if there is no watermark,
-//!    which would otherwise reveal the loss a little later.
+//! 3. If the checksums of those bytes differ from the ones that step 1 has kept, the bytes may be
+//!    the body of a large group that has lost its header. The follower then searches all blocks
+//!    again. It also does that if there is no watermark, which would otherwise reveal the loss a
+//!    little later.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -42,6 +43,7 @@ pub struct Follower {
     dir: PathBuf,
     id: SegmentId,
     header: SegmentHeader,
+    /// Where the next group is expected in the current segment, whose file is `id`.
     walk: Walk,
     /// The offset of the group before `walk`, if the segment has one.
     previous: Option<u64>,
@@ -76,7 +78,7 @@ impl Blocks {
 enum Search {
     /// This later group proves that the missing one was durable.
     Proof(GroupHeader),
-    /// None of these blocks does.
+    /// The blocks that were searched, none of which holds such a group.
     Nothing(Blocks),
 }
 

@@ -1,4 +1,5 @@
-//! Loads groups from a segment file into memory and verifies them.
+//! Loads groups from a segment file into memory and verifies them. A `Reader` calls
+//! `ReadAhead::find` for each group that the log no longer has in memory.
 //!
 //! The file usually bypasses the page cache. Each small group would cost two disk reads. A
 //! sequential reader therefore reads a larger range at once, and doubles it each time up to
@@ -70,7 +71,8 @@ impl ReadAhead {
                 *ahead = ReadAhead::read(ahead.take(), &*segment.file, header, *offset, durable);
                 buffered(ahead, *offset)
             });
-            // Otherwise it is larger than the buffer or corrupt. A separate read shows which.
+            // A group that is still not found is either larger than the buffer or corrupt. A
+            // separate read shows which.
             let group = group.map_or_else(|| twice(|| load_alone(segment, header, *offset)), Ok)?;
             if group.header.end() > next {
                 return Ok(group);

@@ -233,6 +233,9 @@ impl Reader {
 
         let cursor = self.sealed.as_mut().expect("it was set above");
         let found = cursor.read_or_seek(next, was_entered);
+
+        // The damage may lie only between the index entry and the wanted group. Search behind it,
+        // unless a scrub has already found that this very record is unreadable.
         let is_corruption =
             |error: &Error| matches!(error, Error::Corruption { .. } | Error::Io { .. });
         if found.as_ref().map_or_else(is_corruption, |records| records.first > next)

@@ -1,4 +1,6 @@
-//! Finds the segment files of a log and decides which hold records and which are free.
+//! Finds the segment files of a log and decides which hold records and which are free. Recovery
+//! first calls `discover` to read the headers. After scanning the newest segment, it calls
+//! `arrange` to link the older ones to it.
 //!
 //! Discovery must distinguish corruption from the normal effects of a crash. A crash can tear the
 //! header of a free segment that was being started. Such a file has no valid header, but also no
@@ -44,8 +46,8 @@ pub(crate) struct Discovery {
     pub in_use: Vec<(Segment, SegmentHeader)>,
     /// The remaining segments.
     pub free: Vec<Segment>,
-    /// Files that are not part of the log and whose header block cannot be read. Recovery removes
-    /// them, because it cannot rewrite their headers.
+    /// Files that are not part of the log and whose header block cannot be read. Recovery sets them
+    /// aside under another name, because it cannot rewrite their headers.
     pub unreadable: Vec<Segment>,
     /// Set if an older segment is missing or damaged and has only [unneeded](Options::unneeded)
     /// records. It is that segment's last LSN. The log begins right after it.
@@ -184,6 +186,8 @@ fn check_headerless(segment: &Segment, newest: Newest) -> Result<u64> {
 /// newer than the newest header, nor belong to that header while being in another file.
 fn check_block(segment: &Segment, offset: u64, bytes: &[u8], newest: Newest) -> Result<()> {
     let Some(bytes) = bytes.first_chunk() else { return Ok(()) };
+
+    // If the block starts with a group header, this is its segment's sequence number.
     let sequence = crate::format::frame::u64_at(bytes, 8);
     let is_needed = match newest {
         Some((id, header)) => {

@@ -320,6 +320,8 @@ fn missing_footers(
     sealed: &VecDeque<Arc<LiveSegment>>,
     free: &[Segment],
 ) -> FooterQueue {
+    // The file with the second newest header needs a footer even if it has left the log. Without
+    // one, it would pass for the newest segment if the real one were lost.
     let previous = found.in_use.iter().nth_back(1);
     let previous = previous.filter(|(previous, _)| free.iter().any(|one| one.id == previous.id));
     let sealed = sealed.back().filter(|_| found.lacks_footer);

@@ -1,4 +1,5 @@
-//! Scans a segment up to its last valid group and examines what follows.
+//! Scans a segment up to its last valid group and examines what follows. Recovery and the offline
+//! check do this to the newest segment, to find the end of the log.
 //!
 //! ```text
 //! | header | proven groups | unproven groups | invalid data, searched for evidence | footer |
@@ -126,6 +127,7 @@ pub(crate) fn scan_over_corruption(
     while let Some((_, proven)) = scan.evidence {
         let mut walk = scan.end;
         if let Step::Gap(gap) = walk.step(groups, Lsn::MAX)? {
+            // Give up if the damage reaches to the end of the segment.
             gap.chain_after?;
             if !may_skip(gap.first..gap.end) {
                 return Some(scan);
@@ -257,7 +259,8 @@ fn scan_remainder(scan: &mut Scan, groups: &mut Groups<'_>) {
             ) => {
                 scan.unknown.get_or_insert((offset, error));
             }
-            // A misdirected group that is missing from its own place: case 5 in the parent module.
+            // A misdirected group that is missing from its own place makes the tail suspect (case 5
+            // in the parent module).
             Err(GroupDecodeError::Misplaced { .. }) => {
                 let misdirected = GroupHeader::decode_anywhere(bytes, header.log_id);
                 scan.misdirected =

@@ -17,16 +17,16 @@
 //!    file, and left a hidden header that is newer than the newest one. These writes run
 //!    [concurrently](write_all): each header affects only its own file, and a crash among the
 //!    groups leaves at worst a torn tail, as was possible before.
-//! 4. Write two markers at the end, one at a time. They prove the groups durable. The first also
-//!    overwrites any hidden group and changes the hash chain, so that no later hidden group fits.
-//!    The second is needed because the hidden group may be an identical marker, which would leave
-//!    the chain unchanged. After a clean close, one marker is enough.
+//! 4. Write two markers (groups without records) at the end, one at a time. They prove the groups
+//!    durable. The first also overwrites any hidden group and changes the hash chain, so that no
+//!    later hidden group fits. The second is needed because the hidden group may be an identical
+//!    marker, which would leave the chain unchanged. After a clean close, one marker is enough.
 //!
 //! Groups in sealed segments need no rewrite, because a segment is started only when its
-//! predecessor is durable. Their headers may: a trimmed segment that was being recycled still looks
-//! sealed if no durable header records the trim. Only the [oldest segments](REUSED_EARLY_MAX) are
-//! recycled that early. A header is re-encoded from the value that discovery decoded, since the
-//! rest of its block has no meaning.
+//! predecessor is durable. The headers of sealed segments may need one: a trimmed segment that was
+//! being recycled still looks sealed if no durable header records the trim. Only the [oldest
+//! segments](REUSED_EARLY_MAX) are recycled that early. A header is re-encoded from the value that
+//! discovery decoded, since the rest of its block has no meaning.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -189,8 +189,8 @@ fn slice(bytes: &Buffer, from: u64, len: u64) -> Buffer {
 fn read(segment: &Segment, offset: u64, len: u64) -> Result<Buffer> {
     let len_usize = usize::try_from(len).expect("a slice is small");
     let mut bytes = Buffer::zeroed(len_usize);
-    // A window would replace an unreadable block by ones, which would then overwrite the real data.
-    // A read error must fail recovery instead.
+    // The scan's read buffer, `Window`, would replace an unreadable block by ones, which would then
+    // overwrite the real data. A read error must fail recovery instead.
     let count = segment.file.read_at(bytes.as_mut_slice(), offset)?;
     if count < len_usize {
         let expected = format!("{len} bytes, which were readable during the scan");

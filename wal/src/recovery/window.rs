@@ -1,4 +1,5 @@
 //! A read-ahead buffer for scanning a segment sequentially, and a reader of groups on top of it.
+//! Recovery, the scrub and the repairs read segments this way.
 //!
 //! A read through a window never fails. An unreadable block is filled with ones and counted in
 //! `Window::unreadable`, so that one bad sector does not end a scan. A caller that must tell an I/O
@@ -87,6 +88,7 @@ impl Window {
     }
 
     /// Retains the data from `offset` on when the window advances, up to [`KEPT_LEN`] bytes.
+    /// Recovery uses this for the last groups, which it must write again after the scan.
     pub(crate) fn keep_back_to(&mut self, offset: u64) {
         self.keep = offset;
     }
@@ -99,6 +101,8 @@ impl Window {
         held.filter(|_| is_valid).map(Buffer::from)
     }
 
+    /// Moves the window so that it holds `len` bytes at `offset`, and the retained data before
+    /// them. Only the bytes that are not buffered yet are read.
     fn fill(&mut self, segment: &Segment, offset: u64, len: usize) {
         let stays = self.of == Some(segment.id)
             && (self.start..offset).contains(&self.keep)

@@ -2,6 +2,10 @@
 //!
 //! A valid group is compared record by record. A corrupt group is checked against its header or the
 //! hash chain that follows it.
+//!
+//! The `online` repair calls this for every group of a segment before it replaces the file. The
+//! records come from a peer or a backup, whose log may have different records at the same LSNs. A
+//! *gap* is a range of the segment without a valid group.
 
 use super::online::Supplied;
 use crate::format::frame::{GROUP_HEADER_LEN, GroupHeader};
@@ -60,6 +64,9 @@ pub(super) fn verify_group(
 /// [`Error::Mismatch`] if they are proved to be different.
 pub(super) fn verify_gap(gap: &Gap, supplied: &Supplied<'_>, log_id: u64) -> Result<bool> {
     let Gap { offset, chain, .. } = *gap;
+
+    // Build the group that the supplied records would form. The fields that are 0 here affect
+    // neither the checksum of the body nor the hash chain.
     let place = GroupLocation { flags: 0, sequence: 0, offset, durable: Lsn(0), chain };
     let built = supplied.group(gap.first, gap.end, log_id, place).header;
     let Some(group) = &gap.group else {

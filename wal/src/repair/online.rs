@@ -1,4 +1,5 @@
-//! Repairs a corrupt segment of an open log with records from a peer or a backup.
+//! Repairs a corrupt segment of an open log with records from a peer or a backup. The owner of the
+//! log fetches them after a scrub has reported corruption, and passes them to `Wal::repair`.
 //!
 //! The supplied records are [verified](super::compare) against whatever survives:
 //!
@@ -233,6 +234,8 @@ fn plan(
     // A deleted file can still be read through its descriptor, but must be written again so that
     // the next recovery finds it.
     let mut is_corrupt = is_missing;
+
+    // The error for the first corrupt range that the supplied records do not reach.
     let mut left = None;
 
     while let Some(step) = walk.step(&mut window.groups(segment, header), end) {

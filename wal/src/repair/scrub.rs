@@ -3,6 +3,9 @@
 //! The scrub has no clock and no thread. The caller of [`Wal::scrub`](crate::Wal::scrub) controls
 //! its rate. One pass reads the sealed segments from the oldest on, and then the durable part of
 //! the active segment. A finding is kept until its range is repaired or trimmed.
+//!
+//! Recovery does not read the groups of sealed segments. Without a scrub, damage to them would be
+//! found only when a reader needs the records.
 
 use std::sync::Arc;
 
@@ -106,7 +109,7 @@ pub(crate) fn scrub(shared: &Shared, bytes: u64) -> Result<Scrub> {
 
         done.position = walk.next;
         // After corruption at the end of the active segment, the offset of the next group is
-        // unknown.
+        // unknown, so the pass ends here.
         done.finished = sealed.is_none() && walk.offset >= segment.len;
         *cursor = (!done.finished).then_some((header.sequence, walk));
     }

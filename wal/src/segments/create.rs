@@ -3,6 +3,9 @@
 //! Reserving blocks with `fallocate` is not enough, because the first write to each block would
 //! still cost a journal commit in the file system. Every byte is therefore written once here, away
 //! from the commit path. This is also the only place where the log can find the disk full.
+//!
+//! The driver calls `create_segment` to keep segments ready for appends, and recovery calls it for
+//! a new log. Repairs use `fill` for their replacement files.
 
 use std::path::Path;
 
@@ -51,6 +54,8 @@ pub(crate) fn create_segment(
     let file = disk.open(&unfinished, OpenMode::CreateLog)?;
     let mut name = &unfinished;
 
+    // On a full disk, `retry` gives up some of the space that the store has set aside, and tries
+    // again.
     let allocated =
         disk.reserve().map_or(Ok(()), |reserve| reserve.retry(len, || file.allocate(len)));
     let created = allocated.and_then(|()| {

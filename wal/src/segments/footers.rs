@@ -1,4 +1,6 @@
-//! Tracks which finished segments still need a footer.
+//! Tracks which finished segments still need a footer, which is the last block of a segment.
+//! `SegmentSet` queues a segment here when the log moves on to the next one, and the write path
+//! takes the footers that are due.
 //!
 //! A footer proves that a later segment exists, so it is written between two other writes:
 //!

@@ -1,4 +1,8 @@
 //! A segment that holds records, with a sparse index of its groups.
+//!
+//! `SegmentSet` keeps one for each segment of the log. A reader holds an `Arc` of the sealed
+//! segment that it is in, which keeps the file from being recycled. A shared value cannot be
+//! changed, so a truncation or a repair replaces it with a modified copy.
 
 use std::sync::Arc;
 

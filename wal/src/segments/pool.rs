@@ -11,6 +11,10 @@
 //! 1. The driver creates two segments of the new size. They are *staged*, and not usable yet.
 //! 2. Once no accepted record depends on the old size, they replace all usable segments at once.
 //! 3. The old segments are *retired*: they wait until their files can be removed.
+//!
+//! The pool performs no I/O. The driver asks `next_size` what to create, and reports back with
+//! `add` or `creation_failed`. Trimmed segments return through `recycle`, and the write path calls
+//! `take` when the active segment is full.
 
 use std::time::Duration;
 
@@ -368,6 +372,8 @@ mod tests {
     /// Regression: the space was checked only when a segment was recycled.
     #[test]
     fn surplus_segments_are_retired_when_space_becomes_scarce_unless_they_are_promised() {
+        // The pool starts with 16 segments of 16 MiB. It keeps what fits into an eighth of the
+        // spare space, but at least `2 * goal` = 6, and at least `planned + goal`.
         for (spare, is_low, planned, expected) in [
             (100 << 30, false, 0, 16),
             (1 << 30, false, 0, 8),

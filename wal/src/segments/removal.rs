@@ -1,4 +1,5 @@
-//! Removes a log that is not open.
+//! Removes a log that is not open. The server does this when a full synchronization with a primary
+//! replaces its data.
 
 use std::path::Path;
 

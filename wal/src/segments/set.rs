@@ -1,4 +1,7 @@
-//! The segments that hold records, and the rules for giving their files back.
+//! The segments that hold records, and the rules for giving their files back. The state machine of
+//! the write path owns the set, and performs no I/O through it. A segment that has left the log is
+//! *released*. Its file is later removed, or *recycled*: put into the pool of free segments to be
+//! overwritten.
 //!
 //! A trim is recorded in the header of the next segment. Until that header is durable, recovery
 //! still expects the trimmed segment, so its file must not be removed.

@@ -14,7 +14,8 @@
 //! The *steps* are the possible sizes. Each is four times the previous one, and the largest is the
 //! configured maximum. By default they are 256 KiB, 1 MiB, 4 MiB, 16 MiB, 64 MiB and 144 MiB.
 //!
-//! The caller passes the time in. See `docs/internals/decisions/storage.md`.
+//! The `SegmentPool` reports the writes and the time, and carries out a resize whenever `target`
+//! differs from `size`. See `docs/internals/decisions/storage.md`.
 
 use std::time::Duration;
 
@@ -171,6 +172,8 @@ impl SegmentSizer {
             self.size
         };
 
+        // Low disk space overrides that choice: it stops growth, and shrinks segments that are more
+        // than twice as large as the limit.
         self.is_promised &= !self.is_idle(now);
         let limit = self.spare / SPARE_DIVISOR;
         if self.target > limit {
@@ -227,7 +230,7 @@ mod tests {
 
     const BOUNDS: (u64, u64) = (256 << 10, 64 << 20);
 
-    /// Writes `rate` bytes per second for ten minutes. Returns the sizes that were adopted.
+    /// Writes `rate` bytes per second for ten minutes. Returns the sizes that were adopted, in KiB.
     fn sizes(initial: u64, rate: u64) -> Vec<u64> {
         let mut sizer = SegmentSizer::new(BOUNDS, initial, Duration::ZERO);
         let mut sizes = Vec::new();

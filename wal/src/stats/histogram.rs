@@ -1,11 +1,13 @@
-//! A histogram with fixed logarithmic buckets.
+//! A histogram with fixed logarithmic buckets, for the write latencies and group sizes in the log's
+//! statistics.
 
 /// The buckets per power of two. For example, 64 to 127 is divided at 80, 96 and 112, so a value
 /// differs from the middle of its bucket by at most an eighth.
 const PARTS: usize = 4;
 const PARTS_LOG2: u32 = 2;
 
-/// The number of powers of two that are covered. Values from 2^36 on share the last bucket.
+/// The number of powers of two that are covered. Values from `1.75 * 2^36` on share the last
+/// bucket.
 const POWERS: usize = 36;
 
 const BUCKETS: usize = POWERS * PARTS;

@@ -157,6 +157,8 @@ impl Wal {
         let len = (GROUP_HEADER_LEN + len).next_multiple_of(ALIGNMENT_MAX);
         let buffer = self.shared.lock().core.pooled_buffer(len);
         let buffer = buffer.unwrap_or_else(|| Buffer::with_capacity(len));
+
+        // The first LSN, and whether the group starts a segment, are set when the log accepts it.
         let mut group = PendingGroup::new(buffer, Lsn(0), false);
         for payload in payloads {
             group.push_payload(Kind::ENTRY, payload);

@@ -1,4 +1,6 @@
-//! Records on their way into the log. An append is accepted completely or not at all.
+//! Records on their way into the log. An append is accepted completely or not at all. `Wal` builds
+//! an `Append` without the log's lock, and the driver offers it to `Core::append`, repeatedly if it
+//! is refused for now.
 //!
 //! A group has one checksum, and is written, rewritten and recovered as a whole. A batch is
 //! therefore made atomic by keeping it in one group, which needs no mark on the disk.

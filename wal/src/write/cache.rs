@@ -1,4 +1,7 @@
 //! Keeps recently written groups in memory for readers, and reuses their buffers afterwards.
+//!
+//! The write path adds each group when it becomes durable. Segments usually bypass the page cache,
+//! so a reader that follows the end of the log would otherwise have to read from the disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

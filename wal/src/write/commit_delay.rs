@@ -11,7 +11,8 @@
 //! ```
 //!
 //! If the acknowledged writers do not return, the delay was wasted and the next groups skip it,
-//! with exponential backoff. The caller passes the time in.
+//! with exponential backoff. This module only decides: the log's `Core` reports writes and the
+//! time, and the thread that would submit the group does the waiting.
 
 use std::time::Duration;
 
@@ -106,6 +107,9 @@ mod tests {
     fn a_group_waits_for_the_acknowledged_writers() {
         let mut delay = CommitDelay::default();
         assert!(!is_on(&delay, 0, 1), "no writer was acknowledged");
+
+        // At 100 µs, a write of 100 µs acknowledges 4 records while 3 wait. The group is held until
+        // it has 7 records, or until 150 µs.
         delay.completed(micros(100), micros(100), 4, 3);
         assert!(is_on(&delay, 101, 6));
         assert!(!is_on(&delay, 101, 7), "all writers have returned");
@@ -126,6 +130,9 @@ mod tests {
     fn wasted_delays_back_off() {
         let mut delay = CommitDelay::default();
         let mut waited = 0_u32;
+
+        // Submits `count` groups that have `comes` of the 8 expected records. Returns how many of
+        // them were delayed.
         let mut wait = |delay: &mut CommitDelay, count: u32, comes: u32| {
             for _ in 0..count {
                 delay.completed(micros(100), micros(100), 4, 4);

@@ -27,6 +27,10 @@
 //!
 //! If the pool has no segment left, the groups wait for the driver to create one. If that fails, or
 //! a rewritten group fails too, the log is *poisoned*: it accepts no more appends.
+//!
+//! The *pool* holds the preallocated segments, and keeps its last one, the *reserve*, for such a
+//! rewrite. The *plan* assigns each record to a group and a segment when it is appended. A *fence*
+//! is a new segment whose header invalidates a torn tail that recovery has found.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -403,6 +407,9 @@ impl Core {
         if let Some(footer) = self.footer() {
             return Some(footer);
         }
+
+        // If the next group starts a segment, this call returns the header, and the group stays
+        // queued.
         if self.pending.close_front() {
             return Some(self.start_segment());
         }
@@ -593,6 +600,7 @@ impl Core {
         let mut bytes = 0;
         let mut records = 0_u32;
         while let Some(kind) = self.in_flight.pop_durable() {
+            // The only other write here is a segment header, because `completed` removes footers.
             let WriteKind::Group(group) = kind else {
                 self.fence.is_needed = false;
                 self.segments.header_written();
@@ -689,8 +697,8 @@ impl Core {
     ///
     /// A marker is an empty group that records the durable LSN. It proves to recovery that the
     /// group before it was durable. If the segment is full, the next segment's header serves the
-    /// same purpose. The flag says whether the write is the marker itself; if not, a closing log
-    /// calls this again.
+    /// same purpose. The returned flag says whether the write is the marker itself; if not, a
+    /// closing log calls this again.
     pub(crate) fn marker(&mut self, closing: bool) -> Option<(DurableWrite, bool)> {
         let is_due = closing || self.lsns.recorded < self.lsns.durable;
         if !self.is_idle() || !is_due || !self.is_running() || self.fence.is_deferred {

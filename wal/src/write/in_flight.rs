@@ -1,4 +1,6 @@
-//! Durable writes that have been handed to the driver.
+//! Durable writes that have been handed to the driver. The log's `Core` adds each write when it
+//! hands it out, and advances the durable LSN as writes leave the queue. A group stays in memory
+//! here, so that it can be written to another segment after a failure.
 //!
 //! Writes complete in any order, but leave the queue in submission order. A group is therefore
 //! never acknowledged before its predecessors.

@@ -1,8 +1,11 @@
-//! Groups that have been accepted but not submitted yet, and their planned place on disk.
+//! Groups that have been accepted but not submitted yet, and their planned place on disk. The log's
+//! `Core` adds records at the back of this queue, and takes groups from the front when the disk can
+//! accept another write.
 //!
 //! The `Plan` assigns each record to a group and a segment when it is appended. After a failed
 //! write, the failed and the pending groups are planned again, starting in a new segment. Whatever
-//! was in flight in one segment fits into the pool's reserve segment.
+//! was in flight in one segment fits into the *reserve* segment, which the pool of preallocated
+//! segments keeps for this purpose.
 
 use std::collections::VecDeque;
 use std::time::Duration;

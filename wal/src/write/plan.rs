@@ -1,4 +1,6 @@
 //! Decides whether a record joins the current group, starts a group or starts a segment.
+//! `PendingGroups` asks this for each append. New segments come from the *pool* of preallocated
+//! files, which all have the same size.
 //!
 //! The plan tracks the space that will be left once all accepted records are written, so that lack
 //! of space is detected before an append is accepted. It is cheap to clone: an append is first
@@ -123,6 +125,7 @@ mod tests {
 
     #[test]
     fn fills_groups_then_segments() {
+        // Two blocks are left in the segment, a group takes one, and an empty segment has four.
         let mut plan = Plan::new(8192, 4096, 16384);
         assert_eq!(plan.place(1000), Placement::NewGroup);
         assert_eq!(plan.place(1000), Placement::Extend);

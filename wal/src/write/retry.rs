@@ -1,4 +1,8 @@
 //! Limits how often failed writes are repeated in a new segment before the log is poisoned.
+//!
+//! A failed write is never repeated in place, because a later fsync can succeed without writing the
+//! data. The log's `Core` asks `try_again` after each failure. If the answer is no, the log is
+//! *poisoned*: it refuses appends until it is reopened.
 
 use crate::Lsn;
 use crate::format::group::Group;
@@ -20,8 +24,8 @@ impl RetryBudget {
         self.metadata_failures = 0;
     }
 
-    /// Records a failure that affected the groups `failed`. Returns whether another attempt is
-    /// allowed.
+    /// Records a failure that affected the groups `failed`. The list is empty if only a segment
+    /// header or a marker has failed. Returns whether another attempt is allowed.
     pub(super) fn try_again(&mut self, failed: &[Group]) -> bool {
         self.metadata_failures = if failed.is_empty() { self.metadata_failures + 1 } else { 0 };
         let is_repeated = failed.first().is_some_and(|group| group.header.first <= self.rewritten);

@@ -244,6 +244,8 @@ mod tests {
     fn another_file_with_the_same_name_is_not_read() {
         let dir = tempfile::tempdir().unwrap();
         let file = file_with(dir.path(), "table", b"old");
+
+        // Take the descriptor away, so that the next read opens the path again.
         file.descriptor.replace(None);
 
         fs::write(dir.path().join("new"), b"new").unwrap();

@@ -1,4 +1,5 @@
-//! Issues a batch of reads with one io_uring submission.
+//! Issues a batch of reads with one io_uring submission. `read_together` uses this for immutable
+//! files, and falls back to an ordinary read for each range that gets no result here.
 //!
 //! A ring belongs to one call at a time, and is empty between calls. A few idle rings are kept,
 //! because setting one up costs as much as a read from a fast device.

@@ -1,4 +1,5 @@
-//! Facts about the block device and the file system that hold a directory.
+//! Facts about the block device and the file system that hold a directory. The parent module
+//! chooses the sync method from them when a disk is opened, and `strandline doctor` prints them.
 //!
 //! On Linux they come from `/sys/dev/block` and `statfs`. A fact that is unavailable, for example
 //! in a container or on another operating system, is reported as unknown instead of being guessed.
@@ -183,6 +184,9 @@ mod tests {
             let file_system = describe_file_system(magic, 0);
             PREFERENCE_ORDER.map(|sync_method| file_system.objection(sync_method).is_some())
         };
+
+        // The methods are io_uring, `pwritev2`, direct `fdatasync`, buffered `fdatasync` and
+        // `fsync`. The first file system is ext4.
         assert_eq!(refused(0xef53), [false; 5]);
         assert_eq!(refused(FUSE), [true, true, false, false, false]);
         assert_eq!(refused(0x1234), refused(FUSE), "unknown");

@@ -315,6 +315,8 @@ mod tests {
         PREFERENCE_ORDER.map(|sync_method| SyncMethodReport { sync_method, result: result() })
     }
 
+    /// Returns the choice for a device with a volatile cache. With `fua` (Force Unit Access), a
+    /// write can bypass that cache. `in_memory` stands for a file system such as tmpfs.
     fn chosen(
         sync_methods: &[SyncMethodReport],
         fua: Option<bool>,

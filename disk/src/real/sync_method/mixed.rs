@@ -199,7 +199,8 @@ impl WriteQueue for MixedQueue {
 mod tests {
     use super::*;
 
-    /// Simulates `count` lone writes and returns how many went to the ring.
+    /// Simulates `count` lone writes and returns how many went to the ring. A write takes `ring_us`
+    /// microseconds there, and `thread_us` in the threads.
     fn run(router: &mut Router, count: u64, ring_us: u64, thread_us: u64) -> u64 {
         let mut now = Instant::now();
         let mut in_ring = 0;

@@ -69,6 +69,8 @@ fn run_with_fault(seed: u64, omitted: Omitted, at: u64, fault: Fault) -> (bool, 
     (before_cut && is_kept(&disk, acknowledged), disk.event_hash())
 }
 
+/// Returns the number of operations in a run without faults. Operation 1 creates the directory, so
+/// faults start at 2.
 fn operations() -> u64 {
     let disk = SimulatedDisk::new(0);
     disk.create_dir_all(Path::new(DIR)).unwrap();

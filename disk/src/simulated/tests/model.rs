@@ -1,5 +1,8 @@
-//! The parts of the model that a [script](super::script) cannot express: distributions of random
-//! outcomes, several queues, and the means of inspection.
+//! Tests the behaviour of the simulated disk that a [script](super::script) cannot express:
+//! distributions of random outcomes, several queues, and the means of inspection.
+//!
+//! `Survival` is the probability, in thousandths, that an unsynced change survives a power cut. In
+//! *stepped* mode, a durable write stays in flight until it is completed explicitly or waited for.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +14,7 @@ fn sectors_with(bytes: &[u8], fill: u8) -> Vec<bool> {
     bytes.chunks(512).map(|sector| sector.iter().all(|byte| *byte == fill)).collect()
 }
 
-/// Creates a disk with a log file of four blocks and a queue.
+/// Creates a disk with a log file of four blocks and a queue. `per_mille` is its `Survival`.
 fn with_log(seed: u64, per_mille: u32) -> (Arc<SimulatedDisk>, Arc<dyn File>, Box<dyn WriteQueue>) {
     let disk = disk(seed, Survival::of(per_mille));
     let log = durable_log(&disk, "log", 4 * 4096);
@@ -60,6 +63,8 @@ fn a_length_may_survive_without_its_data_as_zeros_or_stale_bytes() {
     }
 
     let count = |fill| bytes.chunks(512).filter(|sector| *sector == [fill; 512]).count();
+
+    // Each of the 150 sectors holds zeros, the removed file's bytes or noise, but never the write.
     let [zeros, stale, written] = [0, 7, 2].map(count);
     assert_eq!((bytes.len(), written), (150 * 512, 0));
     assert!(zeros > 20 && stale > 20 && 150 - zeros - stale > 5, "{zeros} zeros, {stale} stale");

@@ -193,6 +193,8 @@ fn describe_error(error: Error) -> String {
     }
 }
 
+/// Runs a test with each of its seeds. Every result must be an expected one, and every expected
+/// result must occur often enough.
 fn run_test(test: &Test) {
     let title = &test.title;
     let mut lines = &test.steps[..];

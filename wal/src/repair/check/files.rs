@@ -2,6 +2,15 @@
 //!
 //! A lost header can be rebuilt because the first group repeats the segment's sequence number,
 //! first LSN and hash chain. Rebuilt headers exist only in memory until a salvage writes them.
+//!
+//! This is the first half of the offline check in the parent module, which links and reads the
+//! segments afterwards. The findings go into the argument `found`. The check calls these in order:
+//!
+//! 1. `Files::read` sorts the files by what their headers say.
+//! 2. `rebuild_newest_header` runs only if no header says "in use".
+//! 3. `reject_stale_headers` and `resolve_duplicates` reject valid headers that do not match the
+//!    groups in their file.
+//! 4. `rebuild_headers` gives a header to each remaining file that the log needs.
 
 use std::path::Path;
 
@@ -43,6 +52,7 @@ pub(super) struct Headerless {
 }
 
 impl Files {
+    /// Opens every segment file in `dir` and classifies it by its header.
     pub(super) fn read(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<Files> {
         let mut files = Files::default();
         for name in disk.list(dir)? {
@@ -186,6 +196,8 @@ impl Files {
             });
             let is_known = self.in_use.iter().any(|one| one.header.sequence == sequence);
             let is_trimmed = groups.iter().all(|group| group.end().0 <= newest.trimmed.0 + 1);
+
+            // The log does not need this file. The sequence number is 0 if it has no group at all.
             if sequence == 0 || is_known || is_trimmed || is_truncated {
                 // An unreadable or duplicate header keeps the log from opening, so the file must be
                 // moved away.
@@ -225,6 +237,8 @@ impl Files {
         let group = GroupHeader::decode(&bytes, newest.log_id, sequence, GROUPS_START).ok()?;
         let first = group.first;
         let chain = group.chain;
+
+        // Recovery would refuse a newest segment that begins among the trimmed records.
         if first.0 <= newest.trimmed.0 && sequence > newest.sequence {
             return None;
         }
@@ -237,6 +251,9 @@ impl Files {
         let is_len_trusted = is_plausible && sequence < newest.sequence;
         let len = if is_len_trusted { segment.len } else { segment.len.max(newest.len) };
         let trimmed = newest.trimmed.min(Lsn(first.0 - 1));
+
+        // The predecessor is the newest older segment that reaches `first` with the same hash
+        // chain.
         let before = self.in_use.iter().rev();
         let mut before =
             before.filter(|one| one.header.sequence < sequence && one.header.first < first);

@@ -7,9 +7,10 @@
 //!   first LSN and the hash chain. The predecessor is the segment that ends with that chain. If no
 //!   other segment is in use, a free one supplies the id of the log.
 //! - Of two headers with the same sequence number, the one that matches its groups is used.
-//! - A missing file becomes a [`Hole`], and the check continues with the next older segment.
+//! - A missing file becomes a [`Hole`] (a range of missing records), and the check continues with
+//!   the next older segment.
 //! - Every group of every segment is read, and each invalid range becomes a hole.
-//! - So do the records between the end of the log and its watermark.
+//! - If the log ends before its watermark, the records in between become a hole too.
 //!
 //! Nothing is written. Intact data in an unsupported format is not corruption, and ends the check
 //! with an error.
@@ -125,6 +126,7 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<Check>> {
     Ok((!is_empty).then_some(found))
 }
 
+/// Establishes the header of each file, links the segments, and then reads their groups.
 fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> {
     let watermark = Watermark::read(disk, dir)?;
     let mut window = Window::new();
@@ -255,6 +257,7 @@ impl Check {
         part.chain = found.end.chain;
         self.seen = self.seen.max(found.end.next);
 
+        // Look for a newer file that has lost its header. It proves that the log went on.
         let newer = self.unplaced.iter().find(|(number, _)| *number > header.sequence);
         let newer = newer.map(|(_, newer)| {
             let next = found.end.next;
@@ -375,6 +378,7 @@ impl Check {
         self.groups += usize::from(group.count > 0);
     }
 
+    /// Reads the groups of the sealed segment `parts[at]`, and adds a hole for each invalid range.
     fn walk_sealed(&mut self, at: usize, window: &mut Window) -> Result<()> {
         let Part { segment, header, end, is_continued, .. } = self.parts[at].clone();
         let mut walk = Walk::new(&header);
@@ -384,6 +388,9 @@ impl Check {
         let next = self.parts[at + 1].header;
         let footer = segment.read_footer();
         let footer = footer.filter(|footer| footer.is_of(&header, &next));
+
+        // `place` is the next entry of the footer's index that no group has matched yet. The footer
+        // counts as valid if all its entries before `end` are matched.
         let mut index = footer.iter().flat_map(|footer| &footer.index);
         let mut place = index.next();
 
@@ -399,6 +406,9 @@ impl Check {
                     if let Some(error) = gap.error.unsupported(&segment.path, gap.offset) {
                         return Err(error);
                     }
+
+                    // Recovery does not read the groups of sealed segments. It notices this hole
+                    // only if the hole stands for a missing file after this one.
                     let is_blocking = gap.end == end && !is_continued;
                     is_whole &= gap.end < end;
                     self.corruptions.push(gap.error(&segment));

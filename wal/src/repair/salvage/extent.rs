@@ -1,4 +1,7 @@
-//! Computes which LSNs and segments of a corrupt log survive a salvage.
+//! Computes which LSNs and segments of a corrupt log survive a salvage, which is the offline repair
+//! that may discard records. The parent module passes in the findings of the offline check, and
+//! plans its file operations from the result. In the code, a `part` is one segment of the log, or
+//! its index in `Check::parts`.
 //!
 //! A *hole* is a range of missing records, and `needed` is the first LSN that the caller needs.
 //!
@@ -65,7 +68,8 @@ impl<'a> Extent<'a> {
         extent
     }
 
-    /// Whether the log continues in a new segment.
+    /// Whether the log continues in a new segment. It must if it loses records at either end,
+    /// because only a new segment header can record that.
     pub(super) fn is_new(&self) -> bool {
         self.hole.is_some() || self.trimmed > self.found.trimmed
     }
@@ -97,6 +101,9 @@ impl<'a> Extent<'a> {
     pub(super) fn header(&self) -> SegmentHeader {
         let newest = &self.found.parts[self.found.parts.len() - 1].header;
         let base = self.base.map(|base| (base, &self.found.parts[base]));
+
+        // The new segment continues the hash chain of the last surviving group. If the cut is
+        // inside a segment, that is the chain just before the hole.
         let chain = match (base, self.hole) {
             (None, _) => 0,
             (Some((at, _)), Some(hole)) if hole.part == at && hole.first == self.end => hole.chain,

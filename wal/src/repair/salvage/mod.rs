@@ -17,6 +17,10 @@
 //! The caller names the first record that it needs. An engine does not need those that are already
 //! in its tables, so corruption among them loses nothing. If it keeps the log from opening, those
 //! records are trimmed.
+//!
+//! The command `strandline repair` shows the result of `Salvage::plan` to the operator, and then
+//! calls `Salvage::apply`. The plan is made from the findings of the offline `check`, in which a
+//! *part* is one segment of the log and a *hole* is a range of missing records.
 
 mod extent;
 mod rewrite;
@@ -105,8 +109,8 @@ struct Steps {
 struct Cut {
     id: SegmentId,
     header: SegmentHeader,
-    /// Whether its predecessor is repacked. That changes the hash chain, so the header must take
-    /// its chain from the last rewrite.
+    /// Whether its predecessor is *repacked*, which means rewritten with its groups at new offsets.
+    /// That changes the hash chain, so the header must take its chain from the last rewrite.
     follows_repacked: bool,
 }
 
@@ -250,6 +254,9 @@ impl Salvage {
     fn keep(&mut self, found: &Check, extent: &Extent<'_>, at: usize) {
         let part = &found.parts[at];
         let is_newest = at + 1 == found.parts.len();
+
+        // The groups must move up if the start of the segment is dropped, or if its only holes are
+        // corrupt markers, which can be left out without loss.
         let begins_later = extent.begins_later(part);
         let has_marker = extent.holes_in(at).any(|hole| !has_records(hole));
         let is_repacked = begins_later || (has_marker && !extent.holes_in(at).any(has_records));
@@ -287,6 +294,7 @@ impl Salvage {
         }
     }
 
+    /// Plans a backup copy of the file. `name_backup_copies` fills in its name later.
     fn keep_copy(&mut self, segment: &Segment) {
         self.backups.push((segment.path.clone(), PathBuf::new()));
     }
@@ -317,6 +325,9 @@ impl Salvage {
         if let Some(hole) = extent.hole {
             // At least one record is lost, even if nothing is known about what followed.
             self.cut = range(end, found.seen.max(end.next()));
+
+            // A segment header after the cut may be lost, and with it the record of a truncation.
+            // See the field `uncertain`.
             if let Some(base) = extent.base.filter(|base| {
                 (hole.is_blocking && base + 1 < found.parts.len()) || !found.unplaced.is_empty()
             }) {

@@ -1,4 +1,15 @@
 //! Rewrites and copies segment files during a salvage.
+//!
+//! A *salvage* makes a corrupt, closed log open again. The parent module plans it, and then calls
+//! `copy` to back up each affected file, and `Rewrite::perform` to replace the damaged ones. A
+//! rewrite writes a new file and renames it over the old one. It fills that file in one of two
+//! ways:
+//!
+//! - To restore the segment's header or length, or to get a readable and synced copy, the blocks
+//!   are copied to the same offsets.
+//! - To drop unneeded records at the start of the segment, or a corrupt marker (a group without
+//!   records), the segment is *repacked*. The remaining groups move up to close the gap, so they
+//!   get new offsets and a new hash chain.
 
 use std::ops::Range;
 use std::path::Path;
@@ -17,25 +28,29 @@ use crate::{Lsn, Result};
 /// The size of one copy operation, in bytes.
 const SLICE_LEN: usize = 1 << 20;
 
-/// A segment that gets a new header or its full length, or loses a corrupt marker.
+/// The plan for replacing one segment file.
 #[derive(Debug)]
 pub(super) struct Rewrite {
+    /// The old file.
     pub segment: Segment,
-    /// The correct header.
+    /// The header of the new file. It differs from `old` only if the start of the segment is
+    /// dropped.
     pub header: SegmentHeader,
-    /// The header under which its groups were written.
+    /// The header under which the groups of the old file were written. It is always valid: if the
+    /// stored one is damaged, the offline check has rebuilt it.
     pub old: SegmentHeader,
     /// The LSN after the last surviving record.
     pub end: Lsn,
     /// Whether the groups are packed from the start of the file. Otherwise every block keeps its
     /// offset.
     pub is_repacked: bool,
-    /// The holes that the plan knows about, as `(first, end)` LSNs.
+    /// The ranges of missing records that the plan knows about, each as the LSNs `first..end`.
     pub holes: Vec<(Lsn, Lsn)>,
 }
 
 impl Rewrite {
-    /// Plans to restore the header and the length of a part, and to leave every block in its place.
+    /// Plans to restore the header and the length of the segment `found.parts[at]`. Every block
+    /// keeps its offset in the new file.
     pub(super) fn in_place(found: &Check, at: usize) -> Self {
         let part = &found.parts[at];
         Self {
@@ -49,13 +64,15 @@ impl Rewrite {
     }
 
     /// Durably replaces the file. If the groups are repacked, returns the hash chain after the last
-    /// one.
+    /// one, for the header of the segment that may follow.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
         let chain = write_and_rename(disk, &self.segment.path, |path| self.write(disk, path))?;
         disk.sync_dir(dir)?;
         Ok(chain)
     }
 
+    /// Writes and syncs the new file under the temporary name `path`. Returns the hash chain for
+    /// `perform`.
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
         let old = &self.segment;
         let header = &self.header;
@@ -74,6 +91,8 @@ impl Rewrite {
                         continue;
                     }
                 };
+
+                // Leave out the groups before the new start of the segment.
                 if group.first < header.first {
                     continue;
                 }
@@ -118,7 +137,8 @@ impl Rewrite {
     }
 }
 
-/// Durably copies a file. Unreadable blocks are filled with ones in the copy.
+/// Durably copies a file. Unreadable blocks are filled with ones in the copy, so that they look
+/// corrupt and not unwritten.
 pub(super) fn copy(disk: &dyn Disk, dir: &Path, from: &Path, to: &Path) -> Result<()> {
     let source = Segment::open_for_reading(disk, from)?;
     write_and_rename(disk, to, |path| {

@@ -1,5 +1,6 @@
-//! Tunes the I/O depth, the group size and the way threads wait, while the log runs. The caller
-//! passes the time in.
+//! Tunes the I/O depth, the group size and the way threads wait, while the log runs. The log's
+//! `Core` reports each submission and completion with the time, and asks the tuner whether the next
+//! group is due.
 //!
 //! # Depth
 //!
@@ -62,9 +63,9 @@ const LEAD: u32 = 3;
 const PAUSE_MIN: u32 = 3;
 const PAUSE_MAX: u32 = 192;
 
-/// If `candidate's throughput < current throughput /
-/// FAR_DIVISOR`, the pause is multiplied by `FAR_FACTOR` instead of 2, because such a comparison is
-/// expensive. On a busy machine, one comparison of yielding costs as much as four windows.
+/// If the candidate reaches less than `1 / FAR_DIVISOR` of the current throughput, the pause is
+/// multiplied by `FAR_FACTOR` instead of 2, because such a comparison is expensive. On a busy
+/// machine, one comparison of yielding costs as much as four windows.
 const FAR_DIVISOR: u64 = 3;
 const FAR_FACTOR: u32 = 8;
 
@@ -145,6 +146,7 @@ pub(crate) struct IoDepthTuner {
     has_seen_contention: bool,
 }
 
+/// The measurements of one window.
 #[derive(Debug, Default)]
 struct Window {
     start: Duration,
@@ -307,6 +309,8 @@ impl IoDepthTuner {
         }
     }
 
+    /// Continues or starts a comparison after a window with a throughput of `rate` bytes per
+    /// second.
     fn window_ended(&mut self, rate: u64, lasted: Duration, window: &Window) {
         // Count waiting threads and not records, because a few threads may append many records
         // each.
@@ -325,6 +329,8 @@ impl IoDepthTuner {
             // The load has changed, so earlier results are less reliable.
             self.depth_pause = Pause::SHORTEST;
             self.yield_pause = Pause::SHORTEST;
+
+            // Stop yielding if the throughput has fallen, as it does when the processors get busy.
             self.setting.yields &= rate > self.rate;
         }
         self.rate = rate;

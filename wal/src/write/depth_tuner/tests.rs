@@ -1,4 +1,12 @@
 //! Tests the tuner against disks whose throughput is a function of the setting.
+//!
+//! A *setting* is a depth (the limit on writes in flight) and whether waiting threads yield before
+//! they park. The tuner measures throughput over *windows* of writes. In a *comparison*, it
+//! alternates between its present setting and a candidate, so a test that may end during one checks
+//! `comparison.present`.
+//!
+//! `IoDepthTuner::new` takes the disk's largest depth, and a fixed depth or 0 to tune it.
+//! `completed` takes the time, the latency, and the bytes and records that the write made durable.
 
 use super::*;
 
@@ -78,6 +86,9 @@ fn comparisons_become_rare_if_the_depth_makes_no_difference() {
 fn contended_threads_yield_while_that_is_faster() {
     let mut tuner = IoDepthTuner::new(16, 0);
     let mut now = Duration::ZERO;
+
+    // A write holds `faster` bytes with yielding, and 100 without. Returns in how many of the last
+    // 10,000 writes the threads yielded.
     let mut run = |records: u32, faster: u64| {
         let mut gave_way = 0;
         for write in 0..60_000 {
@@ -145,6 +156,8 @@ fn a_candidate_that_lost_by_far_is_retried_much_later() {
         gave_way.set(gave_way.get() + u32::from(setting.yields));
         if setting.yields { 15 } else { 100 }
     });
+
+    // Yielding was tried in only two of the 200 windows.
     assert_eq!(gave_way.get(), 2 * WINDOW_SYNCS);
 }
 

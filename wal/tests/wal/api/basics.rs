@@ -1,4 +1,8 @@
 //! Appending, reading, trimming and truncating, mostly on the real disk.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. `fail_writes_from(0, n)`
+//! fails the next `n` durable writes or syncs.
 
 use std::sync::Mutex;
 

@@ -1,10 +1,17 @@
 //! The result of closing a log says whether it was marked as closed.
+//!
+//! A clean close writes a *marker*, which is a group without records, and a footer. Each proves to
+//! recovery that the last record was durable. If the active segment is full, the marker needs a new
+//! one, and may not use the *reserve* segment, which is kept for failed writes.
+//!
+//! On a *stepped* disk, a write stays in flight until the test completes it or waits for it.
 
 use crate::common::*;
 
 /// Each of these records takes one block.
 const DATA: Series = Series(|lsn| numbered(lsn, 1000));
-/// The number of records that leaves no room for a marker.
+/// The number of records that leaves no room for a marker: 16 blocks, less the header and the
+/// footer.
 const FULL_SEGMENT: u64 = 14;
 
 /// Returns a log with `count` records in its second segment. Its pool holds only the reserve.

@@ -4,6 +4,9 @@
 //! was woken before the write had been counted. The loop found nothing queued and slept, and
 //! nothing was written again. The same happened when the worker performed a write itself while the
 //! loop's next group was waiting for it.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -56,6 +59,7 @@ impl Hooks for EventLoop {
     }
 }
 
+/// A write queue that runs the event loop before `submit` returns.
 #[derive(Debug)]
 struct EagerQueue {
     inner: Box<dyn WriteQueue>,
@@ -107,6 +111,8 @@ fn the_event_loop_is_woken_after_another_thread_wrote() {
     wal.append(b"first").unwrap();
     wal.pump().unwrap();
 
+    // This thread acts as the worker and writes a marker. The loop appends during that write, but
+    // cannot submit, because only one write may be in flight.
     event_loop.is_due.store(true, Ordering::SeqCst);
     event_loop.notifications.store(0, Ordering::SeqCst);
     wal.prepare(true).unwrap();

@@ -1,4 +1,6 @@
 //! Iterating, following the tail, and waiting from async tasks.
+//!
+//! `fail_writes_from(0, n)` fails the next `n` durable writes or syncs.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -72,6 +74,8 @@ fn a_tail_gets_all_that_async_writers_commit_and_ends_with_the_log() {
 
 #[test]
 fn a_waiting_tail_is_woken_by_all_that_concerns_it() {
+    // Waits for the third record of a log that has two, and returns what `event` makes of that
+    // wait.
     let next_after = |event: fn(&SimulatedDisk, &Wal)| {
         let (disk, wal) = create(1, small());
         DATA.write(&wal, 2);
@@ -126,6 +130,8 @@ fn a_cancelled_wait_leaves_no_waker_and_loses_no_record() {
     let woken = Arc::new(Woken::default());
     let poll = pin!(tail.next_async()).poll(&mut Context::from_waker(&woken.clone().into()));
     assert!(poll.is_pending());
+
+    // The future has been dropped, so the log must no longer hold its waker.
     assert_eq!(Arc::strong_count(&woken), 1);
 
     DATA.write(&wal, 1);

@@ -1,4 +1,12 @@
 //! A log on a full disk, and readers that pin segments.
+//!
+//! A reader *pins* the sealed segment that it is in, which keeps the file from being recycled after
+//! a trim. `segments_held` counts the trimmed segments that are not recycled or removed yet, and
+//! `segments_read` those of them that are pinned. The *reserve* is the last preallocated segment,
+//! which is normally kept for failed writes.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments.
 
 use crate::common::*;
 

@@ -1,4 +1,5 @@
-//! Large appends, which are encoded as their own group before the log is locked.
+//! Large appends, which are encoded as their own group before the log is locked. An append is large
+//! if it takes more than half of the maximum size of a group.
 
 use crate::common::*;
 
@@ -30,6 +31,7 @@ fn large_and_small_appends_keep_their_order() {
         &[100 << 10],
         &[half / 2, half / 2, half / 2],
         &[half, half, half],
+        // With the headers of the group and of the record, this is exactly one group.
         &[GROUP - 64 - 12],
         &[0, half, 0],
         &[10],

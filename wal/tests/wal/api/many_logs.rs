@@ -1,5 +1,9 @@
 //! Many logs in one process. No log loses acknowledged records or suffers from another's
 //! failure.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments. `fail_writes_from(0, n)` fails the next `n` durable writes or syncs. On a *stepped*
+//! disk, a write stays in flight until the test completes it or waits for it.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,6 +60,8 @@ fn many_logs_keep_their_acknowledged_records_in_a_crash() {
             let found = contents_from(&open_log(&disk, log, options()), Lsn(1));
             assert!(found.iter().all(|(lsn, found)| *found == payload(log, *lsn)));
             assert!(acknowledged > 0);
+
+            // The one record that was in flight at the crash may have survived too.
             assert!((acknowledged..=acknowledged + 1).contains(&(found.len() as u64)));
         }
     }

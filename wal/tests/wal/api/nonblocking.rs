@@ -1,4 +1,6 @@
 //! Appends that do not block, and the hook that reports their durability.
+//!
+//! On a *stepped* disk, a write stays in flight until the test completes it or waits for it.
 
 use std::sync::{Mutex, mpsc};
 
@@ -65,6 +67,8 @@ fn truncation_waits_for_a_running_hook() {
     }));
 
     std::thread::scope(|scope| {
+        // The hook for the first record blocks until `release` is dropped. The second commit
+        // acknowledges both records, so only that hook can hold the truncation back.
         scope.spawn(|| write(&wal, b"first"));
         at_hook.recv().unwrap();
         write(&wal, b"second");

@@ -2,6 +2,10 @@
 //!
 //! It exists as soon as the log is open. A full log uses it only for a header that frees a
 //! replacement.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments. `fail_writes_from(0, n)` fails the next `n` durable writes or syncs.
+//! `Survival::of(500)` lets about half of the unsynced changes reach the disk.
 
 use crate::common::*;
 

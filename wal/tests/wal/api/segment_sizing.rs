@@ -1,4 +1,8 @@
 //! Segments start small, grow with the write rate and shrink when the log is idle.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. `Survival::of(500)` lets
+//! about half of the unsynced changes reach the disk.
 
 use crate::common::*;
 
@@ -19,6 +23,7 @@ fn churn(wal: &Wal, count: u64) -> Result<()> {
     Ok(())
 }
 
+/// Lets the 10 s pass after which an idle log shrinks, and does its background work.
 fn idle(disk: &SimulatedDisk, wal: &Wal) -> Result<()> {
     disk.advance_clock(Duration::from_secs(11));
     wal.prepare(true)

@@ -30,6 +30,7 @@ pub(crate) fn has_replacement(disk: &SimulatedDisk) -> bool {
 
 /// Whether the header of a segment file says that it is in use.
 pub(crate) fn is_in_use(content: &[u8]) -> bool {
+    // The state field is 1 in a free segment, and 2 in one that is in use.
     content[6] == 2
 }
 

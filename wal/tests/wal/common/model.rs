@@ -54,6 +54,7 @@ impl Family {
         let is_small = matches!(self, Family::RingOfSmallSectors | Family::Buffered);
         disk.set_alignment(if is_small { 512 } else { 4096 });
 
+        // 1 allows one write in flight, and 0 leaves the limit to the disk.
         let depth_max = usize::from(matches!(self, Family::Single | Family::Buffered));
         (disk, Options { depth_max, ..options })
     }
@@ -129,7 +130,8 @@ impl Expected {
         let mut fitting: Vec<_> = self.branches.iter().filter(is_found).collect();
         let branch = fitting.pop().expect("the log is a prefix of some branch")[..last].to_vec();
 
-        // Very short records can be equal in several branches, and the log may have any of them.
+        // Very short records can be equal in several branches, and the log may have any of them. A
+        // batch may therefore end wherever it ends in one of those branches.
         for (record, twin) in fitting.into_iter().flat_map(|other| branch.iter().zip(other)) {
             if !Rc::ptr_eq(record, twin) && !self.is_continued(twin) {
                 self.continued.retain(|one| !Rc::ptr_eq(one, record));

@@ -1,4 +1,4 @@
-//! Writing and reading records.
+//! Helpers with which the tests of the log write, read and check records.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,7 +26,8 @@ pub(crate) fn append_each(wal: &Wal, payloads: &[Vec<u8>]) -> Result<Lsn> {
     wal.append_each(&payloads.iter().map(Vec::as_slice).collect::<Vec<_>>(), |_| ())
 }
 
-/// Appends a batch with the blocking call, or else by pumping the log until the other one succeeds.
+/// Appends a batch with the blocking call, or else by pumping the log until the non-blocking call
+/// succeeds.
 pub(crate) fn append_by(wal: &Wal, payloads: &[&[u8]], is_blocking: bool) -> Lsn {
     if is_blocking {
         return wal.append_each(payloads, |_| ()).unwrap();

@@ -1,4 +1,12 @@
-//! Scenarios that depend on a seed. They run as tests, and also have to detect canaries.
+//! Scenarios that depend on a seed. They run as tests, and `canaries.rs` runs them again with a
+//! deliberate bug switched on, which they must detect.
+//!
+//! A `Follower` reads the files of a log that another process writes. It must give up if durable
+//! records are missing, and not take the damage for the end of the log.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. On a *stepped* disk, a write
+//! stays in flight until the test completes it or waits for it.
 
 use strandline_wal::{Follower, WATERMARK_FILE};
 
@@ -139,6 +147,8 @@ pub(crate) fn skip_unneeded(end: End) {
             with_bad_sector(&log.disk, &path, group.offset),
         ] {
             let before = segment_files(&disk);
+
+            // The group's last record is `after - 1`, so it is still needed here.
             assert!(recover(&disk, unneeded(after - 2)).is_err(), "a needed record was skipped");
             assert!(segment_files(&disk) == before, "a log that is refused is not changed");
 

@@ -1,14 +1,20 @@
 //! A small log for corruption tests that uses every feature of the format: groups of one and
 //! several records, empty and large records, markers, a truncated suffix, a recycled segment and
 //! preallocated segments.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log.
 
 use super::*;
 
 /// The state in which the process left the log.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum End {
+    /// Closed cleanly.
     Closed,
+    /// Killed after it had written a marker, which proves the last group durable.
     Idle,
+    /// Killed right after the last commit, so nothing proves the last group durable.
     Killed,
 }
 
@@ -27,6 +33,8 @@ impl Log {
     }
 }
 
+/// Returns the payload of `lsn`. `turn` is 1 before the truncation and 2 after it, so that a
+/// truncated record differs from the one that takes its LSN.
 pub(crate) fn payload(lsn: u64, turn: u8) -> Vec<u8> {
     let len = match lsn % 9 {
         0 => 0,
@@ -39,6 +47,7 @@ pub(crate) fn payload(lsn: u64, turn: u8) -> Vec<u8> {
     payload
 }
 
+/// Writes the log, and leaves it in the state `end`.
 pub(crate) fn written(end: End) -> Log {
     let (disk, wal) = create(1, small());
     let append = |count: usize, turn: u8| {
@@ -73,6 +82,8 @@ pub(crate) fn written(end: End) -> Log {
         End::Idle => wal.prepare(true).unwrap(),
         End::Killed => {}
     }
+
+    // Copy the disk now, because dropping `wal` closes the log cleanly.
     let disk = disk.fork(1);
     let turn = |lsn| if lsn < turned { 1 } else { 2 };
     let records = (first..=last).map(|lsn| (lsn, payload(lsn, turn(lsn)))).collect();

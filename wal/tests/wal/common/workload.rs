@@ -1,4 +1,8 @@
 //! A seeded workload with faults for the [model of the log](super::model).
+//!
+//! This module only chooses what happens. The `Model` performs each operation on a log on the
+//! simulated disk, and panics if the log's contents are wrong. The crash simulation and the canary
+//! tests run it. A `Family` is a configuration of that disk that imitates some real sync methods.
 
 use super::model::{Family, Model, assert_not_corruption, resizing};
 use super::*;
@@ -88,6 +92,7 @@ impl Workload {
         self.model.close()
     }
 
+    /// Performs one random operation. More than half of them are appends.
     fn step(&mut self) -> Result<()> {
         let Workload { disk, model, random, .. } = self;
         match random.below(29) {

@@ -1,4 +1,14 @@
 //! A follower in another process reaches the durable position or gives up.
+//!
+//! A `Follower` reads the files of a log that another process writes. At an invalid group it must
+//! decide whether that is the end of the log or corruption. It is corruption if a later group, a
+//! footer or the watermark proves that the group was durable. `follow` then returns `None`.
+//!
+//! `followed_log` has one record in a segment of 4 MiB. A follower normally searches only about 1
+//! MiB beyond the end, so a record of 1,100 KiB puts the next group out of that range. `Mark` is
+//! the state of the watermark, and `End` is how the writer has left the log.
+//!
+//! On a *stepped* disk, a write stays in flight until the test completes it or waits for it.
 
 use strandline_wal::{Follower, inspect_segment};
 
@@ -76,6 +86,8 @@ fn a_follower_starts_behind_old_damage_and_reads_little_while_idle() {
     write(&wal, b"second");
     let (path, group) = &groups(&disk)[&1];
     disk.corrupt(path, group.offset, &[0; 512]);
+
+    // Damage the header of a preallocated segment too.
     disk.corrupt(&segment_path(2), 0, &[0xa5; 64]);
 
     let mut follower = Follower::at_end(&*disk, Path::new(DIR)).unwrap();
@@ -86,6 +98,8 @@ fn a_follower_starts_behind_old_damage_and_reads_little_while_idle() {
         let before = disk.counters().bytes_read;
         follower = follow(&disk, follower).unwrap();
         assert_eq!(follower.last(), wal.last());
+
+        // 1.5 MiB is enough for the nearby search, but not for the whole segment.
         assert!(disk.counters().bytes_read - before < 3 << 19);
     }
 }

@@ -1,4 +1,10 @@
 //! The watermark reveals that a disk has lost the end of the log, and raises no false alarm.
+//!
+//! The watermark is a copy of the durable LSN in a separate file. Without it, a log whose last
+//! synced writes have vanished would only look shorter.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log.
 
 use strandline_wal::{Salvage, WATERMARK_FILE};
 
@@ -20,6 +26,8 @@ fn with_lost_records(count: u64) -> (Arc<SimulatedDisk>, Lsn) {
         wal.prepare(false).unwrap();
     }
     let last = wal.last();
+
+    // Combine the segments from before the last writes with the watermark from after them.
     let old = disk.fork(1);
 
     RECORDS.write(&wal, count);
@@ -78,6 +86,8 @@ fn the_watermark_follows_the_last_write_by_itself() {
     }
 
     lose_unsynced(&disk);
+
+    // The last write may be a marker without records, so two are needed to lose a record.
     disk.lose_durable_writes(2);
     assert_corrupt(&disk, small());
 }
@@ -148,6 +158,7 @@ fn a_damaged_watermark_is_written_again() {
         wal.close().unwrap();
         damage(&disk, &Path::new(DIR).join(WATERMARK_FILE));
 
+        // The first log saves a new watermark when it is dropped, and the second one finds it.
         assert!(!open(&disk, small()).is_watermark_current());
         assert!(open(&disk, small()).is_watermark_current());
     }

@@ -3,6 +3,10 @@
 //! Regression tests. A misdirected header of a newly activated segment was missed. The segment
 //! still looked preallocated, so its records were dropped silently. (Cluster simulator, profile
 //! `corruption`, seed 50386.)
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. On a *stepped* disk, a write
+//! stays in flight until the test completes it or waits for it.
 
 use strandline_wal::Salvage;
 
@@ -66,7 +70,8 @@ fn a_misdirected_last_write_is_detected() {
         let mut is_group = false;
         while !is_group {
             wal.pump().unwrap();
-            // A segment's header and the previous footer come before the group.
+            // A segment's header and the previous footer come before the group. They are at the
+            // offsets 0 and 60 KiB.
             is_group = disk.in_flight().iter().all(|write| ![0, 60 << 10].contains(&write.offset));
             disk.complete_one().unwrap();
         }
@@ -108,6 +113,8 @@ fn a_header_written_to_another_file_is_detected() {
 
     let files = segment_files(&disk);
     let file_of = |sequence| files.iter().find(|file| sequence_of(file.1) == sequence).unwrap();
+
+    // Swap the headers of a preallocated file, whose sequence number is 0, and the newest segment.
     let (unused, old) = file_of(0);
     let (newest, new) = file_of(2);
     assert_eq!(*newest, newest_segment(&disk));

@@ -3,12 +3,16 @@
 //! Recovery used to treat an unreadable block as all ones and then rewrite the tail from that. A
 //! transient read error thus destroyed the newest header and acknowledged records. (Cluster
 //! simulator, profile `default`, seed 22355.)
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log.
 
 use crate::common::*;
 
 /// Each of these records takes one block.
 const DATA: Series = Series(|lsn| numbered(lsn, 3000));
 
+/// Commits `count` records and kills the process. Record `n` is in block `n` of the first segment.
 fn killed(count: u64) -> Arc<SimulatedDisk> {
     let (disk, wal) = create(1, small());
     DATA.write(&wal, count);
@@ -63,6 +67,8 @@ fn a_read_of_a_sealed_segment_that_fails_hides_nothing() {
 #[test]
 fn a_fence_keeps_a_temporarily_unreadable_tail() {
     let disk = killed(3);
+
+    // Twenty failures outlast all retries of the first recovery. The count 0 below ends the fault.
     disk.fail_reads(&segment_path(1), 3 * BLOCK, 20);
     let (wal, recovery) = recover(&disk, small()).unwrap();
     assert_eq!(suspect_from(&recovery), Some(Lsn(3)));

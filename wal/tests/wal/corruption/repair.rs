@@ -1,4 +1,7 @@
 //! Online scrubbing of an open log, and repairing it with records from another replica.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments. `Survival::of(500)` lets about half of the unsynced changes reach the disk.
 
 use std::ops::Range;
 
@@ -69,7 +72,8 @@ fn overwrite(disk: &SimulatedDisk, lsn: u64, len: usize) {
     disk.corrupt(path, group.offset, &vec![0xff; len]);
 }
 
-/// Repairs the log, and returns the numbers of places, of records and of verified records.
+/// Repairs the log, and returns three counts: the corrupt ranges, the restored records, and those
+/// of them that a surviving checksum proves identical to the originals.
 fn repair(wal: &Wal, lsns: Range<u64>) -> (u64, u64, u64) {
     let done = DATA.repair(wal, lsns).unwrap();
     (done.places, done.records, done.proven)
@@ -86,6 +90,8 @@ fn scrubbing_a_valid_log_finds_nothing() {
 /// Flips bits in a group's body, in its header and in a marker.
 #[test]
 fn corruption_is_found_and_repaired_and_the_records_are_verified() {
+    // Each case has a group's LSN, an offset from its start, and the LSNs `first..end` that the
+    // scrub must report. A group takes two blocks, so the last case hits the marker after LSN 12.
     let in_group = [IN_BODY, 4200, IN_HEADER, 40].map(|at| (10, at, 10, 11));
     for (lsn, at, first, end) in in_group.into_iter().chain([(12, 2 * BLOCK + 20, 13, 13)]) {
         let _case = Case(format!("{at} bytes after the start of LSN {lsn}"));

@@ -3,6 +3,13 @@
 //! A salvage plan must change nothing and list every loss. After it is applied, the log must open
 //! and hold every record that the plan did not give up. The tests corrupt the log in `small_log` in
 //! one or two places, and also inject every fault at every operation of a salvage.
+//!
+//! `needed` is the first LSN that the owner of the log still needs. A salvage that must *cut*
+//! needed records off the end does so only with the caller's *consent*. `End` says whether the log
+//! was closed, idle or killed.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments.
 
 use strandline_wal::{Positions, Salvage};
 
@@ -80,6 +87,8 @@ fn opened_as_planned(log: &Log, disk: &SimulatedDisk, needed: u64, plan: &Salvag
     let (wal, _) = recover(disk, small()).unwrap_or_else(|error| panic!("{error}\n{plan:#?}"));
     let found = readable(&wal);
     for (&lsn, found) in &found {
+        // If the header that recorded a truncation is lost, the dropped records can return.
+        // `payload(lsn, 1)` is the payload from before the truncation.
         let was_truncated = is_in(plan.uncertain.as_slice(), lsn) && *found == payload(lsn, 1);
         assert!(was_truncated || log.records.get(&lsn) == Some(found), "wrong payload at {lsn}");
     }
@@ -107,6 +116,8 @@ fn a_flipped_bit_is_salvaged() {
         let mut cuts = 0;
         for (path, content) in segment_files(&log.disk) {
             let blocks = (0..content.len() as u64).step_by(BLOCK_LEN);
+
+            // Three bytes in the 64-byte header that a block may start with, and one behind it.
             let places = blocks.flat_map(|block| [block, block + 9, block + 50, block + 70]);
             for at in places.step_by(stride(37, 17)) {
                 let _case = Case(format!("{end:?}, {needed} on: byte {at} of {path:?}"));
@@ -169,6 +180,8 @@ fn a_truncated_newest_segment_is_salvaged() {
             assert!(plan.is_needed() && plan.cut.is_none_or(|cut| cut.is_open()), "{plan:?}");
             cuts.push(plan.cut.is_some());
         }
+
+        // Records are cut off for all lengths up to some limit, and for none above it.
         assert!(cuts.is_sorted_by(|one, next| one >= next) && cuts[0] && !cuts[cuts.len() - 1]);
     }
 }
@@ -187,6 +200,8 @@ fn corruption_in_two_places_is_salvaged() {
     let files = segment_files(&log.disk);
     let pairs = files.keys().flat_map(|one| files.keys().map(move |other| (one, other)));
     for (one, other) in pairs.step_by(extent(4, 1)) {
+        // The offsets in the two files. Those below 64 are in the segment header, and the first
+        // group starts at 4096.
         for (at, to) in [(4, 40), (4, 4100), (4160, 12_300), (4100, 4100), (20_500, 4)] {
             let disk = with_bytes(&log.disk, one, at, &[0xa5; 40]);
             disk.corrupt(other, to, &[0x5a; 40]);

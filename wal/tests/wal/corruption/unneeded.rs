@@ -1,4 +1,8 @@
 //! Damage to records that the owner does not need must not keep a log from opening.
+//!
+//! The owner is the code that opens the log. With `Options::unneeded` it names the last LSN that it
+//! can do without, for example because a snapshot contains it. `written` builds a log of several
+//! segments.
 
 use crate::common::scenarios::skip_unneeded;
 use crate::common::small_log::{End, written};
@@ -60,6 +64,7 @@ fn the_log_begins_after_a_lost_segment_that_is_not_needed() {
     let headerless = with_bytes(&log.disk, path, 0, &[0; 512]);
 
     for disk in [missing, short, headerless, with_bad_sector(&log.disk, path, 0)] {
+        // The damaged segment ends with the record `first - 1`, so that one decides.
         assert_corrupt(&disk, unneeded(first - 2));
         assert!(recover(&disk, unneeded(first - 1)).unwrap().1.has_skipped_damage);
 
@@ -76,6 +81,8 @@ fn an_unreadable_header_is_tolerated_only_in_a_free_segment() {
     let (disk, wal) = create(1, small());
     write(&wal, b"record");
     wal.close().unwrap();
+
+    // File 1 is the active segment, and file 2 is only preallocated.
     let all = unneeded(wal.last().0);
     assert!(recover(&with_bad_sector(&disk, &segment_path(1), 0), all.clone()).is_err());
 

@@ -1,7 +1,10 @@
 //! A batch of `append_all` survives a crash completely or not at all.
+//!
+//! `fail_writes_from(0, n)` fails the next `n` durable writes or syncs.
 
 use crate::common::*;
 
+/// The number of records in each batch. A log of whole batches ends at a multiple of it.
 const COUNT: u64 = 10;
 
 /// Batches share a group, nearly fill one, exceed one, and nearly fill a segment.
@@ -47,6 +50,7 @@ fn segments_grow_for_a_batch_and_one_that_cannot_fit_is_refused() {
     wal.wait(last).unwrap();
     disk.power_cut();
 
+    // The batch is still one group after its failed write was repeated in another segment.
     let group = open(&disk, options).reader(Lsn(1)).next_records().unwrap().unwrap();
     assert_eq!(group.end(), Lsn(1001));
 }

@@ -1,4 +1,9 @@
 //! Injects every fault at every operation of recovery, of a reset and of repeated truncations.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. On a *stepped* disk, a write
+//! stays in flight until the test completes it or waits for it. `Survival::of(500)` lets about half
+//! of the unsynced changes reach the disk.
 
 use std::collections::BTreeMap;
 
@@ -94,6 +99,7 @@ fn reset(disk: &SimulatedDisk, first: u64, progress: &mut Progress) -> Result<()
     wal.close()
 }
 
+/// Checks that the disk holds either the old log or the new one, with all its acknowledged records.
 fn check_reset(disk: &SimulatedDisk, first: u64, progress: &Progress) {
     let wal = open(disk, small());
     // The old log is never empty at the new first LSN, so this identifies the new log.
@@ -173,6 +179,9 @@ fn truncated_segments_come_back_whole_or_not_at_all() {
 
             let found = contents(&open(&disk, fixed_size(64 << 10)));
             let mut bytes = found.values().map(|payload| payload[0]);
+
+            // The first record is never truncated. No other may be older than the last acknowledged
+            // ones, whose commit made the earlier truncations durable.
             assert!(bytes.next() == Some(1) || acknowledged == 0);
             assert!(bytes.all(|byte| (acknowledged..=taken).contains(&byte)));
         });

@@ -4,6 +4,12 @@
 //! new bytes. Recovery may therefore read old bytes from the cache while the disk has new ones,
 //! which only a power cut exposes. To prevent that, recovery rewrites every block that it relies
 //! on.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. `fail_writes_from(0, n)`
+//! fails the next `n` durable writes or syncs. On a *stepped* disk, a write stays in flight until
+//! the test completes it or waits for it. `Survival::of(500)` lets about half of the unsynced
+//! changes reach the disk.
 
 use crate::common::*;
 

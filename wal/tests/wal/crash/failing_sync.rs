@@ -2,8 +2,12 @@
 //! durable records must stay readable, and every acknowledged record must survive a power cut that
 //! loses all unsynced data.
 //!
-//! Each [`Way`] of waiting runs on every disk family, with one failure (which is rewritten in a new
-//! segment), with two (so that the rewrite fails too), and with a permanent failure.
+//! Each [`Way`] of waiting runs on every `Family` of sync methods that the simulated disk imitates,
+//! with one failure (which is rewritten in a new segment), with two (so that the rewrite fails
+//! too), and with a permanent failure.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments. `Survival::of(500)` lets about half of the unsynced changes reach the disk.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

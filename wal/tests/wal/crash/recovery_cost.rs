@@ -1,4 +1,7 @@
 //! The cost of recovery: it reads a few blocks of every segment, and at most one whole segment.
+//!
+//! `wal.prepare(false)` does the background work of a busy log, such as preallocating and recycling
+//! segments.
 
 use crate::common::*;
 
@@ -40,8 +43,9 @@ fn after_a_kill_headers_are_read_and_at_most_one_segment() {
 
         // The newest segment is read completely, and its header is part of its front.
         let scanned = (sealed + unused + 1) * FRONT + sealed * BLOCK + size - BLOCK;
-        // Unused segments are read again so that they can be rewritten, but unproven groups are
-        // not. Only the oldest sealed segments are rewritten.
+        // Unused segments are read again so that they can be rewritten, but the last groups, which
+        // nothing proves durable, are rewritten from memory. Recovery rewrites the headers of the
+        // active segment and of the eight oldest sealed ones.
         let headers = (sealed.min(8) + 1) * BLOCK;
         let unproven = recovery.bytes_rewritten - headers;
         assert!(unproven < unused * BLOCK + 64 * 1024, "{unproven} bytes");

@@ -1,4 +1,9 @@
 //! Small deterministic tests for bugs that random runs found.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. `fail_writes_from(0, n)`
+//! fails the next `n` durable writes or syncs. On a *stepped* disk, a write stays in flight until
+//! the test completes it or waits for it.
 
 use crate::common::*;
 
@@ -143,7 +148,8 @@ fn failed_groups_of_a_larger_segment_are_rewritten_into_one_segment() {
     assert_eq!(DATA.read(&open(&disk, small()), 1).unwrap(), wal.last().0);
 }
 
-/// Only headers are written here, and each failed one is followed by a successful one.
+/// Only consecutive failures of segment headers may poison the log. Only headers are written here,
+/// and each failed one is followed by a successful one.
 #[test]
 fn separate_header_failures_do_not_add_up() {
     let (disk, wal) = create(1, Options { preallocated_segments: 2, ..small() });

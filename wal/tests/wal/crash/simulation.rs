@@ -2,6 +2,12 @@
 //! operation, and runs the other seeded scenarios.
 //!
 //! `STRANDLINE_SEED` sets the first seed and `STRANDLINE_SEEDS` the number of seeds.
+//!
+//! The checks are in `common`: the workload compares the log with a model of its contents after
+//! each crash, and the scenarios panic at a silent loss. `Workload::new` takes the seed, the kind
+//! of disk (`None` lets the seed choose), and whether segments grow and shrink.
+//!
+//! `Survival::of(500)` lets about half of the unsynced changes reach the disk.
 
 use crate::common::model::Family;
 use crate::common::workload::Workload;

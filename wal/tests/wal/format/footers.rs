@@ -3,6 +3,15 @@
 //!
 //! The tests corrupt, swap or forge the footers of a log and reopen it. To see whether a reader
 //! used a footer, they corrupt an earlier group, which a scan from the start would hit.
+//!
+//! A footer is the last block of a segment. It has 64 bytes of fields, with the number of index
+//! entries at offset 6 and the checksum at 60. Each entry then has 4 bytes for a group's LSN and 4
+//! for its block.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log. `fail_writes_from(0, n)`
+//! fails the next `n` durable writes or syncs. On a *stepped* disk, a write stays in flight until
+//! the test completes it or waits for it.
 
 use strandline_wal::{Salvage, inspect_segment};
 

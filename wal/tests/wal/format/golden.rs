@@ -9,6 +9,9 @@
 //!
 //! `cargo test -p strandline-wal --test wal golden -- --ignored` writes missing files. It never
 //! overwrites one, because a changed file requires a new format version.
+//!
+//! `wal.prepare` does the background work, such as preallocating and recycling segments. With
+//! `true`, it also writes the marker and the watermark of an idle log.
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;

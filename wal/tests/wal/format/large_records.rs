@@ -1,4 +1,5 @@
-//! Large payloads have a checksum for each part, so that corruption can be located precisely.
+//! Large payloads have a checksum for each *part* of 64 KiB, so that corruption can be located
+//! precisely.
 
 use strandline_wal::parts::PART_LEN;
 use strandline_wal::record::RECORD_HEADER_LEN;
@@ -108,6 +109,8 @@ fn a_large_record_cut_at_any_byte_is_a_torn_tail() {
     disk.kill();
 
     let content = disk.visible_content(&segment_path(1)).unwrap();
+
+    // The record ends with the 4-byte checksums of its five parts.
     let end = PAYLOAD + LEN + 4 * 5;
     for at in (GROUP + 4..end).step_by(7919).chain(end - 22..end) {
         let cut = with_bytes(&disk, &segment_path(1), at as u64, &vec![0; end + BLOCK_LEN - at]);

@@ -55,6 +55,7 @@ fn a_group_with_unknown_flags_is_rejected_even_after_a_torn_one() {
     disk.corrupt(&segment_path(1), SECOND, &GroupHeader { flags: 8, ..second }.encode(LOG_ID));
     expect_unknown(&disk, 1, SECOND + 6, "8");
 
+    // Damage the first group, so that the scan stops before the unknown one.
     disk.flip_bit(&segment_path(1), BLOCK * 8 + 100);
     expect_unknown(&disk, 1, SECOND + 6, "8");
 }
@@ -63,6 +64,9 @@ fn a_group_with_unknown_flags_is_rejected_even_after_a_torn_one() {
 fn a_record_with_a_reserved_byte_does_not_end_the_log() {
     let (disk, second) = killed();
     let mut body = [&encode_header(Kind::ENTRY, b"other")[..], b"other"].concat();
+
+    // Byte 10 of a record is reserved. The error names byte 9, where the form and the reserved
+    // bytes begin, behind the 64 bytes of the group header.
     body[10] = 1;
     let header = GroupHeader { body_crc: crc32fast::hash(&body), ..second }.encode(LOG_ID);
     disk.corrupt(&segment_path(1), SECOND, &[&header[..], &body].concat());
@@ -74,6 +78,8 @@ fn a_record_with_a_reserved_byte_does_not_end_the_log() {
 fn a_group_of_a_newer_version_after_a_torn_one_is_rejected() {
     let (disk, second) = killed();
     let mut header = second.encode(LOG_ID);
+
+    // Set the format version to 2, and correct the header's checksum.
     header[4] = 2;
     let crc = crc32fast::hash(&[&LOG_ID.to_le_bytes()[..], &header[..60]].concat());
     header[60..].copy_from_slice(&crc.to_le_bytes());

@@ -1,4 +1,8 @@
 //! Event queues, and logs driven by an event loop, on every sync method.
+//!
+//! An *event queue* performs durable writes in the background, and makes a descriptor readable when
+//! one completes. The loop then calls `Wal::pump`, which collects the completions and submits the
+//! pending records. A missed wake-up shows as a timeout in `run_loop_until`.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,6 +77,8 @@ fn an_invalid_write_does_not_affect_its_batch() {
         let queue = disk.event_queue().unwrap();
         let file = log_file(disk, dir);
         let mut writes: Vec<_> = (0..3).map(|id| piece(&file, id, 4096)).collect();
+
+        // This offset is not aligned.
         writes[1].offset = 77;
 
         let mut results = std::collections::BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Files, directories, locks and mappings.
+//! Tests the files, directories and locks of the real disk, with every sync method.
 
 use strandline_disk::replace_file;
 

@@ -1,4 +1,5 @@
-//! Choosing a sync method.
+//! Tests how the real disk chooses its sync method by *probing*: making test writes in its
+//! directory.
 
 use strandline_disk::{ProbeResult, probe};
 

@@ -46,6 +46,8 @@ fn open_many_logs(disk: &RealDisk, dir: &Path) {
         wait_until("segments are preallocated", || wal.stats().preallocated_segments == 3);
         wait_until("the idle marker is written", || {
             let stats = wal.stats();
+
+            // The three records take three groups, so a fourth is a marker.
             stats.groups > 3 && stats.syncs == stats.groups
         });
     }

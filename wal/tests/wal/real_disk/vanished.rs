@@ -1,4 +1,7 @@
 //! A log stops acknowledging writes when its directory or active segment disappears.
+//!
+//! Writes and syncs to a removed file still succeed, but recovery would not find them. The real
+//! disk therefore checks the file's path before a write, at most once in 100 ms.
 
 use std::fs;
 use std::time::Instant;

@@ -198,6 +198,7 @@ fn show(path: &Path, bytes: &[u8]) -> String {
 }
 
 fn show_block(block: &[u8], offset: u64) -> String {
+    // These are the magic bytes of a footer. Its byte 48 is set if a clean close wrote it.
     if block.starts_with(b"SLSF") {
         return if block[48] == 0 { "footer" } else { "closing footer" }.into();
     }

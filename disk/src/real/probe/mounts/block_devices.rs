@@ -1,4 +1,6 @@
-//! Reads from `/sys` where a block device keeps its data, and whether it has a volatile cache.
+//! Reads from `/sys` where a block device keeps its data, and whether it has a volatile cache. The
+//! parent module follows a mount down through its devices, to warn if a sync makes nothing durable,
+//! as on a RAM disk.
 //!
 //! `/sys` shows all devices of the machine even in a container, where `/dev` has none of them.
 

@@ -1,4 +1,5 @@
-//! Recognizes the mounts on which a sync succeeds without making anything durable.
+//! Recognizes the mounts on which a sync succeeds without making anything durable, so that the user
+//! can be warned.
 //!
 //! A write passes through layers, and any of them can drop its sync. The check follows them down:
 //!
@@ -183,6 +184,7 @@ impl System {
             Backing::Memory => "is a RAM disk".to_owned(),
             Backing::File(path) => self.check_backing_file(&path, layers)?,
             Backing::Devices(lower) => format!("is on {}", lower.iter().find_map(check)?),
+            // One durable copy is enough, so a mirror drops syncs only if all its members do.
             Backing::Mirrors(lower) => {
                 let causes: Option<Vec<String>> = lower.iter().map(check).collect();
                 format!("is on {}", causes?.first()?)

@@ -1,5 +1,5 @@
 //! Parses `/proc/self/mountinfo`, and tells from a mount's type and options what it does with a
-//! sync. Nothing here does I/O.
+//! sync. The parent module reads the file, and warns about mounts that drop syncs.
 //!
 //! ```text
 //! 36 35 98:0 /sub /mnt/my\040disk rw,noatime shared:1 - ext4 /dev/sda1 rw,nobarrier

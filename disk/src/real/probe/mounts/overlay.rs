@@ -1,4 +1,5 @@
-//! Finds the file system that receives the writes to an overlay.
+//! Finds the file system that receives the writes to an overlay. The parent module, which warns
+//! about mounts that drop syncs, calls this when it reaches an overlay, as in most containers.
 //!
 //! An overlay file system stores all writes in its *upper directory*, so it is only as durable as
 //! the file system of that directory. The mount table has the directory's path, but in a container
@@ -35,7 +36,8 @@ const LISTED: [&str; 3] = ["ext4", "xfs", "f2fs"];
 /// tmpfs reports this many bytes for each entry of a directory, including `.` and `..`.
 const TMPFS_ENTRY_BYTES: u64 = 20;
 
-/// Returns the reason why the upper file system of `overlay` drops syncs.
+/// Returns the reason why the upper file system of `overlay` drops syncs, or `None` if it is not
+/// known to. `layers` limits how many more mounts and devices are followed.
 pub(super) fn check_upper(system: &System, overlay: &Entry, layers: usize) -> Option<String> {
     // An overlay without an upper directory is read-only.
     let upper = overlay.upper_dir()?;
@@ -43,6 +45,8 @@ pub(super) fn check_upper(system: &System, overlay: &Entry, layers: usize) -> Op
     if !is_reachable(overlay) {
         return None;
     }
+
+    // Step 1.
     if upper.is_absolute() && has_same_figures(point, upper) {
         let mount = system.entry_at(platform::locate(upper)?);
         // In a container, the path can lead into the overlay itself.
@@ -51,15 +55,18 @@ pub(super) fn check_upper(system: &System, overlay: &Entry, layers: usize) -> Op
         }
     }
 
+    // Step 2.
     let local = system.mounts.iter().filter(|mount| LOCAL.contains(&mount.kind.as_str()));
     let alike = local.filter(|mount| has_same_figures(point, &mount.point) && is_reachable(mount));
     let mut candidates: Vec<Entry> = alike.cloned().collect();
 
+    // Steps 3 and 4.
     if candidates.is_empty() {
         let figures = statvfs(point).ok()?;
         candidates = hidden_file_systems(system, figures.f_blocks.saturating_mul(figures.f_frsize));
 
-        // A small directory of XFS can look the same.
+        // A small directory of XFS can look like one of tmpfs, so step 3 applies only if step 4 has
+        // found no XFS.
         if looks_like_memory(point, &figures) && candidates.iter().all(|one| one.kind != "xfs") {
             return Some("that directory is in memory".into());
         }

@@ -1,14 +1,21 @@
+//! Tests the detection of mounts that drop syncs, on a made-up `/proc` and `/sys` and on real
+//! mounts.
+
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use super::*;
 
+/// Builds a mount at `/data`. `device` is its `major:minor` number, and `description` has its type,
+/// source and options.
 fn entry(device: &str, description: &str) -> Entry {
     let line = format!("7 1 {device} / /data rw,relatime shared:1 - {description}");
     mountinfo::parse(line.as_bytes()).pop().unwrap()
 }
 
+/// Asserts that the warning contains `expected`. An empty `expected` means that there must be no
+/// warning.
 #[track_caller]
 fn assert_cause(found: Option<String>, expected: &str, case: &str) {
     let found = found.unwrap_or_default();
@@ -74,6 +81,8 @@ fn machine() -> tempfile::TempDir {
 
     let back = "queue/write_cache=write back";
     let through = "queue/write_cache=write through";
+
+    // Each device has a number, a directory, files in that directory, and the devices below it.
     for (number, device, attributes, lower) in [
         ("8:0", "cached", &[back][..], &[][..]),
         ("8:1", "cached/cached1", &["partition=1"], &[]),
@@ -114,6 +123,7 @@ fn a_mount_is_judged_with_the_devices_below_it() {
     let system = System::read(root.path());
     let without_barriers = "ext4 /dev/a rw,nobarrier";
 
+    // The device numbers are those in `machine`. 8:99 is unknown, so it may have a volatile cache.
     for (device, description, expected) in [
         ("8:0", "ext4 /dev/a rw", ""),
         ("8:0", without_barriers, "at /data has the option nobarrier"),

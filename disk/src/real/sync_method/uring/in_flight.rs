@@ -1,4 +1,8 @@
 //! Tracks the progress of one io_uring write across short and cancelled attempts.
+//!
+//! The queue in the parent module keeps a `PendingWrite` for each write, and calls `advance` with
+//! each completion. Every attempt has `RWF_DSYNC`, so the bytes of a short write are already
+//! durable.
 
 use std::io;
 use std::path::Path;
@@ -37,8 +41,8 @@ impl PendingWrite {
         PendingWrite { write, done: 0, attempts: 0 }
     }
 
-    /// Processes the result code of a completion entry. Returns the outcome of the write, or `None`
-    /// if the remainder must be submitted.
+    /// Processes the result code of a completion entry, which is a byte count or a negated error
+    /// number. Returns the outcome of the write, or `None` if the remainder must be submitted.
     pub(crate) fn advance(&mut self, result: i32) -> Option<Result<()>> {
         let wanted = (self.write.bytes.len() - self.done).min(TRANSFER_MAX);
         let Ok(moved) = usize::try_from(result) else {
