@@ -15,8 +15,8 @@ use strandline_replication::{
     Role,
 };
 
-/// Counts the votes for each name. It reads and writes only through `changes`, so every replica
-/// reaches the same state.
+/// Counts the votes for each name in a poll, which has nothing to do with Raft's votes. It reads
+/// and writes only through `changes`, so every replica reaches the same state.
 struct Tally;
 
 impl StateMachine for Tally {
@@ -42,6 +42,8 @@ struct Group {
     network: VecDeque<Envelope>,
     /// The applied index of each replica.
     applied: BTreeMap<u64, Index>,
+    /// The token and the log index of the last proposal that a leader has accepted. The caller
+    /// chooses the token, to match an outcome to its proposal.
     accepted: Option<(u64, Index)>,
 }
 

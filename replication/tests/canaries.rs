@@ -1,6 +1,13 @@
 //! Checks that each deliberate replication bug (canary) is caught within its budget of seeds.
 //!
 //! Canaries are not compiled into release builds, so this test is empty there.
+//!
+//! The test enables one canary at a time, and runs its scenario with successive seeds until one
+//! panics. Most scenarios have no assertion of their own. `Cluster` panics if a term has two
+//! leaders, replicas apply different entries, a read is stale or an acknowledged entry is missing.
+//!
+//! A *round* ticks every node once and advances the network and the disks. In `crash` and `reopen`,
+//! `true` cuts the power and `false` kills only the process. `chance(n)` means `n` in 1,000.
 #![cfg(any(feature = "canary", debug_assertions))]
 #![allow(clippy::unwrap_used)]
 
@@ -135,6 +142,8 @@ fn figure_8(seed: u64) {
             }
         }
         cluster.heal();
+        // The first leader is cut off at a random point. If it has counted its old entry as
+        // committed too early, the second leader can now overwrite a committed entry.
         cluster.isolate(first);
         cluster.queue.clear();
         cluster.rounds(60);
@@ -240,6 +249,8 @@ fn unsynced(seed: u64, stalls_leader: bool) {
     cluster.reopen(stalled, true);
     cluster.slow = 0;
     cluster.heal();
+    // Cut off the only replica that is sure to have the entry. If it was acknowledged without a
+    // second durable copy, the other two now overwrite it.
     cluster.isolate(healthy);
     cluster.rounds(60);
     for id in 1..=3 {

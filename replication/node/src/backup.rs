@@ -4,7 +4,8 @@
 //! the tables differ between replicas and another node may have to upload all of its own.
 //!
 //! `strandline-backup` does the uploading. This module gives it a group as its `Source`, which says
-//! how far the log is committed and confirms that the node's state is current.
+//! how far the log is committed and confirms that the node's state is current. The server and the
+//! library get the uploader for a group from `archiver`.
 
 use std::io::Read;
 use std::path::Path;
@@ -66,8 +67,8 @@ pub fn prepare_founder(db: &Engine, dir: &Path) -> strandline_engine::Result<()>
     db.flush()?;
     db.reset_log(Index(db.applied().0 + 1))?;
 
-    // Write the marker last. Founding requires an empty log, so a crash must not leave the marker
-    // beside a log that still has entries.
+    // Write `RESTORED_FILE`, the marker of a restored directory, last. Founding requires an empty
+    // log, so a crash must not leave the marker beside a log that still has entries.
     let disk = disk::open_plain(dir)?;
     Ok(replace_file(&*disk, &dir.join(RESTORED_FILE), &Layout::standalone().encode())?)
 }
@@ -125,6 +126,8 @@ impl Source for GroupSource {
         serde_json::json!(map.map_or_else(Layout::standalone, |map| Layout::of_map(&map)))
     }
 
+    /// Proves with a linearizable read that this replica has every acknowledged write. Transient
+    /// refusals are retried for `CONFIRM_TIMEOUT`.
     fn confirm(&self) -> std::result::Result<(), String> {
         if let Some(failure) = self.group.failure() {
             return Err(failure.into());

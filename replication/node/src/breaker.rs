@@ -1,4 +1,5 @@
-//! A circuit breaker for calls that leave the process.
+//! A circuit breaker for calls that leave the process. The server uses it for scheduled backups and
+//! for sending alerts.
 //!
 //! Without one, every call to a dead destination waits for its own timeout, and the waiting calls
 //! pile up. The breaker reads no clock: callers pass the time of a monotonic clock, such as

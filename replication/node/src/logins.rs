@@ -261,6 +261,7 @@ mod tests {
     fn one_connection_gets_ten_answers_per_second_after_the_first_few() {
         let logins = Logins::default();
         let mut now = Duration::ZERO;
+        // The first six attempts are answered at once, and each of the other 100 after 100 ms.
         for _ in 0..106 {
             let now_us = now.as_micros().try_into().unwrap();
             now += logins.judge_at(attempt("127.0.0.1", "ann"), false, now_us).1;
@@ -271,6 +272,7 @@ mod tests {
     #[test]
     fn many_connections_from_one_network_get_ten_checks_per_second() {
         let logins = Logins::default();
+        // 55 failures make a debt of 5.5 s, at which the delay reaches 5 s and checking stops.
         assert_eq!(flood(&logins, attempt("2001:db8::1", "ann"), 0), 55);
 
         let neighbour = attempt("2001:db8::2", "ann");

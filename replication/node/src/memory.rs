@@ -1,4 +1,7 @@
 //! The memory available to this process, according to the kernel and its cgroup (version 1 or 2).
+//!
+//! The server derives its default memory budget from these figures. A leader checks `left`, so that
+//! it can transfer leadership before its machine runs out of memory.
 
 use std::path::{Path, PathBuf};
 

@@ -18,8 +18,8 @@ use crate::{Error, Result, TICK};
 const HEARTBEATS_PER_ELECTION: u32 = 5;
 
 /// After a restart, a node does not vote for this many ticks, because it may have promised that to
-/// a leader with a lease. Leases last for at most the shortest election timeout, so this is that
-/// timeout, whatever this node's own settings are.
+/// a leader with a lease. No lease outlasts the shortest permitted election timeout of 150 ms, so
+/// that is enough whatever this node's own settings are.
 const QUIET_TICKS: u32 = 15;
 
 /// The addresses of a node and of its peers, and how they authenticate each other.

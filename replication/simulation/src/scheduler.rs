@@ -1,4 +1,5 @@
-//! Runs code that blocks or awaits in virtual time.
+//! Runs code that blocks or awaits in virtual time. This lets a simulation run an application's
+//! ordinary client code against simulated replicas.
 //!
 //! Each simulated [`Thread`] is a real thread, but only one thread runs at a time:
 //!

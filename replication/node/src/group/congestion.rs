@@ -1,7 +1,9 @@
 //! Detects that the writes of a group are waiting for a saturated connection to a peer.
 //!
-//! Such a write is slow but not lost, so its proposer should wait instead of timing out. While a
-//! replica has uncommitted or forwarded writes, it does this on each tick:
+//! Such a write is slow but not lost, so its proposer should wait instead of timing out. The
+//! group's driver calls `Congestion::check` on each tick, and extends the timeouts with a `Busy`
+//! message for each peer in the result. While the replica has uncommitted or forwarded writes, the
+//! check does this:
 //!
 //! 1. It takes a *sample*, which records the current end of the send queue to each peer.
 //! 2. If frames before such an end are still queued after `FULL_AFTER`, the link is *full*. It does
@@ -36,6 +38,7 @@ struct Sample {
     last: Index,
     /// See [`lag_behind_commit`].
     lag: u64,
+    /// For each peer, the position at which its send queue ended. See `Peers::queue_end`.
     ends: Vec<(NodeId, usize)>,
 }
 
@@ -65,8 +68,9 @@ impl Congestion {
                 return sample.ends.iter().map(|(node, _)| *node).collect();
             }
 
-            // A new leader commits nothing until its quorum has caught up. It takes a sample
-            // before it knows what a peer lacks, and thus before it has queued those entries.
+            // A new leader commits nothing until its quorum has caught up. It takes a sample before
+            // it knows what a peer lacks, and thus before it has queued those entries. A peer that
+            // is still being probed, or whose lag has shrunk, therefore counts as progress.
             let is_probed = |peer: &PeerStatus| peer.is_active && peer.state == PeerState::Probing;
             let is_catching_up =
                 status.peers.iter().any(is_probed) || lag_behind_commit(status) < sample.lag;

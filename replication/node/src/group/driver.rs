@@ -86,7 +86,7 @@ pub(super) struct Driver {
     network: Arc<Network>,
     /// The bytes of log that all replicas of the node together may retain for lagging peers.
     retention_bytes_max: u64,
-    /// Sends on the group's stripe.
+    /// Sends on the group's *stripe*: the one of several connections to each peer that it uses.
     peers: Peers,
     mailbox: Arc<Mailbox>,
     requests: Receiver<Request>,

@@ -218,6 +218,8 @@ mod tests {
     #[test]
     fn a_stalled_disk_is_reported_only_if_a_follower_makes_progress() {
         let (mut health, now) = health(SECOND);
+        // Each row is a check, at a time in tenths of a second. The disk is stuck at index 5 until
+        // 1.3 s. The last two rows show that idle time does not count as a stall.
         for (tenths, durable, last, successor, expected) in [
             (0, 5, 9, 5, None),
             (9, 5, 20, 9, None),

@@ -12,6 +12,10 @@
 //! A *helper* thread takes over steps 3 and 4 when so many entries are in flight that applying them
 //! would delay the event loop. It also serves callers that have no event loop. The executor's own
 //! thread runs all rounds that step 2 does not.
+//!
+//! An *executor* runs requests before they are logged. A *round* is one batch of such requests, and
+//! its changes become one log entry. A request is *brief* if it is short and never waits for the
+//! disk. `GroupHandle` forwards its methods to `Local`, and documents them.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -246,6 +250,8 @@ impl Local {
                 // the reads of this event loop. Leave the round to the executor's thread.
                 execution.wake();
             } else {
+                // `true` limits the round to brief requests, because this is the event loop's
+                // thread.
                 run_round(execution, &self.db, true, |round| {
                     self.append(execution, round);
                 });

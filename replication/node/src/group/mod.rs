@@ -115,7 +115,7 @@ impl GroupHandle {
     ) -> strandline_engine::Result<GroupHandle> {
         let id = options.group;
         options.wal.events = true;
-        // Keep invalid data at the end of the log for now. It is discarded by `fence` below, after
+        // Keep invalid data at the end of the log for now. The WAL's `fence` below voids it, after
         // `log_recovery` has reported it and the replay is known to have succeeded.
         options.wal.keep_suspect_tail = true;
 
@@ -216,7 +216,8 @@ impl GroupHandle {
     pub fn drive(&self) {
         match &self.inner.kind {
             Kind::Local(local) => local.drive(),
-            // The caller may hold locks that executing its request would need.
+            // The argument says whether this thread may step the replica. With an executor it must
+            // not, because the caller may hold locks that executing its request would need.
             Kind::Replicated(replicated) => {
                 replicated.flush(self.inner.shared.execution().is_none())
             }
@@ -271,9 +272,9 @@ impl GroupHandle {
         if let Some(execution) = shared.execution() {
             execution.check_busy(now_us);
 
-            // A local group has no ticks, so it refuses the proposals behind a stuck round here. A
-            // replicated group does that in its ticks, and must not do it here: refusing calls the
-            // completion sinks, and its caller may hold the lock of one.
+            // A local group has no ticks, so it refuses the proposals behind a stuck batch of its
+            // executor here. A replicated group does that in its ticks, and must not do it here:
+            // refusing calls the completion sinks, and its caller may hold the lock of one.
             if self.local().is_some() {
                 execution.refuse_if_stuck(now_us);
             }

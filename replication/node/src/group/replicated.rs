@@ -1,4 +1,5 @@
-//! The callers' side of a replicated group.
+//! The callers' side of a replicated group. `GroupHandle` forwards its methods to `Replicated`, and
+//! documents them.
 //!
 //! Requests reach the replica through its [`Mailbox`], where it also publishes its status for any
 //! thread to read. The [`runner`](super::runner) decides which thread handles a request.
@@ -204,6 +205,7 @@ impl Replicated {
         if let Some(execution) = &self.execution
             && must_execute
         {
+            // `true` limits the round to brief requests, because this is a client's thread.
             run_round(execution, &self.db, true, |round| emit(&self.mailbox, execution, round));
         }
     }
@@ -350,7 +352,7 @@ fn start_workers(
     Ok(Workers { commit, apply })
 }
 
-/// Passes a round of the executor to the replica.
+/// Passes a *round*, the result of one batch of executed requests, to the replica for appending.
 fn emit(mailbox: &Mailbox, execution: &Arc<Execution>, round: Round) {
     // The input comes back only if the replica has ended, which has already invalidated the round.
     // `accept` then refuses the round's proposals, so that their callers do not wait.

@@ -1,4 +1,6 @@
-//! Decides which thread runs a [`Driver`].
+//! Decides which thread runs a [`Driver`]. A driver steps one replica. It works in *passes*, each
+//! of which handles a batch of inputs. An input is *brief* if it is short and never waits for the
+//! disk.
 //!
 //! A driver is *busy* while it has a thread of its own. After [`LINGER`](super::worker::LINGER)
 //! with nothing but heartbeats, it becomes *idle* and gives that thread up. Any other request makes

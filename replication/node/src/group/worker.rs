@@ -126,7 +126,8 @@ impl ExecutorThread {
     }
 }
 
-/// Runs one round on this thread, and returns whether there was one. See [`Execution::run`].
+/// Runs one round on this thread, and returns whether there was one. With `is_brief`, it takes only
+/// short requests that never wait for the disk. See [`Execution::run`].
 pub(super) fn run_round(
     execution: &Arc<Execution>,
     db: &Engine,

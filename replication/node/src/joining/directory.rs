@@ -16,6 +16,10 @@
 //! 4. It removes the file that marks the directory as restored.
 //!
 //! After a crash before step 3, the directory is still marked, and the steps can be repeated.
+//!
+//! A restore can divide the groups of a backup among several directories, each of which is a
+//! *part*. At startup, `Joining::start` calls `open` and `resume`. If there is no map, it calls
+//! `examine`, and later `save_map` when the node has founded or joined a cluster.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

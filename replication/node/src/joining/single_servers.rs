@@ -6,6 +6,10 @@
 //!
 //! If the peer port of a listed server is unreachable, this module connects to its client port. An
 //! open client port is enough to keep the node waiting, and that check needs no password.
+//!
+//! A *listed* server is one in the setting `join`. A node without a cluster calls `objection` each
+//! time that it has called the listed nodes and found no cluster among them. `Trigger::Round`
+//! stands for such a periodic attempt, as opposed to `cluster init`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

@@ -1,4 +1,6 @@
-//! [`Waiting`]: the calls of a node that has no cluster map, until it gets one.
+//! [`Waiting`]: the calls of a node that has no cluster map, until it gets one. A *call* is one
+//! request and one answer on the peer port. `Joining` runs this code on its thread, and saves the
+//! resulting `Outcome`.
 //!
 //! The *deciding task* repeats these steps, which together are called a round here:
 //!
@@ -386,6 +388,7 @@ impl Waiting {
         Ok(Outcome::Founded(NodeId(1), map, BTreeMap::new()))
     }
 
+    /// Decides the answer to a call from another node.
     async fn judge(&self, call: Call) -> Verdict {
         if let Some(refusal) = self.caller.check_password(&call).await {
             return refusal;
@@ -394,6 +397,8 @@ impl Waiting {
         let is_dialled = call.has_dialled(&self.caller.entry());
         let Call { from, purpose, .. } = call;
         match (from.standing, purpose) {
+            // A cluster expects its member `id` at this address, for example because this node has
+            // lost its disk. Remember the caller, so that the next round calls it back.
             (Standing::Member(member), Purpose::Link(id)) if is_dialled => {
                 let expects = Some((member.cluster, id));
                 let contact =
@@ -403,6 +408,7 @@ impl Waiting {
                 }
                 Verdict::Noted
             }
+            // A member has been told to meet this node, which now asks it for admission.
             (Standing::Member(_), Purpose::Meet) => {
                 let (responder, setback) = oneshot::channel();
                 let _ = self.submit(Request::Meet(from.entry.peer_address, responder));

@@ -1,12 +1,15 @@
-//! Warns a node that is about to be removed from its cluster.
+//! Warns a node that is about to be removed from its cluster. `Node::change_map` calls `announce`
+//! before it proposes a change of the cluster map.
 //!
-//! The other nodes close their links to it as soon as they have the new map. Without a warning, its
-//! clients would never learn the outcome of the requests that it has forwarded.
+//! The other nodes close their links to a removed node as soon as they have the new map. Without a
+//! warning, its clients would never learn the outcome of the requests that it has forwarded.
 //!
 //! 1. The node that proposes the removal sends a `DEPARTURE` request with the byte 1.
 //! 2. The leaving node answers when its requests have finished.
 //! 3. The proposer changes the map after that answer, or after `ANSWER_MAX`.
 //! 4. If the change is refused, the proposer sends the byte 0, which withdraws the warning.
+//!
+//! The proposer's side is here. The server's proxy handles the request on the leaving node.
 
 use std::time::Duration;
 
@@ -36,12 +39,14 @@ pub(super) async fn announce(node: &Node, change: &MapChange) -> Option<NodeId> 
         _ => return None,
     };
 
-    // A node stays in the map while it has replicas, so it is warned only in two cases:
+    // Only a node without replicas can leave the map. `RemoveMember` takes replicas away from a
+    // node that has some, but removes a node that has none. A change can be applied twice if its
+    // proposer fails, so one `RemoveMember` can do both. Try the change on this node's map:
     //
-    // - The change takes its last replica. If the proposer fails, the change can be applied a
-    //   second time, which removes the node itself.
-    // - This map already contains the change, so `next` is `None`, and at most one replica is left.
-    //   The change may be applied to a newer map in which that replica is gone.
+    // - If it has an effect, warn when the node has no replica afterwards. This includes the
+    //   ordinary removal of a node that was already empty.
+    // - If it has no effect (`next` is `None`), warn even when one replica is left. The change may
+    //   be applied to a newer map in which that replica is gone.
     let map = node.map()?;
     let next = map.apply(change).ok()?;
     let is_last_step =

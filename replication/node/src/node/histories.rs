@@ -10,6 +10,9 @@
 //! 3. If one has it, the entry is *covered*, and the directory may be deleted.
 //! 4. If one has a different entry there, the node stops serving and keeps its files.
 //! 5. If none can tell, the node asks again after a pause.
+//!
+//! The `host` thread calls `is_covered` before it deletes a replica, and `poll` to collect the
+//! answers. `serve` is the side of the member that is asked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -49,7 +52,8 @@ pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>
 #[derive(Default)]
 pub(super) struct Comparisons {
     pending: BTreeMap<GroupId, (CommitPoint, oneshot::Receiver<Answer>)>,
-    /// The entries that their groups have confirmed, each with its index and its term's mark.
+    /// The entries that their groups have confirmed, each with its index and its term's mark. The
+    /// *mark* is a random number from the term's leader, which tells two leaders of one term apart.
     covered: BTreeSet<(GroupId, u64, u64)>,
     /// For each group, the number of attempts that have had no result.
     attempts: BTreeMap<GroupId, u32>,

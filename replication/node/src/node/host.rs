@@ -13,6 +13,9 @@
 //! The map lists a removed replica until the group's leader has confirmed that it is out of Raft's
 //! membership, so no quorum can still count on a directory that is deleted. A node that is leaving
 //! the cluster keeps its files, which the operator discards with the node.
+//!
+//! `Node::host_groups` starts the thread. A replica is *fenced* if the map no longer lists its
+//! replica id, even though the map may want another replica of the group on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -150,7 +153,7 @@ impl HostedReplica {
 
     fn close(&mut self, node: &Node, id: GroupId) {
         let Some(mut on_change) = self.on_change.take() else { return };
-        // The application stops sending requests to the replica before that refuses them.
+        // Tell the application first, so that it sends no requests to a closed replica.
         on_change(None);
         if let Err(error) = node.close_group(id) {
             tracing::warn!(group = id.0, %error, "the replica was not closed cleanly");
@@ -172,7 +175,8 @@ impl Host {
 
     /// Brings the replicas in line with the map. Returns the errors of those that did not open.
     fn review(&mut self, node: &Node) -> Vec<(GroupId, Error)> {
-        // An answer can fence the node, which withdraws its map. So the map is read afterwards.
+        // Collect the peers' answers about the entries of removed replicas (see `histories`). An
+        // answer can fence the node, which withdraws its map. So the map is read afterwards.
         let has_answers = self.comparisons.poll(node);
         let Some(map) = node.map() else { return Vec::new() };
 

@@ -5,6 +5,9 @@
 //! 2. It asks the nodes with which it shares a group for theirs.
 //! 3. It passes all of them to each group's [`LeaderAdvisor`], and passes the resulting advice to
 //!    the group's replica.
+//!
+//! `Node::start_planner` starts this task on every node. The advice says which nodes are suitable
+//! leaders. This module transfers no leadership itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};

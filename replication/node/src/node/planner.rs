@@ -2,7 +2,8 @@
 //!
 //! The planner decides which replicas and slots to move. Every node answers requests for statistics
 //! and notes how long its peers have been down. The running node with the lowest id also collects
-//! the statistics and proposes the planner's steps as changes of the cluster map.
+//! the statistics and proposes the planner's steps as changes of the cluster map. One such
+//! collection with its steps is a *round*. `Node::start_planner` starts both tasks.
 //!
 //! The nodes need not agree on which of them plans. Each step names the version of the map that it
 //! was planned for, and applies to no other, so two planners cannot interfere.
@@ -201,6 +202,7 @@ async fn observe(node: &Node, liveness: &Liveness) -> Observations {
         }
     }
 
+    // Fill in the remembered disk sizes, so that a node's silence does not change the plan.
     let mut known = lock(&node.inner.disk_bytes);
     known.append(&mut seen.disk_bytes);
     known.retain(|id, _| liveness.nodes.contains_key(id));

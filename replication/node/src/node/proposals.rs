@@ -1,4 +1,6 @@
 //! Proposes an entry to any group of the cluster, whether or not this node has a replica of it.
+//! This implements `Node::propose_to`. A *throttled* proposer gets its reply only after the pause
+//! that the group's write rate limit demands.
 //!
 //! The entry goes to the local replica if there is one, and then to the other replicas in turn,
 //! starting with the preferred leader. The next one is tried only if the entry was certainly not

@@ -5,8 +5,8 @@
 //! 2. From the answers it plans, for each group without a majority, from which surviving copy the
 //!    group continues.
 //! 3. The operator confirms that exactly the nodes that did not answer are lost.
-//! 4. The node records the plan in the cluster map. If a majority of the acceptors is lost too, it
-//!    forces a new map without Paxos.
+//! 4. The node records the plan in the cluster map. If a majority of the *acceptors*, the nodes
+//!    that decide the map, is lost too, it forces a new map without Paxos.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -136,7 +136,7 @@ impl Node {
         // Start all requests before awaiting any, so that the timeouts of lost nodes overlap.
         for (peer, answer) in Vec::from_iter(map.nodes.keys().map(ask)) {
             let bytes = answer.await.map_err(|_| Refusal::Closed)?;
-            // This node is running but cannot report all its replicas. Counting it as lost could
+            // The peer is running but cannot report all its replicas. Counting it as lost could
             // discard the newest copy of a group.
             if let Err(RequestError::Failed(reason)) = &bytes {
                 return Err(not_ready(reason));

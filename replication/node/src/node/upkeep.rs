@@ -6,6 +6,10 @@
 //! | `save_positions` | Saves those reports of the peers, which later reveal a peer whose disk was rolled back. |
 //! | `sync_commit_points` | Syncs the files in which the replicas record their last committed entry. |
 //! | `call_listed_nodes` | Contacts the addresses in the setting `join` that are not in the map. |
+//!
+//! `Node::start` spawns them on the `services` thread. The versions and indexes in a report are
+//! called *positions*. A node that restarts behind a position that it has reported was rolled back
+//! (see `group::network::positions`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -88,6 +92,7 @@ async fn report(access: Access) {
     let Some(mut maps) = access.with(|node| Some(node.watch_map())) else { return };
     let mut reported = Vec::new();
     for interval in (0..REPEAT_INTERVALS).cycle() {
+        // In the first interval of each cycle, send the positions even if they have not changed.
         let known = (interval != 0).then_some(&reported[..]);
         let Some(positions) = access.with(|node| report_once(node, known)) else { return };
         reported = positions;

@@ -2,6 +2,9 @@
 //!
 //! A simulated thread is a coroutine, which runs until it waits. Each belongs to one simulated
 //! machine, and the methods below act on the machine of the calling thread.
+//!
+//! The server's simulated tests implement these traits and call `install`. Every function in
+//! `platform` then uses them. A real server installs nothing.
 
 use std::fmt::Debug;
 use std::io;

@@ -1,8 +1,9 @@
 //! Calls: one request and one response, on a connection of their own.
 //!
-//! A call has the handshake of a link, but without the ids of a cluster and a recipient. It proves
-//! only that both ends have the same cluster name and credential, so nodes can use it before they
-//! have ids.
+//! Nodes use calls to found and join a cluster, and to check each other's identity before they open
+//! a *link*, the lasting connection for Raft's messages. A call has the handshake of a link, but
+//! without the ids of a cluster and a recipient. It proves only that both ends have the same
+//! cluster name and credential, so nodes can use it before they have ids.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;

@@ -1,4 +1,5 @@
-//! Authenticated UDP datagrams between nodes. See `docs/format/peer-protocol.md`.
+//! Authenticated UDP datagrams between nodes, which carry the heartbeats of the failure detector.
+//! `Peers` owns the socket and supplies the keys. See `docs/format/peer-protocol.md`.
 //!
 //! ```text
 //! 0       4        12        20
@@ -167,6 +168,7 @@ impl Datagrams {
         }
     }
 
+    /// Builds the next datagram for `to`, with its tag. Returns `None` if there is no connection.
     fn seal(&self, to: NodeId, payload: &[u8]) -> Option<(SocketAddr, Vec<u8>)> {
         let mut state = lock(&self.state);
         let recipient = state.recipients.get_mut(&to)?;
@@ -179,6 +181,7 @@ impl Datagrams {
         Some((recipient.address, bytes))
     }
 
+    /// Verifies and counts a received datagram. Returns its sender and payload if it is valid.
     fn open<'a>(&self, bytes: &'a [u8]) -> Option<(NodeId, &'a [u8])> {
         let DatagramState { senders, stats, .. } = &mut *lock(&self.state);
         let has_valid_len = (HEADER_LEN + TAG_LEN..=DATAGRAM_LEN_MAX).contains(&bytes.len());

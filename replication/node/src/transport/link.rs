@@ -137,6 +137,7 @@ impl Link {
         let mut stream = set_up(stream, Role::Acceptor, identity).await?;
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "read a hello").await?;
         let hello = match Hello::decode(&dialer, Role::Dialer) {
+            // A TLS record starts with its type and the major version 3.
             Err(Error::Magic { found: [TLS_HANDSHAKE, 3, ..] }) => {
                 return Err(refuse(stream, identity, Error::UnexpectedTls).await);
             }

@@ -1,4 +1,5 @@
-//! Maintains the connections to all other nodes. The thread of each [`Stripe`] receives, and sends
+//! Maintains the connections to all other nodes. A node spreads its groups over up to four
+//! connections to each peer, called *stripes*. The thread of each [`Stripe`] receives, and sends
 //! what a sender cannot write at once.
 //!
 //! ```text

@@ -89,6 +89,8 @@ pub fn open_private(path: &Path) -> Result<File, Error> {
     let metadata = file.metadata().map_err(failed)?;
     let mode = metadata.mode() & 0o7777;
     let is_mounted = fstatvfs(&file).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
+    // The masks are: 0o027, group write or any access by others; 0o077, any access except by the
+    // owner; 0o222, any write permission; 0o004, readable by all.
     let is_for_group = mode & 0o027 == 0 && metadata.uid() != rustix::process::geteuid().as_raw();
     if mode & 0o077 == 0 || is_mounted || is_for_group {
         return Ok(file);

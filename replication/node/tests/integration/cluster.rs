@@ -1,4 +1,8 @@
 //! A cluster of embedded nodes in this process.
+//!
+//! This is the harness of the other test files. The *founders* are the nodes that create the
+//! cluster. A parameter `id` counts them from 1, while positions in `nodes` and `groups` start at
+//! zero.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;

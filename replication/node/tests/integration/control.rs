@@ -26,6 +26,8 @@ fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
     let _joined = cluster.open(4);
     wait_for(|| nodes[0].map()?.nodes.get(&NodeId(4))?.directory);
 
+    // A wiped node gets a new directory id. The map must stop counting the old one as an acceptor,
+    // because its Paxos promises are gone.
     let lost = nodes[2].map().unwrap().nodes[&NodeId(3)].directory;
     nodes[2].close().unwrap();
     std::fs::remove_dir_all(nodes[2].dir()).unwrap();
@@ -43,6 +45,8 @@ fn a_removed_node_learns_of_its_removal() {
     let group = GroupId::FIRST;
     let node = joining.id();
     let replica = joining.map().unwrap().groups[&group].placement_on(node).unwrap().replica;
+    // A node must have no replica before it leaves. No group is open, so the test itself confirms
+    // that the replica has left, as the group's leader would.
     block_on(nodes[0].change_map(MapChange::RemoveReplica { group, node })).unwrap();
     block_on(nodes[0].change_map(MapChange::ReplicaLeft { group, replica })).unwrap();
     block_on(nodes[0].change_map(MapChange::RemoveNode(node))).unwrap();
@@ -120,6 +124,8 @@ fn forged_replayed_and_malformed_datagrams_are_counted_and_have_no_effect() {
     one.close().unwrap();
     wait_until(|| two.liveness().health(NodeId(1)) != Health::Up);
 
+    // Byte 12 starts the counter. Send one replay, two datagrams whose tags no longer match, and
+    // three malformed ones. None may make the closed node look alive.
     let mut later = genuine.to_vec();
     later[12] += 1;
     for bytes in [genuine, &later, &genuine[..len - 1], b"", b"PING\r\n", &[0; 1500]] {

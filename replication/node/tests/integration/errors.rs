@@ -26,6 +26,7 @@ fn a_wrong_secret_is_named_as_the_reason_for_having_no_leader() {
     let mut cluster = Cluster::new(2);
     cluster.options.request_timeout = Duration::from_millis(100);
     cluster.start_all();
+    // The cluster now exists. Restart its nodes, each with a different secret.
     cluster.set_secrets(false);
     cluster.start_all();
     wait_for(|| match cluster.groups[0].put("key", b"value") {

@@ -127,6 +127,8 @@ fn a_failed_replica_is_reopened_alone_unless_it_has_panicked() {
         group.execute(command).unwrap_err();
         wait_for(|| group.status().cluster.filter(|status| status.has_stopped));
     }
+    // The reopened replica runs `Counter`. It first replays the command that failed, so this is the
+    // second. The factory must have been called twice for this group only.
     assert_eq!(wait_for(|| node.hosted(fails)?.execute(b"count").ok()), [2]);
     assert_eq!(*opened.lock().unwrap(), [GroupId::FIRST, panics, fails, fails]);
     assert!(node.hosted(panics).unwrap().status().cluster.unwrap().has_panicked);

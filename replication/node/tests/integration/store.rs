@@ -37,6 +37,7 @@ fn a_group_can_be_founded_as_a_chain_that_waits_for_all_members() {
     let index = cluster.groups.iter().map(|group| group.engine().applied()).max().unwrap();
     assert!(cluster.groups.iter().all(|group| group.engine().durable() >= index));
     let status = |group: &GroupHandle| group.mode_status().unwrap();
+    // In a chain of three, every node but the last sends to exactly one other.
     let is_link = |group: &&GroupHandle| status(group).downstream.len() == 1;
     wait_until(|| cluster.groups.iter().filter(is_link).count() == 2);
 }
@@ -100,6 +101,7 @@ fn closing_a_leader_without_a_quorum_releases_its_pending_writes() {
     entry.delete(KeyspaceId::DEFAULT, b"key").unwrap();
     let proposed = leader.propose(entry.as_entry());
     leader.close().unwrap();
+    // The write's own timeout is longer than this test waits, so only the close can have ended it.
     let (sender, outcome) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(proposed.wait(2 * PATIENCE)));
     assert!(outcome.recv_timeout(PATIENCE).unwrap().is_err());

@@ -9,6 +9,9 @@
 //!
 //! Only voters have subscribers, and a restart disconnects them. A broadcast is thus *owed* only
 //! to a process that was running a voter when the broadcast was sent.
+//!
+//! The `World` reports each broadcast here when it is sent and when it arrives, and calls `check`
+//! after the recipient's step. A *lifetime* numbers the successive processes of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -105,6 +108,7 @@ mod tests {
             [(1, false, true), (2, false, false), (1, true, false)]
         {
             let mut outstanding = Outstanding::new();
+            // Broadcast 1 of lifetime 1 and term 1 is owed to recipient 2, and never arrives.
             outstanding.on_send(2, (leader, 1, 1, 1), true);
             if has_restarted {
                 outstanding.on_subscriptions_end(2);

@@ -1,4 +1,7 @@
 //! Checks that each term has at most one leader, including across restarts.
+//!
+//! The `World` keeps one `Leaders` for each group, and calls `elected` whenever a replica becomes
+//! leader. A *lifetime* numbers the successive processes of a node.
 
 use std::collections::BTreeMap;
 

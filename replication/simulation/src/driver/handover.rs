@@ -6,6 +6,8 @@
 //!
 //! Unless the shutdown has taken `PATIENCE` or longer, the replica must close without leading other
 //! members, and without leaving the outcome of a write unknown.
+//!
+//! A scenario starts this with `restart_with_handover`. Each tick then calls `close_if_stopped`.
 
 use strandline_disk::sync::lock;
 use strandline_replication::group::{Effects, Failure, Input};

@@ -3,6 +3,14 @@
 //! An error is *excused* if an injected fault can have caused it: a failed disk operation, a full
 //! disk or corruption. The replica then restarts, or gets a new disk. Any other error is a
 //! violation.
+//!
+//! The event loop calls these methods when a start or a crash is due, or when a step fails.
+//! Scenarios call the public ones to inject faults. A *host* is a machine, with one *node* for each
+//! of its replicas. A node is *lost* while it waits for a new disk, and *gone* if its machine has
+//! been taken away for good.
+//!
+//! `self.swarm` has the fault classes and the cluster parameters that the seed has chosen. Delays
+//! are in microseconds, and `chance(n)` is true with a probability of `n` in 1,000.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -59,6 +67,7 @@ impl<S: Scenario> World<S> {
         self.trace(|| format!("{id} starts"));
         self.broadcasts.on_subscriptions_end(id);
 
+        // The WAL has evidence that synced writes are missing.
         if let Some(loss) = process.engine().recovery().proven_loss() {
             let is_excused =
                 self.nodes[&id].health.is_corrupt || self.nodes[&id].faults() >= READ_ATTEMPTS;
@@ -88,6 +97,8 @@ impl<S: Scenario> World<S> {
         self.step(id, Input::Flush)
     }
 
+    /// Opens the replica in a new process. Returns `None` if the scenario does not let it start
+    /// yet.
     fn open_replica(&mut self, id: S::Address) -> Result<Option<Process<S>>> {
         let mut options = options(id, &self.swarm);
         let node = self.node(id);
@@ -117,6 +128,8 @@ impl<S: Scenario> World<S> {
     fn refused_to_open(&mut self, id: S::Address, error: &Error) -> CheckResult {
         self.trace(|| format!("{id} does not start: {error}"));
         let delay = 20 * MILLISECOND + self.random.below(200 * MILLISECOND);
+        // Whether a snapshot could replace the damaged file. That is not certain if the membership
+        // can change, because a replica without peers must refuse to open.
         let is_replaceable = !self.swarm.has(FaultClass::Membership) && is_state_file(error);
         let node = self.node(id);
         let hit_fault = node.faults() > 0;
@@ -191,8 +204,8 @@ impl<S: Scenario> World<S> {
         self.start_after(id, MILLISECOND);
     }
 
-    /// Restarts a replica on an earlier copy of its disk. It is released from its earlier promises,
-    /// and from now on a term may have two leaders.
+    /// Restarts a replica on an earlier copy of its disk. The checker forgets its earlier votes and
+    /// acknowledgements, and from now on a term may have two leaders.
     pub fn roll_back(&mut self, id: S::Address, copy: &SimulatedDisk) {
         self.trace(|| format!("{id} is rolled back"));
         self.stats.rollbacks += 1;
@@ -255,6 +268,7 @@ impl<S: Scenario> World<S> {
 
     /// Kills a running host or cuts its power, unless the faults have ended.
     pub(super) fn crash_host(&mut self, host: ReplicaId) -> CheckResult {
+        // The running replicas, which this crash ends.
         let mut lost = self.replicas_on(host);
         lost.retain(|id| self.nodes[id].is_up());
         if !self.has_faults || lost.is_empty() {

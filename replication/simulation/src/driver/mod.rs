@@ -6,7 +6,9 @@
 //!
 //! A *node* here is one replica with its disk and its clock. A *host* is a machine, which has one
 //! node for each of its groups. Everything runs on one thread, and all durations are in
-//! microseconds of virtual time.
+//! microseconds of virtual time. A *run* is the simulation of one seed. A *lifetime* numbers the
+//! successive processes of a node. A *pass* is a batch of inputs to a replica, which ends with
+//! `Input::Flush` or a tick.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -192,7 +194,8 @@ pub enum ProcessEvent<E> {
     Scenario(E),
     /// The timer ticks.
     Tick,
-    /// The time has come at which the replica wants a flush.
+    /// The time has come at which the replica wants an `Input::Flush`, to send what it has held
+    /// back.
     FlushIsDue,
     /// The node is about to stop.
     Resign,
@@ -310,7 +313,8 @@ impl<S: Scenario> World<S> {
     /// Ends the faults, and runs until `unsettled` gives no further reason to wait.
     pub fn settle(&mut self, unsettled: impl Fn(&Self) -> Option<String>) -> CheckResult {
         self.end_faults();
-        // Short runs have short logs and timeouts.
+        // Half of the usual time is enough for the scenarios that use this method, because their
+        // logs and timeouts are short.
         let deadline = self.queue.now().after(SETTLES_WITHIN / 2);
         loop {
             self.run_until(self.queue.now().after(self.swarm.shape.tick))?;

@@ -7,6 +7,9 @@
 //!
 //! A process handles one event at a time. While it is busy, paused or blocked in an fsync outside
 //! the WAL, its events queue up until [`Node::ready_at`].
+//!
+//! A *pass* is a batch of inputs to the replica. It ends with a tick or with `Input::Flush`, which
+//! releases the proposals and replies of the batch and has nothing to do with memtables.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -170,6 +173,7 @@ impl<S: Scenario> Node<S> {
         let mut random = swarm.stream(&format!("node {id}"));
         let disk = new_disk(random.next_u64());
         let spread = swarm.clock_spread();
+        // 1000 is true time. The rates are spread evenly around it.
         let rate = 1000 - spread / 2 + random.below(spread + 1);
         Self {
             id: id.host(),
@@ -360,6 +364,7 @@ impl<S: Scenario> Node<S> {
 
 fn new_disk(seed: u64) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(seed);
+    // Durable writes stay in flight until an event of the simulation completes them.
     disk.set_stepped(true);
     disk
 }

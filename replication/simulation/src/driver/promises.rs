@@ -9,6 +9,9 @@
 //!
 //! The first rule applies only across restarts, because within one lifetime a message that waits
 //! for a sync can leave after a later message.
+//!
+//! A *lifetime* numbers the successive processes of a node. The `World` passes each message to this
+//! checker as it is sent, so a forgotten vote is found even if it never leads to lost data.
 
 use std::collections::{BTreeMap, BTreeSet};
 

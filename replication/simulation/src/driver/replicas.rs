@@ -2,6 +2,10 @@
 //!
 //! `step` is the counterpart of a real node's driver. It passes one input to the replica, lets the
 //! scenario check the result, and turns messages and disk writes into future events.
+//!
+//! A *flush* here is `Input::Flush`, which makes the replica release what it has batched. A
+//! *promise* is a vote, an acknowledgement or a read ID that must still hold after a restart (see
+//! `promises`). Delays are in microseconds, and `chance(n)` means `n` in 1,000.
 
 use strandline_disk::sync::lock;
 use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposal, Tag, Waiter};

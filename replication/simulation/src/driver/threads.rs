@@ -5,9 +5,10 @@
 //! meanwhile, so it sees a store that is behind the commit index and then one that is ahead of the
 //! last result.
 //!
-//! Likewise, a round of the executor normally runs as soon as it can, and its result reaches the
-//! replica at once. With `SlowApply`, either step can wait for a later event, so proposals pile up
-//! and rounds arrive after their term has ended.
+//! A *round* is a batch of requests that a leader executes before it logs their changes. It too
+//! normally runs as soon as it can, and its result reaches the replica at once. With `SlowApply`,
+//! either step can wait for a later event, so proposals pile up and rounds arrive after their term
+//! has ended.
 
 use strandline_engine::Worked;
 use strandline_replication::group::{Input, Load};
@@ -130,15 +131,17 @@ impl<S: Scenario> World<S> {
             duration = 2 * MILLISECOND;
         }
 
-        // `LateWork` delays background work by little once the fault phase is over. The clients
-        // ignore throttling and repeat requests that time out, so they could otherwise keep an
-        // engine overloaded for ever.
+        // After the fault phase, `LateWork` adds at most 50 ms instead of 1 s. The clients ignore
+        // throttling and repeat requests that time out, so they could otherwise keep an engine
+        // overloaded for ever.
         let latest = if self.has_faults { 1000 * MILLISECOND } else { 50 * MILLISECOND };
         let late = self.swarm.scaled(FaultClass::LateWork, 50 * MILLISECOND, latest);
         let duration = duration + self.random.below(late + duration);
         self.schedule_in(id, duration, ProcessEvent::Work);
 
         let node = &self.nodes[&id];
+        // An error stops the replica unless it can recover while running. It can wait for space on
+        // a full disk, and for a snapshot if its state is corrupt.
         let may_be_full = node.health.was_full || node.faults() > 0;
         match worked {
             Err(error) if !(error.is_full() && may_be_full || node.has_corrupt_state()) => {

@@ -349,6 +349,8 @@ mod tests {
         };
         for seed in 0..50 {
             let mut network = Network::new(LinkFaults::NONE, Random::new(seed));
+            // Each direction counts as a link. Of five replicas, a bridge separates 2 from 2 (8
+            // links), and a split 1 from 4 (8 links) or 2 from 3 (12 links).
             network.cut(Partition::Pair, &ids(5), None);
             assert_eq!(links(&network, &ids(5)), 2);
             network.heal_all();

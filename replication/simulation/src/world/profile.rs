@@ -29,7 +29,7 @@ pub struct Profile {
     pub others: Bias,
     /// The classes that have another bias.
     pub biases: &'static [(Bias, &'static [FaultClass])],
-    /// Adjusts the randomly generated shape.
+    /// Adjusts the randomly generated cluster and client parameters.
     pub shape: fn(&mut Shape),
 }
 
@@ -42,6 +42,7 @@ impl Profile {
 }
 
 /// Adjusts `shape` for a run of a few seconds on `hosts` hosts, with quick elections and restarts.
+/// The times are in microseconds.
 pub fn short_run(shape: &mut Shape, hosts: u64) {
     shape.replicas = hosts;
     shape.tick = 20_000;

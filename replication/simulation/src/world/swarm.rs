@@ -4,6 +4,9 @@
 //! gets a strength from 1 to 1000. One run may have only slow disks and elections, and another
 //! everything at once. Each class has its own random stream, so the minimizer can disable one class
 //! without changing the schedule of the others.
+//!
+//! A *run* is the simulation of one seed, and a `Swarm` is its configuration. The *minimizer*
+//! repeats a failed run with fewer classes, to find those that the failure needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -176,7 +179,7 @@ pub struct Shape {
     pub heartbeat_ticks: u32,
     /// The number of clients.
     pub clients: usize,
-    /// The number of registers.
+    /// The number of keys that the clients read and write.
     pub keys: u16,
     /// The maximum think time between two operations of a client.
     pub think: u64,

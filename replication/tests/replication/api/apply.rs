@@ -1,4 +1,8 @@
 //! Apply tasks that a driver drops or reports late.
+//!
+//! A replica hands committed entries to its driver as an *apply task*, and expects the result back.
+//! Setting `apply_hangs` to a node's id makes the harness keep that node's task without running it.
+//! 0 means no node.
 
 use strandline_replication::{Error, Event};
 

@@ -1,4 +1,8 @@
 //! Elections, proposals and reads under crashes and partitions.
+//!
+//! A *round* ticks every node once and advances the network and the disks. In `crash` and `reopen`,
+//! `true` cuts the power and `false` kills only the process. `settle` and `converge` panic unless
+//! all running replicas reach the same state, with every acknowledged entry.
 
 use strandline_replication::group::NodeId;
 use strandline_replication::{Body, Envelope, Event, Refusal, ReplicaId, Role, VoteKind};
@@ -18,6 +22,8 @@ fn a_follower_refuses_proposals_and_names_the_leader() {
 fn acknowledged_entries_survive_a_power_cut_on_all_replicas() {
     for seed in (0..20).step_by(common::stride()) {
         let mut cluster = Cluster::new(3, seed);
+        // Only half of the pending writes complete at a time, so the power cut finds some in
+        // flight.
         cluster.disk_speed = 500;
         let leader = cluster.elect();
         for at in 0..200_u32 {
@@ -135,6 +141,7 @@ fn a_leader_is_elected_although_votes_are_slow() {
                 matches!(envelope.message.body, Body::VoteAnswer { kind: VoteKind::Real, .. })
             };
             let (votes, others) = cluster.queue.drain(..).partition::<Vec<_>, _>(is_vote);
+            // Delay each vote by 40 ticks, which is four election timeouts.
             held.extend(votes.into_iter().map(|vote| (now + 40, vote)));
             cluster.queue.extend(others);
             cluster.exchange();

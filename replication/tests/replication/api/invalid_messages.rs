@@ -26,11 +26,13 @@ fn near(random: &mut Random, about: u64) -> u64 {
     }
 }
 
+/// Returns up to three entries. Some are truncated or have a random kind.
 fn entries(random: &mut Random, term: u64) -> Vec<Bytes> {
     let count = random.below(4);
     let entry = |_| {
         let mut payload = command(b"strange");
         let term = near(random, term);
+        // In an entry's header, byte 0 is the kind and bytes 24 to 31 are the term.
         payload[24..32].copy_from_slice(&term.to_le_bytes());
         match random.below(8) {
             0 => payload.truncate(usize::try_from(random.below(40)).unwrap()),
@@ -133,6 +135,7 @@ fn a_malformed_membership_entry_is_appended_like_any_other() {
     for (previous, kind) in [(last, EntryKind::MEMBERSHIP), (Index(last.0 + 1), EntryKind::COMMAND)]
     {
         let mut payload = command(b"strange");
+        // Set the kind and the term in the header. The body is not a valid membership change.
         payload[0] = kind.0;
         payload[24..32].copy_from_slice(&term.0.to_le_bytes());
         let entries = vec![Bytes::from(payload)];
@@ -157,10 +160,12 @@ fn no_message_stops_a_replica() {
         let mut replica = cluster.node(victim).replica.take().unwrap();
         for step in 0..400 {
             let status = replica.status();
+            // Sender 4 is not a member.
             let from = 1 + random.below(4);
             let term = Term(near(&mut random, status.term.0));
             let message = Message { term, body: body(&mut random, status.last.0, status.term.0) };
             let context = format!("seed {seed}, step {step}: {message:?}");
+            // 2% of the messages name the wrong recipient, 9.
             let to = ReplicaId(if random.chance(20) { 9 } else { victim });
             let envelope = Envelope {
                 from: ReplicaId(from),

@@ -1,9 +1,14 @@
 //! Log retention and backpressure for replicas that lag.
+//!
+//! A *round* ticks every node once and advances the network and the disks. In `crash` and `reopen`,
+//! `true` cuts the power and `false` kills only the process. `slow` is the id of a node with a slow
+//! disk and clock, and `hangs` that of a node whose log writes never complete. 0 means no node.
 
 use strandline_replication::{PeerStatus, Refusal};
 
 use crate::common::Cluster;
 
+/// The lag in bytes beyond which the leader refuses writes, in the tests that set a limit.
 const BOUND: u64 = 12 << 10;
 
 fn cluster(seed: u64, lag_bytes_max: Option<u64>) -> Cluster {
@@ -151,7 +156,9 @@ fn a_follower_catches_up_from_segment_files() {
     }
 }
 
-/// A follower waits in the same way for a new log segment, which a large value can need at any time.
+/// The follower's write buffer is full because its disk hangs. It must still answer heartbeats, or
+/// the leader of this group of two would lose its quorum. The same stall occurs while a follower
+/// waits for a new log segment, which a large value can need at any time.
 #[test]
 fn a_follower_whose_log_takes_no_entries_keeps_its_leader_in_office() {
     let mut cluster = Cluster::of(&[1, 2], 5, |options| {

@@ -1,4 +1,8 @@
 //! A leader with a lease serves reads without a quorum, and no other leader is elected meanwhile.
+//!
+//! A leader gets its lease when a quorum confirms a read. The followers then neither vote nor
+//! campaign for a *quiet period*. `Cluster::round` is one tick on every node. A "round" in an
+//! assertion's message is a round trip to a quorum.
 
 use strandline_replication::{Event, LeaseOptions, ReplicaId, Role};
 

@@ -1,4 +1,5 @@
-//! Runs the random workload on many seeds.
+//! Runs the random workload on many seeds. `common::workload` injects the faults, and panics if a
+//! guarantee of Raft is broken.
 //!
 //! `STRANDLINE_SEED` sets the first seed and `STRANDLINE_SEEDS` their number. A failure prints the
 //! command that replays it.

@@ -1,4 +1,8 @@
 //! Bounded staleness, and read requests that are duplicated or delayed.
+//!
+//! A follower asks its leader for a read index. The request has a unique *context*, which the
+//! leader repeats in the heartbeats that confirm its leadership. `fresh_us` is the last time at
+//! which a replica's state is known to have been current. `Cluster::rounds` counts ticks of 1 ms.
 
 use strandline_replication::{Body, Envelope, Event, ReplicaId, Role};
 
@@ -68,6 +72,7 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     }
     let answers = take(&mut cluster, |e| matches!(e.message.body, Body::HeartbeatAnswer { .. }));
     let from = |id: u64| answers.iter().find(|e| e.from == ReplicaId(id)).unwrap().clone();
+    // One answer confirms the first copy. Keep the other follower's answer for later.
     cluster.step(leader, Event::Received(from(reader)));
     // The leader is paused while the others elect a successor.
     cluster.isolate(leader);
@@ -85,6 +90,7 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     }
     assert!(leads(&cluster, leader), "the old leader still believes that it leads");
     assert!(cluster.acknowledged_index > cluster.status(leader).committed.0);
+    // This read would be stale. Queue the duplicate behind it, and deliver the old answer.
     let token = cluster.read(leader);
     cluster.step(leader, Event::LogMoved);
     cluster.step(leader, Event::Received(request));
@@ -92,8 +98,8 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     assert!(!cluster.is_readable(leader, token));
 }
 
-/// A restart resets the round numbers. A delayed answer to the first round of the earlier run must
-/// not confirm that of the new one.
+/// A replica numbers its read requests from the start again after a restart. A delayed answer to
+/// the first request before the restart must not confirm the first one after it.
 #[test]
 fn read_contexts_are_not_reused_after_a_restart() {
     let mut cluster = Cluster::new(3, 8);
@@ -134,5 +140,6 @@ fn unconfirmed_read_requests_are_bounded() {
         let context = [at.to_le_bytes(); 6].concat().into();
         cluster.forge(cluster.follower(), leader, term, Body::ReadRequest { context });
     }
+    // Each accepted request sends two heartbeats, so without a bound there would be 6,000.
     assert!((1000..2500).contains(&cluster.queue.len()), "{}", cluster.queue.len());
 }

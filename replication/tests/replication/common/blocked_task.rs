@@ -1,4 +1,7 @@
 //! An apply task that is blocked inside the state machine, and so holds the store's apply lock.
+//!
+//! The script commands `block-apply` and `resume-apply` use it to check that a replica keeps
+//! stepping during a slow command. A step that took the lock would hang until the timeout below.
 
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;

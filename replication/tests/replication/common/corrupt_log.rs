@@ -1,4 +1,8 @@
 //! Locates the WAL groups on a replica's disk, and corrupts them.
+//!
+//! A *group* here is the records of one group commit, and a *marker* is a group without records.
+//! Each starts at a block of 4,096 bytes, and block 0 is the segment's header. The offsets are
+//! those of `docs/format/log.md`. Test segments normally have 64 KiB.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -24,6 +28,7 @@ fn all_groups(cluster: &Cluster, id: u64) -> Vec<LogGroup> {
         let content = disk.visible_content(&file.path).unwrap();
         for offset in (4096..content.len()).step_by(4096) {
             let group = &content[offset..];
+            // A group header has this magic, its first index at byte 24 and its record count at 32.
             if group[..4] == *b"SLGR" {
                 groups.push(LogGroup {
                     path: file.path.clone(),

@@ -36,7 +36,7 @@ pub fn write(cluster: &mut Cluster, count: u32) {
     }
 }
 
-/// Writes until every log has been trimmed.
+/// Writes until every log has been trimmed, so that no replica can rebuild its state by replay.
 pub fn fill(cluster: &mut Cluster) {
     write(cluster, 200);
     cluster.converge();
@@ -46,6 +46,7 @@ pub fn fill(cluster: &mut Cluster) {
 /// The paths and lengths of an open replica's tables.
 pub fn tables(cluster: &Cluster, id: u64) -> Vec<(PathBuf, u64)> {
     let db = cluster.replica(id).engine();
+    // The first file of a checkpoint is its manifest.
     let files = db.checkpoint().files().into_iter().skip(1);
     files.map(|file| (db.files()[&file.name].clone(), file.len)).collect()
 }
@@ -67,6 +68,7 @@ pub fn is_corrupt(cluster: &Cluster, id: u64) -> bool {
     cluster.status(id).state_corruption.is_some()
 }
 
+/// How often the replica has replaced a corrupt state with a snapshot since it was opened.
 pub fn replaced(cluster: &Cluster, id: u64) -> u64 {
     cluster.status(id).states_replaced
 }
@@ -82,7 +84,8 @@ pub fn check_valid(cluster: &mut Cluster, id: u64, context: &str) {
     assert!(cluster.replica(id).engine().verify().unwrap().is_clean(), "{context}");
 }
 
-/// Cuts the power of a replica, and flips a bit in one of its tables. `offset` gets its length.
+/// Cuts the power of a replica, and flips a bit in one of its tables. `offset` maps the table's
+/// length to the byte to damage. Returns the table's path.
 pub fn corrupt_table(
     cluster: &mut Cluster,
     id: u64,
@@ -98,7 +101,8 @@ pub fn corrupt_table(
 /// Lets `damage` crash a follower and spoil one of its files. The power then fails during the
 /// replacement of the state, later in each run until a replacement completes before it.
 ///
-/// Three calls with `first` from 0 to 2 together cover every other operation.
+/// The cuts start at disk operation `first` and are `6 * stride()` operations apart. Callers give
+/// each kind of damage another `first`, so that they try different operations.
 pub fn cut_power_throughout(
     seed: u64,
     first: u64,

@@ -1,4 +1,9 @@
 //! Fills the disks of some or all replicas with the group's own data, and empties them again.
+//!
+//! `snapshot/full_disk.rs` runs these scenarios as tests, and `canaries.rs` runs some with
+//! deliberate bugs. The *reserve* is the disk space that a store keeps for flushes and compactions.
+//! A follower that reaches it reports a full disk to its leader. The leader refuses writes that add
+//! data if no quorum has room, but must still accept deletions.
 
 use std::time::Duration;
 
@@ -45,6 +50,7 @@ fn work(cluster: &Cluster) {
     }
 }
 
+/// Lets 15 s pass without writes, in which the stores compact and reclaim space.
 fn idle(cluster: &mut Cluster) {
     for _ in 0..10 {
         for _ in 0..30 {
@@ -141,7 +147,7 @@ pub fn outrun_the_report_of_a_follower(seed: u64) {
     let disk = cluster.disk(3).clone();
     disk.set_capacity(Some(disk.used()));
 
-    // Reports go with ticks, and none passes here.
+    // A follower reports a full disk only on a tick, and this loop has none.
     for key in 200..400 {
         let batch = random_put(&mut cluster, key);
         propose(&mut cluster, 1, &batch);
@@ -204,7 +210,8 @@ pub fn fill_and_empty(small: &[u64], seed: u64) -> bool {
 /// Starts three replicas whose leader is 1, and writes until the log of 3 takes no more entries.
 /// Snapshots are lost, so that 3 has seen none.
 fn stall_a_follower(seed: u64) -> Cluster {
-    // A disk without a capacity holds no ballast, so its log gets stuck at once.
+    // A disk without a capacity has no preallocated reserve file to shrink, so the log gets stuck
+    // as soon as the disk is full.
     let mut cluster = Cluster::new(3, seed);
     cluster.node(3).has_reserve = true;
     cluster.reopen(3, false);

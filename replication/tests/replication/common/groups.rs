@@ -1,5 +1,8 @@
 //! Runs group members that follow a cluster map, with links that deliver in order. A change of the
 //! map takes effect at once, in place of Paxos, and reaches every connected node at its next tick.
+//!
+//! This is the harness for `GroupMember`, which adds forwarding and the cluster map to a bare Raft
+//! replica. It panics if a term has two leaders. The *plan* is the map's list of wanted replicas.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -50,8 +53,10 @@ pub struct Groups {
     pub without_maps: BTreeSet<u64>,
     /// The nodes whose stores neither flush nor compact.
     pub without_work: BTreeSet<u64>,
+    /// If false, changes of the map are dropped, as if its acceptors had no majority.
     pub is_map_available: bool,
     pub drops: LossRule,
+    /// The messages in flight, each with its sender and its receiver.
     pub queue: VecDeque<(u64, u64, PeerMessage)>,
     /// The bytes of the messages that each node has sent.
     pub sent: BTreeMap<u64, usize>,
@@ -169,7 +174,7 @@ impl Groups {
         self.change(&MapChange::RemoveReplica { group: GROUP, node: NodeId(id) });
     }
 
-    /// Rebuilds the group from `seed`, as `cluster recover` does.
+    /// Rebuilds the group from the log of the surviving node `seed`, as `cluster recover` does.
     pub fn recover(&mut self, seed: u64, others: &[u64]) {
         let placement = |id: &u64| {
             let Status { id: replica, directory, .. } = self.status(*id);
@@ -314,6 +319,8 @@ impl Groups {
         true
     }
 
+    /// Runs `count` rounds. Each delivers all messages and then ticks every node, which takes 10
+    /// ms.
     pub fn rounds(&mut self, count: usize) {
         for _ in 0..count {
             while !self.advance() {}

@@ -1,4 +1,8 @@
 //! Single decisions of the rules for founding and joining, each of which a canary breaks.
+//!
+//! A *canary* is a deliberate bug. `canaries.rs` runs each function with its canary and expects a
+//! panic, which is why they all take a seed. Node `a` has no cluster, and decides from its peers'
+//! replies. `Trigger::Round` is its periodic attempt, and `Trigger::Init` is `cluster init`.
 
 use strandline_replication::cluster::NodeEntry;
 use strandline_replication::cluster::joining::{
@@ -61,12 +65,14 @@ pub fn init_waits_for_a_node_whose_handshake_fails(_seed: u64) {
     assert_waits(&node('a', "ab", waiting(false)), &replies, Trigger::Init);
 }
 
+/// Cluster 7 has called the node but has no leader. Cluster 8 has one.
 pub fn a_called_node_prefers_the_living_cluster(_seed: u64) {
     let replies = replies([node('b', "abc", member(7, false)), node('c', "abc", member(8, true))]);
     let decision = decide_when_called(&node('a', "abc", called()), &replies, Trigger::Round, 0);
     assert_eq!(decision, Decision::Join(vec!["c:1".to_owned()]));
 }
 
+/// The only member of the calling cluster that answers is not in this node's `join` list.
 pub fn a_called_node_does_not_follow_a_stranger(_seed: u64) {
     let replies = replies([node('z', "az", member(7, true))]);
     assert_waits(&node('a', "ab", called()), &replies, Trigger::Round);
@@ -74,6 +80,8 @@ pub fn a_called_node_does_not_follow_a_stranger(_seed: u64) {
 
 pub fn a_clone_waits_for_a_stalled_process(_seed: u64) {
     let mut processes = Processes::default();
+    // Process 1 of node 2 is heard at time 0. One second later, process 2 asks for a link under the
+    // same id from another address. The first may only be stalled, so the second must wait.
     assert!(processes.accept(NodeId(2), 1, 0));
     assert!(matches!(processes.check_link(NodeId(2), 2, true, 1_000_000), Some(Verdict::Busy(_))));
 }

@@ -1,4 +1,8 @@
 //! Scenarios for the rules that a group member adds to Raft. Each fails with its rule's canary.
+//!
+//! A *canary* is a deliberate bug. `canaries.rs` runs these functions with one, and the tests in
+//! `group` run them without. `outcome(n)` runs `n` ticks of 10 ms, and returns `None` if the write
+//! is still undecided.
 
 use strandline_replication::Body;
 use strandline_replication::group::{Effects, Failure, Input, NodeId, PeerMessage, Refusal};
@@ -25,6 +29,8 @@ pub fn overtake_a_forward() {
     let position = groups.queue.iter().position(|(.., message)| is_forward(message));
     let forward = groups.queue.remove(position.unwrap()).unwrap();
 
+    // The forward is held back. Node 2 asks the leader about it, and the leader refuses a write
+    // that it has not seen.
     let lost = Failure::Refused(Refusal::LeaderUnreachable(NodeId(1)));
     assert_eq!(groups.outcome(20), Some(Err(lost)));
 
@@ -33,7 +39,8 @@ pub fn overtake_a_forward() {
     assert!(!groups.has(1, b"late"), "a refused write was executed");
 }
 
-/// Checks that the queries for a write do not end it while its commit takes long.
+/// Checks that a forwarded write keeps waiting while its commit is delayed, although the follower
+/// asks the leader about it meanwhile.
 pub fn query_a_slow_write() {
     let mut groups = start();
     groups.drops = Box::new(|_, _, message| is_append(message));
@@ -44,7 +51,8 @@ pub fn query_a_slow_write() {
     assert_eq!(groups.outcome(200), Some(Ok(b"slow".to_vec())));
 }
 
-/// Checks that a later broadcast reveals a loss, and so does a count.
+/// Checks that a replica notices a missed broadcast, which is numbered data that a leader sends
+/// outside the log. Broadcast 3 reveals that 2 is missing, and a count of 4 that 4 is missing.
 pub fn lose_broadcasts() {
     let mut groups = start();
     let term = groups.status(1).term.0;
@@ -64,13 +72,16 @@ pub fn lose_broadcasts() {
 pub fn broadcast_to_a_successor() {
     let mut groups = start();
     let term = groups.status(1).term.0;
+    // The top 16 bits name the recipient's generation: 1 here, while this replica has 0.
     let first = PeerMessage::Broadcast { term, serial: (1 << 48) + 1, bytes: Vec::new() };
 
     groups.step(2, Input::Received(NodeId(1), first));
     assert!(groups.missed_broadcasts.contains(&2));
 }
 
-/// Checks that frequent commits reach a follower late, unless it has clients.
+/// Checks that frequent commits reach a follower late, unless it has clients. A leader briefly
+/// holds back a *notice*, an append that carries only the commit index. Node 2 counts as having a
+/// client because it has forwarded a write.
 pub fn hold_notices() {
     let mut groups = start();
     groups.propose(2, &[b"client"]);

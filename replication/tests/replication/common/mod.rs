@@ -2,6 +2,10 @@
 //!
 //! Every entry that any replica applies is compared with what the others applied at the same index.
 //! Every acknowledged proposal must be among these entries.
+//!
+//! The harness also panics if a term has two leaders or a read is stale, so many tests need no
+//! assertion of their own. `Cluster` drives bare Raft replicas, and `groups::Groups` drives members
+//! that follow a cluster map. A *token* is the number that identifies a proposal or a read.
 #![allow(dead_code, unreachable_pub, unused_imports, clippy::unwrap_used)]
 
 pub mod blocked_task;
@@ -38,8 +42,8 @@ pub use recorder::{
 pub const DIR: &str = "/store";
 pub const TICK_US: u64 = 1000;
 
-/// The step of a slow sweep. Every case runs if `STRANDLINE_EXHAUSTIVE=1`, and every fifth
-/// otherwise.
+/// The step with which slow tests go through their seeds or crash points. Every case runs if
+/// `STRANDLINE_EXHAUSTIVE=1`, and every fifth otherwise.
 pub fn stride() -> usize {
     if std::env::var_os("STRANDLINE_EXHAUSTIVE").is_some_and(|value| value == "1") { 1 } else { 5 }
 }
@@ -109,6 +113,7 @@ pub struct Cluster {
     pub apply_speed: u32,
     /// The node whose apply tasks do not run; 0 for none.
     pub apply_hangs: u64,
+    /// The last token that was issued.
     pub token: u64,
     /// The time of the last round, if the replicas have clocks. A round takes [`TICK_US`].
     pub now_us: Option<u64>,
@@ -129,6 +134,7 @@ pub struct Cluster {
     pub leaders: BTreeMap<u64, u64>,
     /// The term and command that were applied at each index, by any replica.
     pub history: BTreeMap<u64, (u64, Vec<u8>)>,
+    /// The hash of the whole state, for each applied index at which `converge` has compared it.
     pub digests: BTreeMap<u64, u64>,
 }
 
@@ -220,6 +226,7 @@ impl Cluster {
     pub fn open(&mut self, id: u64) -> Result<(), Error> {
         let node = self.node(id);
         assert!(node.replica.is_none());
+        // Writes complete at once while the replica opens. Afterwards they wait for `turn_disks`.
         node.disk.set_stepped(false);
         node.applied = Applied::default();
         node.noted = 0;
@@ -407,6 +414,7 @@ impl Cluster {
         token
     }
 
+    /// Starts a linearizable read at a node, and returns its token.
     pub fn read(&mut self, id: u64) -> u64 {
         self.token += 1;
         self.reads.insert(self.token, self.acknowledged_index);

@@ -80,6 +80,8 @@ pub fn set(id: u64, role: MemberRole) -> MembershipChange {
     MembershipChange::Set(Member { id: ReplicaId(id), role })
 }
 
+/// Returns options with small sizes, so that a short test fills segments and memtables. There are
+/// no background threads, because the harness does their work.
 pub fn options(id: u64, members: &[Member], seed: u64) -> Options {
     let mut db = EngineOptions { background: false, ..EngineOptions::default() };
     db.wal.segment_size = 64 << 10;

@@ -1,4 +1,8 @@
 //! The steps of which most scenarios consist.
+//!
+//! These extend the test harness `Cluster` of the parent module. A *round* ticks every node once
+//! and advances the network and the disks. In `crash` and `reopen`, `true` cuts the power and
+//! `false` kills only the process. Each method that waits runs rounds, and panics after 2,000.
 
 use strandline_replication::{
     Body, Envelope, Event, MemberRole, MembershipChange, Message, Options, Outcome, ReplicaId,

@@ -1,4 +1,8 @@
 //! A group whose writers are faster than one of its voters.
+//!
+//! The leader must limit the writers to the speed of a slow voter, but stop waiting for one that
+//! hangs. `group/throttle.rs` and `canaries.rs` run these scenarios. A tick is 10 ms, so the writer
+//! wants 8 MB/s, and a link that carries two entries per tick has 4 MB/s.
 
 use std::collections::VecDeque;
 
@@ -40,7 +44,8 @@ struct Load {
 }
 
 impl Load {
-    /// Runs ticks in which the writer wants to add four entries and the link carries `carried`.
+    /// Runs `ticks` ticks. In each, the writer wants to add four entries, and the link carries
+    /// `carried` entries.
     fn run(&mut self, groups: &mut Groups, ticks: usize, carried: usize) {
         let wanted = 4 * ENTRY_LEN as u64;
         for _ in 0..ticks {
@@ -95,6 +100,7 @@ fn lag_of_node_3(groups: &Groups) -> u64 {
 pub fn wait_behind_the_appends_to_a_slow_voter() {
     let mut groups = start(&[], 4 << 20);
     let mut load = Load::default();
+    // A proposer does not time out while this timestamp keeps advancing.
     let busy_us = |groups: &Groups| groups.running[&3].shared().busy_us();
 
     load.run(&mut groups, 100, 2);
@@ -129,7 +135,8 @@ pub fn follow_a_slow_voter() {
         assert!(rate.is_some_and(|rate| (3 * MIB..5 * MIB).contains(&rate)), "{rate:?}");
     }
 
-    // Node 3 still answers heartbeats.
+    // The link now carries no entries, but node 3 still answers heartbeats. The limit stays at 1
+    // MiB/s or more, and is lifted once the voter counts as hung.
     load.run(&mut groups, 250, 0);
     assert!(rates(&groups)[1].is_some_and(|rate| rate >= MIB));
     load.run(&mut groups, 130, 0);

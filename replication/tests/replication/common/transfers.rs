@@ -1,4 +1,5 @@
-//! Scenarios in which a follower needs a snapshot while writes go on.
+//! Scenarios in which a follower needs a snapshot while writes go on. The tests in `snapshot` share
+//! them with `canaries.rs`.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -46,6 +47,8 @@ pub fn left_behind(cluster: &mut Cluster) -> (u64, u64) {
     (leader, away)
 }
 
+/// Partitions `away` and writes until the leader has trimmed the next entry that `away` needs. Then
+/// heals the partition.
 pub fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
     cluster.isolate(away);
     let last = cluster.status(away).last.0;

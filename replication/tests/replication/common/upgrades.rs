@@ -1,6 +1,11 @@
 //! Three controllers whose programs are replaced while the cluster version is raised.
 //!
 //! After every step, no running node may be older than a version that any node has activated.
+//!
+//! A *controller* is the part of a node that decides the cluster map. A raise first makes the new
+//! version *required*, which locks old programs out. Once all nodes have saved that, it becomes
+//! *active*, and its formats may be written. `group/upgrades.rs` and `canaries.rs` run these
+//! scenarios.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -21,6 +26,7 @@ pub const NEW: ClusterVersion = ClusterVersion(2);
 const DIR: &str = "/node";
 const TICK_US: u64 = 50_000;
 
+/// The three nodes and the messages between them.
 pub struct Site {
     disks: BTreeMap<u64, Arc<SimulatedDisk>>,
     running: BTreeMap<u64, (Controller, ClusterVersion)>,

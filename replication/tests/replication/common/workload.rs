@@ -4,6 +4,8 @@
 //! tasks, and the rate of crashes, partitions and leadership transfers. The harness checks that
 //! each term has one leader and each index one entry, that no acknowledged entry is lost and no
 //! read is stale, and that all replicas converge once the faults end.
+//!
+//! `api/random.rs` and `canaries.rs` run it. All probabilities are per thousand.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use strandline_replication::{Event, ReplicaId};
@@ -27,6 +29,7 @@ pub fn run(seed: u64) -> (usize, u64) {
         cluster.add(options);
     }
     let filler = vec![1; if is_small { 2000 } else { 300 }];
+    // Each fault is off for half of the seeds, and otherwise has a random rate below `most`.
     let fault = |cluster: &mut Cluster, most: u32| match cluster.random.chance(500) {
         true => 0,
         false => u32::try_from(cluster.random.below(u64::from(most))).unwrap(),

@@ -1,4 +1,9 @@
 //! Repair of corrupt log segments with entries from peers.
+//!
+//! `corrupt_log::segment(cluster, node, number)` damages the bytes from 20 to 44 KiB of a segment.
+//! A *group* is the records of one WAL write. A *round* ticks every node once and advances the
+//! network and the disks. In `crash` and `reopen`, `true` cuts the power and `false` kills only the
+//! process.
 
 use std::path::Path;
 
@@ -7,7 +12,8 @@ use strandline_replication::{Body, Event, Index, RaftReplica, Term};
 use crate::common::corrupt_log::{self, LogGroup};
 use crate::common::{Applied, Cluster, DIR, Recorder};
 
-/// A cluster whose memtables are so large that nothing is flushed.
+/// A cluster whose memtables are so large that nothing is flushed. Each node verifies `scrub_len`
+/// bytes per tick in the background.
 fn cluster(seed: u64, scrub_len: u64) -> Cluster {
     let mut cluster =
         Cluster::of(&[1, 2, 3], seed, |options| options.db.engine.memtable_size = 8 << 20);
@@ -102,6 +108,8 @@ fn entries_are_supplied_only_next_to_a_matching_entry() {
     cluster.converge();
     let asker = cluster.follower();
     let term = cluster.status(leader).term;
+    // Requests the entries 5 and 6, naming the terms of the entries 4 and 7. Returns how many
+    // entries the leader supplies.
     let mut given = |before_term, end_term| {
         cluster.queue.clear();
         let (first, end) = (Index(5), Index(7));
@@ -132,6 +140,8 @@ fn a_log_without_any_valid_entry_opens() {
         cluster.propose(1, &[&at.to_le_bytes(), &[7; 1000]]);
         cluster.replica(1).engine().work().unwrap();
         while cluster.disk(1).complete_one().is_some() {
+            // After each write, damage the first segment on a copy of the disk, and open the copy.
+            // Some copies are taken just as the second segment starts.
             let disk = cluster.disk(1).fork(1);
             disk.kill();
             disk.set_stepped(false);
@@ -169,6 +179,7 @@ fn cluster_with_large_log(seed: u64) -> (Cluster, [u64; 3]) {
     (cluster, [leader, others[0], others[1]])
 }
 
+/// Proposes about 22 MB, so that the oldest entries leave the cache and must be read from the disk.
 fn propose_much(cluster: &mut Cluster, leader: u64, between: impl Fn(&mut Cluster)) {
     for at in 0..450_u32 {
         cluster.propose(leader, &[&at.to_le_bytes(), &[5; 50_000]]);
@@ -211,6 +222,7 @@ fn a_leader_that_cannot_read_an_unreplicated_entry_resigns() {
 /// whole range that the other requests, so each must supply the part that it can.
 #[test]
 fn replicas_with_interleaved_corruption_repair_each_other() {
+    // Each pair is a node and its corrupt groups, counted from the middle of the log.
     for corrupt_groups in [[(1, [1, 3]), (2, [2, 4])], [(1, [1, 2]), (2, [3, 5])]] {
         let mut cluster = cluster(11, 0);
         fill(&mut cluster);

@@ -1,4 +1,9 @@
 //! Replacement of a corrupt state with a snapshot from the leader.
+//!
+//! The *state* is the tables, the manifest and `CURRENT`. `fill` writes until the logs are trimmed,
+//! so that only a snapshot can restore a damaged state. In a table, byte 60 is in the first data
+//! block and byte `len - 9` is in the footer. `crash(id, true)` cuts the power, and `false` kills
+//! only the process.
 
 use std::path::Path;
 
@@ -34,6 +39,8 @@ fn corruption_in_any_state_file_is_repaired() {
             }
             let context = format!("{} of {len} bytes, kind {kind}", path.display());
             cluster.open(id).unwrap();
+            // The log is intact, so the replacement must neither lower the term nor mark the
+            // replica as having lost entries.
             let hard = cluster.replica(id).hard_state();
             read_all(&cluster, id);
             cluster.step(id, Event::Tick);

@@ -1,4 +1,9 @@
 //! A state with unreadable sectors is replaced like a corrupt one.
+//!
+//! The *state* is the tables, the manifest and `CURRENT`. `fill` writes until the logs are trimmed,
+//! so that only a snapshot can restore a damaged state. In a table, byte 60 is in the first data
+//! block and byte `len - 9` is in the footer. `crash(id, true)` cuts the power, and `false` kills
+//! only the process.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,6 +25,7 @@ fn check_replaced(cluster: &mut Cluster, id: u64, path: &Path, context: &str) {
     // `CURRENT` is replaced by a file of the same name.
     let is_current = path.ends_with("CURRENT");
     assert!(is_current || !disk.exists(path).unwrap(), "{context}: it is still there");
+    // A corrupt file is kept as `*.aside-1` for inspection, but an unreadable one is not.
     let kept =
         disk.files().into_iter().filter(|file| file.path.to_string_lossy().contains("aside"));
     assert_eq!(kept.count(), 0, "{context}: an unreadable file is not kept");
@@ -43,6 +49,8 @@ fn any_unreadable_state_file_is_replaced() {
     }
     fill(&mut cluster);
     let mut count = 0;
+    // The replica is closed for the kinds 0 to 2, and open for 3 to 5. `kind % 3` selects the
+    // offset.
     for kind in 0..6 {
         let places = files(&cluster, cluster.follower()).len();
         for place in 0..places {
@@ -66,6 +74,7 @@ fn any_unreadable_state_file_is_replaced() {
             }
             let before = replaced(&cluster, id);
             let hard = cluster.replica(id).hard_state();
+            // A read finds the fault in half of the files. The others are left to the scrub.
             if place % 2 == 0 {
                 read_all(&cluster, id);
                 cluster.step(id, Event::Tick);
@@ -93,6 +102,7 @@ fn a_leader_that_cannot_read_its_snapshot_resigns() {
     let mut cluster = cluster(23);
     fill(&mut cluster);
     let (leader, id) = cluster.elect_with_follower();
+    // The manifest is the last file. Without it, the follower needs a snapshot.
     let manifest = files(&cluster, id).pop().unwrap().0;
     let (path, len) = tables(&cluster, leader)[0].clone();
     for offset in (0..len).step_by(512) {
@@ -142,6 +152,7 @@ fn a_sole_replica_reports_the_unreadable_sector() {
     let (path, len) = tables(&cluster, 1)[0].clone();
     let disk = cluster.disk(1).clone();
     cluster.crash(1, true);
+    // A bad data block fails only the reads that need it. Its sector of 512 bytes starts at 1024.
     disk.make_unreadable(&path, 1030);
     cluster.open(1).unwrap();
     let error = cluster.replica(1).engine().digest().unwrap_err().to_string();
@@ -150,6 +161,7 @@ fn a_sole_replica_reports_the_unreadable_sector() {
     assert!(!is_corrupt(&cluster, 1) && cluster.nodes[&1].stopped.is_none());
     write(&mut cluster, 3);
     cluster.crash(1, true);
+    // A bad footer prevents opening.
     disk.make_unreadable(&path, len - 9);
     let error = cluster.open(1).unwrap_err().to_string();
     let sector = (len - 9) / 512 * 512;
@@ -199,6 +211,7 @@ fn an_unreadable_checkpoint_is_replaced_by_a_newer_one() {
     cluster.heal();
     cluster.until("the transfer has started", |cluster| cluster.status(away).receiving.is_some());
     cluster.isolate(away);
+    // Write until compaction has replaced one of the tables that are being sent.
     let pinned = tables(&cluster, leader);
     let old = |cluster: &Cluster| -> Option<PathBuf> {
         let current = tables(cluster, leader);

@@ -1,4 +1,9 @@
 //! The outcome of a write whose messages are lost. Node 1 leads at first.
+//!
+//! A follower sends a write to the leader in a `Forward`, and asks with a `ForwardQuery` if no
+//! `ForwardReply` comes. `Refused` promises that the write has had no effect, and `Unknown`
+//! promises nothing. `outcome(n)` runs `n` ticks of 10 ms, and returns `None` if the write is still
+//! undecided. The test machine replies with the commands themselves.
 
 use strandline_replication::group::{Failure, Input, NodeId, PeerMessage, Refusal};
 use strandline_replication::{Body, ReplicaId};

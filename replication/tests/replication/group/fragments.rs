@@ -1,4 +1,7 @@
 //! Large entries are logged in fragments. Node 1 leads at first.
+//!
+//! Each replica stores the fragments in a keyspace until a last entry joins and executes them.
+//! `outcome(n)` runs `n` ticks of 10 ms, and returns `None` if the write is still undecided.
 
 use strandline_engine::{Batch, KeyspaceId, Range, Read};
 use strandline_replication::Body;
@@ -40,6 +43,7 @@ fn no_append_has_a_large_entry_and_its_proposal_gets_every_reply() {
     let write = [b"before", LARGE, &other, b"after"];
     for (id, witnesses) in [(1, &[][..]), (2, &[]), (2, &[3])] {
         let mut groups = start(witnesses);
+        // Drop every append with a large entry, so that the write can succeed only in fragments.
         groups.drops = Box::new(|_, _, message| match message {
             PeerMessage::Raft(envelope) => match &envelope.message.body {
                 Body::Append { entries, .. } => {
@@ -91,6 +95,8 @@ fn a_deposed_leader_refuses_its_large_entry_and_the_next_term_discards_the_fragm
     assert!((1..=3).all(|id| !groups.has(id, LARGE) && stored_fragments(&groups, id) == 0));
 }
 
+/// An entry of 4 MiB or more lengthens the election timeout for a while, because applying it delays
+/// heartbeats. A closed connection must still cause an election promptly.
 #[test]
 fn a_leader_may_pause_after_a_heavy_entry_but_is_replaced_if_it_hangs_or_ends() {
     let mut batch = Batch::new();
@@ -98,6 +104,7 @@ fn a_leader_may_pause_after_a_heavy_entry_but_is_replaced_if_it_hangs_or_ends() 
     let leader_after = |groups: &mut Groups, rounds: usize| {
         for _ in 0..rounds {
             for member in groups.running.values_mut() {
+                // This updates the election timeout. A real driver calls it on each tick.
                 member.follow_round_trips(&Default::default());
             }
             groups.rounds(1);
@@ -138,6 +145,8 @@ fn a_follower_gives_a_large_proposal_a_limited_time_to_travel() {
     });
     groups.propose(2, &[&key[..]; 16]);
 
+    // A proposer does not time out while `busy_us` advances. It must advance just after the
+    // proposal, and no longer a second later.
     let waits = [2, 100].map(|rounds| {
         groups.rounds(rounds);
         let before = groups.running[&2].shared().busy_us();

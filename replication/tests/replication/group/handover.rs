@@ -1,4 +1,8 @@
 //! A member that resigns, stops, leaves or is deposed. Node 1 leads at first.
+//!
+//! A round is one tick of 10 ms. A node in `frozen` is not stepped, and one in `apart` is
+//! partitioned. The bodies of the first tests are in `member_rules`, because `canaries.rs` runs
+//! them too.
 
 use strandline_replication::ReplicaId;
 use strandline_replication::group::{Input, NodeId};
@@ -20,7 +24,8 @@ fn a_node_that_leaves_the_cluster_refuses_writes() {
     member_rules::write_on_a_leaving_node();
 }
 
-/// Regression test: the successor took it for dead, so it had no time to hand over its clients.
+/// Regression test: a new leader that had not heard from the leaving one took it for dead, and
+/// removed it at once. The leaving node then had no time to finish its clients' requests.
 #[test]
 fn a_leader_that_leaves_gets_its_grace_period_before_its_successor_has_heard_it() {
     let mut groups = start();
@@ -42,6 +47,7 @@ fn a_member_that_reaches_nobody_closes_at_its_deadline() {
     groups.propose(2, &[b"undecided"]);
     groups.step(2, Input::Stop);
 
+    // The deadline is 500 ms, or 50 rounds.
     groups.rounds(49);
     assert!(!groups.running[&2].may_close());
     groups.rounds(1);

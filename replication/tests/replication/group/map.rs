@@ -1,4 +1,7 @@
 //! Replicas take their identity from the cluster map, and the leader follows the map's plan.
+//!
+//! The *plan* lists the wanted replicas of a group. A new directory gets a replica id of a higher
+//! *generation*. A replica that the map no longer lists is *fenced*, and neither votes nor serves.
 
 use strandline_disk::Disk as _;
 use strandline_replication::cluster::ClusterMap;
@@ -14,6 +17,7 @@ fn an_unusable_directory_is_set_aside_and_replaced() {
     assert!(groups.write(1, b"kept"));
     groups.stop(2);
     let path = common::group_file("hard-state");
+    // Corrupt both copies of the hard state, so that the replica has lost its identity and vote.
     for at in [33, 4096 + 33] {
         groups.disks[&2].flip_bit(&path, 8 * at);
     }
@@ -43,6 +47,7 @@ fn a_cluster_that_is_founded_again_exchanges_no_messages_with_the_first() {
     placement.directory = Some(groups.status(1).directory);
     groups.step(1, Input::Map(second.into()));
     groups.rounds(50);
+    // Node 2 now has a majority only if node 1, which is in the other cluster, answers it.
     groups.stop(3);
     assert!(!groups.write(2, b"unsafe"), "the empty node has acknowledged under its old id");
 }
@@ -77,7 +82,8 @@ fn a_leader_that_is_removed_transfers_leadership_first() {
     assert_eq!(groups.status(1).participation, Participation::Fenced);
 }
 
-/// The leader fails for good after each message of a promotion in turn.
+/// The leader fails for good after each message in turn, while it promotes the learner 4 to a
+/// voter. `settle` panics unless the others elect a leader and finish the promotion.
 #[test]
 fn a_leader_is_elected_if_the_last_one_fails_during_a_promotion() {
     for delivered in (0..40).step_by(common::stride()) {

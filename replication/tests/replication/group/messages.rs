@@ -1,4 +1,8 @@
 //! The messages of a leader that Raft does not repeat, and those that it holds back.
+//!
+//! A *broadcast* is data that a leader sends outside the log, so a replica must report one that it
+//! has missed. A *notice* is an append that carries only the commit index. The bodies of the tests
+//! are in `member_rules`, because `canaries.rs` runs them too.
 
 use crate::common::member_rules;
 

@@ -1,4 +1,8 @@
 //! The route `chain`, the commit rule `all`, and the preferred leader of a new group.
+//!
+//! With `chain`, entries pass from node to node. With `all`, a commit waits for the whole *in-sync
+//! set*, which the cluster map records. A round is one tick of 10 ms, and a node in `frozen` is not
+//! stepped. `write(groups, node, n)` waits for `n` election timeouts.
 
 use strandline_engine::EngineOptions;
 use strandline_replication::cluster::{CommitRule, MapChange, Mode, ModeChange, Route};
@@ -34,6 +38,7 @@ fn outcome(groups: &mut Groups, timeouts: usize) -> Option<Result<(), Failure>> 
     groups.outcome(timeouts * ELECTION_TICKS).map(|outcome| outcome.map(drop))
 }
 
+/// The sender and the receiver of each link on which entries travel, as node 1 sees them.
 fn hops(groups: &Groups) -> Vec<(u64, u64)> {
     groups.running[&1].mode_status().hops.iter().map(|hop| (hop.from.0, hop.to.0)).collect()
 }
@@ -156,6 +161,8 @@ fn a_follower_with_an_old_map_acknowledges_no_write_that_has_too_few_copies() {
     let mode = Mode { commit: CommitRule::All, min_in_sync: 3, ..Mode::default() };
     let mut groups = start(3, &[], mode);
     groups.frozen.insert(3);
+    // Node 2 learns neither that the set has shrunk nor the leader's reply. It must not conclude
+    // from its own log that the write has succeeded.
     groups.without_maps.insert(2);
     groups.drops = Box::new(|_, _, message| matches!(message, PeerMessage::ForwardReply { .. }));
     assert_eq!(write(&mut groups, 2, 8), None);
@@ -176,6 +183,7 @@ fn a_new_group_returns_to_a_preferred_leader_that_has_resigned_only_after_its_re
     groups.rounds(4 * ELECTION_TICKS);
     assert!(groups.running[&2].is_leader());
 
+    // To node 2, a restart of node 1 looks like a suspicion that ends.
     groups.step(2, Input::Suspected([node].into()));
     groups.step(2, Input::Suspected([].into()));
     groups.rounds(2 * ELECTION_TICKS);
@@ -224,6 +232,8 @@ fn a_preferred_leader_does_not_lead_while_its_disk_is_full() {
 #[test]
 fn the_first_set_is_recorded_once_every_replica_knows_the_new_rule() {
     let mut groups = start(5, &[], Mode::default());
+    // Node 4 cannot learn of the new rule, so the switch stays pending and a majority still
+    // commits.
     groups.frozen.insert(4);
     let change =
         ModeChange { commit: Some(CommitRule::All), min_in_sync: Some(3), ..ModeChange::default() };

@@ -1,5 +1,9 @@
 //! The plan of `cluster recover`: which majority is lost, and which survivor the group continues
 //! from.
+//!
+//! There are two majorities. If that of the *acceptors*, which decide the cluster map, is lost, the
+//! plan *forces* a new map without Paxos. If that of a group is lost, the group is rebuilt from one
+//! survivor, its *seed*.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +47,7 @@ fn a_group_with_a_majority_is_left_alone_when_the_acceptors_are_lost() {
 fn a_group_continues_from_its_most_up_to_date_survivor() {
     let mut groups = Groups::start(5, &[]);
     groups.transfer(3);
+    // Node 1 misses the write, so node 2 will be the only survivor that has it.
     groups.apart.insert(1);
     assert!(groups.write(3, b"late"));
     for id in 3..=5 {
@@ -82,7 +87,9 @@ fn a_replica_that_has_received_nothing_is_not_a_copy() {
     assert!(plan.groups.is_empty() && plan.without_copy == [GROUP], "{plan:?}");
 }
 
-/// A version that no survivor has seen may have given the id to a directory that has voted with it.
+/// A replica id is *unclaimed* until the map binds it to a directory. A map version that no
+/// survivor has seen may have done so, and that directory may have voted. A forced map must
+/// therefore replace the id with one of a much later generation.
 #[test]
 fn a_forced_map_gives_no_unclaimed_id_to_a_directory() {
     let mut groups = Groups::start(3, &[]);

@@ -1,4 +1,9 @@
 //! The rate to which a group limits its writers.
+//!
+//! A follower reports the bytes per second that it sustains in a `Backlog`, which expires unless it
+//! is repeated. The leader, node 1, sends all nodes the resulting limit. The *floor* is 1 MiB/s,
+//! the lowest limit that a follower can impose if there is a quorum without it. `start` takes the
+//! witnesses and the memtable size.
 
 use strandline_replication::group::{Backlog, Input, NodeId, PeerMessage};
 
@@ -63,6 +68,7 @@ fn the_rate_of_a_follower_is_divided_among_the_nodes_whose_writers_wait() {
 #[test]
 fn a_follower_whose_flushes_lag_slows_the_leader_until_they_count_as_hung() {
     let mut groups = start(&[], 256 << 10);
+    // Node 3 stops flushing. Write until its own engine demands a limit.
     groups.without_work.insert(3);
 
     for number in 0..=u8::MAX {

@@ -1,4 +1,9 @@
 //! Raising the cluster version.
+//!
+//! A raise first makes the new version *required*, which locks old programs out. It becomes
+//! *active* once all nodes have saved that. `Site::rolled(seed)` starts three nodes with the new
+//! program and the old cluster version. `restart` returns false if the program refuses the
+//! directory.
 
 use strandline_replication::cluster::Formats;
 
@@ -12,8 +17,10 @@ fn the_version_is_raised_only_if_every_node_runs_the_new_program() {
 #[test]
 fn a_node_that_is_rolled_back_during_a_raise_stops_and_delays_the_new_formats() {
     let mut site = Site::rolled(1);
+    // No time passes before the raise, so node 1 still believes that node 3 has the new program.
     assert!(site.restart(3, OLD));
     assert_eq!(site.raise(), Ok(Formats { required: NEW, active: OLD }));
+    // Node 3 has stopped on learning of the requirement.
     assert_eq!(site.formats(3), None);
     assert!(!site.restart(2, OLD));
 

@@ -1,4 +1,9 @@
 //! Groups of two full voters and a witness.
+//!
+//! The *witness*, node 3, votes and stores the log but has no data. If the leader fails while the
+//! other voter lags, that voter can get the missing entries only from the witness. A *round* ticks
+//! every node once and advances the network and the disks. In `crash` and `reopen`, `true` cuts the
+//! power and `false` kills only the process.
 
 use strandline_replication::{Body, Envelope, Event, Index, RecoveryStatus, ReplicaId, Term};
 
@@ -58,6 +63,7 @@ fn a_witness_keeps_the_entries_before_the_corruption() {
         cluster.status(3).recovery_status == RecoveryStatus::Normal
     });
     cluster.rounds(50);
+    // The lagging voter can now be elected only if the witness still has the entries that it lacks.
     cluster.crash(leader, true);
     cluster.open(other).unwrap();
     cluster.await_leader(other);

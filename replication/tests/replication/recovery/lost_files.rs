@@ -1,4 +1,8 @@
 //! Replicas detect missing or unreadable files and recover their contents.
+//!
+//! To *scrub* is to verify checksums in the background. A *round* ticks every node once and
+//! advances the network and the disks. In `crash` and `reopen`, `true` cuts the power and `false`
+//! kills only the process.
 
 use crate::common::corrupt_state::{check_valid, cluster, fill, replaced, tables, write};
 use crate::common::{Cluster, group_file, remove_files};
@@ -17,10 +21,13 @@ fn a_leader_scrubs_its_tables_after_a_rejected_snapshot() {
     let (path, len) =
         tables(&cluster, leader).into_iter().find(|one| !before.contains(one)).unwrap();
     cluster.crash(leader, false);
+    // The offset is in bits, so this is the middle of the table.
     cluster.disk(leader).flip_bit(&path, 4 * len);
     cluster.open(leader).unwrap();
     let other = cluster.elect();
     cluster.transfer(other, leader);
+    // The follower rejects the snapshot. The leader must then find its own corruption, and have its
+    // state replaced.
     cluster.open(id).unwrap();
     cluster.until("replaced", |cluster| replaced(cluster, leader) == 1);
     check_valid(&mut cluster, id, "filled");

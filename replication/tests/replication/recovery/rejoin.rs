@@ -1,4 +1,11 @@
 //! The rejoin rules: replicas that restart after losing synced data.
+//!
+//! Such a replica is *recovering*. It may have forgotten entries that it has acknowledged, so its
+//! vote normally counts only if all voters agree. The rules are in the replication crate's `rejoin`
+//! module. A *run* lasts from one start of a replica to the next.
+//!
+//! A *round* ticks every node once and advances the network and the disks. In `crash` and `reopen`,
+//! `true` cuts the power and `false` kills only the process.
 
 use strandline_disk::simulated::Fault;
 use strandline_replication::{Event, RecoveryStatus, ReplicaId, Role};
@@ -28,7 +35,8 @@ fn a_silently_rolled_back_log_catches_up() {
     cluster.converge();
 }
 
-/// Commits entries, and lets the log save its watermark. The last segment holds all of them.
+/// Commits entries, and lets the log save its watermark, the file that later proves that synced
+/// writes are missing. The last segment holds all of them.
 fn commit_and_rest(cluster: &mut Cluster, leader: u64) {
     for id in cluster.ids() {
         if let Some(replica) = &cluster.nodes[&id].replica {
@@ -54,9 +62,11 @@ fn a_lagging_peer_gets_a_quorum_after_a_power_cut_but_not_after_lost_writes() {
         cluster.disk(damaged).lose_durable_writes(lost_writes);
 
         cluster.open(damaged).unwrap();
+        // A second restart must not make the replica forget that it has lost writes.
         cluster.reopen(damaged, true);
         cluster.open(lagging).unwrap();
         cluster.rounds(500);
+        // After lost writes, only the old leader has all committed entries, so these two must wait.
         assert_eq!(cluster.leader().is_some(), lost_writes == 0);
 
         cluster.open(leader).unwrap();
@@ -145,6 +155,7 @@ fn the_recovery_status_is_saved_before_the_log_is_reset() {
     cluster.crash(1, true);
     corrupt_log::tail(&cluster, 1, 2);
     let corrupt = cluster.disk(1).clone();
+    // Cut the power at each disk operation of the opening in turn, until an opening completes.
     for at in 1.. {
         let disk = corrupt.fork(at);
         disk.fail_at(disk.operations() + at, Fault::PowerCut);
@@ -206,6 +217,8 @@ fn votes_for_an_earlier_run_do_not_count() {
     cluster.step(candidate, Event::Lost(ReplicaId(leader)));
     cluster.queue.clear();
     cluster.step(candidate, Event::Campaign);
+    // Keep the pre-vote requests in `before`, and the real ones in `real`. Both describe the whole
+    // log.
     let before: Vec<_> = cluster.queue.iter().cloned().collect();
     while cluster.status(candidate).role != Role::Candidate {
         cluster.deliver_one();

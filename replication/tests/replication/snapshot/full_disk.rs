@@ -1,4 +1,9 @@
 //! Groups whose own data fills the disks of some or all replicas.
+//!
+//! `fill_and_empty(nodes, seed)` gives those nodes small disks, overfills them, deletes the data
+//! and checks that writes resume. It returns whether the leader, node 1, has refused any write. The
+//! *reserve* is the space that a store keeps for flushes and compactions. A follower is *stalled*
+//! if its log can take no entries.
 
 use strandline_replication::{Body, Event, PeerState, PeerStatus, Refusal};
 

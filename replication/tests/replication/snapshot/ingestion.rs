@@ -1,4 +1,8 @@
 //! Replicas that are interrupted while they prepare or apply an ingestion.
+//!
+//! An *ingestion* is a bulk load. Its rows are first *staged* in a keyspace of their own through
+//! the log. A replica may *prepare* their tables in advance. One last entry adds the tables and
+//! drops the staging keyspace, so `has_keyspace(STAGING)` means that this entry is not applied yet.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +33,7 @@ fn pair(number: u64) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl Staged {
+    /// With `has_reserve`, the replicas keep a reserve of disk space and report a full disk.
     fn new(has_reserve: bool) -> Self {
         let mut cluster = cluster_with(1, |_| {});
         for id in cluster.ids() {
@@ -86,6 +91,7 @@ impl Staged {
         disk.set_capacity(Some(disk.used() + len));
     }
 
+    /// Skips the pause after which a replica retries an ingestion that has lacked space.
     fn end_pause(&mut self, id: u64) {
         self.cluster.disk(id).advance_clock(Duration::from_secs(60));
         self.cluster.rounds(3);
@@ -111,8 +117,8 @@ impl Staged {
     }
 }
 
-/// Regression test: the replica stopped. With more room it gets further, from the first sorted run
-/// to the flush.
+/// Regression test: a full disk during an ingestion stopped the replica. Each iteration leaves 6
+/// KiB more room, so that the disk fills at a later step, until the ingestion fits.
 #[test]
 fn a_replica_without_room_for_an_ingestion_recovers_by_itself() {
     for is_prepared in [false, true] {

@@ -1,4 +1,9 @@
 //! Installing snapshots on replicas that cannot catch up from the log.
+//!
+//! A *round* ticks every node once and advances the network and the disks. In `crash` and `reopen`,
+//! `true` cuts the power and `false` kills only the process. `converge` panics unless all running
+//! replicas reach the same state. `hangs` is the id of the node whose log writes do not complete,
+//! or 0.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +43,7 @@ fn a_snapshot_survives_crashes_of_either_side() {
     let mut installed = 0;
     for seed in (0..40).step_by(common::stride()) {
         let (mut cluster, leader, away) = left_behind(seed, 3);
+        // These are chances per thousand messages.
         cluster.loss = 100;
         cluster.duplication = 100;
         cluster.reordering = 500;
@@ -58,6 +64,8 @@ fn a_snapshot_survives_crashes_of_either_side() {
         cluster.settle();
         installed += u64::from(cluster.status(away).first.0 > 1);
     }
+    // More than half of the seeds that have run must end with a trimmed log, as a snapshot leaves
+    // it.
     assert!(installed * u64::try_from(common::stride()).unwrap() > 20, "{installed}");
 }
 
@@ -111,6 +119,7 @@ fn a_snapshot_is_installed_while_log_writes_hang() {
 fn an_installation_that_fills_the_disk_keeps_the_entries_in_flight() {
     let (mut cluster, _, away) = left_behind_with_hanging_writes(0);
     let before = cluster.status(away);
+    // Fail the disk operation that follows the first sync of the installation code.
     cluster.disk(away).watch_syncs(|disk, caller| {
         let is_installing = caller.is_some_and(|caller| caller.file().ends_with("install.rs"));
         if is_installing && disk.counters().faults == 0 {
@@ -126,7 +135,9 @@ fn an_installation_that_fills_the_disk_keeps_the_entries_in_flight() {
     cluster.converge();
 }
 
-/// The snapshot must list the new member, and the leader hears from it again and again meanwhile.
+/// A snapshot for a new member must list that member, so the leader needs a flush first. No flush
+/// runs in the loop below. If the leader sealed another memtable for each message from the member,
+/// its engine would stall.
 #[test]
 fn a_slow_flush_for_a_new_member_does_not_stall_writes() {
     let (mut cluster, leader, _) = left_behind(1, 5);
@@ -176,7 +187,8 @@ fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
     assert_eq!(cluster.status(away).unusable_snapshot, None);
 }
 
-/// The manifest's header ends in its own CRC, so the CRC of the whole file does not change.
+/// Rewrites the version in a manifest, which is file 0 of a snapshot. The manifest's header ends in
+/// its own CRC, so the CRC of the whole file does not change.
 fn with_format_version(manifest: &[u8], version: u16) -> Vec<u8> {
     let mut bytes = manifest.to_vec();
     bytes[8..10].copy_from_slice(&version.to_le_bytes());
@@ -211,7 +223,8 @@ fn write_to_any_leader(cluster: &mut Cluster, rounds: u32, command: &[u8]) -> us
     cluster.acknowledged.len() - before
 }
 
-/// If the retained entries were kept, they would block all writes, and eventually elections.
+/// A replica retains flushed entries for lagging peers. On a full disk it must trim them, or they
+/// would block all writes, and eventually elections.
 #[test]
 fn a_full_disk_reclaims_the_log_retained_for_peers() {
     let mut cluster = Cluster::new(3, 6);

@@ -1,4 +1,8 @@
 //! Snapshot transfers: resuming, reusing files, and how long the leader keeps a checkpoint.
+//!
+//! `away` is the follower that needs the snapshot. It has installed one when its log's `first`
+//! index is beyond its former `last`. A *round* ticks every node once and advances the network and
+//! the disks. In `crash` and `reopen`, `true` cuts the power and `false` kills only the process.
 
 use std::collections::VecDeque;
 
@@ -165,7 +169,8 @@ fn a_dead_receiver_does_not_pin_files_and_log_for_ever() {
         fill(&mut cluster, leader, 10);
         longest = longest.max(cluster.replica(leader).engine().log().stats().live_bytes);
     }
-    // The log may pass its limit by two segments before the next tick.
+    // During a transfer, the limit is `4 * retention_bytes_max + 2 * snapshot_len`. The log may
+    // pass it by two segments before the next tick.
     let limit = 4 * (128 << 10) + 2 * snapshot_len;
     assert!(longest <= limit + (128 << 10), "{longest} bytes, with a limit of {limit}");
     cluster.rounds(1200);
@@ -185,6 +190,7 @@ fn the_leader_waits_for_a_slow_verification() {
         let transfer = cluster.status(away).receiving;
         transfer.is_some_and(|transfer| transfer.bytes == transfer.bytes_total)
     });
+    // Verification advances on the receiver's ticks. Give it one tick for every 200 of the leader.
     cluster.paused = away;
     let installed = (0..60).find(|_| {
         cluster.rounds(200);
@@ -270,6 +276,7 @@ fn slow_chunks_are_not_sent_repeatedly() {
                 matches!(envelope.message.body, Body::Snapshot(SnapshotBody::Chunk { .. }))
             });
             cluster.queue = rest;
+            // Delay every chunk by 30 ticks, which is three election timeouts.
             late.push_back((round + 30, parts));
             while late.front().is_some_and(|(due, _)| *due <= round) {
                 let (_, parts): (_, VecDeque<Envelope>) = late.pop_front().unwrap();

@@ -14,6 +14,9 @@
 //! rolled back or replaced, or belongs to a second cluster at the same addresses. The node then
 //! *fences* itself, which means that it stops serving for good. The rules are in
 //! [`joining`](strandline_replication::cluster::joining).
+//!
+//! The transport uses `Calls` through the trait `Greeter`: `answer` handles each incoming call, and
+//! `approve` runs before each link is dialed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -99,7 +102,7 @@ impl Calls {
         diverged.clone().into_iter().chain(own).collect()
     }
 
-    /// Remembers whether `peer` has stopped because of a conflict.
+    /// Remembers whether `peer` has stopped because its committed log conflicts with its group's.
     fn note_conflict(&self, peer: NodeId, verdict: &Verdict) {
         let mut diverged = lock(&self.diverged);
         let Verdict::Diverged(conflict) = verdict else {
@@ -537,7 +540,7 @@ mod tests {
         let has_leader = || matches!(calls.standing(), Standing::Member(own) if own.has_leader);
         assert!(!has_leader());
 
-        // A heartbeat from the future cannot expire while the test runs.
+        // Node 2 is heard, with the run 0. The time `u64::MAX` cannot expire while the test runs.
         assert!(lock(&calls.processes).accept(NodeId(2), 0, u64::MAX));
         assert!(has_leader());
     }
@@ -545,6 +548,7 @@ mod tests {
     #[test]
     fn the_objection_of_a_removed_node_prevents_no_link() {
         let dir = tempfile::tempdir().unwrap();
+        // Node 3 is in the map, and node 4 is not.
         for (objector, is_approved) in [(3, false), (4, true)] {
             let calls = member(dir.path(), map(1), "a:1", "");
             lock(&calls.duplicates).record(NodeId(objector), &Verdict::Duplicate, 0, 0);

@@ -12,7 +12,7 @@
 //!
 //! Saving the map can block this thread on the disk. The node sends no heartbeats meanwhile, and
 //! requests that can be repeated are dropped once the queue is full. The thread ends when the node
-//! is stopped or fenced.
+//! is stopped or *fenced*, which means that it has found a reason why it must not serve.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -105,7 +105,7 @@ pub(crate) struct Control {
     inbox_bytes: AtomicUsize,
     /// The time of the last tick on the steady clock, in microseconds.
     ticked_us: AtomicU64,
-    /// See [`Controller::lease_end_us`].
+    /// Until when this node may trust the users in its map. See [`Controller::lease_end_us`].
     lease_end_us: AtomicU64,
     is_authenticated: bool,
     directory: DirectoryId,
@@ -195,8 +195,8 @@ impl Control {
         }
     }
 
-    /// Fences a node that holds another history of a group. It then neither replaces nor deletes
-    /// any replica.
+    /// Fences a node whose committed log conflicts with its group's. It then neither replaces nor
+    /// deletes any replica.
     pub(crate) fn fence_diverged(&self, conflict: Conflict) {
         self.fence(conflict.to_string());
     }

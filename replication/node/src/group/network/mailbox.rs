@@ -1,11 +1,12 @@
 //! The `Mailbox` through which other threads reach a replica and read its status.
 //!
-//! An input takes one of two paths. If it is brief and no other thread is using the replica, the
-//! calling thread steps the replica itself. Otherwise the input is queued for the replica's own
-//! thread. Neither path waits for the replica.
+//! An input takes one of two paths. If it is *brief* (short, and needing no disk access) and no
+//! other thread is using the replica, the calling thread steps the replica itself. Otherwise the
+//! input is queued for the replica's own thread. Neither path waits for the replica.
 //!
-//! A *routine* input, such as the heartbeat of an idle group, can wait for the next idle pass. Any
-//! other input gives an idle replica its own thread again.
+//! A replica that has had nothing but heartbeats for a while is *idle*: it has no thread, and its
+//! queue is served at intervals (see `runner`). A *routine* input, such as a heartbeat, can wait
+//! for that. Any other input gives an idle replica its own thread again.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -107,10 +108,12 @@ pub(crate) struct Mailbox {
     pub(crate) role_change: Notify,
     /// See [`GroupHandle::on_missed_broadcast`](crate::GroupHandle::on_missed_broadcast).
     pub(crate) on_missed_broadcast: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// See [`GroupMember::fresh_us`].
+    /// The last time at which the state was known to be current, or `NEVER_FRESH`. See
+    /// [`GroupMember::fresh_us`].
     pub(crate) fresh_us: AtomicU64,
     pub(crate) wanted_age: WantedAge,
-    /// See [`GroupMember::clock_offset_ms`].
+    /// The leader's wall clock minus this node's steady clock, or `OWN_CLOCK`. See
+    /// [`GroupMember::clock_offset_ms`].
     pub(crate) clock_offset_ms: AtomicI64,
     pub(crate) has_stopped: AtomicBool,
     /// Set before `has_stopped` if the state machine has panicked.

@@ -11,9 +11,9 @@
 //! cannot displace the frames that have arrived for another.
 //!
 //! Each group belongs to a *stripe*, which is a set of connections with its own `links` thread.
-//! That thread passes a brief message straight to the replica, which saves a thread switch. It does
-//! so for at most 5 ms in each 10 ms, and queues further messages for the groups' own threads, so
-//! that a busy node uses more cores.
+//! That thread passes a short message that needs no disk access straight to the replica, which
+//! saves a thread switch. It does so for at most 5 ms in each 10 ms, and queues further messages
+//! for the groups' own threads, so that a busy node uses more cores.
 
 pub(crate) mod calls;
 pub(crate) mod control;

@@ -15,6 +15,8 @@
 //!
 //! `starts` is synced before the node reports a position. `peer-positions` is never synced: an old
 //! or damaged copy can miss a rollback, but cannot report one that has not happened.
+//!
+//! The node's `upkeep` tasks send and save the reports. `Calls` does steps 3 and 4.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -143,7 +143,8 @@ struct Pending {
 impl Exchange {
     pub(crate) fn new() -> (Arc<Exchange>, mpsc::Receiver<Received>) {
         let (received, queue) = mpsc::channel(QUEUED_MAX);
-        // A response to an earlier run of this node must not match a new request.
+        // A response to an earlier process of this node must not match a new request. So start at a
+        // random number, halved so that counting up cannot overflow.
         let last_number = Randomness::new().draw() >> 1;
         let exchange = Exchange {
             received,
@@ -413,6 +414,8 @@ mod tests {
     #[test]
     fn received_and_pending_requests_are_bounded() {
         let (exchange, mut queue) = Exchange::new();
+        // Leave room for exactly one empty request. The second is queued without a body, which
+        // marks it as overloaded.
         let room = u32::try_from(SERVING_BYTES_MAX - REQUEST_COST).unwrap();
         let _taken = exchange.serving_bytes.clone().try_acquire_many_owned(room).unwrap();
         let received: [_; 2] = std::array::from_fn(|_| {

@@ -1,4 +1,5 @@
-//! The threads that read from the disk for callers that must not wait for it.
+//! The threads that read from the disk for callers that must not wait for it. A group's executor
+//! and the server's connections hand them the reads that would block.
 //!
 //! All groups of the process share them. A thread is started only when a job finds none idle, so a
 //! process whose data fits in memory has none.

@@ -1,4 +1,5 @@
-//! Packs the heartbeats of idle groups into one compressed frame.
+//! Packs the heartbeats of idle groups into one compressed frame. A link's `Writer` packs all
+//! queued frames of the kind `Routine`, and the receiving end unpacks them before it delivers them.
 //!
 //! An idle group sends the same bytes again and again. A *bundle* is therefore compressed with LZ4,
 //! and its dictionary is the end of the earlier bundles on the connection. A repeated heartbeat
@@ -108,6 +109,8 @@ mod tests {
     #[test]
     fn a_bundle_has_the_documented_layout_and_a_malformed_one_is_refused() {
         let unpack = |bytes: &[u8]| Bundler::default().unpack(bytes);
+        // The contents have 3 bytes, and `\x30` is LZ4's token for 3 literals. The malformed
+        // bundles are truncated, understate or overstate the contents, or overstate the message.
         assert_eq!(unpack(b"\x03\0\x30\x02ok").unwrap(), [Frame::new(FrameKind::Routine, "ok")]);
 
         for bytes in [&b"\x03"[..], b"\x02\0\x30\x02ok", b"\x04\0\x30\x02ok", b"\x03\0\x30\x03ok"] {

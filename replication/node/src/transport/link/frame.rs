@@ -42,6 +42,7 @@ const BUFFER_LEN: usize = 4 << 20;
 /// ones.
 pub(crate) const FRAME_COST: usize = 64;
 
+// The offsets of the header's fields.
 const KIND: usize = 4;
 const RESERVED: usize = KIND + 1;
 
@@ -412,6 +413,8 @@ mod tests {
 
     #[test]
     fn an_invalid_header_is_rejected_before_its_body_arrives() {
+        // The first four bytes are the little-endian length. Each length that is too long exceeds
+        // the limit of its kind by one byte.
         for (header, expected) in [
             ([1, 0, 1, 0, FrameKind::Routine as u8, 0, 0, 0], "too long"),
             ([0, 0, 0, 0, 9, 0, 0, 0], "kind is unknown"),
@@ -426,6 +429,7 @@ mod tests {
             let error = Opener::new(None).open(&header).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
+        // A data frame of exactly `BODY_LEN_MAX` is valid, so the decoder waits for its body.
         assert_eq!(Opener::new(None).open(&[0, 0, 16, 10, 1, 0, 0, 0]).unwrap(), None);
     }
 }

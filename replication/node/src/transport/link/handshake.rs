@@ -12,6 +12,9 @@
 //! secret. Each proof covers both nonces, which prevents replay, and the sender's role, which
 //! prevents reflection. The frame keys are derived from the same bytes, so they differ for each
 //! connection and direction.
+//!
+//! This module does no I/O. `Link::dial` and `Link::accept` exchange the messages at the start of
+//! every peer connection. The *acceptor* here is the end that has accepted the connection.
 
 use std::sync::{Arc, Mutex};
 

@@ -125,6 +125,7 @@ async fn links_and_calls_need_the_same_cluster_name() {
     for name in ["production", "staging", ""] {
         let member = named(identity(1, Some(SECRET)), name);
         let caller = Identity::without_cluster(NodeId(1), member.security.clone());
+        // A link names the node that it dials. A call names none, which is written as 0.
         for (dialer, called) in [(&member, 2), (&caller, 0)] {
             if name == "production" {
                 assert!(handshake(dialer, called, &production).await.iter().all(Result::is_ok));

@@ -3,6 +3,9 @@
 //! While the link's task has nothing to send, it lends the [`Writer`] to the peer's queue. A thread
 //! that queues a few short frames then writes them to the socket itself, without blocking. The task
 //! takes over for long frames, and when the socket is full.
+//!
+//! To *seal* a frame is to compute its header and its authentication tag. The *cost* of a frame is
+//! the bytes that it counts towards the limit of the queue, `Outgoing`.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

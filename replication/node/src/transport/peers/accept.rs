@@ -3,6 +3,10 @@
 //!
 //! A connection is *pending* until it has authenticated. It then becomes either a call, which is
 //! answered and closed, or a link, whose frames are received on the thread of its stripe.
+//!
+//! A *call* is one request with its answer, and a *link* is a lasting connection. A peer can have
+//! up to four links to this node, its *stripes*. The transport's accept loop spawns `answer` for
+//! each connection. A node without a cluster has no transport yet, and runs `answer_calls` instead.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

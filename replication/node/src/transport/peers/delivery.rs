@@ -44,6 +44,7 @@ impl Delivery {
     pub(super) fn push(&self, frame: Frame) {
         let mut waiting = lock(&self.0.waiting);
         assert!(waiting.is_draining || waiting.len == 0, "no thread delivers the waiting frames");
+        // Only a frame of several megabytes arrives with `leading` buffers.
         let is_next = !waiting.is_draining && frame.leading().is_empty();
         if is_next || frame.kind.is_urgent() {
             drop(waiting);

@@ -2,6 +2,9 @@
 //!
 //! A node that is down is dialed twice a second, and anyone can connect at any rate, so logging
 //! every failure would flood the log.
+//!
+//! It also remembers which peers have mismatched settings, such as another secret. A request that
+//! finds no leader can then name that cause (`GroupHandle::explain`).
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};

@@ -1,4 +1,5 @@
-//! Generates a certificate authority and certificates for the nodes.
+//! Generates a certificate authority and certificates for the nodes. The command-line tool calls
+//! this for the operator. A running node only reads the files.
 //!
 //! The authority's key is stored next to the certificates, and anyone who has it can impersonate
 //! any node. An existing authority is reused, so nodes can be added and certificates renewed later.
@@ -185,6 +186,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let now_s = crate::platform::clock::now_ms() / 1000;
+        // The first call writes a certificate and a key for both the authority and the node.
         assert_eq!(make(dir, "node-1", &[], now_s).unwrap().len(), 4);
         let authority = fs::read(dir.join("authority.pem")).unwrap();
         assert_eq!(make(dir, "node-2", &["*.db", "::1"], now_s).unwrap().len(), 2);

@@ -1,4 +1,5 @@
-//! Reads the expiry time of a certificate. `rustls` checks it but does not expose it.
+//! Reads the expiry time of a certificate. `rustls` checks it but does not expose it. The server's
+//! monitor needs it to warn before a certificate expires.
 
 use std::path::Path;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::relay::{pass_through, relay};
 
-/// The length of the dialer's hello and proof.
+/// The length of the dialer's hello (72 bytes) and proof (32 bytes).
 const HANDSHAKE_LEN: usize = 72 + 32;
 const HEADER_LEN: usize = 8;
 const TAG_LEN: usize = 16;
@@ -58,6 +58,7 @@ fn pass_on(
     tampering: &Mutex<Option<Tampering>>,
 ) -> std::io::Result<()> {
     let mut handshake = [0; HANDSHAKE_LEN];
+    // Forward the hello by itself, because the dialer sends its proof only after the answer.
     for part in handshake.chunks_mut(72) {
         dialer.read_exact(part)?;
         node.write_all(part)?;
@@ -71,6 +72,7 @@ fn pass_on(
             Some(Tampering::Drop) => frame.clear(),
             Some(Tampering::Repeat) => frame.extend_from_within(..),
             Some(Tampering::Alter) => frame[HEADER_LEN + 3] ^= 16,
+            // Byte 4 is the kind, and 2 is `FrameKind::Reply`.
             Some(Tampering::Relabel) => frame[4] = 2,
             Some(Tampering::Swap) => node.write_all(&read_frame(dialer)?)?,
             Some(Tampering::Cut) => return node.write_all(&frame[..frame.len() / 2]),

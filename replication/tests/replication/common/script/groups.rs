@@ -1,4 +1,8 @@
 //! The commands of scenarios in which [`Groups`] follow a cluster map.
+//!
+//! The runner in the parent module passes each command that it does not know to `execute`, split
+//! into words. `Names` resolves the script's variables to node ids. In `recover`, `seed` is the
+//! surviving node from whose log the group is rebuilt.
 
 use strandline_replication::RaftReplica;
 use strandline_replication::cluster::MapChange;

@@ -1,6 +1,9 @@
 //! The commands of scenarios that drive a [`Cluster`] of bare replicas.
 //!
 //! A proposal is named after its first command, so that a scenario can ask what has become of it.
+//!
+//! The runner in the parent module passes each command that it does not know to `execute`, split
+//! into words. `Names` resolves the script's variables to numbers.
 
 use strandline_disk::simulated::Survival;
 use strandline_replication::{
@@ -216,6 +219,7 @@ fn act(cluster: &mut Cluster, verb: &str, id: u64, arguments: &[&str], names: &N
 
         ("lose-log", []) => cluster.lose_log(id),
         ("lose-watermark", []) => remove_files(cluster.disk(id), "/log/WATERMARK"),
+        // The hard state is stored twice, in slots of 4,096 bytes.
         ("lose-slot", [slot]) => {
             cluster.disk(id).make_unreadable(&group_file("hard-state"), 4096 * names.get(slot));
         }
@@ -239,6 +243,7 @@ fn act(cluster: &mut Cluster, verb: &str, id: u64, arguments: &[&str], names: &N
             cluster.node(id).may_be_corrupt = true;
             let tables = corrupt_state::tables(cluster, id);
             let disk = cluster.disk(id);
+            // `flip_bit` counts in bits. Byte 60 is in the first data block.
             match *part {
                 "data" => disk.flip_bit(&tables[0].0, 8 * 60),
                 "newest-data" => disk.flip_bit(&tables.last().unwrap().0, 8 * 60),
@@ -251,6 +256,7 @@ fn act(cluster: &mut Cluster, verb: &str, id: u64, arguments: &[&str], names: &N
     }
 }
 
+/// Binds the first of `roles` to the leader, and the rest to the other nodes except `excluded`.
 fn name_nodes(leader: u64, excluded: u64, roles: &[&str], names: &mut Names) {
     let others = names.list("all").into_iter().filter(|id| ![leader, excluded].contains(id));
     for (name, id) in roles.iter().zip([leader].into_iter().chain(others)) {
