@@ -160,7 +160,8 @@ impl Error {
     }
 }
 
-/// Returns `Ok` with the error if it indicates a corrupt file, and passes other errors on.
+/// Returns `Ok` with the error if it indicates a corrupt, foreign or unreadable file, and passes
+/// other errors on. `Corruption` is an alias of the WAL's whole error type.
 pub(crate) fn as_corruption(error: Error) -> Result<Corruption> {
     match error {
         Error::Wal(error @ (Corruption::Corruption { .. } | Corruption::Foreign { .. })) => {

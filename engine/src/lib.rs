@@ -18,6 +18,10 @@
 //! | `value` | value files, which keep large values out of compactions |
 //! | `table`, `memtable` | sorted data on disk and in memory |
 //! | `types` | keys, batches, entries and keyspaces |
+//!
+//! `docs/glossary.md` defines the terms, and `docs/internals/invariants.md` lists the invariants
+//! that comments cite by number, such as E5. A branch under `canary!` is a deliberate bug, which is
+//! switched on only to check that the tests detect it.
 
 mod compaction;
 mod engine;

@@ -1,4 +1,7 @@
 //! The engine's statistics.
+//!
+//! `Engine::stats` returns them. The counters that every read changes are divided into *stripes*,
+//! each in a CPU cache line of its own, so that threads do not contend for them.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;

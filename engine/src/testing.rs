@@ -90,7 +90,7 @@ pub(crate) fn returns<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'stat
     receiver.recv_timeout(std::time::Duration::from_secs(60)).expect("it returns")
 }
 
-/// Writes the files of a checkpoint to [`STAGING`].
+/// Writes the files of a checkpoint to [`STAGING`], as the receiver of a snapshot does.
 pub(crate) fn stage(disk: &dyn Disk, checkpoint: &Checkpoint) -> Result<()> {
     let staging = Path::new(STAGING);
     disk.create_dir_all(staging)?;

@@ -3,6 +3,12 @@
 //! A target holds one directory for each store or cluster, and in it one archive for each group:
 //! `URL/store-ID/group-1` or `URL/cluster-ID/group-N`. Stores therefore cannot prune or overwrite
 //! each other's backups, even if they share a URL.
+//!
+//! The archiver, restores, pruning and verification all read through this module. A backup's
+//! *manifest* names its *base*, a checkpoint whose files are stored in *chunks*, and its
+//! *timeline*, an unbroken sequence of log entries that is stored in *segments*. A timeline's
+//! *head* records where it ends. The *era* rises whenever the store's clock goes back, so times are
+//! compared as `(era, time)`.
 
 use std::collections::BTreeMap;
 

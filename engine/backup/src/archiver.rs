@@ -1,5 +1,9 @@
 //! Writes backups and the log archive of one store.
 //!
+//! A backup consists of a *base*, which is a checkpoint of the tables, and the log after it. The
+//! archived entries of one history form a *timeline*, whose *head* is the object that records where
+//! it ends. The archiver has no schedule of its own: its owner calls both operations.
+//!
 //! A backup does not pause writes. `Archiver::backup` takes these steps:
 //!
 //! 1. Confirm that the store is *current*: it has applied every acknowledged write.
@@ -413,6 +417,8 @@ impl Archiver {
     /// clock has gone back.
     fn era_of_backup(&mut self, catalog: &Catalog, time_ms: u64) -> u64 {
         let Some(mut head) = self.timeline.as_ref().map(|timeline| timeline.head) else { return 0 };
+        // The archive has a later time than this archiver has seen. Continue from there, so that
+        // `observe` starts a new era if the clock is behind it.
         if catalog.present() > (head.era, self.clock_ms) {
             (head.era, self.clock_ms) = catalog.present();
             head.time_ms = head.time_ms.min(time_ms);
@@ -622,6 +628,7 @@ impl Archiver {
         let Some(Timeline { head, backup_time_ms: Some(time_ms), .. }) = &self.timeline else {
             return Err(self.archive.no_backup());
         };
+        // The name of a backup starts with its time, in 13 digits.
         let prefix = format!("{time_ms:013}-");
         let find = || -> Result<Option<String>> {
             let mut names = self.archive.target.list(BACKUPS)?.into_iter();

@@ -1,5 +1,7 @@
 //! Finds the entry that belongs to a time, in an archive whose clock has gone back.
 //!
+//! `Restore::group` calls this for a restore to a time, and then replays the log up to that entry.
+//!
 //! An archiver starts a new *era* whenever the clock goes back by more than 2 s. Within an era,
 //! times ascend, so a restore can simply stop at the first entry after the wanted time. Across
 //! eras, the log can pass a time more than once, or only by jumping over it:
@@ -43,7 +45,7 @@ struct Crossing<'a> {
     /// The last entry before it.
     index: u64,
     change: Change,
-    /// How often the clock has gone back over the wanted time before.
+    /// How often the clock had gone back over the wanted time before this crossing.
     pass: usize,
 }
 
@@ -119,6 +121,8 @@ impl Archive {
         let mut buffer = Vec::new();
         let mut era = 0;
 
+        // Search each timeline (an unbroken sequence of archived entries) once, from its oldest
+        // backup.
         for Backup(first) in &catalog.backups {
             if seen.contains(&&first.timeline) {
                 continue;
@@ -135,6 +139,7 @@ impl Archive {
             // includes every entry that a head promises.
             let (run, reached) = segments.after_base(first);
             for name in run.into_iter().filter(|name| name.last > first.index) {
+                // This only checks for cancellation.
                 progress.advance(0)?;
                 let segment = self.read_segment(name, &mut buffer)?;
                 let known = search.index;
@@ -187,6 +192,7 @@ mod tests {
 
     #[test]
     fn a_time_is_found_only_if_the_clock_has_shown_it_once() {
+        // Each list has the times of the entries 0, 1, 2 and so on, in seconds.
         let ahead = [100, 101, 900_100, 900_101, 110, 112];
         let behind = [900_100, 900_102, 5, 6, 900_110, 900_112];
         let set_back = [100, 110, 120, 130, 102, 112, 122, 132, 4000];

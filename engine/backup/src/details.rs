@@ -1,7 +1,12 @@
-//! Archives a source's [details](crate::Source::details) when they change between backups.
+//! Finds the [details](crate::Source::details) that belong to the point of a restore. They are
+//! facts that the restoring program needs and that are not in the log.
 //!
 //! A restore replays the log beyond its backup, so the details in the manifest can be a whole backup
 //! interval out of date. For a cluster they list the groups and the users.
+//!
+//! The archiver therefore saves them under `details/` whenever they change, and notes that time in
+//! the *head*, the object that records the end of the archived log. `details_at` chooses the newest
+//! of those objects and the manifests.
 
 use serde_json::Value;
 
@@ -41,6 +46,7 @@ pub fn details_at(archives: &[Archive], point: &Point) -> Result<Option<Value>> 
     };
     let backup = backup.clone();
 
+    // Look for details that any group has archived between that backup and the point.
     let mut changes = Vec::new();
     for (archive, catalog) in archives.iter().zip(&catalogs) {
         let times = archive.details_times(catalog)?.into_iter();
@@ -71,6 +77,7 @@ impl Catalog {
     fn details_limit_ms(&self) -> u64 {
         let head = self.latest().and_then(|Backup(latest)| self.heads.get(&latest.timeline));
         match self.present() {
+            // Era 0 means that the clock has never gone back.
             (0, _) => u64::MAX,
             (_, time_ms) => time_ms.max(head.map_or(0, |head| head.details_ms)),
         }

@@ -8,6 +8,10 @@
 //! details/<time>.json                   the details of the source, when they have changed
 //! leases/<holder>-<expiry>-<id>         an operation in progress; empty
 //! ```
+//!
+//! A *manifest* describes one backup, and is not the engine's manifest. It names a *base*, which is
+//! a checkpoint of the tables, and a *timeline*, which is an unbroken sequence of archived entries
+//! from one history. An *era* is a period in which the store's clock has not gone back.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -185,6 +189,7 @@ pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Invali
     struct Envelope<T> {
         content: T,
     }
+    // The checksum has 64 hexadecimal digits.
     let parts = bytes.strip_prefix(JSON_START).and_then(|rest| rest.split_at_checked(64));
     if parts.is_none_or(|(expected, rest)| hash(rest).as_bytes() != expected) {
         return Err(checksum_mismatch());

@@ -161,6 +161,7 @@ impl Lease {
                 Err(Error::Busy { .. }) => std::thread::sleep(POLL_INTERVAL),
                 checked => return checked,
             }
+            // This only checks for cancellation.
             progress.advance(0)?;
             if self.renewed_ms.is_none_or(|renewed_ms| now_ms() > renewed_ms + RENEW_AFTER_MS) {
                 self.renew()?;
@@ -211,6 +212,8 @@ mod tests {
             let archive = archive(&dir);
             let lease = Lease::take(&archive, Holder::Prune, &Progress::default()).unwrap();
 
+            // Take the target away while the lease is released. The deletion then either fails, or
+            // finds nothing, as on an unmounted volume.
             std::fs::rename(&dir, &away).unwrap();
             if fails_with_error {
                 std::fs::write(&dir, "not a directory").unwrap();

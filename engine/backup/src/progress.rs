@@ -23,10 +23,12 @@ impl Progress {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
+    /// Adds `amount` to the work that is known.
     pub(crate) fn expect(&self, amount: u64) {
         self.total.fetch_add(amount, Ordering::Relaxed);
     }
 
+    /// Adds `amount` to the work that is done, and fails if the operation has been cancelled.
     pub(crate) fn advance(&self, amount: u64) -> Result<()> {
         self.done.fetch_add(amount, Ordering::Relaxed);
         if self.is_cancelled.load(Ordering::Relaxed) { Err(Error::Cancelled) } else { Ok(()) }

@@ -8,6 +8,10 @@
 //!
 //! An interrupted run therefore leaves unused objects for the next run, and never a backup that
 //! lacks an object.
+//!
+//! A backup's manifest needs the chunks of its *base* (a checkpoint of the tables), the log
+//! segments of its *timeline* after that base, and the *head* that records where the timeline ends.
+//! Backups share these objects. The *era* rises whenever the store's clock goes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,6 +10,10 @@
 //!
 //! The result is a standalone store with an empty log: nothing in it refers to the terms or the
 //! members of the cluster that was backed up.
+//!
+//! A backup's *base* is a checkpoint of the tables. Its *timeline* is the archived log that
+//! continues the base, and the *head* is the object that records where that log ends. A `run` is a
+//! series of log segments without a gap.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -314,6 +318,7 @@ fn discard_fragments(db: &Engine) -> Result<()> {
 /// Chooses the backup from which `point` is reached.
 fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Backup> {
     let backups = || catalog.backups.iter();
+    // The last index and the time to which the log after a backup is archived.
     let reach = |backup: &&Backup| catalog.archived_until(backup);
     let chosen = match point {
         Point::Latest => catalog.latest(),

@@ -1,5 +1,9 @@
 //! Holds the state that a backup reads, so that a slow or hanging target cannot fill the data disk.
 //!
+//! `Archiver::backup` creates one `Snapshot` for each backup. It is unrelated to a Raft snapshot.
+//! The view gives the digest against which a restore checks its result, and the checkpoint has the
+//! tables to upload.
+//!
 //! A view or a checkpoint keeps its tables on disk after compaction has replaced them. The thread
 //! that takes the backup can hang in the target for any time, so another thread owns both:
 //!

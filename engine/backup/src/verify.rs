@@ -1,4 +1,8 @@
 //! Checks every object of an archive, without restoring anything.
+//!
+//! It checks the manifests of the backups, the *chunks* of their tables, the *segments* of the log,
+//! the *heads* that record where each timeline (an unbroken log) ends, and the program's details. A
+//! lease keeps pruning from deleting objects meanwhile. Only a restore checks a backup's digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +51,7 @@ impl Archive {
         // Unused objects are checked too, because a later backup may adopt them.
         let manifests = || catalog.backups.iter().map(|Backup(manifest)| manifest);
         let mut chunks: BTreeSet<String> = self.target.list(CHUNKS)?.into_iter().collect();
+        // A name with a dot is the temporary file of an unfinished write.
         chunks.retain(|name| !name.contains('.'));
         chunks.extend(manifests().flat_map(|manifest| manifest.base.chunks()).cloned());
         let heads = self.target.list(HEADS)?;
@@ -72,6 +77,8 @@ impl Archive {
         for time_ms in self.details_times(&catalog)? {
             verified.record(self.read_details(time_ms))?;
         }
+        // The log after each backup's tables must reach as far as its manifest and its head
+        // promise.
         let mut gaps = BTreeSet::new();
         for backup in &catalog.backups {
             let reached = segments.after_base(&backup.0).1;

@@ -1,4 +1,11 @@
 //! Backups, restores and pruning on simulated disks, with a fault at every operation.
+//!
+//! A backup consists of a *base*, which is a checkpoint of the tables, and the log after it. The
+//! archived entries of one history form a *timeline*, and its *head* records where it ends. A
+//! *rival* is a store with another history that writes to the same archive.
+//!
+//! Two stores that get the same calls of `write` have the same entries, and so stand in for
+//! replicas. `prune(1, false, ..)` keeps one backup, and is not a dry run.
 
 #![allow(clippy::unwrap_used)]
 
@@ -202,6 +209,7 @@ impl Source for Controlled {
 fn details_that_change_after_a_backup_are_restored_too() {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
     let archives = [archive(&target)];
+    // The time and the details are both the number of entries.
     let source = Controlled::counting(&db, |store| store.0.applied().0);
     let mut archiver = Archiver::new(source, archive(&target));
     write(&db, 0..1);
@@ -254,6 +262,8 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
         let head = heads.join(&target.list(heads).unwrap()[0]);
         let old_head = target.visible_content(&head).unwrap();
 
+        // The survivor is cut off. The other node takes over, and archives two more entries. The
+        // survivor's archiver must not move the head back.
         is_cut_off.store(true, Ordering::Relaxed);
         let mut second = archiver(&lost, &target);
         second.resume().unwrap();
@@ -267,6 +277,7 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
             replace_file(&*target, &head, &old_head).unwrap();
         }
 
+        // The group is recovered from the survivor, which writes other entries at the same indexes.
         is_cut_off.store(false, Ordering::Relaxed);
         for key in 0..new_entries {
             write(&survivor, key + 10..key + 11);
@@ -291,6 +302,8 @@ fn a_survivor_starts_a_new_timeline_if_the_entries_that_it_lacks_have_been_prune
 
     let mut second = archiver(&lost, &target);
     second.resume().unwrap();
+    // This entry is large enough for a new base, so pruning deletes its segment. Only the head then
+    // shows that the timeline has it.
     write(&lost, 0..40);
     second.backup(&progress).unwrap();
     archive.prune(1, false, &progress).unwrap();
@@ -405,6 +418,7 @@ fn the_log_is_kept_until_it_is_archived() {
     archiver.archive_log().unwrap();
     assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
 
+    // Without an archiver, the log is trimmed past the archive's end, which leaves a gap.
     drop(archiver);
     churn();
     let mut archiver = self::archiver(&db, &target);
@@ -592,12 +606,14 @@ fn a_clock_that_was_wrong_for_a_moment_misleads_neither_restores_nor_pruning() {
             assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(time_ms.into()));
         }
 
+        // The clock was wrong around 20 s, and the log ends before 60 s, so both times are refused.
         let at = |offset_ms| restore(archive, &Point::Time(START + offset_ms)).ok();
         let expected = [Some(digests[0]), None, Some(digests[3]), Some(digests[5]), None];
         assert_eq!([5000, 20_000, 35_000, 50_000, 60_000].map(at), expected, "{wrong_ms}");
 
         archive.prune(1, false, &Progress::default()).unwrap();
         let kept: Vec<_> = archive.catalog().unwrap().backups.iter().map(Backup::time_ms).collect();
+        // Pruning also keeps the recent backup from before the jump, but not the misdated one.
         assert_eq!(kept, [START, START + 40_000]);
         assert_eq!(restore(archive, &Point::Latest).unwrap(), digests[5]);
     }
@@ -683,11 +699,13 @@ fn a_backup_that_hangs_gives_up_the_tables_that_have_been_replaced() {
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     };
+    // The backup writes its own lease after it has taken its checkpoint.
     await_true(&|| target.list(leases).unwrap().len() > 1);
 
     let mut batch = Batch::new();
     batch.delete_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
     db.write(&batch, Durability::Disk).unwrap();
+    // The checkpoint has 9 MiB of tables, so usage falls this low only if it is given up.
     await_true(&|| {
         db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
         disk.used() < 8 << 20

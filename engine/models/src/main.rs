@@ -4,6 +4,11 @@
 //! and the applier are reduced to one flag or counter each. A model fails on a deadlock, on an entry
 //! that is applied out of order, without its rows or before it would survive the death of the
 //! process, and on a writer that returns before its entry is applied.
+//!
+//! The pipeline (`engine/pipeline.rs`) lets writers *prepare* their batches in parallel, by
+//! inserting the rows, while one *applier* at a time makes them visible in log order. An unsynced
+//! write is *early*: it is applied before it is durable, and must first be copied to the *journal*,
+//! a file that survives the process. A *canary* is a deliberate bug that a model must detect.
 
 #[expect(dead_code, reason = "sealing is left to the engine's own tests")]
 #[path = "../../src/engine/pipeline.rs"]
@@ -73,6 +78,7 @@ impl Store {
         let preparation = self.pipeline.add_batch(index, early, Some(()), self.applied());
         drop(last);
         if writer == Abandoned {
+            // Returning drops the preparation unfinished, as a panic would.
             return;
         }
 
@@ -165,6 +171,7 @@ fn check_canary(model: usize, bug: &str) {
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
+    // With arguments, this is the child process of `check_canary`.
     if let [model, bug] = &arguments[..] {
         canary::switch_on(bug);
         return run(MODELS[model.parse::<usize>().expect("the number of a model")].0);

@@ -1,5 +1,8 @@
 //! Turns the backlog of background work into a limit on the rate of writes.
 //!
+//! This module has only the formulas. `tree/work/backlog.rs` measures the backlog, and
+//! `engine/throttle.rs` makes the writers pause.
+//!
 //! If writers ran freely up to a limit and then stopped, they would see latency spikes. Instead,
 //! each kind of backlog is mapped to a *pressure* from 0 to 1,000, which rises linearly between two
 //! thresholds. The highest pressure counts, and the allowed rate falls exponentially with it:
@@ -214,6 +217,7 @@ mod tests {
 
     #[test]
     fn garbage_slows_writers_before_it_doubles_the_store_and_never_stops_them() {
+        // The store has 100 GiB of live data, and `gib` GiB of garbage.
         let usage = |gib: u64| Usage { bytes: (100 + gib) << 30, garbage: gib << 30 };
         let of_values = |gib| pressure_of(Backlog { values: usage(gib), ..Backlog::default() });
         assert_eq!([60, 99, 10_000].map(of_values), [0, 600, 600]);

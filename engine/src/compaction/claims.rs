@@ -8,6 +8,9 @@
 //! Level 0 and the value files are ordered by log index instead of by key, so each of them is
 //! claimed as a whole. A task that only removes tables without visible data changes no order, so it
 //! claims just those tables, and no key range.
+//!
+//! For each choice of a task, the tree collects the claims of the running compactions in `Claims`.
+//! The scheduler and the picker then offer their candidates to `admit`.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -68,6 +71,8 @@ impl Claim {
             return false;
         }
 
+        // The levels that both claims include are `first..=last`. Value files count as a level
+        // after all others, so `last == VALUES` means that both tasks change them.
         let first = *self.levels.start().max(other.levels.start());
         let last = *self.levels.end().min(other.levels.end());
         if self.is_removal || other.is_removal {

@@ -5,6 +5,9 @@
 //! because the values that they replace are large. The manifest cannot know what a cell replaces,
 //! so this module samples a table's cells and looks up their older versions. That happens only when
 //! no other compaction of tables is due, and once for each table and level.
+//!
+//! The scheduler passes the estimates to `picker::pick_dead_bytes`, which compacts a table if that
+//! frees enough.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +44,7 @@ pub(crate) struct DeadBytes(BTreeMap<(usize, TableId), u64>);
 impl DeadBytes {
     /// Estimates one table that has no estimate yet. Returns false if there is none.
     pub(crate) fn estimate_next(&mut self, version: &Version) -> bool {
+        // The map is rebuilt, which drops the estimates of tables that have moved or are gone.
         let mut known = std::mem::take(&mut self.0);
         let mut has_estimated = false;
         for (level, tables) in version.levels.iter().enumerate() {
@@ -51,7 +55,7 @@ impl DeadBytes {
                 if let Some(bytes) = known.remove(&key) {
                     self.0.insert(key, bytes);
                 } else if has_older && may_free && !has_estimated {
-                    // A failed read is recorded as corruption where that applies.
+                    // A failed read counts as 0. The table itself records any corruption.
                     self.0.insert(key, estimate(version, level, table).unwrap_or(0));
                     has_estimated = true;
                 }

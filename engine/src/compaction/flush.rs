@@ -9,6 +9,9 @@
 //! All parts drop the same obsolete cells as a compaction. One manifest edit then installs all
 //! files together, and the memtable stays readable until then. The caller must ensure that all
 //! entries of the memtable are durable in the WAL (invariant E4).
+//!
+//! `tree/work/flushes.rs` drives a flush. Each thread takes a part, calls `step` for one *slice* of
+//! a few milliseconds, and puts the part back.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;

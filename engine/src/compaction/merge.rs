@@ -8,6 +8,13 @@
 //! Every cell is thus in exactly one table before and after each step, and a compaction that stops
 //! between two steps leaves a valid tree (invariant E10b). This assumes that the steps are
 //! installed in key order, because only the start of a table can be trimmed.
+//!
+//! `plan.rs` chooses the key range and the inputs, which are the part's `Share`.
+//! `tree/work/compactions.rs` calls `step` until the part is done, and then installs its edit. One
+//! call of that method is only a short slice of work, and not a step in the sense above.
+//!
+//! With the pseudo-level `VALUES` as its output, the merge is a *rewrite* of value files, which
+//! keeps only the large values that a table still points to.
 
 use std::sync::Arc;
 

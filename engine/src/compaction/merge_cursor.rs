@@ -1,4 +1,5 @@
-//! A bidirectional k-way merge of cursors.
+//! A bidirectional k-way merge of cursors, like RocksDB's `MergingIterator`. Scans and compactions
+//! use it to read several memtables and sorted runs as one sequence of all their cells.
 //!
 //! A heap orders the children by their current cell. A step advances the top child and sifts it
 //! down, which is cheap while the same child stays on top. Only a seek changes the direction,
@@ -191,7 +192,8 @@ mod tests {
             }
         }
 
-        // No version is shadowed at index 0.
+        // A memtable's cursor skips the versions that are older than the one its reader sees. A
+        // reader at index 0 sees none, so these cursors return all versions.
         let mut merged =
             MergeCursor::new(parts.map(|part| Box::new(part.cursor(Index(0))) as _).into());
         for direction in [Direction::Forward, Direction::Backward] {

@@ -135,6 +135,8 @@ impl Compaction {
         let is_divided = inputs.method != Method::Discard && ![0, VALUES].contains(&inputs.to);
         let table_size = options.table_size;
         let part_len = input_bytes / (PARTS_PER_WORKER * workers as u64);
+        // A table that overlaps no other input may move down unread if it is large enough. A
+        // minimum of `u64::MAX` rules that out.
         let may_skip = is_divided && inputs.method == Method::Overlapping;
         let sizes = Sizes {
             part_len: is_divided.then(|| part_len.clamp(table_size.div_ceil(4), table_size)),

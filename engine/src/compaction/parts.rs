@@ -1,12 +1,17 @@
 //! The parts of one flush or compaction, which several threads work on at once.
 //!
+//! A *part* is a share of the work, usually a key range, like a subcompaction in RocksDB. A *slice*
+//! is a few milliseconds of work on one part. `Flush` and `Compaction` each keep this queue under a
+//! lock.
+//!
 //! ```text
 //!   first                                             newest
 //!   | done | running | done | paused | running |  ...  (not started yet)
 //! ```
 //!
 //! A thread takes a part out for one slice and puts it back, so no lock is held during the work.
-//! Parts end in any order, but they leave the queue in the order in which they were started.
+//! Parts end in any order, but they leave the queue in the order in which they were started. A
+//! compaction needs that, because it must install its parts in key order (see `merge.rs`).
 
 use std::collections::VecDeque;
 

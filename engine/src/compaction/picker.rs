@@ -1,6 +1,9 @@
 //! Chooses the next tables to compact. This is a pure function of the table metadata of each level
 //! (the *shape*), the load and the claims of running compactions.
 //!
+//! `scheduler.rs` calls it when a thread looks for work. A *claim* is the key range and the levels
+//! that a running compaction uses, and no new task may overlap one.
+//!
 //! Levels have no fixed sizes. They are filled from the bottom (level 11) up, and each is a sorted
 //! run that is newer than those below it. The rules are:
 //!
@@ -380,6 +383,9 @@ pub(crate) fn pick_manual(
     options: &Options,
     claims: &Claims,
 ) -> Option<Task> {
+    // A table is wanted if it has data of the range from before the request. In the last level it
+    // is finished once it has been written after the request, with all earlier range deletions
+    // applied.
     let is_wanted = |level: usize, table: &TableMeta| {
         manual.range.overlaps(&table.smallest, &table.largest)
             && table.index_min <= manual.flushed

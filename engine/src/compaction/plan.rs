@@ -1,5 +1,8 @@
 //! Divides a merge into parts by key range, from the lowest key to the highest.
 //!
+//! The parts run on different threads, like RocksDB's subcompactions. `Compaction::take` calls
+//! `next_share` whenever a thread can start one. The inputs are given as sorted *runs* of tables.
+//!
 //! ```text
 //!   newer run   |----a----|------b------|      |--e--|
 //!   older run   |--c--|------d------|---f---|            |--g--|
@@ -8,7 +11,8 @@
 //!
 //! Where possible, a part ends at the start of a table of the output level, so that this level's
 //! inputs are replaced whole. Other inputs may continue beyond the end, like `a` and `b` above.
-//! They are [trimmed](crate::table::TableMeta::trimmed) when the part is installed.
+//! They are [trimmed](crate::table::TableMeta::trimmed) when the part is installed: the manifest
+//! raises their smallest key, and their files stay unchanged.
 //!
 //! A table is *isolated* if no other input has a cell in its key range, like `e` and `g`. It is
 //! moved or left in place without being read, as in RocksDB's trivial move. Keys that are written

@@ -9,6 +9,10 @@
 //! 3. While the tombstones take too much memory, the table with the most of them for its size is
 //!    rewritten in its own level. A tombstone is forgotten when all tables that it overlaps have
 //!    been purged.
+//!
+//! `scheduler.rs` decides when each rule is tried. Range tombstones are kept in memory and in the
+//! manifest, not in tables. Each table records in `purged` the log index up to which they have been
+//! applied to it. Its *weight* is its size plus that of the large values that it points to.
 
 use std::sync::Arc;
 
@@ -118,6 +122,7 @@ pub(crate) fn rewrite_for_memory(version: &Version, options: &Options) -> Option
     let density = |table: &TableMeta| {
         let size: usize =
             pending(&version.range_tombstones, table).map(|tombstone| tombstone.size()).sum();
+        // The shift keeps the fraction that an integer division would lose.
         ((size as u128) << u64::BITS) / u128::from(table.size.max(1))
     };
     let densities = tables(version).map(|(level, table)| (density(table.meta()), level, table));
@@ -149,7 +154,7 @@ pub(crate) fn hidden_bytes(tombstones: &RangeTombstones, table: &Table, options:
     // An estimate counts whole blocks, so on average it is one block too high. That block is
     // subtracted, but not the values behind its pointers, because a single one can be huge.
     let excess = (meta.size / table.block_count().max(1) as u64).min(options.block_size as u64);
-    // A failed read is recorded as corruption where that applies.
+    // A failed read counts as 0. The table itself records any corruption.
     let estimate = |tombstone: &RangeTombstone| table.estimate_size(&tombstone.range).unwrap_or(0);
     pending(tombstones, meta).map(|tombstone| estimate(tombstone).saturating_sub(excess)).sum()
 }

@@ -1,5 +1,9 @@
 //! Chooses the next value files to rewrite, as a pure function of their usage.
 //!
+//! `scheduler.rs` calls it in turn with the picker of tables. A value file holds the large values
+//! of one range of log indexes, and its *garbage* is the values that no table points to any more.
+//! In this file, a `run` is a series of adjacent value files.
+//!
 //! A rewrite is a [compaction](crate::compaction) that merges adjacent value files into one and
 //! keeps the values that tables point to. The files must be adjacent so that the output has its own
 //! index range. There are two rules, in this order:
@@ -45,6 +49,7 @@ pub(crate) fn pick(
         }
         return Some(run);
     }
+    // Rule 2: from the oldest possible start, take the longest series of similar files that fits.
     (0..files.len()).find_map(|start| {
         let runs = (start + SMALL_FILES_MIN..=files.len()).map(|end| start..end);
         let runs = runs.take_while(|run| fits(&files[run.clone()]));
@@ -69,7 +74,8 @@ fn is_even(run: &[Usage]) -> bool {
 mod tests {
     use super::*;
 
-    /// Picks among files given as (bytes, garbage), keeping at most 100 bytes.
+    /// Picks among files given as (bytes, garbage), allowing 50 % of garbage and keeping at most
+    /// 100 bytes.
     fn picked(files: &[(u64, u64)]) -> Option<Range<usize>> {
         let files: Vec<_> =
             files.iter().map(|&(bytes, garbage)| Usage { bytes, garbage }).collect();

@@ -3,6 +3,11 @@
 //! Neither kind of work may wait until the other is idle. Under load there is always a table to
 //! merge, so garbage would fill the disk. On a full disk a merge keeps failing, and only a rewrite
 //! frees space.
+//!
+//! `tree/work/compactions.rs` calls `Scheduler::pick` when a thread looks for work. Files without
+//! visible data are removed first, because that writes no table. The other candidates come from
+//! `picker` (merges of levels), `purge` (tables with keys that range tombstones hide) and `rewrite`
+//! (value files with garbage). `Claims` refuses those that overlap a running compaction.
 
 use super::claims::Claims;
 use super::dead_bytes::DeadBytes;
@@ -94,6 +99,7 @@ impl Scheduler {
 fn pick_for_space(version: &Version, options: &Options, claims: &Claims) -> Option<Task> {
     let eager = Options { garbage_percent_max: SCARCE_GARBAGE_PERCENT, ..options.clone() };
     let divisor = u64::from(100 / SCARCE_GARBAGE_PERCENT);
+    // `true` keeps the rewrite as small as on a full disk.
     rewrite_values(version, &eager, true)
         .or_else(|| purge::rewrite_if_hidden(version, divisor, options))
         .or_else(|| picker::pick_deletions(&version.shape(), divisor, claims))

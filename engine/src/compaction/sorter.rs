@@ -11,6 +11,9 @@
 //! The log index of the ingestion is not known yet, so the cells store the placeholder
 //! [`INGESTED`]. No manifest names the tables yet, so the next opening removes any that a crash
 //! leaves.
+//!
+//! `TableIngestion` feeds a sorter with the user's batches, and `tree/ingest.rs` feeds one with
+//! rows that were staged through the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -276,6 +279,7 @@ impl Drop for Sorter {
 /// one and the start of the next would overlap everything that later runs add to the first.
 fn divide<'a>(items: &'a [Item], buffer: &[u8]) -> Vec<&'a [Item]> {
     let keyspace = |item: &Item| &item.cell(buffer).key[..KEYSPACE_LEN];
+    // `start` grows in the order of arrival, so a stream ends where the next key arrived earlier.
     let streams = || items.chunk_by(move |a, b| a.start < b.start && keyspace(a) == keyspace(b));
     if streams().nth(STREAMS_MAX).is_none() {
         return streams().collect();

@@ -10,6 +10,8 @@
 //! For example, a capacity of 500 MiB/s and writes of 10 MiB/s give a ratio of 5. An idle store
 //! thus keeps nearly all its data in one level. A busy one merges less, so that it can take more
 //! writes. The caller supplies all times, so this module reads no clock.
+//!
+//! `tree/work/backlog.rs` reports each *slice*, which is a few milliseconds of a flush or merge.
 
 use std::time::Duration;
 
@@ -147,6 +149,9 @@ mod tests {
         let mut speed = Speed::new(Duration::ZERO);
         let mut ratio = |second, mib: u64| speed.size_ratio(WINDOW * second, mib * MIB, 2);
 
+        // The capacity is the initial 100 MiB/s for each of two threads. Writes run at 40 MiB/s,
+        // stop for three seconds, and resume. In the pause, the rate decays to 10 and then
+        // 2.5 MiB/s.
         assert_eq!([ratio(0, 0), ratio(1, 40), ratio(2, 80)], [SIZE_RATIO_MIN; 3]);
         assert_eq!([ratio(3, 80), ratio(4, 80), ratio(5, 80)], [200, 800, SIZE_RATIO_MAX]);
         assert_eq!(ratio(6, 120), SIZE_RATIO_MIN);

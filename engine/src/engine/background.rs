@@ -5,6 +5,9 @@
 //! that may work on it, and each worker has one job for flushes and one for compactions. One more
 //! job runs the [scrub](super::scrub).
 //!
+//! A flush or compaction is divided into *parts*, which different workers can run at once. The
+//! *pressure* says how far this work is behind, from 0 to 1,000, at which writes stall.
+//!
 //! The jobs for flushes and compactions sleep until they are woken, mostly because a memtable has
 //! been sealed. Writers do not normally do this work. They are [throttled](super::throttle)
 //! instead. A store that is opened without background work has no jobs, and its owner runs the
@@ -273,6 +276,8 @@ impl Background {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs a turn of the first flush job, which also polls and does the requested syncs of the
+    /// WAL.
     fn periodic_turn(&self, pace: &mut Pace, poll: &mut Poll) -> Next {
         if Instant::now() >= poll.due {
             self.poll(poll);
@@ -304,15 +309,15 @@ impl Background {
         let offers = self.tree.work_offers();
         let next = self.paced(pace, || self.tree.compact_in(worker, None, SLICE_LEN));
 
-        // The other workers may have been waiting for a part, for this one's claim or for its
-        // output.
+        // The slice may have created parts, released a key range or installed tables. Each of these
+        // can give the sleeping workers something to do.
         if self.tree.work_offers() != offers {
             self.wake_compactions();
         }
 
-        // The size ratio rises as writes slow down, which makes more merges due. No event signals
-        // that, so the first worker checks again after each window until the ratio is at its
-        // maximum.
+        // The picker merges levels more eagerly as writes slow down, by raising the size ratio (see
+        // `compaction/speed.rs`). No event signals that, so the first worker checks again after
+        // each measuring window until the ratio is at its maximum.
         let may_calm_down = || {
             self.tree.state().version.cells != [0; LEVELS]
                 && self.tree.load().size_ratio < SIZE_RATIO_MAX
@@ -429,6 +434,7 @@ impl Background {
         self.wake();
     }
 
+    /// Records that a slice has failed, and wakes the stalled writers so that they get the error.
     pub(crate) fn note_failure(&self, error: Error) {
         let flushed = self.tree.flushed();
         let mut state = self.lock();
@@ -525,8 +531,9 @@ impl Background {
         self.hand_back(self.flush_slice(self.tree.next_worker()))
     }
 
-    /// Wakes the jobs after a thread other than theirs has run a slice. They may have gone to sleep
-    /// because that thread had the only part, and it may never come back to finish the part.
+    /// Wakes the jobs after a writer or another outside thread has run a slice. The jobs may have
+    /// gone to sleep because that thread had the only part, and that thread may never come back to
+    /// finish the part.
     fn hand_back(&self, worked: Result<Worked>) -> Result<Worked> {
         if matches!(worked, Ok(Worked::Done)) {
             self.wake();

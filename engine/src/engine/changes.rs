@@ -1,5 +1,8 @@
 //! `Changes`: the writes of the entry that a state machine is applying.
 //!
+//! The applier (`commit.rs`) passes one to `StateMachine::apply` for each command, and afterwards
+//! applies the collected writes atomically.
+//!
 //! Writes are only appended to a batch, so the tree is unchanged if the entry fails. Reads must see
 //! those writes, as with RocksDB's `WriteBatchWithIndex`. The first read after a write therefore
 //! adds it to a sorted *overlay*, which is merged with the state before the entry.
@@ -30,7 +33,8 @@ pub struct Changes<'a> {
     deferred: Option<Deferred>,
 }
 
-/// An effect of an entry that is not among the operations in its batch.
+/// An effect of an entry that is not among the operations in its batch. The applier carries it out
+/// after the state machine has returned.
 pub(crate) enum Deferred {
     /// The argument of [`change_keyspaces`](Changes::change_keyspaces).
     KeyspaceCommand(Vec<u8>),
@@ -381,6 +385,7 @@ mod tests {
         let mut written = Batch::new();
         let mut changes = Changes::new(&base, &mut written);
         let large = vec![0; crate::VALUE_LEN_MAX];
+        // Three of the largest values leave room for a small pair, but not for a fourth such value.
         for _ in 1..crate::BATCH_LEN_MAX / large.len() {
             changes.put(KEYSPACE, b"a", &large).unwrap();
         }

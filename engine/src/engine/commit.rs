@@ -427,8 +427,8 @@ impl Applier {
         }
     }
 
-    /// Applies the next run of records from the WAL, and the early entries that follow them.
-    /// Returns whether the caller should call again, because more may be ready.
+    /// Applies the next records that the WAL's reader returns, and the early entries that follow
+    /// them. Returns whether the caller should call again, because more may be ready.
     fn apply_some(&mut self, tree: &Tree) -> Result<bool> {
         if self.limit <= tree.applied() {
             return Ok(false);
@@ -719,6 +719,7 @@ impl Applier {
         (command, source): (&[u8], IngestSource<'_>),
         writes: Batch,
     ) -> Result<()> {
+        // An ingestion seals the active memtable (see `tree/ingest.rs`).
         self.sealed = true;
         self.log_len = 0;
         let is_replica = self.limit != NO_LIMIT;
@@ -728,6 +729,8 @@ impl Applier {
             Ok(()) => tree.is_ingestion_postponed.store(false, Ordering::Relaxed),
             Err(error) if !is_replica || !error.is_full() => return Err(error),
             Err(error) => {
+                // If another thread has completed the ingestion's flush meanwhile, nothing is
+                // postponed, and the entry has succeeded.
                 if tree.postpone_ingestion(index)? {
                     let now = tree.storage.disk.now();
                     let took = now.saturating_sub(began);

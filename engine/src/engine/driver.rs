@@ -1,4 +1,9 @@
 //! Methods for servers that drive the WAL themselves, from an event loop or from commit threads.
+//!
+//! `Engine::append` only queues entries in the WAL. Normally a writer that waits for its entry also
+//! writes and syncs the queue. A server's event loop must not wait, so it either submits the writes
+//! and polls for their completion, or leaves them to threads that run `lead`. In both cases, the
+//! WAL's durability hook applies the entries.
 
 use crate::{Engine, Error, Result};
 

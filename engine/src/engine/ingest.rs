@@ -9,6 +9,9 @@
 //! After a crash between steps 2 and 3, no manifest names the tables, so they look like the
 //! leftovers (*orphans*) that opening removes. Opening therefore first searches the WAL for such
 //! entries, with `needed_tables`.
+//!
+//! Replicas cannot use each other's files in this way. They receive the data through the log, as
+//! rows of a hidden *staging* keyspace, and each builds its own tables from those rows.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -60,6 +63,9 @@ impl TableIngestion {
 
     /// Makes the tables durable, and returns the entry that ingests them. It must be appended at
     /// [`Durability::Disk`](crate::Durability::Disk), while all their keyspaces exist.
+    ///
+    /// `ranges` describes the key ranges that may change, for readers of the log. It is encoded as
+    /// a batch of range deletions, but deletes nothing.
     ///
     /// # Errors
     ///
@@ -154,8 +160,9 @@ pub(super) fn needed_tables(
         return Ok(needed);
     }
 
-    // The WAL has a suspect tail that is not voided yet. An entry in it is unreadable now but may
-    // be readable at the next opening, so every table that looks ingested is kept.
+    // The WAL ends with invalid data that may be a torn write or corruption, and no new segment has
+    // voided that data yet. An entry there is unreadable now but may be readable at the next
+    // opening, so every table that looks ingested is kept.
     if wal.needs_fence() && !is_reader {
         needed
             .extend(unnamed.iter().filter(|id| may_be_ingested(disk, &dir.join(file_name(**id)))));

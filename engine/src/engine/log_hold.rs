@@ -84,7 +84,7 @@ impl LogHolds {
 }
 
 fn reader_share(tree: &Tree) -> u64 {
-    // A volume of unknown size has no share.
+    // On a volume of unknown size, the share is unlimited.
     let reserve = tree.reserve().filter(|reserve| reserve.spare() != u64::MAX);
     reserve.map_or(u64::MAX, |reserve| reserve.log_share())
 }

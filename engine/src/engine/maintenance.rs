@@ -103,6 +103,8 @@ impl Engine {
     /// disk. Repeated calls leave about 1 % of garbage in value files and in the tables of
     /// `keyspaces`. Returns whether the store has become smaller.
     ///
+    /// The server calls this when it needs room on a nearly full disk.
+    ///
     /// # Errors
     ///
     /// The same as [`compact_range`](Engine::compact_range).

@@ -442,8 +442,8 @@ impl Engine {
         let mut appended = append();
         let was_full = appended.as_ref().is_err_and(strandline_wal::Error::is_full);
         // A compaction can use up the whole disk reserve before it finds that its output does not
-        // fit. Entries that add no data take that space back, by abandoning the compactions. Those
-        // can be repeated later, while only deletions get the store out of a full disk.
+        // fit. Entries that add no data take that space back, by abandoning the compactions. A
+        // compaction can be repeated later, while only deletions get the store out of a full disk.
         if was_full && !payloads.iter().any(|payload| self.may_grow(payload)) {
             appended = tree.with_space_of_compactions(append)?;
         }
@@ -453,6 +453,7 @@ impl Engine {
         Ok((Index(appended?.0), was_full))
     }
 
+    /// Starts a flush, after which the WAL can be trimmed.
     fn make_room_in_wal(&self) {
         // Only durable entries can be flushed, and writers at level `Memory` never sync.
         let _ = self.inner.wal.sync();
@@ -695,6 +696,7 @@ impl Engine {
     ///
     /// If the disk is full or fails, or if a table is corrupt.
     pub fn work(&self) -> Result<Worked> {
+        // The WAL has no background job either. `true` includes the work that an idle WAL does.
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {
             // Under load there is always a flush to run. Without this second slice, compaction

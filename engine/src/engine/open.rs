@@ -100,8 +100,9 @@ impl Engine {
         Engine::open_on(log, disk, dir, options, machine)
     }
 
-    /// Returns the value of `Options::predecessor` for a store that replaces this one. There is
-    /// none if a table is corrupt, because its file may have been replaced.
+    /// Returns this store's open tables and block cache, which a read-only store passes as
+    /// `Options::predecessor` when it reopens the directory. Returns `None` if a table is corrupt,
+    /// because its file may have been replaced.
     #[doc(hidden)]
     pub fn as_predecessor(&self) -> Option<crate::Predecessor> {
         let tree = &self.inner.tree;
@@ -151,7 +152,8 @@ impl Engine {
 
         let log_dir = options.group.log_dir(dir);
         match Wal::open(Arc::clone(&disk), &log_dir, wal.clone()) {
-            // Only a damaged WAL is worth reading the manifest twice.
+            // The damage may be among entries that are flushed already, so try again without those.
+            // Finding them takes an extra read of the manifest, which the first attempt avoids.
             Err(error) if error.is_unreadable() || matches!(error, WalError::Corruption { .. }) => {
                 let unneeded = Some(last_unneeded(&*disk, dir, options));
                 Ok(Wal::open(disk, &log_dir, WalOptions { unneeded, ..wal })?)
@@ -264,7 +266,7 @@ impl Engine {
     }
 }
 
-/// Returns the last entry without which the store in `dir` can open.
+/// Returns the index up to which the store in `dir` needs no WAL entries in order to open.
 fn last_unneeded(disk: &dyn Disk, dir: &Path, options: &EngineOptions) -> Lsn {
     // Without a readable manifest, the WAL may be the only copy.
     let flushed = crate::manifest::read_flushed(disk, &options.group.state_dir(dir));

@@ -1,4 +1,12 @@
-//! Appending a batch in two steps, of which only the first is serial. See [`super::pipeline`].
+//! Appending a batch in two steps, so that concurrent writers fill the memtable in parallel.
+//!
+//! `Engine::append_batch` does the serial step: under the WAL's lock, the batch gets its index and
+//! a place in the [`super::pipeline`]. In `finish`, the writer then inserts its own rows, which
+//! stay invisible. The applier, the thread that applies committed entries in log order, later only
+//! has to make them visible.
+//!
+//! A batch at level `Memory` is *early*: it is applied before it is durable. The applier cannot
+//! read it from the WAL yet, so the pipeline gets a copy.
 
 use std::sync::Arc;
 

@@ -1,6 +1,8 @@
 //! The queue of entries between the WAL and the applier. It lets writers insert their rows in
 //! parallel, while entries still become visible in log order.
 //!
+//! The *applier* is the one thread that is applying committed entries (see `commit.rs`).
+//!
 //! A batch goes through three steps, of which only the first and the last are serial:
 //!
 //! 1. Under the WAL's lock, it gets an index and an *item* in this queue.
@@ -235,6 +237,7 @@ impl<M: Clone> Preparation<'_, M> {
 }
 
 impl<M: Clone> Drop for Preparation<'_, M> {
+    /// Marks the entry as prepared. This runs at the end of `finish` too.
     fn drop(&mut self) {
         let pipeline = self.pipeline;
         let mut queue = pipeline.lock();

@@ -1,5 +1,9 @@
 //! Methods for replicas. A replica appends to the WAL itself, reports the commit index, and decides
 //! when the WAL is trimmed. See [`Commit::External`](crate::Commit).
+//!
+//! A replica that is too far behind, or whose tables are corrupt, receives a *checkpoint* as its
+//! Raft snapshot. It calls `begin_install`, then `continue_install` until all tables are linked,
+//! and last `install` (see `recovery/install.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

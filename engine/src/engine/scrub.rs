@@ -4,6 +4,8 @@
 //! therefore reads the manifest, the tables and value files, and the WAL, and checks that each of
 //! them still exists and matches its checksums.
 //!
+//! A job in `background.rs` calls `Scrubber::step` at the rate that `ScrubRate` allows.
+//!
 //! | finding | consequence |
 //! |---|---|
 //! | table or value file | reported; a replica replaces its state from a peer |
@@ -159,6 +161,7 @@ impl ScrubRate {
             return Next::After(rest);
         }
 
+        // A step reads a quarter of a second's worth of bytes, and at most one slice of the pacer.
         let len = (self.bytes_per_second / 4).clamp(1, Pacer::SLICE_LEN as u64);
         let step = pacer.run(len as usize, || step(len));
         let cost = self.time_for(step.len);

@@ -4,6 +4,10 @@
 //! then on, entries that may add data are refused. All others, such as deletions, are accepted.
 //! They are flushed at once, because only then can the WAL be trimmed, and compaction free the
 //! space of what they deleted. See `docs/internals/disk-reserve.md`.
+//!
+//! The *reserve* is the space that the stores in one directory keep free for flushes and
+//! compactions. Each store registers its sizes with it when it opens, and calls `check_space`
+//! before it appends or proposes entries.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,8 +32,8 @@ const ENTRY_GROWTH_MIN: usize = 128;
 /// From this size on, an entry may need WAL segments that are larger than the smallest reserve.
 const LARGE_ENTRY_LEN: usize = 128 << 10;
 
-/// One step of a compaction needs the space of this many tables: one for its output, and one for a
-/// trimmed input in each of two levels.
+/// One step of a compaction needs the space of this many tables: one for its output, and in each of
+/// two levels one input that is partly merged and so cannot be removed yet.
 const STEP_TABLES: u64 = 3;
 
 /// Gives `disk` a reserve of space for the store directory `dir`, which all its groups share.
@@ -138,6 +142,7 @@ impl Engine {
         let Some(reserve) = self.reserve() else { return Ok(()) };
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
         let len = lengths.sum::<usize>();
+        // A `JOIN` entry is short, but executes a large command that was logged in fragments.
         let joined: usize = payloads.iter().map(|payload| joined_len(payload.as_ref())).sum();
         if !self.is_ingestion_postponed()
             && reserve.admit((len + joined) as u64)

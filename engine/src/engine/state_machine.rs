@@ -53,7 +53,7 @@ pub trait StateMachine: Send {
         Ok(())
     }
 
-    /// Called after each run of applied entries, when everything up to `index` is visible to
+    /// Called after each series of applied entries, when everything up to `index` is visible to
     /// readers. Replies may be sent from now on, and their clients will read their own writes.
     fn published(&mut self, _index: Index) {}
 }

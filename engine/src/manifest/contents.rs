@@ -1,6 +1,10 @@
 //! The result of applying a manifest's edits: the tables of each level, the range tombstones, the
 //! flushed index and the keyspaces. It holds only metadata; [`Version`](super::version::Version)
 //! holds the open files.
+//!
+//! Replay builds the contents at opening, and the open manifest applies each new edit to them.
+//! `as_edits` turns them back into the first records of a new manifest file or of a checkpoint. The
+//! *usage* of a value file is its total bytes, and those that no table points to any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,8 @@
 //! The encoding of manifest records. See `docs/format/manifest.md`.
 //!
+//! An `Edit` is like RocksDB's `VersionEdit`. A manifest file starts with a *base*, which is a
+//! series of edits that describe the whole state, and each flush or compaction appends more.
+//!
 //! ```text
 //! 0        8          16        24      25    32           40        48      52      56      60
 //! +--------+----------+---------+-------+-----+------------+---------+-------+------+-------+---
@@ -167,6 +170,8 @@ impl Edit {
         bytes.extend_from_slice(state);
 
         for keyspace in &self.keyspaces {
+            // Each former name follows its keyspace as an item of its own, whose `created` field
+            // holds the index of the renaming. A `dropped` field of 0 means none.
             let present =
                 (&keyspace.name, [keyspace.created, keyspace.dropped.unwrap_or_default()]);
             let former = keyspace.former.iter().map(|(index, name)| (name, [*index, Index(0)]));

@@ -1,4 +1,5 @@
-//! A cursor over a sorted level.
+//! A cursor over a sorted run of tables, like RocksDB's `LevelIterator`. Scans and compactions
+//! create one for each run, and merge them.
 //!
 //! Only the current table has a cursor of its own, so the cost of a step does not depend on the
 //! number of tables.

@@ -158,6 +158,7 @@ impl Manifest {
     /// Checks that a directory without `CURRENT` is new, or crashed while creating its first
     /// manifest. Otherwise `CURRENT` was lost, and starting empty would lose data.
     fn check_never_used(&self, names: &[String]) -> Result<()> {
+        // A manifest is unused if it is no longer than an empty one, and is either torn or empty.
         let (unused, _) = encode_base(&Contents::new(), 1, 1);
         for name in names {
             let is_unused = if manifest_number(name).is_some() {
@@ -248,7 +249,7 @@ impl Manifest {
         matches!(self.health, Health::Ready)
     }
 
-    /// Makes the next edit start a new file.
+    /// Stops appending to the current file, so that the next edit starts a new one.
     pub(crate) fn retire(&mut self) {
         if self.is_confirmed() {
             self.health = Health::Retired;
@@ -408,6 +409,7 @@ pub(crate) fn encode_base(contents: &Contents, number: u64, first_sequence: u64)
     let mut bytes = header.encode().to_vec();
     let mut position = header.first_position();
     for edit in &edits {
+        // No record of a base needs to be declared durable, because the header counts them.
         let payload = edit.encode(position, 0);
         bytes.extend_from_slice(&encode_header(Kind::EDIT, &payload));
         bytes.extend_from_slice(&payload);

@@ -13,7 +13,8 @@
 //! After the base, the first invalid record is a torn tail (an edit that was never acknowledged),
 //! unless a later valid record states that it was durable. A later valid record proves nothing by
 //! itself, because the second of two unsynced writes may survive a power cut without the first. A
-//! marker is written after every synced edit, so corruption of the last edit is detected too.
+//! *marker*, a record with only such a statement, is written after every synced edit, so corruption
+//! of the last edit is detected too.
 
 use std::path::Path;
 

@@ -1,4 +1,7 @@
 //! Tells a read-only process whether the writing process has changed the set of tables.
+//!
+//! A read-only store compares stamps when it catches up with the writer. An edit either lengthens
+//! the manifest or starts one with a new number, so the number and the length are enough.
 
 use std::path::Path;
 

@@ -33,6 +33,9 @@ fn flushed(index: u64) -> Edit {
 }
 
 /// Returns a disk with a manifest of three edits, the last of which adds a table.
+///
+/// Their flushed indexes are 10, 20 and 41, by which the tests tell how far a replay has got. The
+/// file is manifest 1, and the next opening rewrites it as manifest 2.
 fn filled() -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(1);
     disk.set_survival(Survival::EVERYTHING);
@@ -44,6 +47,9 @@ fn filled() -> Arc<SimulatedDisk> {
 }
 
 /// Returns the bytes of that manifest, and the offset of each record.
+///
+/// Record 0 is the base, which describes the empty state. Records 1, 3 and 5 are the edits. Records
+/// 2, 4 and 6 are markers, each of which states that the edit before it is durable.
 fn records() -> (Vec<u8>, Vec<usize>) {
     let bytes = filled().visible_content(&path(1)).unwrap();
     let next = |offset: &usize| Some(offset + replay::record_at(&bytes, *offset).unwrap().1);
@@ -157,6 +163,7 @@ fn stale_bytes_of_a_deleted_manifest_in_a_torn_tail_are_not_corruption() {
 #[test]
 fn newer_older_and_foreign_files_are_distinguished() {
     let (mut newer, _) = records();
+    // Byte 8 is the low byte of the format version.
     newer[8] = 9;
     let crc = crc32fast::hash(&newer[..HEADER_LEN - 4]);
     newer[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
@@ -255,6 +262,7 @@ fn a_failed_sync_is_final_but_a_full_disk_is_not() {
     for fault in [Fault::Eio, Fault::Enospc] {
         let disk = filled();
         let mut manifest = open(&disk).unwrap();
+        // The first operation writes the edit, and the second syncs it.
         disk.fail_at(disk.operations() + 2, fault);
         manifest.append(&flushed(50)).unwrap_err();
         assert_eq!(manifest.contents().flushed, Index(41), "the edit is not applied");

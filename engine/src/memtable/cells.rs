@@ -1,7 +1,10 @@
-//! The storage of cells, for a leaf or for the run of a cursor.
+//! The storage of cells (versions of keys), for a leaf of the memtable's B-tree or for the copies
+//! that a cursor takes from leaves.
 //!
 //! Keys and small values are packed into one buffer. Other values are in *chunks* that the cells of
 //! one entry share. They stay in place when a leaf grows or is split.
+//!
+//! A cell's *number* is its position in the order of insertion. `sorted.rs` adds the sort order.
 
 use std::cmp::Ordering as Order;
 use std::sync::Arc;
@@ -123,8 +126,8 @@ impl Cells {
         Cell { key: self.key(number), index, kind, value: self.payload(number) }
     }
 
-    /// Returns the key of the last cell, if that cell shadows all older versions for a reader at
-    /// `at`.
+    /// Returns the key of the last cell, unless that cell is too new for a reader at `at`. The
+    /// reader then needs no older version of that key.
     pub(super) fn last_shadowing(&self, at: Index) -> Option<&[u8]> {
         let last = self.len().checked_sub(1)?;
         (self.list[last].index <= at).then(|| self.key(last))

@@ -2,7 +2,8 @@
 //!
 //! Most lookups are for keys that the memtable lacks. The filter answers those without a lock, and
 //! so without writing to memory that other readers use. That matters most while the memtable has
-//! few leaves. With very many keys the filter fills up, but readers then rarely meet in one leaf.
+//! few leaves (nodes of its B-tree), each of which has one lock. With very many keys the filter
+//! fills up, but readers then rarely meet in one leaf.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

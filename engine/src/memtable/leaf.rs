@@ -1,5 +1,9 @@
 //! A leaf of a memtable: a bounded number of cells, which are hashed, and sorted only when needed.
 //!
+//! The memtable is a two-level B-tree, whose root holds the *separators* between the leaves and a
+//! lock for each leaf (see `mod.rs`). A *cell* is one version of a key. The *horizon* is a log
+//! index that no reader is below, so of a key's versions up to it only the newest is needed.
+//!
 //! A leaf is rarely in the CPU cache, so the cost of an operation is the memory that it touches. An
 //! insert appends its cell and 16 bits of its key's hash, the *tag*. A lookup compares the tags.
 //! Neither needs the sort order. The new cells are sorted when the leaf is full or when a cursor
@@ -92,7 +96,8 @@ impl Leaf {
             }
         }
 
-        // Sharing a chunk writes to its reference count, which other readers write to as well.
+        // A short value is copied. Sharing its buffer (its chunk) would write to a reference count
+        // that other readers write to as well.
         let (number, index) = newest?;
         let cell = cells.cell(number);
         let value = if cell.value.len() < LARGE_LEN_MIN {
@@ -133,6 +138,7 @@ impl Leaf {
 
         let has_room = self.content.len() <= KEPT_CELLS_MAX;
         if has_room {
+            // Moving all remaining cells to a new leaf frees the slots of the removed ones.
             *self = self.split_off(0);
         }
         has_room

@@ -23,12 +23,12 @@
 //! leaves  [a f|k c]   [m n p s|]   [t|z u]          up to 128 cells each, the newest unsorted
 //! ```
 //!
-//! The structure is a two-level B-tree (Bayer and McCreight, 1972). The cost of a search is
-//! dominated by cache misses: a skip list has one at nearly every step, while this structure has a
-//! few in one leaf. The directory is write-locked only to add a separator, and a leaf only to
-//! insert one cell, to sort it or to split it. The directory's lock is sharded by thread, so
-//! readers do not contend for it. No thread asks for that lock while it holds a leaf that others
-//! can reach.
+//! The structure is a two-level B-tree (Bayer and McCreight, 1972), whose root is the *directory*.
+//! The cost of a search is dominated by cache misses: a skip list has one at nearly every step,
+//! while this structure has a few in one leaf. The directory is write-locked only to add a
+//! separator, and a leaf only to insert one cell, to sort it or to split it. The directory's lock
+//! is sharded by thread, so readers do not contend for it. No thread asks for that lock while it
+//! holds a leaf that others can reach.
 //!
 //! A memtable is *active* until it is sealed, after which its contents are those of the entries up
 //! to its *last* one. Writers may have inserted later entries, or may still do so. Those cells are
@@ -60,7 +60,8 @@ use sorted::{SortedCells, Visibility};
 
 /// The estimated memory per cell besides its key and value, including unused slots in leaves.
 const CELL_OVERHEAD: usize = 112;
-/// A value of up to this many bytes is copied into its leaf. A longer one is in a chunk.
+/// A value of up to this many bytes is copied into its leaf. A longer one is in a *chunk*, a buffer
+/// that it shares with other values of its entry.
 const SMALL_LEN_MAX: usize = 64;
 /// Most keys fit into a buffer of this many bytes.
 const KEY_CAPACITY: usize = 128;
@@ -144,6 +145,7 @@ impl Directory {
     fn insert_after(&mut self, lower: usize, start: &SearchKey<'_>, upper: Arc<RwLock<Leaf>>) {
         let SearchKey { key, index } = *start;
         let bounds = &mut self.bounds;
+        // A separator is stored as a cell, of which only the key and the index matter.
         bounds.cells.push(&NewCell { key, index, kind: CellKind::Delete, value: &[], chunk: None });
         let replaced = bounds.place(bounds.len());
         assert!(replaced.is_none(), "a separator is above the start of the leaf that it splits");
@@ -360,6 +362,8 @@ impl Memtable {
         let directory = self.directory();
         let leaves = directory.leaves.len();
         let key = |part: usize| {
+            // The boundary is `part * leaves / parts` leaves from the start. The quotient selects
+            // the leaf, and the remainder the position within it.
             let guard = directory.sorted_leaf(part * leaves / parts);
             let first = guard.sorted();
             let position = part * leaves % parts * first.len() / parts;
@@ -459,8 +463,8 @@ const RUN_LEN_MAX: usize = 256;
 /// It does return cells that are too new for the reader. Skipping them here could take it far
 /// beyond the end of the range that the reader wants.
 ///
-/// It holds no lock between calls. Instead it copies a run of cells and fetches the next run when
-/// that one is exhausted.
+/// It holds no lock between calls. Instead it copies a *run*, which here means some consecutive
+/// cells, and fetches the next run when that one is exhausted.
 pub(crate) struct MemtableCursor {
     memtable: Arc<Memtable>,
     reader: Visibility,

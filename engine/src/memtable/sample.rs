@@ -1,5 +1,8 @@
 //! A bounded sample of a memtable's writes, for estimating how much older data they replace.
 //!
+//! `tree/reclaim.rs` looks up the sampled keys to decide whether an early flush would free much
+//! space. Estimates of the size of a key range use the sample too.
+//!
 //! A write is sampled if a hash of its sequence number has at least `zeros_min` leading zero bits,
 //! which selects one write in `2^zeros_min`. When the sample exceeds 128 writes, `zeros_min` rises
 //! by one, and about half of them are dropped. A sum over the sample, times `2^zeros_min`,

@@ -1,9 +1,14 @@
-//! Cells and their sort order, for a leaf or for the separators between leaves.
+//! Cells (versions of keys) and their sort order, for a leaf of the memtable's B-tree or for the
+//! separators in its root.
 //!
 //! The key prefixes are stored in their own array, so a search touches few cache lines and compares
 //! whole keys only when prefixes are equal. Sorting moves no cell; only an array of their numbers
 //! is kept sorted. A prefix starts after the bytes that all keys between the leaf's separators
 //! share, such as the keyspace and the number of a collection.
+//!
+//! A cell's *number* is its place in the order of insertion, and its *position* is its place in the
+//! sort order. A cell is *shadowed* for a reader that sees a newer version of its key. A `run` is
+//! the buffer into which a cursor copies consecutive cells.
 
 use std::cmp::Ordering as Order;
 

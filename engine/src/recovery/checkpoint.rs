@@ -5,6 +5,10 @@
 //! copies no data, and its files are not removed while it exists. Entries that are only in
 //! memtables are not included; the log has them.
 //!
+//! Raft snapshots and backups read a checkpoint file by file, and `Engine::checkpoint_to` writes
+//! one as a new store. Its manifest exists only in memory. It is encoded as manifest 1, starting
+//! with record 1.
+//!
 //! Tables in a checkpoint are named after their contents, so a receiver can reuse files from an
 //! earlier checkpoint.
 

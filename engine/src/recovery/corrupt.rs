@@ -1,7 +1,8 @@
 //! Running with a corrupt state until a checkpoint replaces it.
 //!
-//! A replica can replace a corrupt state with a checkpoint from a peer. Until then it must not
-//! return wrong data:
+//! A replica can replace a corrupt state with a checkpoint from a peer. It opens its tree with
+//! `open_allowing_corruption`, so that it can run until then. Meanwhile it must not return wrong
+//! data:
 //!
 //! - Reading a corrupt *block* always returns an error. The tree otherwise keeps working and
 //!   records it in [`Tree::corruption`]. The same holds for metadata that is read after opening.

@@ -1,5 +1,8 @@
 //! Installing a checkpoint, which replaces the whole state of a tree.
 //!
+//! A replica does this with a Raft snapshot that it has received, and a restore does it with the
+//! tables of a backup.
+//!
 //! The checkpoint's files must be complete and synced in a staging directory. Then:
 //!
 //! 1. `begin_install` reads the checkpoint's manifest.
@@ -231,6 +234,7 @@ impl Tree {
         let manifest = self.manifest();
         let old = manifest.contents();
         let new = &install.contents;
+        // This removes all old range tombstones, before the checkpoint's own are added.
         let cleared = std::iter::once(RangeTombstone::none_in(FullRange::everything()));
         let edit = Edit {
             flushed: Some(Flushed { index, machine_state: new.machine_state.clone() }),

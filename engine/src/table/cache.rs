@@ -12,6 +12,9 @@
 //! A block's key is an owner number and its number. A table gets a new owner number each time it is
 //! opened, because table numbers are not unique across restores or across stores that share the
 //! cache.
+//!
+//! Other memory can be *reserved* out of the same capacity, which leaves less for blocks. Filters
+//! and indexes that stay in memory are *pinned*: they hold such a reservation, within a `Quota`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -85,6 +88,9 @@ pub(crate) struct SharedBlocks {
 }
 
 /// A part of the capacity for one kind of [metadata](super::metadata). Blocks use what is free.
+///
+/// A *summary* is the little that a table always keeps in memory in order to find and verify pieces
+/// of its filter and index.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Quota {
     Indexes,
@@ -456,6 +462,7 @@ mod tests {
             }
         }
         let kept = |owner| (0..500).filter(|n| cache.get((owner, *n)).is_some()).count();
+        // Of 100 blocks, each lower priority keeps about an eighth, and the highest has the rest.
         assert_eq!([0, 1, 2].map(kept), [75, 12, 13]);
     }
 }

@@ -72,6 +72,8 @@ impl Compressor {
 
 /// Returns whether `wanted` would change how a block of `table` with keys in `range` is stored.
 ///
+/// `Engine::compact_range` uses this to find the value files that a changed option affects.
+///
 /// # Errors
 ///
 /// If the table is corrupt or cannot be read.

@@ -3,6 +3,8 @@
 //! A reader gets the error directly, but the replica must also learn of it, whichever thread it
 //! occurred on. The first error of each table is kept, for a few tables; one is enough to trigger a
 //! repair.
+//!
+//! Tables add their errors here, and `Tree::corruption` looks for one whose table is still in use.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};

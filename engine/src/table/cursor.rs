@@ -3,6 +3,10 @@
 //! The cursor holds its current block and the full key of its cell. Keys are prefix-compressed, so
 //! moving forward derives the next key from the current one, while moving backward scans from the
 //! previous restart point.
+//!
+//! Two kinds of table differ from their files. In a *trimmed* table, compaction has already merged
+//! the keys below `smallest`, so the cursor hides them. An *ingested* table was written before its
+//! log index was known, so the cursor replaces the stored index 0 with the one in the manifest.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -93,7 +97,7 @@ impl TableCursor {
 
     fn load(&mut self, number: usize) -> Result<Arc<Vec<u8>>> {
         if self.mode == ReadMode::Uncached {
-            // This copies the previous block only if a value still refers to it.
+            // `make_mut` copies the previous block only if a value still refers to it.
             let buffer = self.buffer.get_or_insert_default();
             self.table.copy_block(number, &mut self.window, Arc::make_mut(buffer))?;
             return Ok(Arc::clone(buffer));

@@ -4,6 +4,9 @@
 //! followed by its CRC always leaves the same remainder, so all intact tables with equal section
 //! lengths have the same file CRC. The digest combines the block checksums with different
 //! arithmetic.
+//!
+//! The writer computes the digest, and the manifest stores it. It is part of a table's name in
+//! checkpoints, by which replicas and backups recognize the files that they already have.
 
 use super::format::trailer::{self, TRAILER_LEN};
 

@@ -6,6 +6,10 @@
 //!
 //! Every byte that comes from the file is verified, each time, in memory that the process owns.
 //! Nothing that happens to the file afterwards can change it.
+//!
+//! `reader.rs` does these steps, and this file has their types. An event loop must not wait for the
+//! disk, so its reads fail with a `Miss` instead. Another thread loads the miss into the cache, and
+//! the read is repeated. `View::multi_get` collects misses in order to load them together.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -90,7 +94,8 @@ impl Miss {
         let mut seen = std::collections::BTreeSet::new();
         misses.retain(|miss| seen.insert(place(miss)));
 
-        // The metadata of many tables would take too much memory at once.
+        // Whole metadata is read one table at a time, because that of many tables would take too
+        // much memory at once.
         let mut outcome = Ok(());
         let mut units = Vec::new();
         for Miss { table, unit } in misses {

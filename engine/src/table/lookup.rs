@@ -1,5 +1,8 @@
 //! Looks up a key in several tables, and counts how the filters and the block cache did.
 //!
+//! `Version::get` calls it for a key that is in no memtable, with the candidate tables newest
+//! first.
+//!
 //! A lookup hashes its key once for all tables. It collects its counts on the stack and adds them
 //! to the store's counters at the end. A read [without waiting](crate::View::without_waiting) that
 //! has to be repeated is therefore counted once.

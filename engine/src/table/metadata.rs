@@ -16,7 +16,8 @@
 //! | filters | the filter | a lookup reads a page |
 //! | summaries | a checksum for each page, a separator for each partition | pages and partitions grow |
 //!
-//! This module does no I/O: its callers fetch the pieces that it asks for.
+//! This module does no I/O: `reader.rs` fetches the pieces that it asks for. A *separator* is the
+//! key in the block index that is the upper bound of one block.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ pub(super) enum Piece {
     Page(usize),
     /// The entries of a partition, followed by its keys unless the file has those elsewhere.
     Partition(usize),
-    /// The keys of a partition, if the file has them elsewhere.
+    /// The keys of a partition, in the older layout in which all keys follow all entries.
     Keys(usize),
 }
 
@@ -67,7 +68,8 @@ pub(super) struct Metadata {
     pinned_filter: Option<(Box<[u8]>, Pinned)>,
     /// The separators of all blocks, if they stay in memory.
     pinned_index: Option<(Separators, Pinned)>,
-    /// Otherwise, the last separator of each partition. Its mark is the end of its key.
+    /// Otherwise, the last separator of each partition. Here the mark is not that of a block, but
+    /// the total length of the separator keys up to the partition's end.
     partitions: Separators,
     /// The number of blocks in a partition.
     partition_len: usize,
@@ -109,6 +111,7 @@ impl Metadata {
         let count = if pinned_index.is_some() { 0 } else { block_count.div_ceil(partition_len) };
         let lasts = (0..count).map(|number| block_count.min((number + 1) * partition_len) - 1);
         let lasts = lasts.map(|last| (entries.separator(last), entries.key_end(last)));
+        // A summary always uses the compact form (`true`), and no keys precede the first partition.
         let partitions = Separators::new(lead, true, 0, lasts);
 
         let summary_len = size_of_val(&*checksums) + partitions.memory();

@@ -1,8 +1,9 @@
 //! Tables: immutable sorted files of cells.
 //!
-//! A table holds cells sorted by full key ascending and index descending. It is written
-//! sequentially, synced and never changed, and a manifest edit then makes it visible.
-//! `docs/format/table.md` specifies the format.
+//! A table is like an SST file in RocksDB. It holds *cells* (versions of keys), sorted by keyspace
+//! and key ascending, and then by log index descending. It is written sequentially, synced and
+//! never changed, and a manifest edit then makes it visible. `docs/format/table.md` specifies the
+//! format.
 //!
 //! ```text
 //! | header | block | block | ... | filter | block index | properties | footer |

@@ -1,4 +1,8 @@
 //! Passes open tables on to the tree that replaces another in a read-only store.
+//!
+//! Such a store reopens the directory to see the flushes and compactions of the writing process.
+//! Most tables are unchanged then. With `Options::predecessor`, the new tree neither opens them
+//! again nor starts with an empty block cache.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;

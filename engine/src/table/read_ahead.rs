@@ -4,6 +4,9 @@
 //! Once a reader has loaded a few neighbouring blocks in one direction, the blocks that follow are
 //! prefetched in the background. The distance doubles with the length of the run, so a short scan
 //! wastes little and a long one keeps the disk busy.
+//!
+//! A *run* is such a series of loads, and each load after its first is a *step*. `Table` calls
+//! `advise` whenever a block is not in the cache, and starts the prefetch.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};

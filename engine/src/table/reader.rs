@@ -2,6 +2,10 @@
 //!
 //! A lookup checks the table's key range and Bloom filter, finds the block in the index, and
 //! searches the block. See [`load`](super::load) for how bytes get from the file into memory.
+//!
+//! `meta` is the table's record in the manifest, while *metadata* is the end of the file, with the
+//! filter and the block index. The two differ in a *trimmed* table, whose first keys a compaction
+//! has already merged, and in an *ingested* one, whose log index only the manifest knows.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -227,7 +231,7 @@ impl Table {
         self.origin.as_ref().unwrap_or(self)
     }
 
-    /// Returns the table's metadata.
+    /// Returns the manifest's record of the table.
     pub(crate) fn meta(&self) -> &TableMeta {
         &self.meta
     }
@@ -255,6 +259,8 @@ impl Table {
             }
         };
         let passes = metadata.passes_filter(hash, |page| {
+            // If lookups here usually find their keys, the filter is not worth a disk read. It is
+            // then used only if its page is cached.
             if self.successes.are_usual() {
                 return self.cached(page).map(Ok);
             }
@@ -280,6 +286,7 @@ impl Table {
             found = searched.map_err(|malformed| self.malformed(number, malformed))?;
         }
 
+        // The cells of an ingested table store index 0. Their real index may be too new for `at`.
         if let Some(cell) = &mut found {
             cell.index = cell.index.max(self.meta.index_floor());
         }
@@ -418,6 +425,9 @@ impl Table {
     /// Divides about `len_max` bytes of the table from `start` on into pieces of about `len` bytes.
     /// Returns a key near the end of each piece, and its length. If the pieces reach the end of the
     /// table, the last key is its largest.
+    ///
+    /// The planner of a compaction divides its work at these keys. They have nothing to do with a
+    /// `Piece` of the metadata.
     ///
     /// # Errors
     ///
@@ -847,6 +857,7 @@ impl Sections {
         let TableMeta { id, checksum, digest, pointed, purged, trimmed, .. } = *meta;
         let mut own =
             TableMeta { id, checksum, digest, pointed, purged, trimmed, ..self.meta.clone() };
+        // Trimming raises the smallest key, and ingestion sets the indexes, only in the manifest.
         if trimmed > 0 && own.smallest <= meta.smallest {
             own.smallest.clone_from(&meta.smallest);
         }

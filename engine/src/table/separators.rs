@@ -1,5 +1,8 @@
 //! A compact, searchable list of the separators of a [block index](super::format::index).
 //!
+//! A *separator* is a key and a log index that are the upper bound of one block. `metadata.rs`
+//! keeps this list for each open table, and a lookup searches it to find its block.
+//!
 //! It exists only in memory, and takes about 10 bytes for a separator where the file takes 40 or
 //! more. Each separator has a *mark*, an ascending number with which the caller locates the block
 //! or partition that the separator stands for.
@@ -130,6 +133,8 @@ impl Separators {
             is_separator = self.restarts.get(below).is_some_and(|one| key_of(one) == key);
         }
 
+        // If every separator is a restart point, the binary search has the answer, unless the key
+        // equals a separator's and the log indexes must decide.
         if self.interval == 1 && !is_separator {
             return below;
         }

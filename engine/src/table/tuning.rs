@@ -4,6 +4,9 @@
 //! two keyspaces whose options differ, and a reader takes the keyspace of a block from its first
 //! key. The options are not stored: a file says how it was written, so they can change at any
 //! opening.
+//!
+//! The program supplies `KeyspaceRules`, which choose options by name. Keys hold only the number of
+//! their keyspace, so `Tuning` finds the name in the catalogue, which the tree keeps up to date.
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;

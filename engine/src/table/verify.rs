@@ -2,6 +2,10 @@
 //!
 //! Everything is read from the file again, and the block cache is bypassed. Verification stops at
 //! the first corrupt block, because the whole table must be replaced anyway.
+//!
+//! `verify` is the full check that a user requests. `verify_checksums` checks a table that has
+//! arrived in a checkpoint, and `read_verified` keeps snapshots and backups from copying corrupt
+//! bytes.
 
 use std::ops::Range;
 
@@ -114,7 +118,7 @@ impl Table {
         let whole =
             sections.reduce(|first, last| first.start..last.end).expect("they tile the file");
 
-        // Files are copied from front to back.
+        // Files are copied from front to back, so the next range is prefetched.
         let bytes = self.read(whole.clone())?;
         self.file().prefetch(whole.end as u64, whole.len() as u64);
         if bytes.len() != whole.len() {

@@ -115,6 +115,7 @@ impl TableWriter {
         let order = key_order.then(cell.index.cmp(&last_index));
         assert!(is_first || order.is_lt(), "cells come in strictly ascending order");
 
+        // A full key starts with the number of its keyspace, so this key is in another one.
         if shared < KEYSPACE_LEN {
             self.begin_keyspace(cell.key)?;
         }
@@ -210,9 +211,9 @@ impl TableWriter {
         self.block.finish(&mut self.encoded);
         let (stored, compression) = self.compressor.compress(&self.encoded);
 
-        // The header must allow groups as soon as the index needs a second one. They are also
-        // allowed just before the first write to the file, because the header cannot change
-        // afterwards and more groups may follow.
+        // An index of more than 64 blocks is divided into groups, which needs a higher format
+        // version in the header. The version is also raised just before the first write to the
+        // file, because the header cannot change afterwards and more blocks may follow.
         let fills_buffer = self.output.pending.len() + stored.len() + TRAILER_LEN >= WRITE_LEN;
         if fills_buffer || self.index.count() == GROUP_LEN {
             self.output.allow_groups();

@@ -1,9 +1,9 @@
 //! Remembers ranges in which every key is deleted, so that scans can seek past them.
 //!
-//! A queue that reads its first key and deletes it leaves a growing run of tombstones at the start
-//! of its range. Compaction removes them eventually, but until then each read would step over all
-//! of them. With this cache each tombstone is stepped over about once, whether it is in a memtable
-//! or a table.
+//! A queue that reads its first key and deletes it leaves a growing series of tombstones at the
+//! start of its range. Compaction removes them eventually, but until then each read would step over
+//! all of them. With this cache each tombstone is stepped over about once, whether it is in a
+//! memtable or a table.
 //!
 //! A *span* is such a range, together with the log index `since` from which it is known to be
 //! empty.
@@ -18,7 +18,10 @@
 //!   log does not reach back far enough, nothing is recorded.
 //!
 //! The cache affects only speed, so it can be emptied at any time. It is dormant, at the cost of
-//! one uncontended lock per entry, until a scan finds a long run of deleted keys.
+//! one uncontended lock per entry, until a scan finds many consecutive deleted keys.
+//!
+//! Scans (`visible.rs`) call `record` and `skip`, and the tree calls `invalidate` as it applies
+//! entries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};

@@ -4,6 +4,9 @@
 //! size and compression, and it does not know which of its cells have been replaced or deleted. The
 //! estimates therefore read some blocks of each run and some leaves of each memtable, and look up
 //! some of their keys. A range with fewer than that is read completely, so its count is exact.
+//!
+//! A *cell* is one version of a key, a *run* is a sorted run of tables, and a *leaf* is a node of a
+//! memtable with up to 128 cells. A *piece* is a block or a leaf.
 
 use std::sync::Arc;
 
@@ -77,6 +80,7 @@ impl View {
             }
 
             count += count_visible(&state, self.index(), total, |number, visit| {
+                // Find the table with block `number`, and count back from the end of its blocks.
                 let (table, end, total) = tables[tables.partition_point(|one| one.2 <= number)];
                 table.visit_block(end - (total - number), |cell| {
                     if table.has_in(&range, cell.key) {
@@ -100,6 +104,8 @@ fn len_of(cell: &Cell<'_>) -> usize {
     cell.key.len() + cell.value.len()
 }
 
+/// Estimates the bytes of `range` in one table, including the large values that its pointers refer
+/// to. A block counts in proportion to its cells that are within the range.
 fn size_in_table(table: &Table, range: &FullRange) -> Result<f64> {
     let meta = table.meta();
     if range.contains(&meta.smallest) && range.contains(&meta.largest) {
@@ -142,6 +148,8 @@ fn count_visible(
 
         sum_of_sample(cells.len(), LOOKUPS_MAX / pieces.min(PIECES_MAX), |number| {
             let (key, index) = &cells[number];
+            // A cell counts only if it is the newest version of its key and is not deleted, so no
+            // key is counted in two runs.
             let newest = state.newest(key, at)?.filter(|newest| newest.index == *index);
             Ok(f64::from(u8::from(state.visible_len(key, newest)?.is_some())))
         })

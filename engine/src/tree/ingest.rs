@@ -43,7 +43,8 @@ const RUN_SIZE_MAX: usize = 32 << 20;
 /// The longest staged row. A batch with a large value takes several.
 const STAGED_ROW_LEN_MAX: usize = 4 << 20;
 
-/// The most staged bytes that a reader turns into tables, which it can keep only in memory.
+/// The most staged bytes that a read-only store turns into tables, which it can keep only in
+/// memory.
 const READER_STAGED_LEN_MAX: usize = 16 << 20;
 
 /// How long to sleep while other threads have all parts of the flush.
@@ -70,6 +71,8 @@ pub fn stage_batch(staging: KeyspaceId, number: u64, batch: &Batch) -> Result<Ba
 
 /// Encodes the result of a [`Sorter`] for an entry.
 pub(crate) fn encode_tables(tables: &Edit) -> Vec<u8> {
+    // The entry borrows the encoding of a manifest record. Its position means nothing here, so it
+    // has the lowest valid numbers.
     tables.encode(RecordPosition { number: 0, sequence: 1 }, 0)
 }
 
@@ -210,6 +213,7 @@ impl Tree {
                 let range = FullRange::new(staging, &Range::all());
                 edit.range_tombstones.push(RangeTombstone { range, index });
             }
+            // The staging keyspace has been dropped, so only the entry's own writes remain.
             IngestSource::Staged(_) => {}
         }
 

@@ -22,6 +22,9 @@
 //! Lock order: the gate of `compactions`, the directory (`Storage::lock_for_changes`), the locks of
 //! `flushes` and the other locks of `compactions`, `applier`, `next_memtable`, `manifest`,
 //! `replacing`, and last the lists, under which no other lock is taken.
+//!
+//! A *generation* counts the readers that began during one span of entries. It tells the memtable
+//! which old versions no reader needs any more (see `memtable/mod.rs`).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -216,7 +219,7 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Builds the tree from a manifest and its version.
+    /// Builds the tree from a manifest and its version. `names` is the listing of `dir`.
     pub(crate) fn of(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -331,6 +334,7 @@ impl Tree {
             return Ok(());
         }
         let _guard = self.storage.lock_for_changes()?;
+        // Any edit, even an empty one, makes an unconfirmed manifest write and sync a new file.
         self.install(Edit::default(), &[], |_| ())
     }
 
@@ -369,7 +373,8 @@ impl Tree {
 
     /// Like [`apply`](Tree::apply), but frees a large batch while the memtable grows.
     pub(crate) fn apply_owned(&self, index: Index, mut ops: Batch) {
-        // A range deletion decides which of the operations before it are inserted.
+        // A batch with a range deletion cannot be inserted in steps, because the deletion cancels
+        // earlier operations of the same batch.
         let is_point = |op: Op<'_>| !matches!(op.kind, OpKind::DeleteRange { .. });
         if ops.encoded().len() < LARGE_BATCH_LEN || !ops.ops().all(is_point) {
             return self.apply(index, &ops);

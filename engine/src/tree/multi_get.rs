@@ -9,8 +9,8 @@ use crate::{Error, KeyspaceId, Miss, Read, Result, Value, View};
 /// The number of keys that are looked up together. Their blocks must fit in the cache at once.
 const BATCH_KEYS: usize = 128;
 
-/// The rounds after which the remaining keys are read one at a time. A cache that is too small to
-/// keep the blocks would otherwise never let them finish.
+/// The number of attempts after which the remaining keys are read one at a time. A cache that is
+/// too small to keep the blocks would otherwise never let them finish.
 const ROUNDS_MAX: usize = 6;
 
 impl View {

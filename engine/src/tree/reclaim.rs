@@ -2,6 +2,9 @@
 //!
 //! Deletions take little memory, so they may never fill a memtable. Compaction cannot reclaim what
 //! they deleted until they are in a table.
+//!
+//! The background work (`engine/background.rs`) therefore asks every few seconds, and more often on
+//! a full disk, and seals the memtable if the answer is yes.
 
 use super::lsm::Tree;
 use super::view::State;
@@ -44,7 +47,8 @@ impl Tree {
             return true;
         }
 
-        // A failed lookup counts as nothing. It is recorded as corruption where that applies.
+        // For each sampled write, look up the version that it has replaced, and count its bytes if
+        // it is large. A failed lookup counts as 0, and the table itself records any corruption.
         let background = State { mode: ReadMode::Background, ..State::clone(&state) };
         let replaced = |key: &[u8], index: Index| {
             let older = background.newest(key, Index(index.0 - 1));

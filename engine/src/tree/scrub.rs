@@ -83,6 +83,7 @@ impl Tree {
             Ok(()) => return None,
         };
 
+        // Retiring the file makes the next edit, here an empty one, write a whole new manifest.
         self.manifest().retire();
         if self.install(Edit::default(), &[], |_| ()).is_err() {
             return Some(corruption);
@@ -110,6 +111,7 @@ impl Tree {
             }
 
             match scrub.read(self, table, left) {
+                // The file has been read to its end. `check_file` records a mismatch as corruption.
                 Ok(0) => drop(table.check_file(std::mem::take(&mut scrub.checksum).finalize())),
                 Ok(count) => {
                     left -= count;

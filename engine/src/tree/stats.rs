@@ -19,6 +19,7 @@ impl Tree {
         let size_ratio = self.load().size_ratio;
         let level = |level: usize| {
             let tables = version.levels[level].len();
+            // The target is `size of the level below / size ratio`, and the ratio is in percent.
             let below = version.bytes.get(level + 1).filter(|_| level > 0 && tables > 0);
             let target_bytes = below.map_or(0, |below| below.saturating_mul(100) / size_ratio);
             LevelStats { tables, bytes: version.bytes[level], target_bytes }

@@ -2,6 +2,10 @@
 //!
 //! Verification repairs nothing and reports all corruption instead of stopping at the first. Reads
 //! and writes continue meanwhile.
+//!
+//! `Engine::verify` runs it on request, and `verify_state` shares its report and its checks for a
+//! closed store. Besides checksums, it checks the *pointers* that tables hold in place of large
+//! values: each must lead to its value, and their bytes must add up to the manifest's totals.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -115,6 +119,8 @@ impl Tree {
         report
     }
 
+    /// Checks that the manifest on disk replays to the contents in memory. A manifest that has
+    /// failed or is waiting to be replaced is skipped, which leaves `report.manifest` false.
     pub(crate) fn verify_manifest(&self, report: &mut VerifyReport) -> Result<()> {
         let manifest = self.manifest();
         if !manifest.is_confirmed() {

@@ -1,9 +1,9 @@
 //! Views: consistent snapshots for reading.
 //!
-//! A view holds the memtables and the version that were current when it was created, and reads them
-//! at its index. Later writes, flushes and compactions do not affect it. It borrows nothing, so it
-//! can be kept and sent to other threads. While it exists, its files are not removed, so a
-//! forgotten view wastes space; the statistics count open views.
+//! A view holds the memtables and the version (the set of tables) that were current when it was
+//! created, and reads them at its index. Later writes, flushes and compactions do not affect it. It
+//! borrows nothing, so it can be kept and sent to other threads. While it exists, its files are not
+//! removed, so a forgotten view wastes space; the statistics count open views.
 
 use std::sync::Arc;
 

@@ -6,6 +6,9 @@
 //! of deleted keys are recorded in [`DeadRanges`](super::dead_ranges::DeadRanges), so that later
 //! scans can seek past them too. When a scan meets keys that a range tombstone hides, the cursors
 //! of all tables that are older than the tombstone seek to its end.
+//!
+//! Every scan of a `View` is a `Visible`. In this file, a *run* is a series of consecutive deleted
+//! keys, and not a sorted run of tables.
 
 use std::ops::Deref;
 
@@ -219,6 +222,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             }
             self.cursor.prev()?;
         }
+        // The key has many versions. Seek to the visible one, and then to the previous key.
         self.cursor.seek(&self.key, self.at)?;
         newest = self.version().and_then(|cell| self.found(cell));
         self.cursor.seek_before(&self.key, Index::NEWEST)?;

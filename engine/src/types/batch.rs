@@ -228,7 +228,8 @@ impl Batch {
         self.count = 0;
     }
 
-    /// Keeps the first `count` operations, which take `encoded_len` bytes.
+    /// Keeps the first `count` operations, which take `encoded_len` bytes. This undoes the
+    /// operations that were added since `len()` and `encoded().len()` had those values.
     #[doc(hidden)]
     pub fn truncate(&mut self, count: usize, encoded_len: usize) {
         self.bytes.truncate(if count == 0 { 0 } else { ENTRY_HEADER_LEN + encoded_len });

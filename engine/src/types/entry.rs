@@ -199,6 +199,8 @@ impl<'a> Entry<'a> {
 
     /// Checks entries before a standalone store appends them. Once in the WAL, an entry that cannot
     /// be applied would stop the store at every restart.
+    ///
+    /// `has_commands` says whether the store's state machine executes any commands.
     pub(crate) fn check_appended(payloads: &[&[u8]], has_commands: bool) -> Result<()> {
         for payload in payloads {
             let entry = Entry::decode(Index(0), payload)?;

@@ -168,6 +168,7 @@ pub(crate) fn discard(batch: &mut Batch) -> Result<()> {
 pub(crate) fn discard_abandoned(state: &dyn Read, term: u64, batch: &mut Batch) -> Result<()> {
     // Every term starts with this call, so the stored fragments are all from one term.
     match state.range(KeyspaceId::FRAGMENTS, Range::all()).next().transpose()? {
+        // The key ends with the term, so this compares only the terms.
         Some((key, _)) if !key.ends_with(&row_key(Index(0), term)[size_of::<Index>()..]) => {
             discard(batch)
         }

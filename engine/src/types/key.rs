@@ -3,6 +3,9 @@
 //! A *cell* is one version of one key. Memtables and tables sort cells by full key ascending and
 //! then by index descending, so the newest version of a key comes first. A *position* is a pair of
 //! a full key and an index in that order.
+//!
+//! The *full key* is the number of the keyspace followed by the user's key. The *index* is the log
+//! index of the entry that wrote the cell, and serves as RocksDB's sequence number does.
 
 use std::ops::Bound;
 
@@ -143,6 +146,8 @@ impl FullRange {
     /// example, both `abc..abz` and `ab..ac` have the two-byte prefix `ab`.
     pub(crate) fn common_prefix(&self, len: usize) -> Option<&[u8]> {
         let prefix = self.start.get(..len)?;
+        // The end is exclusive, so it may also be the first key after all keys with the prefix.
+        // That key is the prefix without its trailing 0xff bytes, with the last byte incremented.
         let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
         let ends_with_prefix =
             self.end.split_last() == Some((&(prefix[last] + 1), &prefix[..last]));

@@ -1,4 +1,5 @@
-//! The catalogue of keyspaces.
+//! The catalogue of keyspaces, which maps their names to their numbers. A keyspace is a separate
+//! set of keys, like a column family in RocksDB.
 //!
 //! Creating, renaming or dropping a keyspace is a log entry like any other write, so the catalogue
 //! is versioned by index. A change becomes durable in the manifest edit of the flush that covers
@@ -78,8 +79,9 @@ impl Keyspace {
         (position > 0 || self.former.len() < FORMER_NAMES_MAX).then_some(name.as_str())
     }
 
-    /// If this was a staging keyspace, returns the index of the entry that has ingested its rows.
-    /// That entry records itself by both renaming and dropping the keyspace, which no other does.
+    /// If the rows of a bulk load were staged in this keyspace, returns the index of the entry that
+    /// has ingested them. No field stores that index. Instead, `drop_ingested` records a renaming
+    /// and a drop at the same index, which no other change does.
     pub(crate) fn ingested_at(&self) -> Option<Index> {
         self.dropped.filter(|dropped| self.former.last().is_some_and(|(at, _)| at == dropped))
     }
@@ -302,6 +304,8 @@ impl Keyspaces {
             return Ok(());
         }
         let is_fixed = keyspace.id == KeyspaceId::DEFAULT;
+        // An update must keep the index of the creation, and a new name must come with a changed
+        // list of former names.
         let is_same = |old: &Keyspace| {
             old.created == keyspace.created
                 && (old.name == keyspace.name || old.former != keyspace.former)
@@ -379,6 +383,9 @@ mod tests {
         copy.put_all(&keyspaces.changed_since(&copy)).unwrap();
         assert_eq!(copy, keyspaces);
 
+        // These swaps fill the list of former names and push the first one out. It is then unknown
+        // since when the oldest remaining name was in use, so `name_at` returns nothing before
+        // index 3.
         for index in 3..=FORMER_NAMES_MAX as u64 + 2 {
             swap(&mut keyspaces, index);
         }

@@ -81,6 +81,7 @@ impl<'a> Ingest<'a> {
     fn decode(keyspace: KeyspaceId, body: &'a [u8]) -> Option<Self> {
         let (len, rest) = body.split_first_chunk()?;
         let (ranges, tables) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        // The default keyspace never stages rows, so its number means that the source is tables.
         let source = match keyspace {
             KeyspaceId::DEFAULT if !tables.is_empty() => IngestSource::Tables(tables),
             KeyspaceId::DEFAULT | KeyspaceId::FRAGMENTS => return None,

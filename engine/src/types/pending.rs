@@ -1,5 +1,8 @@
 //! Merges writes that are not applied yet, such as those of a transaction, with a scan of the state
 //! below them.
+//!
+//! `Changes` and the server's overlay use this so that a command's scans see uncommitted writes. A
+//! *dead run* is a series of deletions among those writes, with no visible key in between.
 
 use crate::{Direction, Pair, Result, Value};
 

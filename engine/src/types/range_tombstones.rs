@@ -12,6 +12,9 @@
 //! A reader keeps the set as it was when the reader started, so a set needs no lock and no history.
 //! To make that cheap, the tombstones are stored in chunks that copies of the set share, and a
 //! change copies only the chunks that it touches.
+//!
+//! The tree keeps one set for each memtable, and one for all tables together. Unlike in RocksDB,
+//! flushed range tombstones are stored in the manifest and not in the tables.
 
 use std::sync::Arc;
 
@@ -50,6 +53,7 @@ impl RangeTombstone {
         self.range.start.len() + self.range.end.len() + OVERHEAD
     }
 
+    /// Returns a copy that covers only `start..end`.
     fn part(&self, start: &[u8], end: &[u8]) -> Arc<Self> {
         let range = FullRange { start: start.to_vec(), end: end.to_vec() };
         Arc::new(Self { range, index: self.index })
@@ -151,6 +155,7 @@ impl RangeTombstones {
             self.size -= tombstone.size();
         }
 
+        // Put the tombstones back, in as few chunks of about equal length as the limit allows.
         if run.len() > CHUNK_LEN_MAX {
             let chunks = run.chunks(run.len().div_ceil(run.len().div_ceil(CHUNK_LEN_MAX)));
             self.chunks.splice(first..first, chunks.map(|chunk| Arc::new(chunk.to_vec())));
@@ -193,6 +198,7 @@ mod tests {
         format!("{number:05}").into_bytes()
     }
 
+    /// Compares `set` with `model`, which has the index of the tombstone over each key, or 0.
     fn check(set: &RangeTombstones, model: &[u64]) {
         for (number, index) in model.iter().enumerate() {
             assert_eq!(set.covering(&key(number)).map_or(0, |it| it.index.0), *index, "{number}");
@@ -215,6 +221,8 @@ mod tests {
 
         for step in 1..=6000 {
             let start = random.index(KEYS);
+            // Chances are in thousandths. A few ranges are long, and a fifth have index 0, which
+            // removes the tombstones in the range.
             let len_max = if random.chance(2) { KEYS } else { 4 };
             let end = (start + 1 + random.index(len_max)).min(KEYS);
             let index = if random.chance(200) { 0 } else { step };

@@ -1,7 +1,11 @@
-//! The value files of a version, looked up by index.
+//! The value files of a version (a set of live tables), looked up by log index.
 //!
 //! A value file is a table of puts without a Bloom filter, since every lookup is for a value that
 //! exists. It is written, verified, scrubbed and transferred like any other table.
+//!
+//! It holds the large values of one range of log entries, like a blob file in RocksDB. The pointer
+//! that stands for such a value names no file, so a reader calls `covering` with the pointer's
+//! index. A *rewrite* replaces adjacent files with one that lacks their garbage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Accounting for garbage: values that no table points to.
 //!
+//! Large values are stored in value files, and tables hold pointers to them. The totals decide when
+//! a value file is removed, or is *rewritten* without its garbage (see `compaction/rewrite.rs`).
+//!
 //! A value becomes garbage only when a compaction drops its pointer. The compaction counts it, and
 //! its manifest edit records the new totals.
 //!

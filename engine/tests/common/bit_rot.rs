@@ -12,7 +12,8 @@ use super::{DIR, KEYSPACE, Pairs, files, open, options, work};
 /// The kinds of file, by a part of their names. Tables and value files have the same suffix.
 pub(crate) const KINDS: [&str; 4] = [".table", ".segment", "MANIFEST", "CURRENT"];
 
-/// Whether any read failed, or the description of a wrong answer.
+/// `Ok(true)` if a read has failed, which is allowed after damage, and `Ok(false)` if all were
+/// right. `Err` describes a wrong answer.
 type Outcome = Result<bool, String>;
 
 /// A store and what it must contain.
@@ -139,6 +140,7 @@ pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
     // Until the store is opened again, its WAL serves recent entries from memory.
     store.engine.close().unwrap();
     store.engine = open(&disk).unwrap();
+    // In most cases, read everything once before the damage, so that it has been verified before.
     if random.chance(700) && (read(&store.engine, &store.pairs)? || store.read_log()?) {
         return Err("an intact store cannot be read".into());
     }
@@ -155,6 +157,7 @@ pub(crate) fn run(seed: u64, kind: &str) -> Outcome {
     has_failed |= read(&store.engine, &store.pairs)?;
 
     let other = SimulatedDisk::new(seed);
+    // The copy is on another disk, so linking fails and each table is read and verified.
     if store.engine.checkpoint_to(other.clone(), Path::new(DIR), options.wal.clone(), true).is_ok()
         && open(&other).map_or(Ok(true), |copy| read(&copy, &store.pairs))?
     {

@@ -1,4 +1,9 @@
 //! Workloads that keep several compactions of one tree, and several parts of each, in progress.
+//!
+//! A *part* is a key range of a compaction, and a *step* is the manifest edit that installs a
+//! finished part. Each call of `compact_work` does one short *slice* of work, on the parts in turn,
+//! so one thread can interleave them. `integration/simulation.rs` expects these workloads to pass,
+//! and `canaries.rs` expects them to detect injected bugs.
 
 use std::path::Path;
 
@@ -8,7 +13,8 @@ use strandline_engine::{Batch, Index, Options, Result, Tree, Worked};
 use super::{KEYSPACE, Pairs, contents};
 
 /// Writes faster than it compacts, so that several levels and the value files are due together.
-/// Returns the first difference from a sorted map, or the first inconsistency.
+/// Returns the number of compactions, or as an error the first difference from a sorted map, or the
+/// first inconsistency.
 pub(crate) fn run(seed: u64) -> std::result::Result<u64, String> {
     let options = Options {
         table_size: 1 << 10,

@@ -1,7 +1,8 @@
 //! Fails one disk operation while a table of several MiB is being flushed, and later cuts the power.
 //!
-//! Such a table is written back before its final sync. A failure at that point loses sectors, and
-//! the final sync does not report it.
+//! The writer starts the kernel's write-back of such a table before its final sync. A failure at
+//! that point loses sectors, and the final sync does not report it. The flush must therefore fail
+//! at once, or the manifest would name a damaged table.
 
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk, Survival};
 use strandline_engine::{Batch, Durability, Result};
@@ -35,6 +36,7 @@ fn survives(disk: &SimulatedDisk, random: &mut Random) -> Result<bool> {
     engine.write(&batch, Durability::Disk)?;
 
     disk.fail_at(disk.operations() + 1 + random.below(OPERATIONS), Fault::Eio);
+    // The fault occurs only once, so a second attempt must succeed.
     engine.flush().or_else(|_| engine.flush())?;
     disk.power_cut();
     drop(engine);

@@ -114,6 +114,8 @@ impl Run {
         Ok(filler.sync()?)
     }
 
+    /// Fills the disk, deletes half or all of the data, and checks that writes resume. With
+    /// `has_filler`, another program's file takes the free space.
     fn round(&mut self, has_filler: bool) -> Result<()> {
         if has_filler {
             self.put(0..150)?;
@@ -146,6 +148,7 @@ impl Run {
     }
 }
 
+/// Turns a failed check into an error. The kind of error has no meaning.
 fn expect(holds: bool, reason: &str) -> Result<()> {
     holds.then_some(()).ok_or_else(|| Error::InvalidOption { reason: reason.into() })
 }

@@ -1,4 +1,7 @@
 //! Random workloads for the whole store on the simulated disk, and the fixtures that tests share.
+//!
+//! `integration/simulation.rs` expects each workload to pass. `canaries.rs` switches on deliberate
+//! bugs, and expects the same workloads to fail.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 pub(crate) mod bit_rot;

@@ -3,6 +3,9 @@
 //! Three heavy writers write whenever they owe no pause, and a light one writes every 20 ms. The
 //! background work runs only while all of them wait, and takes the time that the disk needs for it.
 //! Halfway through, the disk becomes four times slower.
+//!
+//! This tests the throttle. It must slow the writers down so evenly that no pause is long, and that
+//! the store never stalls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +25,7 @@ pub(crate) const PAIRS: u64 = 60_000;
 const LIGHT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The bounds on one pause. At the lower speed, a merge of the whole store takes six times as long
-/// as the first.
+/// as `HEAVY_PAUSE_MAX`.
 const HEAVY_PAUSE_MAX: Duration = Duration::from_millis(500);
 const LIGHT_PAUSE_MAX: Duration = Duration::from_millis(10);
 
@@ -70,6 +73,7 @@ impl Run {
         let mut value = [0; PAIR_LEN];
         for _ in 0..writer.pairs {
             self.random.fill(&mut value);
+            // The multiplication scatters the keys, so that all flushes overlap.
             let key = (self.written % PAIRS).wrapping_mul(0x9E37_79B9_7F4A_7C15);
             batch.put(KEYSPACE, &key.to_le_bytes(), &value[8..])?;
             self.written += 1;

@@ -2,6 +2,9 @@
 //!
 //! One thread plays all writers, so a seed decides the order. Between the steps, memtables are
 //! sealed and flushed, keyspaces are dropped, and the process is killed.
+//!
+//! To *finish* a batch is to insert its rows into a memtable. Whatever the order of that, each view
+//! must show the state that the batches up to its index give in log order.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +62,7 @@ impl Workload {
                     drop(engine);
                     engine = open(disk, options)?;
                     old_view = engine.view();
+                    // Forget the batches that the crash has lost. Their indexes are used again.
                     self.states.split_off(&Index(engine.applied().0 + 1));
                 }
                 _ => {}
@@ -90,6 +94,7 @@ impl Workload {
             self.write_together(&engine)?;
         }
         engine.log().sync()?;
+        // The budget is divided among 1,001 memtables, so this lowers their size to 64 KiB.
         budget.set_limit(64 << 20);
 
         self.write_together(&engine)?;
@@ -112,6 +117,7 @@ impl Workload {
 
         while !pending.is_empty() {
             let next = pending.swap_remove(self.random.index(pending.len()));
+            // One batch in ten is dropped unfinished, and must be applied from the WAL.
             if self.random.chance(900) {
                 next.finish()?;
             }
@@ -157,6 +163,7 @@ impl Workload {
         batch
     }
 
+    /// Records the state that `batch` must give at `index`.
     fn expect(&mut self, index: Index, batch: &Batch) {
         let mut pairs = self.expected(index);
         for op in batch.ops() {

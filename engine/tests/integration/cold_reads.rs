@@ -122,6 +122,7 @@ fn statistics_count_each_foreground_read_once() {
     };
     assert_eq!(engine.stats().0.reads, expected);
 
+    // These keys do not exist, but are within the table's range, so each is checked in the filter.
     for number in 0..1000 {
         assert_eq!(engine.get(KEYSPACE, &[&key(number)[..], b"+"].concat()).unwrap(), None);
     }

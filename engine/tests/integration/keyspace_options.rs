@@ -9,6 +9,8 @@ use strandline_engine::{
 
 use crate::common::{KEYSPACE, contents, defaults, files, open};
 
+/// Opens the store with `compression` for all keyspaces. `None` selects the default, which
+/// compresses, unlike `Some(Compression::None)`.
 fn open_with(disk: &SimulatedDisk, compression: Option<Compression>) -> Engine {
     let mut options = defaults();
     options.engine.keyspaces = compression.map(|_| KeyspaceRules {
@@ -39,6 +41,7 @@ fn store_of(value: &[u8]) -> Arc<SimulatedDisk> {
 #[test]
 fn a_full_compaction_applies_a_changed_compression_to_small_and_large_values() {
     let raw = Some(Compression::None);
+    // Values of the second length are stored in value files.
     for len in [500, 5000] {
         let disk = store_of(&vec![7; len]);
         for compression in [raw, Some(Compression::Lz4), raw, None] {

@@ -27,7 +27,7 @@ fn work(tree: &Tree) {
     while tree.work(tree.applied()).unwrap() == Worked::Done {}
 }
 
-/// Adds `keys` as one run, with a flush for each `chunk_len` of them.
+/// Adds `keys` as one sorted run, with a flush for each `chunk_len` of them.
 fn add_run(disk: &SimulatedDisk, keys: impl Iterator<Item = Vec<u8>>, chunk_len: usize) {
     let (tree, _) = open(disk, 1 << 30);
     let mut keys: Vec<_> = keys.collect();
@@ -47,7 +47,8 @@ fn add_run(disk: &SimulatedDisk, keys: impl Iterator<Item = Vec<u8>>, chunk_len:
     }
 }
 
-/// Returns the disk reads of 1,000 gets of random keys.
+/// Returns the disk reads of 1,000 gets of random keys among the first `count` of `shape`. `exist`
+/// says whether they must be found.
 fn reads(disk: &SimulatedDisk, tree: &Tree, shape: KeyShape, count: u64, exist: bool) -> u64 {
     let mut random = Random::new(2);
     let before = disk.counters();
@@ -100,6 +101,7 @@ fn with_1024_times_more_data_than_memory_a_get_takes_one_read_more() {
     assert!(reads(&disk, &tree, absent, COUNT, false) <= 1100);
 }
 
+/// Returns a key of 30,000 digits.
 fn long(number: u64) -> Vec<u8> {
     format!("{number:030000}").into()
 }
@@ -133,6 +135,8 @@ fn opening_leaves_most_metadata_to_readers_and_background_work() {
             misses += 1;
         }
     };
+    // The first lookup in the last table misses its metadata and a block, and the second only a
+    // block. Background work then loads the metadata of all other tables.
     assert_eq!([399, 398].map(misses), [2, 1]);
     work(&tree);
     assert!((0..390).step_by(25).all(|number| misses(number) == 1));
@@ -143,6 +147,7 @@ fn corrupt_metadata_that_opening_has_skipped_is_reported_like_a_corrupt_block() 
     let disk = store_of_long_keys();
     let last = files(&disk, ".table").into_iter().max().unwrap();
     let len = disk.visible_content(&last).unwrap().len() as u64;
+    // The file ends with two keys of 30 kB in its properties. The block index is just before them.
     disk.flip_bit(&last, 8 * (len - 70_000));
 
     for is_reader_first in [false, true] {

@@ -1,4 +1,9 @@
-//! Data that is copied before its original is deleted, on a disk that is nearly full.
+//! Tests of the disk reserve during a *move*, which copies data before it deletes the original, on
+//! a disk that is nearly full. The server does this when it moves keys to other slots or groups.
+//!
+//! `Reserve::admit_move` returns the room for such copies, or `None` if the move must wait. A move
+//! may take all space but the reserve, so clients' writes would be refused as soon as a compaction
+//! used some more. During a move, the reserve therefore lends them some of its space: the *loan*.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -68,6 +73,7 @@ fn the_room_for_a_move_is_never_stale() {
 #[test]
 fn a_compaction_beside_a_move_gets_no_write_refused() {
     let store = Store::filled();
+    // The additional bytes stand for the output of a running compaction.
     store.take_room(store.reserve().working_space() / 4);
     for key in 0..5 {
         store.disk.advance_clock(Duration::from_secs(5));

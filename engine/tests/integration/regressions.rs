@@ -62,12 +62,14 @@ fn a_deletion_takes_the_space_of_a_running_compaction() {
         }
     }
 
+    // Run a compaction until its output takes 1 MiB, and then leave no free space.
     let mut lowest = disk.used();
     while disk.used() < lowest + (1 << 20) {
         assert_eq!(engine.work().unwrap(), Worked::Done);
         lowest = lowest.min(disk.used());
     }
     disk.set_capacity(Some(disk.used()));
+    // Each synced deletion takes a block of the WAL, so these need new segments.
     for key in 0..200_u8 {
         assert!(engine.delete(KEYSPACE, &[key]).is_ok(), "{key}");
     }

@@ -143,6 +143,7 @@ fn several_stores_stay_within_one_budget() {
     let usage = budget.usage();
     assert!(usage.memtables > 0 && usage.block_cache > 1 << 20, "{usage:?}");
 
+    // The block cache shares its half of the budget with reservations, and this takes all of it.
     let reservation = budget.reserve(2 << 20);
     assert_eq!(budget.usage().block_cache, 0);
     drop((reservation, stores));
@@ -158,6 +159,7 @@ fn a_store_keeps_writing_after_its_budget_shrinks() {
     }
     budget.set_limit(2 << 20);
     assert!(budget.usage().total() > budget.limit());
+    // The first write seals the oversized memtable, and the second has to wait for its flush.
     for key in 0..2 {
         write(&engine, [key], Some(b"small"));
     }
@@ -204,6 +206,7 @@ fn a_closing_store_trims_its_log_except_for_a_reader_that_was_just_stopped() {
 
         let engine = open();
         assert_eq!((engine.flushed().0, engine.applied().0), (40, 40));
+        // A reader that stops with the store needs the same entries after the next opening.
         assert_eq!(engine.log().first().0, if is_held { 1 } else { 41 });
     }
 }

@@ -37,6 +37,8 @@ fn scrub_once(engine: &Engine) {
 
 #[test]
 fn corrupt_and_missing_tables_value_files_and_segments_are_reported() {
+    // Each case has a file suffix, a position among those files, and the byte to damage. The second
+    // `.table` file is the value file.
     for (part, place, offset) in [(".table", 0, 50), (".table", 1, 50), (".segment", 0, 4200)] {
         for is_removed in [false, true] {
             let disk = SimulatedDisk::new(1);
@@ -66,6 +68,7 @@ fn a_corrupt_or_missing_manifest_is_written_again() {
             fill(&engine);
             damage(&disk, &files(&disk, part)[0], 10, is_removed);
 
+            // On a full disk the repair fails, so each pass must still report the damage.
             disk.set_full(true);
             for _ in 0..2 {
                 scrub_once(&engine);

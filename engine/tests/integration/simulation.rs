@@ -2,6 +2,9 @@
 //!
 //! `STRANDLINE_SEED` is the first seed and `STRANDLINE_SEEDS` is the number of seeds. A failure
 //! prints its seed.
+//!
+//! The workloads are in `common/`, and check their own results. Expensive ones run only a fraction
+//! of the seeds.
 
 use crate::common::{bit_rot, compactions, failed_flush, full_disk, ingestion, sustained, writers};
 
@@ -69,6 +72,7 @@ fn a_full_disk_can_be_emptied_whatever_the_seed() {
 fn a_failure_while_a_large_table_is_written_loses_nothing() {
     let first = number("STRANDLINE_SEED", 1);
     for seed in first..first + number("STRANDLINE_SEEDS", 100).div_ceil(5) {
+        // The result is the number of faults, which proves that the planned one has occurred.
         assert_eq!(failed_flush::run(seed), Ok(1), "seed {seed}");
     }
 }

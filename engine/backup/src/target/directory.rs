@@ -1,4 +1,4 @@
-//! Objects as files in a directory.
+//! The backend of a backup target that stores each object as a file in a directory.
 //!
 //! The directory may be on a file system that hangs, so every operation has a
 //! [time limit](super::time_limit).
@@ -43,7 +43,8 @@ impl Directory {
     }
 }
 
-/// Writes a file and renames it to `path`, and then returns the pacer.
+/// Writes `bytes` to `temporary` and renames that to `path`. Hands the pacer back for the next
+/// write.
 fn write(
     disk: &dyn Disk,
     [temporary, path]: [&Path; 2],

@@ -1,5 +1,7 @@
 //! Encrypts and authenticates objects with XChaCha20-Poly1305. See `docs/format/backup.md`.
 //!
+//! A `Target` with a key passes every object that it writes or reads through this module.
+//!
 //! ```text
 //! | SLBE | version | key ID | nonce | ciphertext | tag |
 //!    4        4        8       24                   16

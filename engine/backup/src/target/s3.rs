@@ -1,4 +1,5 @@
-//! Objects in an S3 bucket, through the `object_store` crate.
+//! The backend of a backup target that stores its objects in an S3 bucket, through the
+//! `object_store` crate.
 //!
 //! Each call drives a private single-threaded runtime on the caller's thread.
 
@@ -18,7 +19,8 @@ use super::{Objects, Outcome, checked_len};
 
 /// The time limit of one request. It allows a 16 MiB object at 2.5 Mbit/s.
 const REQUEST_TIMEOUT: &str = "60s";
-/// A failed request is repeated this often, and not after this time. Leases outlast both limits.
+/// A failed request is repeated at most this often, and not after `RETRY_TIMEOUT`. The lease that
+/// protects a backup from pruning outlasts both limits (see `lease.rs`).
 const RETRIES_MAX: usize = 4;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -112,6 +114,7 @@ impl Objects for Bucket {
     }
 
     fn sync(&self, _dir: &str) -> Outcome<()> {
+        // S3 has made each change durable before it acknowledges it.
         Ok(())
     }
 }

@@ -1,4 +1,8 @@
 //! Tests of the apply loop of a standalone store, and of the bounds on its memory and its WAL.
+//!
+//! The stores run the state machine `Commands` from `mod.rs`. The command `fails` returns an error,
+//! `panics` panics, `idles` writes nothing, and `grows` writes 50 kB. Any other command puts its
+//! own name as a key. `returns` fails a test that hangs.
 
 use Durability::{Disk, Memory};
 use strandline_wal::Lsn;
@@ -72,6 +76,7 @@ fn partial_state_of_a_failed_entry_is_not_flushed() {
     assert!(matches!(refused, Error::Stopped { .. }), "{refused}");
     engine.request_flush();
     let _ = engine.work();
+    // The machine's state counts the commands that it has started. It must not include the second.
     assert_eq!((engine.flushed(), engine.machine_state()), (Index(1), vec![1]));
 }
 
@@ -127,6 +132,8 @@ fn trimming_does_not_break_the_apply_reader() {
     }
 
     std::thread::scope(|scope| {
+        // Hold the applier's lock, so that its reader stays at the first entry while the WAL is
+        // synced, flushed and trimmed.
         let _held = engine.inner.committer.lock();
         scope.spawn(|| engine.log().sync().unwrap());
         while engine.log().durable() < engine.log().last() {
@@ -136,6 +143,7 @@ fn trimming_does_not_break_the_apply_reader() {
         while engine.inner.background.flush().unwrap() == Worked::Done {}
         assert!(engine.log().first() > Lsn(1), "the log was trimmed");
     });
+    // This entry is applied from the WAL, so the reader has to skip the trimmed entries.
     write(&engine, b"c", Disk).unwrap();
 }
 
@@ -167,11 +175,13 @@ fn a_log_that_was_full_accepts_writes_after_a_restart() {
     setup.disk.set_capacity(Some(SMALL_DISK));
     let engine = setup.open();
     while write(&engine, b"a", Disk).is_ok() {}
+    // Flush through the tree, which does not trim the WAL.
     while engine.inner.tree.flush_work(engine.applied()).unwrap() == Worked::Done {}
     setup.disk.kill();
     drop(engine);
 
     let engine = setup.open();
+    // The refused write must repeat the trim, which makes room for the next attempt.
     assert!(write(&engine, b"b", Disk).unwrap_err().is_full());
     work_all(&engine);
     write(&engine, b"b", Disk).unwrap();
@@ -221,6 +231,7 @@ fn writers_at_level_memory_are_not_stalled_for_ever() {
 /// use was checked.
 #[test]
 fn memory_is_bounded_when_short_entries_have_large_effects() {
+    // The entries write 10 MB in total, of which less than 1 MiB may be in memory.
     let check = |engine: &Engine| {
         let stats = engine.stats().0;
         assert!(stats.active_bytes + stats.sealed_bytes < 1 << 20, "{stats:?}");

@@ -1,4 +1,7 @@
 //! Tests of opening and closing a store.
+//!
+//! The tests that reopen a store on a full disk rely on this: opening cannot write a new manifest
+//! then, so the one that it has read is not known to be durable until `confirm` succeeds.
 
 use strandline_disk::Disk;
 
@@ -65,6 +68,7 @@ fn a_store_that_has_lost_its_log_is_not_opened_empty() {
         }
     }
 
+    // The second attempt checks that the first has not created an empty WAL.
     for _ in 0..2 {
         let error = setup.open_with(Commands::default()).unwrap_err();
         assert!(error.to_string().contains("files are missing"), "{error}");
@@ -102,8 +106,10 @@ fn store_opens_when_compaction_finds_corruption_during_replay() {
     drop(engine);
 
     for path in &tables(&setup.disk) {
+        // Offset 40 is in the first data block, which opening does not read.
         setup.disk.corrupt(path, 40, &[0xa5; 8]);
     }
+    // With these limits, the five tables in level 0 stall the replay of the last write.
     setup.options.engine.level_0_trigger = 1;
     setup.options.engine.level_0_max = 3;
     let engine = setup.open();
@@ -127,6 +133,7 @@ fn a_closed_store_confirms_nothing() {
 fn a_closed_store_leaves_the_directory_alone() {
     let setup = Setup::new();
     let engine = setup.open();
+    // These flushes make a compaction due.
     for number in 0..6 {
         engine.put(KEYSPACE, b"key", &[number]).unwrap();
         engine.flush().unwrap();
@@ -154,6 +161,7 @@ fn closing_loses_no_write() {
         }
 
         engine.close().unwrap();
+        // Each acknowledged write is one entry, so their number must be the last index.
         let count = writer.join().unwrap();
         assert_eq!(setup.open().applied(), Index(count as u64), "seed {seed}");
     }

@@ -37,14 +37,14 @@ fn flushed_each(setup: Setup, values: &[&[u8]]) -> Engine {
     engine
 }
 
-/// Prepares to install the checkpoint of such a replica.
+/// Prepares `engine` to install the checkpoint of another replica, which has flushed `values`.
 fn checkpoint_of(values: &[&[u8]], engine: &Engine) -> CheckpointInstall {
     let source = flushed_each(Setup::replica(), values);
     prepare_install(&engine.inner.tree, &source.checkpoint()).unwrap()
 }
 
 /// Returns a replica with background threads and 100 durable entries, which it cannot apply without
-/// several flushes.
+/// several flushes. Each sync of the WAL covers `per_sync` entries.
 fn backlogged(seed: u64, per_sync: usize) -> (Arc<SimulatedDisk>, Engine) {
     let setup = Setup { disk: SimulatedDisk::new(seed), ..Setup::replica() }.with(|options| {
         options.background = true;
@@ -97,6 +97,7 @@ fn restarting_and_installing_lower_the_apply_limit() {
         } else {
             engine.forget_committed();
         }
+        // If the earlier limit of 3 were still in force, the first call would apply all three.
         assert_eq!([commit(&engine, 2), commit(&engine, 3)], [2, 3], "installing: {is_installing}");
     }
 }
@@ -120,6 +121,7 @@ fn log_that_ends_before_the_flushed_index_is_reset() {
     let engine = setup.open();
     commit(&engine, append(&engine, &[b"1"]).0);
     engine.flush().unwrap();
+    // Leave an empty WAL that ends at index 0, while the tables end at index 1.
     engine.truncate(Index(1)).unwrap();
     engine.reset_log(Index(1)).unwrap();
     drop(engine);
@@ -238,6 +240,7 @@ fn writers_do_not_pause_while_flushes_fail() {
 fn a_job_rests_between_failures_however_often_it_is_woken() {
     let setup = Setup::replica();
     let disk = Arc::clone(&setup.disk);
+    // Four tables in level 0 make a merge due. All of its writes fail.
     let engine = flushed_each(setup, &[b"1", b"2", b"3", b"4"]);
     disk.fail_writes_from(disk.operations(), u64::MAX);
 
@@ -340,12 +343,14 @@ fn an_entry_that_failed_during_corruption_is_never_skipped() {
         Setup::replica().with(|options| options.engine.level_0_trigger = 2),
         &[b"1", b"2"],
     );
-    // The error is recorded, but the next read of the table succeeds.
+    // Report a wrong checksum, so that the table counts as corrupt although it can still be read. A
+    // failed entry then does not stop the replica, which expects a checkpoint.
     let _ = engine.inner.tree.state().version.levels[0][0].check_file(0);
     engine.log().append(&command("fails")).unwrap();
     engine.log().sync().unwrap();
     assert!(engine.commit(Index(3)).is_err() && engine.check_running().is_ok());
 
+    // Compaction replaces the table, and so ends the corruption without a checkpoint.
     work_all(&engine);
     assert!(engine.corruption().is_none());
     let last = append(&engine, &[b"4"]);

@@ -1,4 +1,8 @@
 //! Tests of writers that insert their own rows.
+//!
+//! `append_batch` gives a batch its index, and `finish` inserts its rows into a memtable. They must
+//! stay invisible until the entry is committed, which at level `Disk` takes a sync. A test that
+//! does not sync thus has rows of uncommitted entries in its memtable.
 
 use Durability::{Disk, Memory};
 
@@ -28,7 +32,8 @@ fn the_rows_of_a_write_that_is_never_durable_are_not_flushed() {
     while engine.inner.background.flush().unwrap() == Worked::Done {}
     assert_eq!(engine.flushed(), Index(1));
 
-    // Its index is used again.
+    // The crash loses the second entry, and its index is used again. If its row had been flushed,
+    // it would then become visible.
     setup.disk.kill();
     drop(engine);
     let engine = setup.open();
@@ -62,7 +67,8 @@ fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
         append(0).unwrap();
         let row_size = engine.stats().0.active_bytes;
 
-        // A range deletion is a batch, so later writers still insert their own rows.
+        // Entries 2 and 3 have a range deletion, so only the applier inserts their rows. They are
+        // still batches, so later writers go on inserting their own rows.
         let mut deletion = Batch::new();
         deletion.delete_range(KEYSPACE, &Range::prefix(b"x")).unwrap();
         if is_overfilled {
@@ -78,6 +84,8 @@ fn a_full_memtable_waits_for_its_rows_unless_other_entries_overfill_it() {
         }
         engine.log().sync().unwrap();
         assert_eq!(engine.flushed(), Index(0), "the first sealed memtable is still in memory");
+        // Sealing waits for the last entry with rows in the memtable, unless entry 2 has brought
+        // the memtable to twice its limit.
         let first_sealed = engine.inner.tree.state().sealed.last().unwrap().last;
         assert_eq!(first_sealed, if is_overfilled { Index(2) } else { last });
     }
@@ -142,6 +150,8 @@ fn every_view_has_whole_batches_while_threads_write_seal_and_flush() {
             let pairs: Vec<_> = view.range(KEYSPACE, Range::all()).map(Result::unwrap).collect();
             let [own @ .., (_, first), (_, second)] = &pairs[..] else { panic!("{pairs:?}") };
             let rounds = own.iter().map(|(_, value)| u16::from_le_bytes([value[0], value[1]]));
+            // The shared keys must be from one batch. Each batch is one entry, so the threads'
+            // counts must add up to the view's index.
             assert_eq!(first, second);
             assert_eq!(rounds.map(u64::from).sum::<u64>(), view.index().0);
         }

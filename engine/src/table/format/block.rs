@@ -1,5 +1,8 @@
 //! Data blocks: sorted cells with prefix-compressed keys.
 //!
+//! The layout follows RocksDB's. A *cell* is one version of a key, and its `index` is the log index
+//! that wrote it. A *position* is a key and an index. Cells sort by key, and then newest first.
+//!
 //! ```text
 //! cell:   | kind | shared | suffix length | value length | index | suffix | value |
 //!           u8     varint   varint          varint         varint

@@ -10,7 +10,9 @@
 //! tail:    | probes (1) | 0 (3) | number of prefixes (4) |
 //! ```
 //!
-//! For each listed keyspace, the filter also holds the prefixes of that length of its full keys.
+//! For each listed keyspace, the filter also holds the prefixes of that length of its full keys. A
+//! scan within one prefix can then skip the table. A *full key* is the number of the keyspace
+//! followed by the user's key.
 //!
 //! The hash function is part of the format and has no secret. An attacker who chooses keys can make
 //! them all pass, which costs time but never gives a wrong result.

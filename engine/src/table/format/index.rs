@@ -1,5 +1,8 @@
 //! The block index, which maps a position to the block that may hold it.
 //!
+//! A *position* is a key and a log index, by which the versions of keys (*cells*) are sorted.
+//! `separator index` is such a log index.
+//!
 //! ```text
 //! section: | group | group | ... |
 //! group:   | entry | entry | ... | separator keys, one after the other |
@@ -248,6 +251,9 @@ pub(in crate::table) fn check_count(extent: Extent, count: u64) -> Result<usize,
 }
 
 /// Joins consecutive `groups` of `count` entries in total into one, unless they are malformed.
+///
+/// The result has all entries first, and then all keys. `keys_before` is the total length of the
+/// keys in earlier groups.
 pub(in crate::table) fn ungroup(
     mut groups: &[u8],
     count: usize,

@@ -2,6 +2,10 @@
 //!
 //! A pointer stores only the length of its value, in four bytes. The key and index of the cell
 //! identify the value, on every replica and after every rewrite.
+//!
+//! A flush writes the value itself to a value file, under the same key and log index. Each value
+//! file covers a range of indexes, so the index also selects the file (see `value/mod.rs`). The
+//! length lets compaction count a dropped value as garbage without reading it.
 
 use crate::types::key::{Cell, CellKind};
 

@@ -250,8 +250,8 @@ fn checksum(table: TableId, offset: u64, stored: &[u8], trailer: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Finds the shortest section at `offset` with a valid checksum. This recovers blocks from a table
-/// that has lost its footer.
+/// Finds the shortest section at `offset` with a valid checksum. `dump.rs` uses this to show the
+/// blocks of a table that has lost its footer.
 pub(in crate::table) fn find(file: &[u8], table: TableId, offset: u64) -> Option<Extent> {
     let body = file.get(usize::try_from(offset).ok()?..)?;
     let windows = body.windows(TRAILER_LEN).take(DECODED_LEN_MAX).enumerate();

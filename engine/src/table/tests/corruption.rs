@@ -161,6 +161,7 @@ fn garbage_with_valid_checksums_does_not_panic() {
     for sample in samples() {
         for extent in sample.sections() {
             let range = extent.range().unwrap();
+            // The 8 further bytes are the fields of the trailer before its checksum.
             for at in (range.start..range.end + 8).step_by(sweep_stride(1, 5)) {
                 for mut corrupt in [0x01, 0x10, 0x80, 0xff].map(|change| sample.changed(at, change))
                 {

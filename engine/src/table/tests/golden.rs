@@ -15,6 +15,7 @@ use crate::types::keyspace::Keyspaces;
 
 const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format");
 
+/// The number and the compression of each golden table, and whether it has a filter.
 const GOLDEN: [(TableId, Compression, bool); 6] = [
     (TableId(1), Compression::None, true),
     (TableId(2), Compression::None, false),
@@ -50,6 +51,7 @@ fn golden_path(id: TableId, compression: Compression) -> PathBuf {
 
 fn golden_cells(id: TableId) -> Model {
     if id == WITH_GROUPS {
+        // Each cell gets a block, and a group of the block index has 64, so this makes two groups.
         return numbered_cells(66);
     }
 

@@ -28,6 +28,7 @@ mod window;
 const DIR: &str = "/t";
 const ID: TableId = TableId(5);
 
+/// The full key and the index of a cell, which sort as they do in a table.
 type Place = (Vec<u8>, Reverse<Index>);
 
 /// Cells in sort order.
@@ -71,6 +72,7 @@ fn random_value(random: &mut Random) -> Vec<u8> {
         1..5 => 0,
         _ => random.index(100),
     };
+    // Half of the values are incompressible.
     let letters = if random.chance(500) { 256 } else { 3 };
     (0..len).map(|_| random.below(letters) as u8).collect()
 }

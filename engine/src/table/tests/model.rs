@@ -83,6 +83,7 @@ fn truncating_a_table_changes_no_value_and_fails_later_reads() {
         let get = |cell: Cell<'_>| table.get(cell.key, cell.index);
         let values: Vec<_> = cells(&model).map(|cell| get(cell).unwrap().unwrap().value).collect();
 
+        // Creating the file again truncates it. Values that were read before must not depend on it.
         std::fs::File::create(table.path()).unwrap();
         assert!(cells(&model).all(|cell| get(cell).is_err()));
         assert!(values.iter().eq(cells(&model).map(|cell| cell.value)));

@@ -1,4 +1,8 @@
 //! Tests of tables whose filter and index do not stay in memory.
+//!
+//! Such a table reads its index in *partitions* of 64 blocks or more. It keeps only a *summary* in
+//! memory, with which it finds and verifies them (see `metadata.rs`). A cache of size 0 forces
+//! this.
 
 use super::*;
 use crate::table::cache::Quota;
@@ -14,6 +18,7 @@ fn sample(count: u64) -> (Model, TableMeta, Vec<u8>) {
 }
 
 fn footer(bytes: &[u8]) -> Footer {
+    // Version 5 is the format whose block index is divided into groups.
     Footer::decode(bytes, 0, Header { id: ID, version: 5 }).unwrap()
 }
 
@@ -43,6 +48,8 @@ fn summaries_shrink_as_their_share_fills_and_both_layouts_stay_readable() {
 
         let summaries = [0, 100 << 10, 128 << 10].map(|used| {
             let cache = BlockCache::new(1 << 20);
+            // Use up the quotas for indexes and filters, and none, most or all of that for
+            // summaries.
             let _taken = [
                 (Quota::Indexes, 256 << 10),
                 (Quota::Filters, 192 << 10),

@@ -1,4 +1,7 @@
 //! Checks how a cursor that bypasses the cache reads its file.
+//!
+//! Compactions use such cursors. They read ever larger pieces of the file while they move
+//! sequentially (see `table/window.rs`).
 
 use super::*;
 
@@ -47,6 +50,7 @@ fn an_unreadable_block_fails_only_a_cursor_that_needs_it() {
     disk.make_unreadable(&path(ID), block.offset + block.len / 2);
 
     let mut cursor = table.cursor(ReadMode::Uncached);
+    // Skip the bad block and its neighbours, as a compaction does if a range deletion hides them.
     cursor.pass_over(std::iter::once(499..502).collect());
     assert_eq!(count_cells(cursor).unwrap(), 997);
     assert!(count_cells(table.cursor(ReadMode::Uncached)).is_err());

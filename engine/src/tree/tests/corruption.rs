@@ -1,6 +1,9 @@
 //! Checks that corrupt bytes and unreadable sectors never cause a wrong result, and that they are
 //! reported. Every byte and every sector of a small tree is damaged in turn, before or after the
 //! tree is opened. A read error counts as corruption only if it persists.
+//!
+//! Several tests damage byte 40 of a table. It is in the first data block, which opening does not
+//! read.
 
 use strandline_wal::Lsn;
 
@@ -26,6 +29,9 @@ fn open(disk: &SimulatedDisk) -> Result<Tree> {
 }
 
 /// Opens the tree of a replica whose log starts at `log_first`.
+///
+/// With 1, a corrupt state is rebuilt from the log. With 61, the log lacks the 60 entries of
+/// `filled`, so a corrupt state opens *without tables* and fails all reads.
 fn open_replica(disk: &SimulatedDisk, log_first: u64) -> Result<Tree> {
     Tree::open_allowing_corruption(disk.mount(), Path::new(DIR), tiny(), Lsn(log_first))
 }
@@ -186,6 +192,7 @@ fn compaction_works_around_a_corrupt_table_until_its_corrupt_block_is_deleted() 
         flush(store)
     };
 
+    // The range deletion covers the corrupt first block, and then also the whole table.
     for deleted_end in [150, 200] {
         let size = 1 << 20;
         let options = Options { memtable_size: 1 << 20, table_size: size, ..tiny() };

@@ -41,6 +41,8 @@ fn run(disk: &Arc<SimulatedDisk>, log: &[Logged]) -> Index {
             seal(&store.tree);
         }
         for _ in 0..4 {
+            // The log counts as synced only after every fourth entry, so flushes have to wait for
+            // it.
             tolerate(disk, store.tree.work(Index(number - number % 4)));
         }
     }

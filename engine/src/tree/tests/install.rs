@@ -1,4 +1,8 @@
 //! Tests of installing a checkpoint.
+//!
+//! A checkpoint is the flushed state of another tree, which a replica receives as a Raft snapshot.
+//! `stage` copies its files to the receiver's disk. `prepare_install` also links them into the
+//! tree, and `finish_install` then replaces the state with one manifest edit.
 
 use std::collections::BTreeSet;
 
@@ -99,6 +103,7 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
         for at in 1..=undisturbed.operations() {
             println!("{fault:?} at {at}");
             let disk = SimulatedDisk::new(at);
+            // Each unsynced change survives with a probability of 500 in 1,000.
             disk.set_survival(Survival::of(500));
             disk.fail_at(at, fault);
             let _ = install(&disk);
@@ -118,6 +123,7 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
 #[test]
 fn a_checkpoint_with_conflicting_keyspaces_is_refused() {
     let mut store = receiver(&SimulatedDisk::new(2)).unwrap();
+    // Keyspace 1 is `other` here, and `more` in the checkpoint.
     store.append(Logged::Create("other".into()));
     store.flush();
 
@@ -135,6 +141,7 @@ fn a_corrupt_table_is_refused() {
     let Store { disk, tree, .. } = Store::new(3);
     let staging = Path::new(STAGING);
     stage(&*disk, &checkpoint).unwrap();
+    // File 0 is the manifest, so this is the first table.
     let first = checkpoint.files().remove(1).name;
     disk.flip_bit(&staging.join(&first), 8 * 100);
 
@@ -206,6 +213,7 @@ fn waiting_to_suspend_compactions_does_not_hold_up_closing() {
         let tree = receiver(&SimulatedDisk::new(2)).unwrap().tree;
         let install = prepare_install(&tree, &source().tree.checkpoint()).unwrap();
         std::thread::scope(|scope| {
+            // Hold the gate as a running compaction does, so that the other thread has to wait.
             let gate = tree.compactions.gate.read().unwrap();
             let waiter = scope.spawn(|| {
                 if installs {

@@ -214,6 +214,7 @@ impl Store {
         let report = self.tree.verify();
         assert!(report.is_clean(), "{report:?}");
 
+        // The bytes that all pointers refer to must equal the live bytes of the value files.
         let mut pointed = 0;
         let everything = crate::types::key::FullRange::everything();
         for mut cursor in self.tree.state().version.cursors(&everything, Default::default()) {
@@ -267,6 +268,7 @@ fn random_batch(random: &mut Random, keyspaces: u64, ops_max: u64) -> Batch {
     for _ in 0..=random.below(ops_max) {
         let keyspace = KeyspaceId(u32::try_from(random.below(keyspaces)).unwrap());
         let key = random_key(random);
+        // Chances are in thousandths.
         if random.chance(30) {
             let range = match random.below(10) {
                 0 => Range::half_open(&key, None),

@@ -10,7 +10,8 @@ const STEPS: usize = 1200;
 const KEYSPACES: u64 = 4;
 const VIEWS_MAX: usize = 6;
 
-/// Installs a checkpoint in a replica that has fallen behind, which then replays the rest.
+/// Installs a checkpoint in a replica that is `lag` entries behind it, and which then replays the
+/// rest.
 fn check_checkpoint(source: &Store, lag: usize) {
     let checkpoint = source.tree.checkpoint();
     let (included, rest) = source.log.split_at(checkpoint.index().0 as usize);
@@ -19,6 +20,7 @@ fn check_checkpoint(source: &Store, lag: usize) {
     let mut replica = Store::new(1);
     for entry in applied {
         replica.append(entry.clone());
+        // Flush twice, so that the checkpoint replaces tables as well as a memtable.
         if [10, 30].contains(&(applied.len() - replica.log.len())) {
             replica.flush();
         }
@@ -40,6 +42,7 @@ fn check_key(model: &Model, key: &[u8], get: impl Fn(KeyspaceId) -> Result<Optio
     }
 }
 
+/// Runs one random operation. The ranges in the `match` are percentages.
 fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) {
     let tree = &store.tree;
     let key = random_key(random);
@@ -49,7 +52,8 @@ fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) 
         42 => store.append(Logged::Drop(KeyspaceId(1 + random.below(3) as u32))),
         43..50 => seal(tree),
         50..60 => {
-            // Parts start and finish in any order, as they do on several threads.
+            // The parts of flushes and compactions start and finish in any order, as they do on
+            // several threads.
             for _ in 0..random.below(40) {
                 let budget = 1 + random.index(400);
                 tree.flush_in(random.index(tree.workers), tree.applied(), budget).unwrap();
@@ -116,6 +120,7 @@ fn the_engine_reads_like_a_sorted_map() {
 
 #[test]
 fn replicas_with_different_layouts_have_equal_digests() {
+    // Equal seeds give both stores the same writes.
     let [mut in_memory, mut compacted] = [7, 7].map(Store::new);
     in_memory.write_random(400);
     for _ in 0..20 {
@@ -134,6 +139,7 @@ fn replicas_with_different_layouts_have_equal_digests() {
 fn digest_depends_on_keyspaces() {
     let [mut with_keyspace, mut with_pair] = [1, 2].map(Store::new);
     with_keyspace.append(Logged::Create("x".into()));
+    // This pair has the same bytes as the number and the name of that keyspace.
     with_pair.write(batch(&1_u32.to_le_bytes(), b"x"));
     assert_ne!(with_keyspace.digest(), with_pair.digest());
 }

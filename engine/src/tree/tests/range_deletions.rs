@@ -1,5 +1,8 @@
 //! Checks what range deletions cost, and that their space and their tombstones go away. The model
 //! and crash tests check what they delete.
+//!
+//! Values of 100 bytes stay in the tables, and those of 1,000 bytes go to value files. `flush` only
+//! flushes, while `settle` also compacts until nothing is due.
 
 use super::values::options;
 use super::*;
@@ -12,6 +15,7 @@ fn delete(store: &mut Store, keys: std::ops::Range<u64>) {
 
 /// Returns a store with many tables, whose values have `len` bytes.
 fn filled(len: usize) -> Store {
+    // 617 has no factor in common with `KEYS`, so each key is written once, in scattered order.
     filled_by(617, len)
 }
 
@@ -135,6 +139,7 @@ fn a_tombstone_outlives_a_compaction_that_started_before_it() {
         }
         store.flush();
     }
+    // Start a compaction, and check that it has not ended.
     let compactions = store.tree.stats().compactions;
     assert_eq!(store.tree.compact_work().unwrap(), Worked::Done);
     assert_eq!(store.tree.stats().compactions, compactions);

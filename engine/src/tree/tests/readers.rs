@@ -14,7 +14,8 @@ fn number_of(value: &[u8]) -> u64 {
     u64::from_le_bytes(*value.first_chunk().unwrap())
 }
 
-/// Scans a new view and then looks up a key. Returns its number, which must not be below `last`.
+/// Scans a new view and then looks up a key. Returns the number in that key's value, which must not
+/// be below `last`.
 fn read(tree: &Tree, range: &Range, last: u64) -> u64 {
     let view = tree.view();
     let pairs = collect(&view, KEYSPACE, range).unwrap();
@@ -84,6 +85,8 @@ fn the_engine_and_its_views_can_be_sent_to_other_threads() {
 #[test]
 fn reads_do_not_wait_while_the_state_is_replaced() {
     let tree = Arc::new(Store::new(1).tree);
+    // The closure runs under the lock for replacing the state. `returns` reads on another thread,
+    // and fails if that hangs.
     tree.replace_state(|_| {
         let tree = Arc::clone(&tree);
         returns(move || (tree.view().index(), tree.get(KEYSPACE, b"key").unwrap()));
@@ -101,8 +104,11 @@ fn statistics_wait_for_no_background_work() {
     assert_eq!(tree.stats().manifest, manifest.number());
 }
 
-/// Starts with three runs, and looks up 60,000 keys if `reads` is set. Returns the number of runs
-/// afterwards, and the bytes that compaction has written meanwhile.
+/// Starts with three sorted runs, and looks up 60,000 keys if `reads` is set. Returns the number of
+/// runs afterwards, and the bytes that compaction has written meanwhile.
+///
+/// `writes_per_1000` is the number of puts for every 1,000 lookups. The puts are made even without
+/// the lookups.
 fn serve(reads: bool, writes_per_1000: u64) -> (usize, u64) {
     let mut store = Store::with(Options::default());
     for run in 0..3 {

@@ -66,6 +66,7 @@ fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, us
     (pairs.map(|(key, value)| (decode(&key), decode(&value))).collect(), moves.get())
 }
 
+/// Encodes a number in big-endian order, so that keys sort like their numbers.
 fn encode(number: u32) -> [u8; 4] {
     number.swap_bytes().to_le_bytes()
 }
@@ -113,6 +114,8 @@ fn scans_seek_past_old_and_new_versions() {
     }
 }
 
+/// Each round appends a key, reads the first one and deletes it. The tombstones pile up in front of
+/// the first key, and the scan must seek past them (see `dead_ranges.rs`).
 #[test]
 fn the_cost_of_a_queue_does_not_grow() {
     for direction in [Direction::Forward, Direction::Backward] {
@@ -165,6 +168,7 @@ fn a_bounded_scan_pauses_and_resumes() {
             }
         }
         keys.sort_unstable();
+        // The scan pauses after every 100 of the 29,997 deleted keys.
         assert_eq!((keys, pauses), (vec![7, 10_007, 20_007], 299));
     }
 }
@@ -207,7 +211,8 @@ fn even_the_first_scan_seeks_past_a_deleted_range() {
     }
 }
 
-/// Long runs are deleted and single keys are put back into them, while old and new views scan.
+/// Long ranges of keys are deleted and single keys are put back into them, while old and new views
+/// scan.
 #[test]
 #[ignore = "slow"]
 fn skipping_dead_ranges_matches_a_sorted_map() {
@@ -247,15 +252,19 @@ fn skipping_dead_ranges_matches_a_sorted_map() {
     }
 }
 
-/// The scan's view predates more puts than the log of recent puts holds.
+/// A scan remembers the ranges that it has found empty, except for the keys in a short log of
+/// recent puts (see `dead_ranges.rs`). Here the scan's view is older than that log.
 #[test]
 fn an_old_view_does_not_hide_keys_that_were_put_since() {
     let mut store = Store::with(Options::default());
     write(&mut store, 0..100, None);
     let old = store.tree.view();
+    // This scan meets enough tombstones to switch the log on.
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
     write(&mut store, 100..200, None);
     let old = store.tree.view();
+    // The put of key 150 is pushed out of the log by the others. The old view still sees the key as
+    // deleted, and must not make the next scan skip it.
     write(&mut store, [150].into_iter().chain(1000..20_000), Some(1));
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
     assert_eq!(scan(&store.tree.view(), Direction::Forward, 1).0, [(150, 1)]);

@@ -1,6 +1,9 @@
 //! Checks that a large value is written only by its flush, can always be read back, and is
 //! reclaimed when nothing points to it. The workloads here count bytes; the model, crash and
 //! corruption tests also use value files.
+//!
+//! A table holds only a pointer to a large value. The value becomes *garbage* when compaction drops
+//! that pointer, and a *rewrite* copies the remaining values to a new value file.
 
 use super::*;
 use crate::manifest::VALUES;
@@ -205,6 +208,7 @@ fn a_corrupt_value_is_an_error_that_names_its_file_and_is_not_rewritten() {
     let store = with_garbage();
     let path = store.tree.state().version.values.all()[0].table.path().to_path_buf();
     drop(store.tree);
+    // Byte 500 is within the file's first value, that of `key0000`.
     store.disk.flip_bit(&path, 8 * 500);
     let tree = Tree::open(store.disk.mount(), Path::new(DIR), options()).unwrap();
     let error = tree.get(KEYSPACE, b"key0000").unwrap_err();
@@ -248,6 +252,7 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
 
     // A busy store tolerates twice the 200 values, and one that has time far fewer.
     let values = store.tree.stats().values;
+    // A full key has 11 bytes.
     assert!(values.live_bytes <= 400 * weight(&[0; 11], LEN), "{values:?}");
     store.disk.advance_clock(std::time::Duration::from_secs(60));
     store.settle();
@@ -261,6 +266,7 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
 fn wrong_usage_totals_never_remove_a_value() {
     for is_marked_dead in [true, false] {
         let store = filled(0..50);
+        // Claim that all of the file, or nearly all, is garbage, although every value is live.
         let file = store.tree.state().version.values.all()[0].clone();
         let garbage = file.usage.bytes - if is_marked_dead { 0 } else { 10 };
         let usage = vec![(file.table.meta().id, Usage { garbage, ..file.usage })];

@@ -1,4 +1,6 @@
 //! Tests of where zstd is used, and of how a build without it refuses such tables.
+//!
+//! A table has format version 2 here if it may hold zstd blocks, and otherwise version 1.
 
 use super::*;
 
@@ -7,7 +9,8 @@ const VERSION_AT: usize = 8;
 #[cfg(not(feature = "zstd"))]
 const CHECKSUM_AT: usize = 28;
 
-/// Returns the format versions of the tables that two flushes and their compaction leave.
+/// Returns the format versions of the tables at two moments: after one flush, and after a second
+/// flush has triggered a merge into the last level.
 fn versions(allows_zstd: bool) -> [Vec<u8>; 2] {
     let mut store = Store::with(Options { allows_zstd, level_0_trigger: 2, ..Options::default() });
     [(); 2].map(|()| {

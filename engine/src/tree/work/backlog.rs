@@ -3,6 +3,10 @@
 //!
 //! This module only collects the figures. The formulas are in `compaction/backpressure.rs` and
 //! `compaction/speed.rs`.
+//!
+//! The throttle asks for `write_limit` before each write, and the choice of compactions depends on
+//! `load`. The *pressure* is the backlog as a number from 0 to 1,000, at which writers stop. A
+//! *slice* is a few milliseconds of a flush or compaction, and a *run* is a sorted run of tables.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,5 +1,10 @@
 //! Starts compactions, runs their parts and installs them.
 //!
+//! The background jobs call this module, and `compaction/` has the logic. A *part* is a key range
+//! of a compaction that one thread works on, a *slice* of a few milliseconds at a time. A finished
+//! part is *installed* by a manifest edit of its own, which is one *step*. A compaction's *claim*
+//! is the key range and the levels that no other may use meanwhile.
+//!
 //! Each call of `compact_in` does the first of these that is possible:
 //!
 //! 1. Remove obsolete files that no reader uses any more.
@@ -348,7 +353,8 @@ impl Tree {
             let number = self.install(edit, &tables, |state| state.version.number)?;
 
             // Picking examines all tables, so it is skipped after a step where possible. A step
-            // releases no claim. It can make a new task due only by adding garbage to value files.
+            // releases no claim, and can make a new task due only by adding garbage to value files.
+            // Without such garbage, the finding that nothing is due also holds for the new version.
             if let Some(idle_at) = &mut picking.idle_at
                 && idle_at.version + 1 == number
                 && !has_garbage
@@ -543,6 +549,8 @@ impl Tree {
         };
         edited.inspect_err(|error| picking.scheduler.is_disk_full |= error.is_full())?;
 
+        // Dropping 0 cells only caps the estimate of obsolete cells, as tables may have moved or
+        // gone.
         self.gauges.note_dropped(0, &self.state().version);
         self.offer_work();
         Ok(started)
@@ -593,6 +601,7 @@ mod tests {
         for keeps_a_value in [false, true] {
             let options = Options { memtable_size: 64 << 10, ..Options::default() };
             let tree = Tree::open(SimulatedDisk::new(1), Path::new("/db"), options).unwrap();
+            // Pretend that a manual compaction is waiting and never starts.
             tree.compactions.picking().manual = 1;
 
             for round in 1..=60 {
@@ -604,6 +613,7 @@ mod tests {
                 tree.seal(Vec::new());
                 while tree.work(Index(round)).unwrap() == Worked::Done {}
             }
+            // The regular tasks must have kept up, so that writers are not even slowed down.
             assert_eq!(tree.write_limit(), None, "{:?}", tree.stats());
         }
     }

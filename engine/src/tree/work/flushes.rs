@@ -1,5 +1,9 @@
 //! Runs the flush of the oldest sealed memtable, one slice of one part at a time.
 //!
+//! A *part* writes one file of the flush (see `compaction/flush.rs`), and a *slice* is a few
+//! milliseconds of work on it. Background jobs call `flush_in` repeatedly, as do threads that wait
+//! for a flush. Each call takes a part, works on it without the flush's lock, and puts it back.
+//!
 //! Only one flush runs at a time, so that the flushed index advances in log order. The thread that
 //! finishes the last part installs the result.
 
@@ -61,6 +65,8 @@ impl Tree {
 
     /// Runs a slice of about `budget` bytes as `worker`. It is idle if other threads have all
     /// parts.
+    ///
+    /// `synced` is the last index that is durable in the WAL.
     pub(crate) fn flush_in(&self, worker: usize, synced: Index, budget: usize) -> Result<Worked> {
         let _guard = self.storage.lock_for_changes()?;
         let Ok(_gate) = self.flushes.gate.try_read() else { return Ok(Worked::Idle) };
@@ -125,6 +131,8 @@ impl Tree {
         let Some(oldest) = state.sealed.last().filter(|oldest| oldest.last <= synced) else {
             return Ok(None);
         };
+        // This flush would apply a bulk load that has found the disk full. That may happen only
+        // while the replica retries the entry (see `tree/ingest.rs`).
         if oldest.ingested.is_some() && self.is_ingestion_paused() {
             return Ok(None);
         }
@@ -136,6 +144,8 @@ impl Tree {
         Ok(Some(Flush::new(id, Arc::clone(oldest), version, storage, &self.options, self.workers)))
     }
 
+    /// Adds the output of a finished flush to the manifest, advances the flushed index, and removes
+    /// the memtable from the state.
     fn install_flush(&self, flush: &Flush, added: Edit) -> Result<()> {
         let sealed = &flush.sealed;
         let tables = &added.tables();

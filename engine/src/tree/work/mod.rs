@@ -117,6 +117,8 @@ impl Tree {
 
     /// Makes an edit durable and then visible. `tables` are the new files that it adds. If the
     /// append fails, they must not be removed yet; see [`crate::manifest`].
+    ///
+    /// `change` modifies the new state, so that readers see its changes together with the edit.
     pub(crate) fn install<T>(
         &self,
         edit: Edit,
