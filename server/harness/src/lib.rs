@@ -11,7 +11,8 @@
 //! client's requests, but not their timing, so a repeated run is similar and not identical.
 //!
 //! The nodes are children of the running program, which must be `strandline`. This crate knows them
-//! only as a client does. Each [`demo`] runs one fixed fault on the same nodes.
+//! only as a client does. Each [`demo`] runs one fixed fault on the same nodes. The process tests
+//! start their servers with the same [`ServerProcess`].
 
 #![deny(clippy::print_stdout)]
 
@@ -43,6 +44,7 @@ use check::serving::{Outage, check_unknowns};
 use history::History;
 use load::Load;
 use nemesis::{Event, Fault, Nemesis, Stalls, Step, Stop};
+pub use nodes::process::{ServerProcess, clean_command};
 use nodes::{Balancer, Endpoints, Nodes, Preset, Sandbox, Topology, check_tracing, watch_usage};
 use report::Report;
 use soak::SoakArgs;

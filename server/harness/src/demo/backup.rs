@@ -8,13 +8,13 @@
 use std::time::Instant;
 
 use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{outln, progress_bar, temp_dir};
+use strandline_toolkit::{outln, program, progress_bar, temp_dir};
 
 use super::DemoArgs;
 use super::cluster::with_nodes;
 use super::load::{self, Client, Load};
 use super::report::grouped;
-use crate::nodes::process::{self, ServerProcess};
+use crate::nodes::process::{self, READY_MAX, ServerProcess, clean_command};
 
 const CLIENTS: u64 = 16;
 
@@ -79,11 +79,14 @@ fn show(args: &DemoArgs) -> Result<Report> {
     let lost_at = Instant::now();
     let dir = elsewhere.path().join("restored");
     process::run("restore", &[&backups, &dir])?;
-    let any_port = (std::net::Ipv4Addr::LOCALHOST, 0).into();
-    let server = ServerProcess::start(&dir, any_port, &[], &elsewhere.path().join("log"))?;
+    let log = elsewhere.path().join("log");
+    let mut server = ServerProcess::spawn(clean_command(program()?), &log, |command| {
+        command.args(["--listen", "127.0.0.1:0", "--dir"]).arg(&dir);
+    })?;
+    let address = server.await_ready(READY_MAX)?.parse().expect("it listens on a TCP port");
     let writes_resumed_after_ms = lost_at.elapsed().as_millis();
 
-    let check = load::read_back(&mut clients, &[server.address()], &bar)?;
+    let check = load::read_back(&mut clients, &[address], &bar)?;
     Ok(Report {
         nodes: args.nodes,
         acknowledged: load.acknowledged.into_inner(),

@@ -18,7 +18,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Mutex;
 
 use rustix::process::Signal;
@@ -31,7 +31,7 @@ pub(super) use balancer::Balancer;
 pub(super) use disks::check_tracing;
 pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
-use process::ServerProcess;
+use process::{READY_MAX, ServerProcess, clean_command};
 pub(crate) use sandbox::Sandbox;
 pub(crate) use topology::{Preset, Topology};
 pub(super) use usage::{RESOURCES, Sample, watch_usage};
@@ -231,16 +231,19 @@ impl<'a> Nodes<'a> {
         let listen = self.endpoints.address(place, Port::Client);
         self.starts.push(place);
 
-        let adjust = |command: &mut Command| {
+        let mut process = ServerProcess::spawn(clean_command(program()?), &log, |command| {
+            command.arg("--dir").arg(dir).args(["--listen", &listen.to_string()]).args(flags);
             self.sandbox.adopt(command);
             if self.hanging_flags.is_some() {
                 disks::allow_tracing(command);
             }
             command.envs(self.canary.iter().map(|name| (crate::CANARY_VARIABLE, name)));
-        };
+        })?;
+
         // A node calls its peers before it is ready.
-        let spawned = |process| self.network.register(place, process);
-        ServerProcess::start_with(dir, listen, flags, &log, adjust, spawned)
+        self.network.register(place, process.id());
+        process.await_ready(READY_MAX)?;
+        Ok(process)
     }
 
     /// Kills a node with SIGKILL. Fails if it had exited by itself.
@@ -296,7 +299,7 @@ impl<'a> Nodes<'a> {
         let output = File::create(&path).map_err(Error::path("create", &path))?;
         let errors = output.try_clone().map_err(Error::path("create", &path))?;
 
-        let mut command = process::command(&program);
+        let mut command = clean_command(&program);
         self.sandbox.adopt(&mut command);
         command.args(arguments);
         command.stdin(Stdio::null()).stdout(output).stderr(errors);

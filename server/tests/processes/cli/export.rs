@@ -61,7 +61,7 @@ impl Export {
     }
 
     fn signal(&self, signal: Signal) {
-        send_signal(&self.child, signal);
+        send_signal(self.child.id(), signal);
     }
 
     #[track_caller]

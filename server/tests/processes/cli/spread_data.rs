@@ -8,11 +8,13 @@ use strandline_backup::format_time;
 use strandline_node::platform::clock;
 
 use super::export::{Export, WITH_HANGUP};
-use crate::cluster::harness::{Cluster, node_list, refused_start};
+use crate::cluster::harness::{Cluster, node_list};
 use crate::common::client::{Client, encode};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, assert_has, await_true, own_port, run_line, succeed};
+use crate::common::process::{
+    assert_exit, assert_has, await_true, own_port, refused_start, run_line, succeed,
+};
 
 /// The keys that [`fill`] writes to database 0.
 const KEYS: usize = 203;

@@ -1,7 +1,7 @@
 //! The directories and the certificates of a cluster's nodes.
 
-use super::harness::{Cluster, refused_start};
-use crate::common::process::{assert_has, own_port};
+use super::harness::Cluster;
+use crate::common::process::{assert_has, own_port, refused_start};
 
 #[test]
 #[ignore = "slow"]

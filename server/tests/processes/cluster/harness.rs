@@ -11,25 +11,8 @@ use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    PATIENCE, assert_exit, await_answer, await_true, launch, own_port, succeed,
+    PATIENCE, assert_exit, await_answer, await_true, own_port, refused_start, succeed,
 };
-
-/// Returns the error message of a `serve` that must fail.
-#[track_caller]
-pub(crate) fn refused_start(arguments: &str) -> String {
-    let (mut child, ready) = launch(|command| {
-        command.args(arguments.split(' '));
-    });
-
-    // A server that does start would never exit.
-    if !ready.is_empty() {
-        child.kill().unwrap();
-    }
-
-    let output = child.wait_with_output().unwrap();
-    assert!(matches!(output.status.code(), Some(2 | 3)), "{ready} {output:?}");
-    String::from_utf8(output.stderr).unwrap()
-}
 
 /// Reserves ports for `count` nodes. Returns the client ports and the `join` setting.
 pub(crate) fn node_list(count: usize) -> (Vec<u16>, String) {

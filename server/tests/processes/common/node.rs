@@ -1,8 +1,9 @@
 //! One server process, which can be killed and restarted with the same port and directory.
 
-use std::process::{Child, Command};
+use std::process::Command;
 
 use rustix::process::Signal;
+use strandline_cluster_fuzzer::ServerProcess;
 
 use super::client::Client;
 use super::directory::Directory;
@@ -27,13 +28,13 @@ pub(crate) struct Node {
     flags: String,
     /// The flags that [`restart_with`](Self::restart_with) keeps.
     fixed_flags: &'static str,
-    child: Option<Child>,
+    process: Option<ServerProcess>,
 }
 
 impl Node {
     /// Returns a node that has not been started yet.
     pub(crate) fn new(dir: Directory, port: u16, flags: String, fixed_flags: &'static str) -> Self {
-        Self { dir, port, peer_port: 0, password: None, flags, fixed_flags, child: None }
+        Self { dir, port, peer_port: 0, password: None, flags, fixed_flags, process: None }
     }
 
     /// Starts a standalone server with the space-separated `flags`.
@@ -89,13 +90,13 @@ impl Node {
     /// Takes over a process that the test has started in its own way.
     pub(crate) fn adopt(dir: Directory, command: &mut Command) -> Self {
         let mut node = Self::new(dir, 0, String::new(), "");
-        node.child = Some(command.spawn().unwrap());
+        node.process = Some(ServerProcess::adopt(command.spawn().unwrap()));
         node
     }
 
     fn launch(&mut self, adjust: impl FnOnce(&mut Command)) {
         let flags = format!("{} {}", self.flags, self.fixed_flags);
-        self.child = Some(serve(|command| {
+        self.process = Some(serve(|command| {
             adjust(command.current_dir(self.dir.sibling("")).args(flags.split_whitespace()));
         }));
     }
@@ -127,18 +128,15 @@ impl Node {
 
     /// Kills the node with SIGKILL.
     pub(crate) fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.process = None;
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap().id()
+        self.process.as_ref().unwrap().id()
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        send_signal(self.child.as_ref().unwrap(), signal);
+        send_signal(self.pid(), signal);
     }
 
     /// Sends SIGTERM, without waiting for the node to stop.
@@ -148,17 +146,17 @@ impl Node {
 
     /// Returns whether the node has been started, and not killed since.
     pub(crate) fn is_started(&self) -> bool {
-        self.child.is_some()
+        self.process.is_some()
     }
 
     pub(crate) fn has_stopped(&mut self) -> bool {
-        self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some())
+        self.process.as_mut().is_none_or(|process| process.exit_status().is_some())
     }
 
     /// Waits for the process to end, and returns whether it has succeeded.
     pub(crate) fn await_exit(&mut self) -> bool {
         await_true("the exit", || self.has_stopped());
-        self.child.take().unwrap().wait().unwrap().success()
+        self.process.take().unwrap().exit_status().unwrap().success()
     }
 
     /// Returns the host and the port, as `REPLICAOF` takes them.
@@ -220,6 +218,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        // The process must end before its directory is removed.
         self.kill();
     }
 }

@@ -1,28 +1,18 @@
 //! Runs programs, and waits for conditions.
 
-use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use strandline_cluster_fuzzer::ServerProcess;
+pub(crate) use strandline_cluster_fuzzer::clean_command;
 use strandline_server::config::Config;
+use tempfile::NamedTempFile;
 
 use super::directory::Directory;
-
-/// Returns a command that inherits no `STRANDLINE_*` variable. The server would take variables of the
-/// test suite, such as `STRANDLINE_SEED`, for unknown settings.
-pub(crate) fn clean_command(program: &str) -> Command {
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"STRANDLINE_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
 
 /// Returns the binary under test: the absolute path in `STRANDLINE_TEST_BINARY`, such as that of an
 /// optimised build, or else the one that Cargo has built with the tests.
@@ -117,21 +107,10 @@ pub(crate) fn own_port() -> u16 {
     panic!("no port is free");
 }
 
-/// Starts `strandline serve`, and returns it with its first line, which is empty if it has exited.
-pub(crate) fn launch(prepare: impl FnOnce(&mut Command)) -> (Child, String) {
-    let mut command = binary();
-    command.arg("serve").stdout(Stdio::piped()).stderr(Stdio::piped());
-    prepare(&mut command);
-
-    let mut child = command.spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    (child, line)
-}
-
 /// Starts `strandline serve` and waits until it is ready.
-pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
-    let (mut child, line) = launch(|command| {
+pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> ServerProcess {
+    let log = NamedTempFile::new().unwrap();
+    let spawned = ServerProcess::spawn(binary(), log.path(), |command| {
         prepare(command);
 
         // The tests lengthen these settings to bear a loaded machine. An idle one can do without.
@@ -142,19 +121,29 @@ pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> Child {
         }
     });
 
-    let mut log = child.stderr.take();
-    if !line.starts_with("ready") {
-        let why = log.as_mut().map(std::io::read_to_string);
-        panic!("{line:?}: {why:?}");
-    }
-    // Drain the log so that the server never blocks on it.
-    std::thread::spawn(move || log.map(|mut log| std::io::copy(&mut log, &mut std::io::sink())));
-    child
+    let mut server = spawned.unwrap();
+    server.await_ready(PATIENCE).unwrap();
+    server
+}
+
+/// Returns the error message of a `serve` that must fail.
+#[track_caller]
+pub(crate) fn refused_start(arguments: &str) -> String {
+    let log = NamedTempFile::new().unwrap();
+    let spawned = ServerProcess::spawn(binary(), log.path(), |command| {
+        command.args(arguments.split(' '));
+    });
+
+    let mut server = spawned.unwrap();
+    let error = server.await_ready(PATIENCE).unwrap_err();
+    let code = server.exit_status().and_then(|status| status.code());
+    assert!(matches!(code, Some(2 | 3)), "{error}");
+    std::fs::read_to_string(log).unwrap()
 }
 
 /// Sends a signal. After SIGSTOP, it returns only when all threads of the process have stopped.
-pub(crate) fn send_signal(child: &Child, signal: Signal) {
-    let pid = Pid::from_child(child);
+pub(crate) fn send_signal(child_id: u32, signal: Signal) {
+    let pid = Pid::from_raw(child_id.cast_signed()).unwrap();
     kill_process(pid, signal).unwrap();
 
     // One thread receives the signal and stops the others, which serve requests until it has run.

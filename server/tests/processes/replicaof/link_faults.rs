@@ -100,7 +100,7 @@ fn a_closed_log_pipe_does_not_stop_replication() {
     let (dir, port, primary) = (Directory::new(), own_port(), own_port());
     let (reads, log) = io::pipe().unwrap();
     drop(reads);
-    let mut child = serve(|command| {
+    let _server = serve(|command| {
         command.args(["--listen", &format!("127.0.0.1:{port}"), "--dir"]).arg(&dir.0);
         command.stderr(log);
     });
@@ -112,6 +112,4 @@ fn a_closed_log_pipe_does_not_stop_replication() {
     let listener = TcpListener::bind(("127.0.0.1", primary)).unwrap();
     listener.set_nonblocking(true).unwrap();
     await_true("another attempt", || listener.accept().is_ok());
-    child.kill().unwrap();
-    child.wait().unwrap();
 }

@@ -6,10 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::harness::three_nodes;
-use crate::cluster::harness::{await_member, refused_start};
+use crate::cluster::harness::await_member;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::assert_has;
+use crate::common::process::{assert_has, refused_start};
 
 /// Returns the path and the length of every file below `dir`.
 fn files(dir: &Path) -> BTreeSet<(PathBuf, u64)> {

@@ -14,12 +14,12 @@ use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, Formats,
 };
 
-use crate::cluster::harness::{Cluster, node_list, refused_start};
+use crate::cluster::harness::{Cluster, node_list};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
     assert_exit, assert_has, await_answer, await_true, clean_command, copy_directory, own_port,
-    run_line, shell, succeed,
+    refused_start, run_line, shell, succeed,
 };
 
 const STANDALONE: &str = "standalone.tar.gz";
