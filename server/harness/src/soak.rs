@@ -15,7 +15,7 @@ use strandline_disk::simulated::Random;
 use strandline_toolkit::error::Result;
 
 use super::check::Anomaly;
-use super::full_speed;
+use super::full_speed::steady_state;
 use super::load::{Load, RECORD_LEN};
 use super::nemesis::{Fault, Nemesis, Step, Stop};
 use super::nodes::Topology;
@@ -128,7 +128,7 @@ impl SoakArgs {
         }
 
         if self.full_speed > 0 {
-            full_speed::run(nemesis, Duration::from_secs(self.full_speed), random)?;
+            steady_state::run(nemesis, Duration::from_secs(self.full_speed), random)?;
         }
 
         let interval = Duration::from_secs((self.seconds * BACKUP_INTERVAL_PERCENT).div_ceil(100));

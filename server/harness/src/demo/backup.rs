@@ -12,9 +12,9 @@ use strandline_toolkit::{outln, program, progress_bar, temp_dir};
 
 use super::DemoArgs;
 use super::cluster::with_nodes;
-use super::load::{self, Client, Load};
-use super::report::grouped;
+use crate::full_speed::unique_keys::{self, Client, Load};
 use crate::nodes::process::{self, READY_MAX, ServerProcess, clean_command};
+use crate::report::demo::grouped;
 
 const CLIENTS: u64 = 16;
 
@@ -86,7 +86,7 @@ fn show(args: &DemoArgs) -> Result<Report> {
     let address = server.await_ready(READY_MAX)?.parse().expect("it listens on a TCP port");
     let writes_resumed_after_ms = lost_at.elapsed().as_millis();
 
-    let check = load::read_back(&mut clients, &[address], &bar)?;
+    let check = unique_keys::read_back(&mut clients, &[address], &bar)?;
     Ok(Report {
         nodes: args.nodes,
         acknowledged: load.acknowledged.into_inner(),

@@ -6,9 +6,9 @@
 use strandline_toolkit::error::Result;
 
 use super::cluster::wait_for_leader;
-use super::report::Report;
 use super::{DemoArgs, kill_and_restart, under_load};
 use crate::nodes::Nodes;
+use crate::report::demo::Report;
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     under_load(args, |nodes, load, bar| {

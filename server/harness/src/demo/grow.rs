@@ -17,11 +17,11 @@ use strandline_client::{Connection, Reply};
 use strandline_toolkit::error::Result;
 
 use super::cluster::administer;
-use super::load::Load;
-use super::report::{Report, grouped, milliseconds};
 use super::{CONNECT_MAX, DemoArgs, TICK, under_load, wait_for};
+use crate::full_speed::unique_keys::Load;
 use crate::nodes::Nodes;
 use crate::nodes::status::Snapshot;
+use crate::report::demo::{Report, grouped, milliseconds};
 
 pub(super) const CLIENTS: u64 = 4;
 /// The number of hash tags. There are enough to use most slots of a prefix.

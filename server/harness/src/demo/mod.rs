@@ -20,10 +20,8 @@ mod backup;
 mod chain;
 mod cluster;
 mod grow;
-mod load;
 mod overload;
 mod paxos;
-mod report;
 mod reshard;
 mod sentinel;
 
@@ -36,21 +34,21 @@ use indicatif::ProgressBar;
 use strandline_toolkit::error::{self, Error, Result};
 use strandline_toolkit::{interrupt, out, outln, progress_bar};
 
+use crate::full_speed::unique_keys::{self, Client, Load};
 use crate::nodes::Nodes;
+use crate::report::demo::Report;
 use cluster::{wait_for_leader, wait_until_readable, with_nodes};
-use load::{Client, Load};
-use report::Report;
 
 /// The number of clients. Together they saturate a small machine.
 const CLIENTS: u64 = 64;
 /// The timeout for connecting to a node.
-const CONNECT_MAX: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// How long to keep writing after writes resume, so that the restarted node is also loaded.
 const AFTERWARDS: Duration = Duration::from_secs(1);
 /// How long any one step may take.
 const STEP_MAX: Duration = Duration::from_secs(180);
 /// How often to update the progress bar and check for an interrupt.
-const TICK: Duration = Duration::from_millis(50);
+pub(crate) const TICK: Duration = Duration::from_millis(50);
 /// The longest demo. An hour of writes fits on most disks.
 const SECONDS_MAX: u64 = 3600;
 
@@ -147,7 +145,7 @@ fn under_load(
         let mut report = load.during(&mut clients, || fault(nodes, &load, &bar))?;
 
         wait_until_readable(nodes)?;
-        let check = load::read_back(&mut clients, &nodes.addresses(), &bar)?;
+        let check = unique_keys::read_back(&mut clients, &nodes.addresses(), &bar)?;
         for text in nodes.terms_with_two_leaders() {
             report.details.push(("two_leaders", text));
             report.check.wrong += 1;

@@ -18,8 +18,8 @@ use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::{interrupt, outln};
 
 use super::cluster::{wait_for_leader, with_nodes};
-use super::report::{grouped, per_second};
 use super::{DemoArgs, progress_bar};
+use crate::report::demo::{grouped, per_second};
 
 const CONNECTIONS: u64 = 64;
 /// Each connection overwrites this many keys in turn.

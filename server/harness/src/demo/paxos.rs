@@ -18,10 +18,10 @@ use strandline_client::{Connection, Reply};
 use strandline_toolkit::error::Result;
 
 use super::cluster::wait_for_leader;
-use super::load::Load;
-use super::report::Report;
 use super::{CONNECT_MAX, DemoArgs, TICK, under_load, wait_for, wait_for_writes};
+use crate::full_speed::unique_keys::Load;
 use crate::nodes::Nodes;
+use crate::report::demo::Report;
 
 /// The changes that must succeed while the acceptors are down.
 const CHANGES_WHILE_DOWN: u64 = 10;

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use strandline_toolkit::error::Result;
 
-use super::load::Load;
-use super::report::{Report, milliseconds};
 use super::{AFTERWARDS, DemoArgs, under_load, wait_for};
+use crate::full_speed::unique_keys::Load;
 use crate::nodes::Nodes;
 use crate::nodes::status::Snapshot;
+use crate::report::demo::{Report, milliseconds};
 
 pub(super) const CLIENTS: u64 = 8;
 /// The number of hash tags. Each is nearly always a slot of its own.

@@ -9,9 +9,9 @@ use strandline_client::{Connection, Reply};
 use strandline_toolkit::error::{Error, Result};
 
 use super::cluster::wait_for_leader;
-use super::report::Report;
 use super::{CONNECT_MAX, DemoArgs, kill_and_restart, under_load};
 use crate::nodes::Nodes;
+use crate::report::demo::Report;
 
 pub(super) fn show(args: &DemoArgs) -> Result<Report> {
     under_load(args, |nodes, load, bar| {

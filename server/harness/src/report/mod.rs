@@ -1,6 +1,7 @@
 //! The result of a run, as text, as JSON and as a page.
 
 mod charts;
+pub(crate) mod demo;
 mod timeline;
 
 use std::collections::BTreeMap;

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use strandline_client::{Cause, Connection, Failure, Reply};
 use strandline_disk::simulated::Random;
 
-use super::check::Anomaly;
-use super::nemesis::{Fault, Nemesis, Step, Stop};
-use super::nodes::{Endpoints, Nodes, RESOURCES};
+use crate::check::Anomaly;
+use crate::nemesis::{Fault, Nemesis, Step, Stop};
+use crate::nodes::{Endpoints, Nodes, RESOURCES};
 
 /// Each workload has this many clients, whose keys are in different slots.
 const CLIENTS_PER_WORKLOAD: usize = 2;
@@ -64,7 +64,7 @@ enum Bound {
 struct Curves(BTreeMap<String, (Bound, Vec<u64>)>);
 
 /// Runs the phase on a healthy cluster.
-pub(super) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random) -> Step {
+pub(crate) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random) -> Step {
     use Workload::*;
 
     let endpoints = nemesis.nodes.endpoints();

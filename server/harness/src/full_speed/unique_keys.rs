@@ -19,8 +19,8 @@ use strandline_disk::simulated::Random;
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::interrupt;
 
-use super::report::{Check, milliseconds, per_second};
-use super::{CONNECT_MAX, TICK};
+use crate::demo::{CONNECT_MAX, TICK};
+use crate::report::demo::{Check, milliseconds, per_second};
 
 /// Requests in flight per client. This is enough to fill the log's commit groups.
 const BATCH_LEN: u64 = 16;
@@ -32,31 +32,31 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(60);
 
 /// The state that the clients share with the main thread.
 #[derive(Debug, Default)]
-pub(super) struct Load {
+pub(crate) struct Load {
     /// How long each client rests between two batches.
     pause: Duration,
     is_stopped: AtomicBool,
     killed: OnceLock<Instant>,
-    pub(super) acknowledged: AtomicU64,
+    pub(crate) acknowledged: AtomicU64,
     /// Writes that got an error reply other than a redirection.
-    pub(super) refused: AtomicU64,
+    pub(crate) refused: AtomicU64,
     /// The first of those replies.
-    pub(super) refusal: OnceLock<String>,
+    pub(crate) refusal: OnceLock<String>,
     /// The times that a connection has broken or could not be opened.
-    pub(super) disconnected: AtomicU64,
+    pub(crate) disconnected: AtomicU64,
     /// When a write that was sent after the kill was first acknowledged.
-    pub(super) resumed: OnceLock<Instant>,
+    pub(crate) resumed: OnceLock<Instant>,
     /// The longest time that a batch has taken.
-    pub(super) longest_ms: AtomicU64,
+    pub(crate) longest_ms: AtomicU64,
 }
 
 impl Load {
-    pub(super) fn with_pause(pause: Duration) -> Load {
+    pub(crate) fn with_pause(pause: Duration) -> Load {
         Load { pause, ..Load::default() }
     }
 
     /// Lets `clients` write while `scenario` runs, and then waits for their last replies.
-    pub(super) fn during<T>(&self, clients: &mut [Client], scenario: impl FnOnce() -> T) -> T {
+    pub(crate) fn during<T>(&self, clients: &mut [Client], scenario: impl FnOnce() -> T) -> T {
         std::thread::scope(|scope| {
             for client in clients {
                 scope.spawn(|| client.write(self));
@@ -68,7 +68,7 @@ impl Load {
     }
 
     /// Waits while the clients write, and returns the acknowledged writes per second.
-    pub(super) fn watch(&self, seconds: u64, bar: &ProgressBar) -> Result<u64> {
+    pub(crate) fn watch(&self, seconds: u64, bar: &ProgressBar) -> Result<u64> {
         let started = Instant::now();
         let before = self.acknowledged.load(Relaxed);
         bar.set_length(1000 * seconds);
@@ -82,7 +82,7 @@ impl Load {
     }
 
     /// Records the time of the kill.
-    pub(super) fn kill(&self) -> Instant {
+    pub(crate) fn kill(&self) -> Instant {
         *self.killed.get_or_init(Instant::now)
     }
 
@@ -93,7 +93,7 @@ impl Load {
 
 /// A client, and the record of its writes.
 #[derive(Debug, Default)]
-pub(super) struct Client {
+pub(crate) struct Client {
     id: u64,
     /// The number of hash tags. The keys of a batch share one.
     tags: u64,
@@ -110,7 +110,7 @@ pub(super) struct Client {
 
 impl Client {
     /// Creates `count` clients, which are spread over the nodes.
-    pub(super) fn many(count: u64, tags: u64, addresses: &[SocketAddr]) -> Vec<Client> {
+    pub(crate) fn many(count: u64, tags: u64, addresses: &[SocketAddr]) -> Vec<Client> {
         let mut clients: Vec<_> =
             (0..count).map(|id| Client { id, tags, ..<_>::default() }).collect();
         Client::spread(&mut clients, addresses);
@@ -244,7 +244,7 @@ impl Client {
 /// # Errors
 ///
 /// Fails if a connection breaks or a server sends an unexpected reply.
-pub(super) fn read_back(
+pub(crate) fn read_back(
     clients: &mut [Client],
     addresses: &[SocketAddr],
     bar: &ProgressBar,

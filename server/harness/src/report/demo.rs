@@ -14,7 +14,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub(super) fn plus(self, Check { right, lost, wrong }: Check) -> Check {
+    pub(crate) fn plus(self, Check { right, lost, wrong }: Check) -> Check {
         Check { right: self.right + right, lost: self.lost + lost, wrong: self.wrong + wrong }
     }
 }
@@ -114,12 +114,12 @@ pub(crate) fn per_second(count: u64, time: Duration) -> u64 {
     count.saturating_mul(1000) / millis
 }
 
-pub(super) fn milliseconds(time: Duration) -> u64 {
+pub(crate) fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats a number with its digits in groups of three.
-pub(super) fn grouped(number: u64) -> String {
+pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {
