@@ -34,7 +34,7 @@ use indicatif::ProgressBar;
 use strandline_toolkit::error::{self, Error, Result};
 use strandline_toolkit::{interrupt, out, outln, progress_bar};
 
-use crate::full_speed::unique_keys::{self, Client, Load};
+use crate::full_speed::unique_keys::{self, Client, Load, TICK};
 use crate::nodes::Nodes;
 use crate::report::demo::Report;
 use cluster::{wait_for_leader, wait_until_readable, with_nodes};
@@ -42,13 +42,11 @@ use cluster::{wait_for_leader, wait_until_readable, with_nodes};
 /// The number of clients. Together they saturate a small machine.
 const CLIENTS: u64 = 64;
 /// The timeout for connecting to a node.
-pub(crate) const CONNECT_MAX: Duration = Duration::from_secs(2);
+const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// How long to keep writing after writes resume, so that the restarted node is also loaded.
 const AFTERWARDS: Duration = Duration::from_secs(1);
 /// How long any one step may take.
 const STEP_MAX: Duration = Duration::from_secs(180);
-/// How often to update the progress bar and check for an interrupt.
-pub(crate) const TICK: Duration = Duration::from_millis(50);
 /// The longest demo. An hour of writes fits on most disks.
 const SECONDS_MAX: u64 = 3600;
 

@@ -8,20 +8,20 @@
 //! If the faults include `wipe`, one node first loses its disk and must be rebuilt under that load.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_client::{Cause, Connection, Failure, Reply};
+use strandline_client::Connection;
 use strandline_disk::simulated::Random;
 
+use super::{Router, has_error};
 use crate::check::Anomaly;
 use crate::nemesis::{Fault, Nemesis, Step, Stop};
-use crate::nodes::{Endpoints, Nodes, RESOURCES};
+use crate::nodes::{Nodes, RESOURCES};
 
 /// Each workload has this many clients, whose keys are in different slots.
 const CLIENTS_PER_WORKLOAD: usize = 2;
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a pipeline that has failed, which leaves the processors to the nodes.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The commands in a pipeline, and the elements in a command.
@@ -67,14 +67,15 @@ struct Curves(BTreeMap<String, (Bound, Vec<u64>)>);
 pub(crate) fn run(nemesis: &mut Nemesis<'_>, time: Duration, mut random: Random) -> Step {
     use Workload::*;
 
-    let endpoints = nemesis.nodes.endpoints();
+    let addresses = nemesis.nodes.addresses();
     let is_stopped = &AtomicBool::new(false);
     let workloads = [ExpiringKeys, ExpiringLists, Queue, Overwrites].repeat(CLIENTS_PER_WORKLOAD);
 
     let (curves, have_all_written) = std::thread::scope(|scope| {
         let clients = workloads.into_iter().enumerate().map(|(tag, workload)| {
             let random = random.split();
-            scope.spawn(move || write(endpoints, workload, tag, random, is_stopped))
+            let router = Router::new(&addresses, tag);
+            scope.spawn(move || write(router, workload, tag, random, is_stopped))
         });
         let clients: Vec<_> = clients.collect();
 
@@ -175,45 +176,23 @@ fn median(values: &[u64]) -> Option<u64> {
 
 /// Sends pipelines until it is stopped. Returns whether any has succeeded.
 fn write(
-    endpoints: &Endpoints,
+    mut router: Router,
     workload: Workload,
     tag: usize,
     mut random: Random,
     is_stopped: &AtomicBool,
 ) -> bool {
-    let mut address = endpoints.pick(&mut random);
     let mut has_written = false;
     while !is_stopped.load(Ordering::Relaxed) {
-        let mut connection = Connection::open(address, TIMEOUT).ok();
-        while let Some(open) = connection.as_mut()
-            && !is_stopped.load(Ordering::Relaxed)
-        {
-            let count = workload.queue(open, tag, &mut random);
-            match exchange(open, count) {
-                Ok(()) => has_written = true,
-                Err(moved_to) => {
-                    address = moved_to.unwrap_or(address);
-                    connection = None;
-                }
-            }
+        let mut replies = Vec::new();
+        let queue = |connection: &mut Connection| workload.queue(connection, tag, &mut random);
+        if router.exchange(tag as u64, &mut replies, queue).is_ok() && !has_error(&replies) {
+            has_written = true;
+        } else {
+            std::thread::sleep(RETRY_PAUSE);
         }
-        std::thread::sleep(RETRY_PAUSE);
     }
     has_written
-}
-
-/// Sends a pipeline and reads its replies. A failure has the address that a redirection names.
-fn exchange(connection: &mut Connection, count: usize) -> Result<(), Option<SocketAddr>> {
-    connection.send().map_err(|_| None)?;
-    for _ in 0..count {
-        if let Reply::Error(text) = connection.reply().map_err(|_| None)? {
-            let Failure::NotExecuted(Cause::Moved(address)) = Failure::of(&text) else {
-                return Err(None);
-            };
-            return Err(address.parse().ok());
-        }
-    }
-    Ok(())
 }
 
 impl Workload {

@@ -3,30 +3,26 @@
 //! Each key and value is derived from the numbers of its client and its write. A client sends
 //! batches and repeats the writes that were not acknowledged, so it only has to count its batches.
 //! It never repeats an acknowledged write, because that would hide the loss of the first one.
-//!
-//! The clients move to another node after an error, and follow `MOVED` like any cluster client.
 
-use std::collections::HashMap;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use strandline_client::{Cause, Connection, Failure, Reply};
+use strandline_client::{Failure, Reply};
 use strandline_disk::simulated::Random;
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::interrupt;
 
-use crate::demo::{CONNECT_MAX, TICK};
+use super::{Router, redirection};
 use crate::report::demo::{Check, milliseconds, per_second};
 
 /// Requests in flight per client. This is enough to fill the log's commit groups.
 const BATCH_LEN: u64 = 16;
 const VALUE_LEN: usize = 104;
-/// The delay before a client tries the next node.
-const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// How often to update the progress bar and check for an interrupt.
+pub(crate) const TICK: Duration = Duration::from_millis(50);
 /// Reads that find no leader are repeated for this long.
 const LEADERLESS_MAX: Duration = Duration::from_secs(60);
 
@@ -97,11 +93,7 @@ pub(crate) struct Client {
     id: u64,
     /// The number of hash tags. The keys of a batch share one.
     tags: u64,
-    /// The nodes, beginning with the one to try next.
-    addresses: Vec<SocketAddr>,
-    connections: HashMap<SocketAddr, Connection>,
-    /// The node that serves each tag.
-    owners: HashMap<u64, SocketAddr>,
+    router: Router,
     /// The number of batches that it has begun.
     batches: u64,
     /// The writes of the last batch that are not acknowledged, and may or may not be applied.
@@ -119,10 +111,7 @@ impl Client {
 
     fn spread(clients: &mut [Client], addresses: &[SocketAddr]) {
         for (position, client) in clients.iter_mut().enumerate() {
-            client.addresses = addresses.to_vec();
-            client.addresses.rotate_left(position % addresses.len());
-            client.connections.clear();
-            client.owners.clear();
+            client.router = Router::new(addresses, position);
         }
     }
 
@@ -195,8 +184,7 @@ impl Client {
         Ok(check)
     }
 
-    /// Sends requests of one batch to the node that serves it, and collects the replies. After an
-    /// error or an error reply, it chooses another node for the next attempt.
+    /// Sends requests of one batch to the node that serves it, and collects the replies.
     fn exchange(
         &mut self,
         numbers: &[u64],
@@ -205,11 +193,7 @@ impl Client {
     ) -> Result<()> {
         // The clients begin far apart among the tags.
         let tag = (self.id * 127 + numbers[0] / BATCH_LEN) % self.tags;
-        let address = *self.owners.entry(tag).or_insert(self.addresses[0]);
-        let mut send = || -> io::Result<()> {
-            let known = self.connections.remove(&address);
-            let mut connection =
-                known.map_or_else(|| Connection::open(address, CONNECT_MAX), Ok)?;
+        self.router.exchange(tag, replies, |connection| {
             for number in numbers {
                 let key = format!("demo:{{{tag}}}:{}:{number}", self.id);
                 if is_write {
@@ -218,24 +202,8 @@ impl Client {
                     connection.queue(&[b"GET", key.as_bytes()]);
                 }
             }
-
-            connection.send()?;
-            for _ in numbers {
-                replies.push(connection.reply()?);
-            }
-            self.connections.insert(address, connection);
-            Ok(())
-        };
-        let sent = send();
-
-        if let Some(owner) = replies.iter().find_map(redirection) {
-            self.owners.insert(tag, owner);
-        } else if sent.is_err() || replies.iter().any(|reply| matches!(reply, Reply::Error(_))) {
-            std::thread::sleep(RETRY_PAUSE);
-            self.addresses.rotate_left(1);
-            self.owners.remove(&tag);
-        }
-        sent.map_err(|source| Error::Connection { address: address.to_string(), source })
+            numbers.len()
+        })
     }
 }
 
@@ -274,16 +242,9 @@ fn value(client: u64, number: u64) -> [u8; VALUE_LEN] {
     value
 }
 
-/// Returns the address in a `MOVED` reply.
-fn redirection(reply: &Reply) -> Option<SocketAddr> {
-    let Reply::Error(text) = reply else { return None };
-    let Failure::NotExecuted(Cause::Moved(address)) = Failure::of(text) else { return None };
-    address.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
+    use std::io::{self, Write};
     use std::net::{Shutdown, TcpListener};
 
     use super::*;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use super::Nodes;
 use super::status::Backlog;
-use super::{Endpoints, Nodes};
 use crate::history::History;
 
 /// The names and the units of the [`Sample::values`].
@@ -42,11 +42,7 @@ pub(crate) fn watch_usage(
     samples
 }
 
-impl<'a> Nodes<'a> {
-    pub(crate) fn endpoints(&self) -> &'a Endpoints {
-        self.endpoints
-    }
-
+impl Nodes<'_> {
     /// Returns the present use of [`RESOURCES`] by a node.
     pub(crate) fn usage(&self, id: u64) -> [Option<u64>; RESOURCES.len()] {
         measure(&self.dir(id))
