@@ -4,7 +4,7 @@
 //! valid at every moment, and can be checked while the clients are running.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -211,6 +211,8 @@ pub(super) struct History {
     period: AtomicU32,
     /// The node that such work stops or removes, or 0.
     leaving: AtomicU64,
+    /// Whether the clients must begin no further operation.
+    is_paused: AtomicBool,
 }
 
 impl History {
@@ -220,6 +222,7 @@ impl History {
             operations: Mutex::default(),
             period: AtomicU32::new(0),
             leaving: AtomicU64::new(0),
+            is_paused: AtomicBool::new(false),
         }
     }
 
@@ -240,6 +243,14 @@ impl History {
 
     pub(super) fn is_leaving(&self, node: u64) -> bool {
         self.leaving.load(Ordering::SeqCst) == node
+    }
+
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::SeqCst)
     }
 
     pub(super) fn now(&self) -> Duration {

@@ -146,11 +146,13 @@ impl ClusterArgs {
 
     /// Removes hung disks from the default faults if they cannot be injected, and says why.
     fn leave_out_impossible(&self, faults: &mut Vec<Fault>) -> Result<Option<String>> {
-        let Some(Err(reason)) = faults.contains(&Fault::Hang).then(check_tracing) else {
+        let traced = faults.iter().find(|fault| matches!(fault, Fault::Hang | Fault::FailingSync));
+        let Some((fault, Err(reason))) = traced.map(|fault| (name(fault), check_tracing())) else {
             return Ok(None);
         };
         if !self.common.faults.is_empty() {
-            let reason = format!("{reason}; the fault hang needs strace and the right to use it");
+            let reason =
+                format!("{reason}; the fault {fault} needs strace and the right to use it");
             return Err(Error::Refused { reason });
         }
 

@@ -53,6 +53,7 @@ const DIRECT_SHARE: usize = 4;
 /// The number of clients that write the first data and read the last.
 const BULK_CLIENTS: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const PAUSED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than the default `write-timeout-ms`, so that the server normally answers first.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const READER_TIMEOUT: Duration = Duration::from_millis(200);
@@ -167,6 +168,11 @@ impl<'a> Load<'a> {
         let mut client = Client::new(self.servers, balancer, self.history, timeout, random.split());
 
         while !self.is_stopped.load(Ordering::Relaxed) {
+            if self.history.is_paused() {
+                thread::sleep(PAUSED_POLL_INTERVAL);
+                continue;
+            }
+
             if role == Role::Reader || random.chance(20) {
                 client.forget_routes();
             }

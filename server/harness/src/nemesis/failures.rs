@@ -30,6 +30,11 @@ impl Nemesis<'_> {
             Fault::Partition => self.partition(&ids, time),
             Fault::Hang => self.hang(&ids),
             Fault::Wipe => self.wipe(ids[0], time),
+            Fault::BitRot if ids.len() == 1 => {
+                self.with_clients_paused(fault, Self::rot_single_servers)
+            }
+            Fault::BitRot => self.with_clients_paused(fault, Self::rot_cluster),
+            Fault::FailingSync => self.with_clients_paused(fault, Self::fail_syncs),
             _ if fault.is_scenario() => self.run_scenario(fault),
             _ => self.make_mistake(fault, &ids),
         }

@@ -9,6 +9,7 @@ mod planned;
 mod prefixes;
 mod scenarios;
 mod stalls;
+mod storage;
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -66,7 +67,7 @@ pub(super) enum Fault {
     Clone,
     /// Restart a node with the wrong value of `cluster-enabled`.
     Misconfigure,
-    // The remaining faults are the `scenarios`.
+    // The remaining faults are in `scenarios` and `storage`.
     /// Delay all links and limit their bandwidth.
     Slow,
     /// Kill the leader while a slow link keeps a follower far behind.
@@ -89,6 +90,12 @@ pub(super) enum Fault {
     DiskError,
     /// Require more free memory than there is. The leader must resign.
     LowMemory,
+    /// Flip bits in every kind of file of running nodes. No read may return a wrong value, and a
+    /// cluster must repair itself.
+    BitRot,
+    /// Make the syncs of a single server fail with strace, once or for good. It must lose no
+    /// acknowledged write.
+    FailingSync,
 }
 
 impl Fault {
@@ -107,6 +114,8 @@ impl Fault {
             }
             // With four nodes, the replicas could be rebuilt on the one that has none.
             Fault::Remove => matches!(topology.node_count(), 3 | 5),
+            Fault::BitRot => matches!(topology, Topology::Single | Topology::Raft),
+            Fault::FailingSync => topology == Topology::Single,
             _ => topology.node_count() == 3 && !topology.is_sharded(),
         }
     }
@@ -132,6 +141,8 @@ impl Fault {
             // strace does not see the writes that go through io_uring.
             Fault::DiskStall | Fault::DiskError => "--wal-sync-method pwritev2",
             Fault::LowMemory => "--memory-left-min 1000gb",
+            // The data must be in tables, and must not fit in the caches.
+            Fault::BitRot => "--maxmemory 16mb --scrub-rate 1gb",
             _ => "",
         }
     }

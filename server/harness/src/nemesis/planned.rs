@@ -103,7 +103,7 @@ impl Nemesis<'_> {
     }
 
     /// Stops a node with SIGTERM, and waits until it has exited.
-    fn terminate(&mut self, id: u64) -> Step {
+    pub(super) fn terminate(&mut self, id: u64) -> Step {
         self.nodes.signal(id, Signal::TERM);
         let began = Instant::now();
         loop {

@@ -88,7 +88,7 @@ impl Nemesis<'_> {
     }
 
     /// Waits until a node other than `except` leads and commits, and returns it.
-    fn await_leader(&mut self, except: Option<u64>) -> Step<u64> {
+    pub(super) fn await_leader(&mut self, except: Option<u64>) -> Step<u64> {
         let mut candidates = self.nodes.data_ids();
         candidates.retain(|id| Some(*id) != except);
         self.wait(Anomaly::NotHandled, |nodes| {
@@ -241,7 +241,7 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    fn connect(&self, id: u64) -> Step<Connection> {
+    pub(super) fn connect(&self, id: u64) -> Step<Connection> {
         let connection = self.nodes.connect(id, self.pace.patience);
         connection.map_err(|reason| Stop::Found(Anomaly::NotHandled, reason))
     }
@@ -256,6 +256,6 @@ fn ask_words(connection: &mut Connection, words: &[&[u8]]) -> Step<Reply> {
     connection.ask(words).map_err(failed)
 }
 
-fn require(condition: bool, failure: &str) -> Step {
+pub(super) fn require(condition: bool, failure: &str) -> Step {
     if condition { Ok(()) } else { Err(Stop::Found(Anomaly::NotHandled, failure.into())) }
 }

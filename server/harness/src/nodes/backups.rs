@@ -6,7 +6,7 @@ use std::time::Duration;
 use strandline_toolkit::error::Error;
 use strandline_toolkit::program;
 
-use super::{Administration, Nodes};
+use super::{Administration, Nodes, remove_dir};
 
 impl Nodes<'_> {
     /// Turns scheduled backups on, in the running nodes and in those that start later.
@@ -50,12 +50,24 @@ impl Nodes<'_> {
             self.discard(*id)?;
         }
 
-        let id = ids[0];
-        self.wipe(id)?;
         self.settings.clear();
         self.announce(None);
+        Ok((ids[0], self.restore_node(ids[0])?))
+    }
 
-        Ok((id, self.spawn(program()?, ["restore".into(), self.backups(), self.dir(id)])?))
+    /// Starts to take a backup of a node, in place of all earlier backups.
+    pub(crate) fn back_up(&self, id: u64) -> Result<Administration, Error> {
+        if self.backups().exists() {
+            remove_dir(self.backups())?;
+        }
+        let words = format!("backup create --node {} --to", self.address(id));
+        self.spawn(program()?, words.split(' ').map(PathBuf::from).chain([self.backups()]))
+    }
+
+    /// Starts to replace the directory of a node that is down with the latest backup.
+    pub(crate) fn restore_node(&mut self, id: u64) -> Result<Administration, Error> {
+        self.wipe(id)?;
+        self.spawn(program()?, ["restore".into(), self.backups(), self.dir(id)])
     }
 
     fn backups(&self) -> PathBuf {

@@ -18,7 +18,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 
 use rustix::process::Signal;
@@ -28,7 +28,7 @@ use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::program;
 
 pub(super) use balancer::Balancer;
-pub(super) use disks::check_tracing;
+pub(super) use disks::{Damage, SyncFailure, check_tracing};
 pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
 use process::{READY_MAX, ServerProcess, clean_command};
@@ -41,6 +41,10 @@ const PORTS: std::ops::Range<u16> = 10_000..30_000;
 const PORTS_PER_NODE: u16 = 5;
 /// The number of lines that are kept of each node's log.
 const LOG_LINES: usize = 200;
+
+/// The id of a standalone server that the clients do not use, so a fault may destroy its data.
+/// Only a cluster has clones, so their addresses are free.
+pub(crate) const SPARE: u64 = CLONE;
 
 #[derive(Clone, Copy, Debug)]
 enum Port {
@@ -184,6 +188,14 @@ impl<'a> Nodes<'a> {
         Ok(id)
     }
 
+    /// Prepares the server [`SPARE`], which exists until it is discarded.
+    pub(super) fn create_spare(&mut self) -> Result<()> {
+        assert_eq!(self.topology, Topology::Single, "it would join the cluster");
+        self.members.insert(SPARE, Node { process: None, is_witness: false });
+        let dir = self.dir(SPARE);
+        std::fs::create_dir(&dir).map_err(Error::path("create", &dir))
+    }
+
     pub(super) fn can_create(&self) -> bool {
         self.last_id < u64::from(self.endpoints.id_max)
     }
@@ -227,11 +239,22 @@ impl<'a> Nodes<'a> {
 
     /// Starts a process at the client address of `place`.
     fn launch(&mut self, place: u64, dir: &Path, flags: &[String]) -> Result<ServerProcess> {
+        self.launch_with(clean_command(program()?), place, dir, flags)
+    }
+
+    /// Like [`launch`](Self::launch), with a command that ends with the path of this program.
+    fn launch_with(
+        &mut self,
+        command: Command,
+        place: u64,
+        dir: &Path,
+        flags: &[String],
+    ) -> Result<ServerProcess> {
         let log = self.log_path(self.starts.len());
         let listen = self.endpoints.address(place, Port::Client);
         self.starts.push(place);
 
-        let mut process = ServerProcess::spawn(clean_command(program()?), &log, |command| {
+        let mut process = ServerProcess::spawn(command, &log, |command| {
             command.arg("--dir").arg(dir).args(["--listen", &listen.to_string()]).args(flags);
             self.sandbox.adopt(command);
             if self.hanging_flags.is_some() {
@@ -348,6 +371,11 @@ impl<'a> Nodes<'a> {
         let own = self.logged("").filter(|(node, _)| *node == id);
         let mut lines: Vec<String> = own.map(|(_, line)| line).collect();
         lines.split_off(lines.len().saturating_sub(LOG_LINES))
+    }
+
+    /// Returns whether the process that was started last has logged anything.
+    pub(super) fn has_newest_logged(&self) -> bool {
+        self.log_path(self.starts.len() - 1).metadata().is_ok_and(|file| file.len() > 0)
     }
 
     /// Returns the lines of all logs that contain `words`, each with its node.
