@@ -21,7 +21,7 @@ const SYNCS: &str = "pwritev2,fdatasync,fsync";
 /// A flipped bit is within this many bytes from the start of its file.
 const FLIP_OFFSET_MAX: u64 = 1 << 20;
 
-/// What happens to a file.
+/// A kind of damage to a file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Damage {
     FlippedBit,
