@@ -4,9 +4,9 @@
 //! |---|---|
 //! | `each NAME WORDS` ... `end` | Runs a block with each word as the value of a variable. |
 //! | `repeat COUNT` ... `end` | Repeats a block. `${round}` counts from 1, and `${done}` from 0. |
-//! | `meanwhile` ... `end` | Repeats a block in the background, with connections of its own. |
+//! | `meanwhile [NAME]` ... `end` | Repeats a block in the background, with connections of its own. |
 //! | `progress` | Waits until each background block has run five more times. |
-//! | `finish` | Does the same, and ends them. `${rounds}` is how often the first has run. |
+//! | `finish` | Does the same, and ends them. `${NAME}` is how often a block has run, or `${rounds}` for the first without a name. |
 //! | `play PATH` | Runs the tests of a transcript below `server/tests/processes/`, each with new connections. |
 //!
 //! Only clients can act in the background and in `play`.
@@ -34,6 +34,8 @@ pub(crate) struct Player {
 
 #[derive(Default)]
 struct Rounds {
+    /// The variable that gets the final count.
+    name: String,
     done: AtomicU64,
     must_stop: AtomicBool,
 }
@@ -74,7 +76,8 @@ impl Player {
                     self.play_round(done, body);
                 }
             }
-            ["meanwhile"] => self.start_background(body.to_vec()),
+            ["meanwhile"] => self.start_background("rounds", body.to_vec()),
+            ["meanwhile", name] => self.start_background(name, body.to_vec()),
             ["progress"] => self.await_progress(),
             ["finish"] => self.finish(),
             ["play", path] => {
@@ -95,9 +98,9 @@ impl Player {
         self.play(body);
     }
 
-    fn start_background(&mut self, body: Vec<Step>) {
+    fn start_background(&mut self, name: &str, body: Vec<Step>) {
         let names = self.scenario.names.clone();
-        let rounds = Arc::<Rounds>::default();
+        let rounds = Arc::new(Rounds { name: name.into(), ..Rounds::default() });
         let shared = rounds.clone();
 
         let thread = spawn("meanwhile", move || {
@@ -122,7 +125,7 @@ impl Player {
         while let Some((rounds, thread)) = self.background.pop() {
             rounds.must_stop.store(true, Relaxed);
             thread.join().unwrap();
-            self.scenario.names.define("rounds", rounds.done.load(Relaxed));
+            self.scenario.names.define(&rounds.name, rounds.done.load(Relaxed));
         }
     }
 }

@@ -30,6 +30,7 @@ const CANARIES: &[(&str, &str, &str, &str)] = &[
     ("node/early-response-dropped", "links", "dial it later", "took "),
     ("cluster/users-acknowledged-early", "access", "revoked user", "dir /data"),
     ("redis/renewal-hides-write", "traffic", "same round", "expected 6000"),
+    ("group/relay-acknowledges-for-downstream", "chain", "waits for the tail", "took "),
 ];
 
 #[test]

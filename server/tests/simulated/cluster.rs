@@ -14,6 +14,7 @@ use strandline_server::connection::Server;
 use strandline_server::runtime::start::start;
 
 use crate::client::{Client, PATIENCE, await_answer};
+use crate::scenario::first_word;
 use crate::world::network::{self, Link, address_of};
 use crate::world::process::{Process, State};
 use crate::world::{self, CLIENTS};
@@ -273,10 +274,48 @@ impl Cluster {
         leader.trim().parse().unwrap()
     }
 
+    /// Waits until exactly these servers are in sync and form one chain, and returns their order.
+    pub(crate) fn chain(&self, among: &[u8]) -> Vec<u8> {
+        let mut order = None;
+        let find = || {
+            order = self.agreed_chain(among);
+            order.as_ref().map(|_| String::new())
+        };
+        await_answer("a chain", find, |_| true);
+        order.unwrap()
+    }
+
+    /// Returns the order if the leader's hops and the neighbours that each server reports agree.
+    fn agreed_chain(&self, among: &[u8]) -> Option<Vec<u8>> {
+        let mut order = vec![self.leader(among)];
+        let report = self.ask(order[0], "info replication")?;
+        for at in 1..among.len() {
+            let is_next = |to: &&u8| report.contains(&format!(":from={},to={to},", order[at - 1]));
+            let next = *among.iter().find(is_next)?;
+            order.push(next);
+        }
+
+        let mut ids: Vec<String> = order.iter().map(u8::to_string).collect();
+        // The leader also lists the nodes outside the chain as its downstream.
+        let skipped = usize::from(among.len() < self.machines.len());
+        for (at, number) in order.iter().enumerate().skip(skipped) {
+            let [up, down] =
+                [ids[..at].last(), ids.get(at + 1)].map(|id| id.map_or("", String::as_str));
+            let neighbours = format!("upstream:{up}\r\ndownstream:{down}\r");
+            self.ask(*number, "info replication").filter(|info| info.contains(&neighbours))?;
+        }
+
+        ids.sort();
+        report.contains(&format!("\nin_sync:{}\r", ids.join(","))).then_some(order)
+    }
+
     /// Takes the steps of `strandline cluster spread`, until the slots of `prefix` begin to move.
+    /// Options of the trial, such as `split`, can follow the prefix.
     pub(crate) fn spread(&self, number: u8, prefix: &str) {
+        let (prefix, options) = first_word(prefix);
+        let trial = format!("try {options}");
         let order = |step| self.ask(number, &format!("database spread default {prefix} {step}"));
-        await_answer("a trial", || order("try"), |reply| reply == "OK");
+        await_answer("a trial", || order(trial.trim_end()), |reply| reply == "OK");
 
         let advance = || {
             let rule = self.rule(number, prefix)?;

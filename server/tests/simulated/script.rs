@@ -10,9 +10,10 @@
 //! | `shard NAME [FLAGS]` | Starts a node with `cluster-enabled yes` that has no cluster yet. |
 //! | `three-shards A B C` | Forms a cluster of such nodes, which own the keys `b`, `c` and `a`. |
 //! | `elected NAMES` | Waits until one of these leads, and swaps names so that it has the first. |
+//! | `chain NAMES` | Waits until exactly these founders are in sync and form a chain, and names them in its order. |
 //! | `away NAME` | Gives a further name to a founder that has no replica of the first group. |
 //! | `well` | Waits until all is well, and nothing has to move. |
-//! | `spread`, `gather PREFIX` | Spreads or gathers a prefix, and waits until its slots have moved. |
+//! | `spread PREFIX [split]`, `gather PREFIX` | Spreads or gathers a prefix, and waits until its slots have moved. |
 //! | `password WORD` | Sets the password with which these keywords log in. |
 //! | `kill`, `power-cut`, `restart`, `wipe`, `terminate`, `exited`, `stall`, `resume NAMES` | Acts on servers. |
 //! | `small-disks [MIB]` | Gives the following servers disks that can be filled. |
@@ -20,20 +21,25 @@
 //! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
 //! | `reset A B` | Breaks the connections between `A` and `B`. |
+//! | `silence A B` | Loses the data on the present connections from `A` to `B`, without closing them. |
 //! | `break-at TEXT` | Breaks the next connection between servers that carries this text. One must. |
-//! | `pipeline NAME COUNT COMMAND -> REPLY[; ...]` | Repeats commands in one pipeline. `#` counts from 1, and `*N` is `N` bytes. |
+//! | `pipeline NAME COUNT COMMAND -> REPLY[; ...]` | Repeats commands in one pipeline. `#` counts from 1, `*N` is `N` equal bytes, and `~N` is `N` varied ones. |
+//! | `keys NAME KEYS` | Checks the keys that `KEYS`, `SCAN` and `RANDOMKEY` find. |
+//! | `workers NAMES` | Starts a client on each of these that pops jobs until it is disconnected. |
+//! | `feed-workers NAME` | Pushes jobs until they are all disconnected, and checks that none is lost. |
 //! | `writers NAME CLIENTS COUNT BYTES` | Starts clients that each write so many values, one at a time. |
 //! | `throttled MIN MAX` | Waits for them, and checks how many writes got `THROTTLED`. No other error is allowed. |
 //! | `failed COUNT` | Waits for them, and checks how many writes got any error. |
 //! | `sleep MS` | Lets virtual time pass. |
 //! | `timer`, `took MIN MAX` | Checks the virtual milliseconds between these two lines. |
-//! | `sent MAX` | Checks the kilobytes that all servers have sent to each other since `timer`. |
+//! | `sent MAX [by NAME]` | Checks the kilobytes that all servers, or one, have sent to the others since `timer`. |
 //!
 //! `A` and `B` can also be `*` for all servers, or `clients`. A link between servers and a sync take
 //! 1 ms at first, and the links of clients no time. `NAME.forward` is a server's forward port. Its
 //! variables are `NAME.host`, `NAME.meet`, `NAME.id` after `cluster`, and `NAME.name` after `shard`.
 //! `NAME.sentinel` needs `--sentinel-port 26379`.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufReader, Write};
 use std::time::Duration;
 
@@ -60,8 +66,9 @@ pub(crate) fn play(test: &Test) {
 pub(crate) struct Simulated {
     cluster: Cluster,
     timer: Duration,
-    traffic: usize,
+    traffic: BTreeMap<u8, usize>,
     writers: load::Writers,
+    workers: load::Workers,
 }
 
 impl Servers for Simulated {
@@ -126,12 +133,13 @@ impl Servers for Simulated {
             ("shard", [name]) => _ = self.shard(names, name, flags),
             ("three-shards", [_, _, _]) => self.three_shards(names, &words, flags),
             ("elected", _) => self.name_leader(names, &words),
+            ("chain", [_, ..]) => self.name_chain(names, &words),
             ("well", []) => {
                 self.cluster.await_well();
                 self.cluster.await_balance();
             }
-            ("spread", [prefix]) => {
-                self.cluster.spread(self.cluster.running()[0], prefix);
+            ("spread", [_] | [_, "split"]) => {
+                self.cluster.spread(self.cluster.running()[0], rest);
                 self.cluster.await_balance();
             }
             ("gather", [prefix]) => self.cluster.gather(self.cluster.running()[0], prefix),
@@ -140,6 +148,21 @@ impl Servers for Simulated {
             ("small-disks", [len]) => {
                 self.cluster.disk_len = Some(len.parse::<u64>().unwrap() << 20);
             }
+            _ => self.load_or_measure(names, keyword, &words),
+        }
+    }
+}
+
+impl Simulated {
+    fn load_or_measure(&mut self, names: &Names, keyword: &str, words: &[&str]) {
+        match (keyword, words) {
+            ("keys", [name, keys @ ..]) => load::check_keys(names.address(name).unwrap(), keys),
+            ("workers", [_, ..]) => {
+                for name in words {
+                    self.workers.start(names.address(name).unwrap());
+                }
+            }
+            ("feed-workers", [name]) => self.workers.feed(names.address(name).unwrap()),
             ("pipeline", [name, count, steps @ ..]) => {
                 let address = names.address(name).unwrap();
                 load::pipeline(address, count.parse().unwrap(), &steps.join(" "));
@@ -162,20 +185,24 @@ impl Servers for Simulated {
                 self.timer = world::now();
                 self.traffic = network::traffic();
             }
-            ("sent", [max]) => {
-                let sent = (network::traffic() - self.traffic) / 1000;
-                assert!(sent <= max.parse().unwrap(), "sent {sent} kB");
-            }
+            ("sent", [max]) => self.check_traffic(&self.cluster.all(), max),
+            ("sent", [max, "by", name]) => self.check_traffic(&[machine(names, name)], max),
             ("took", [min, max]) => {
                 let took = world::now() - self.timer;
                 assert!((milliseconds(min)..=milliseconds(max)).contains(&took), "took {took:?}");
             }
-            _ => self.disturb(names, keyword, &words),
+            _ => self.disturb(names, keyword, words),
         }
     }
-}
 
-impl Simulated {
+    fn check_traffic(&self, senders: &[u8], max: &str) {
+        let total = |traffic: &BTreeMap<u8, usize>| -> usize {
+            senders.iter().filter_map(|sender| traffic.get(sender)).sum()
+        };
+        let sent = (total(&network::traffic()) - total(&self.traffic)) / 1000;
+        assert!(sent <= max.parse().unwrap(), "sent {sent} kB");
+    }
+
     fn disturb(&mut self, names: &Names, keyword: &str, words: &[&str]) {
         let all = self.cluster.all();
         let machines = |name: &&str| match *name {
@@ -192,11 +219,12 @@ impl Simulated {
                     link.bytes_per_second = rate.first().map(|rate| rate.parse().unwrap());
                 });
             }
-            ("cut" | "reset", [one, other]) => {
+            ("cut" | "silence" | "reset", [one, other]) => {
                 for from in machines(one) {
                     for to in machines(other).into_iter().filter(|to| *to != from) {
                         match keyword {
                             "cut" => network::change_link(from, to, |link| link.is_cut = true),
+                            "silence" => network::silence(from, to),
                             _ => network::reset(from, to),
                         }
                     }
@@ -236,6 +264,13 @@ impl Simulated {
         numbers.swap(0, at);
 
         for (name, number) in words.iter().zip(numbers) {
+            add_server(names, name, number);
+        }
+    }
+
+    fn name_chain(&self, names: &mut Names, words: &[&str]) {
+        let numbers: Vec<u8> = words.iter().map(|name| machine(names, name)).collect();
+        for (name, number) in words.iter().zip(self.cluster.chain(&numbers)) {
             add_server(names, name, number);
         }
     }

@@ -5,17 +5,13 @@ mod fencing;
 mod formation;
 pub(crate) mod harness;
 mod joining;
-mod links;
 mod missing_directory;
 mod modes;
 mod peer_tls;
-mod planned_work;
 mod readiness;
 mod recovery;
 mod removal;
 mod sentinel;
-mod sessions;
-mod stale_reads;
 
 use crate::transcript;
 

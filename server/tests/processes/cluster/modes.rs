@@ -1,4 +1,4 @@
-//! The replication modes. `server/tests/system/end_to_end/chain.py` tests a longer chain under load.
+//! The replication modes. `server/tests/simulated/scripts/chain.txt` tests a longer chain.
 
 use super::harness::Cluster;
 use crate::common::process::{assert_exit, await_answer};

@@ -16,3 +16,9 @@ fn no_history_is_lost_without_discard() {
 fn commands_and_settings_control_replication() {
     transcript::run("replicaof", "commands");
 }
+
+#[test]
+#[ignore = "slow"]
+fn no_order_of_restarts_loses_a_key() {
+    transcript::run("replicaof", "restarts");
+}

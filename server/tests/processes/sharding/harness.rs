@@ -32,11 +32,6 @@ impl Node {
         let order = format!("cluster setslot {} node {}", slot_of(key.as_bytes()), self.name());
         self.client().await_answer(&order, "OK");
     }
-
-    /// Returns the reply that sends a client to this node for `key`.
-    pub(crate) fn moved(&self, key: &str) -> String {
-        format!("-MOVED {} 127.0.0.1:{}", slot_of(key.as_bytes()), self.port)
-    }
 }
 
 /// Forms a cluster as `redis-cli --cluster create` does. The keys `b`, `c` and `a` belong to the

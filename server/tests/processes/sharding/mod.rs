@@ -1,14 +1,10 @@
 //! Sharded clusters and named databases, with real processes.
 
 mod databases;
-mod events;
-mod forming;
 mod growth;
 pub(crate) mod harness;
 mod lanes;
 mod moves;
-#[cfg(feature = "lua")]
-mod prefixes;
 mod protocol;
 mod proxy;
 
@@ -30,4 +26,10 @@ fn a_node_needs_credentials_to_join() {
 #[ignore = "slow"]
 fn named_databases_are_independent() {
     transcript::run("sharding", "databases");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_command_line_spreads_and_gathers_a_prefix() {
+    transcript::run("sharding", "prefixes");
 }

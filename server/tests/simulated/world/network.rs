@@ -151,8 +151,10 @@ struct Network {
     sockets: BTreeMap<SocketAddr, Queue<Vec<u8>>>,
     /// The next connection between servers that carries this text breaks instead.
     fatal_text: Option<String>,
-    /// The bytes that servers have sent to each other.
-    traffic: usize,
+    /// The ends whose data is lost on the way.
+    silenced: Vec<usize>,
+    /// The bytes that each server has sent to the others.
+    traffic: BTreeMap<u8, usize>,
 }
 
 impl Network {
@@ -171,7 +173,7 @@ impl Network {
 
     /// Returns when the packet will have left.
     fn send(&mut self, route: (u8, u8), packet: Packet) -> u64 {
-        self.traffic += match &packet {
+        *self.traffic.entry(route.0).or_default() += match &packet {
             _ if route.0 == CLIENTS || route.1 == CLIENTS => 0,
             Packet::Data(_, bytes) => bytes.len() + TCP_OVERHEAD,
             Packet::Datagram(_, bytes) => bytes.len() + UDP_OVERHEAD,
@@ -193,6 +195,10 @@ impl Network {
     }
 
     fn arrive(&mut self, route: (u8, u8), packet: Packet) {
+        if self.is_silenced(route, &packet) {
+            return;
+        }
+
         let link = self.link(route);
         let back = (route.1, route.0);
 
@@ -234,6 +240,15 @@ impl Network {
                 wake(&mut self.ends[end].readers);
             }
             Packet::Reset(end) => self.ends[end].reset(),
+        }
+    }
+
+    fn is_silenced(&self, route: (u8, u8), packet: &Packet) -> bool {
+        let is_in_use = |end: &usize| self.route(*end) == route && !self.ends[*end].is_dropped;
+        match packet {
+            Packet::Data(end, _) => self.silenced.contains(&(end ^ 1)),
+            Packet::Datagram(..) => self.silenced.iter().any(is_in_use),
+            _ => false,
         }
     }
 
@@ -293,9 +308,9 @@ pub(super) fn deliver() -> Option<u64> {
     })
 }
 
-/// Returns the bytes that servers have sent to each other so far, with the headers of the packets.
-pub(crate) fn traffic() -> usize {
-    with(|network| network.traffic)
+/// Returns the bytes that each server has sent to the others, with the headers of the packets.
+pub(crate) fn traffic() -> BTreeMap<u8, usize> {
+    with(|network| network.traffic.clone())
 }
 
 /// Changes the link from one machine to another, but not the one back.
@@ -315,6 +330,19 @@ pub(crate) fn reset(one: u8, other: u8) {
         for end in 0..network.ends.len() {
             if [(one, other), (other, one)].contains(&network.route(end)) {
                 network.ends[end].reset();
+            }
+        }
+    });
+}
+
+/// Loses all that `from` sends on the connections that it has dialed to `to`, and its datagrams
+/// until it has closed them. It still receives keepalives on them, and new connections work.
+pub(crate) fn silence(from: u8, to: u8) {
+    with(|network| {
+        // The dialer has the first end of each pair.
+        for end in (0..network.ends.len()).step_by(2) {
+            if network.route(end) == (from, to) {
+                network.silenced.push(end);
             }
         }
     });

@@ -62,20 +62,17 @@ class Router:
 class Writer(threading.Thread):
     """Writes unique keys in pipelined batches.
 
-    A `pinned` writer never leaves its node. The others move to the next node after a failure. The
-    writer sleeps for `pause_s` after each batch.
+    It moves to the next node after a failure, and sleeps for `pause_s` after each batch.
     """
 
-    def __init__(self, name, cluster, node, pinned=False, value_len=100, pipeline=PIPELINE, pause_s=0, timeout=3):
+    def __init__(self, name, cluster, node, pipeline=PIPELINE, pause_s=0, timeout=3):
         super().__init__(daemon=True)
         self.name, self.cluster, self.node = name, cluster, node
-        self.pinned, self.value_len = pinned, value_len
         self.pipeline, self.pause_s, self.timeout = pipeline, pause_s, timeout
         self.number = 0
         self.acknowledged = []
         self.unknown = self.refused = 0
         self.stopped = False
-        self.times = []  # (time acknowledged, number of writes, time sent) for each batch
 
     def run(self):
         while not self.stopped:
@@ -85,16 +82,14 @@ class Writer(threading.Thread):
                     time.sleep(self.pause_s)
             except OSError:
                 time.sleep(0.005)
-            if not self.pinned:
-                nodes = self.cluster.nodes
-                at = nodes.index(self.node) if self.node in nodes else 0
-                self.node = nodes[(at + 1) % len(nodes)]
+            nodes = self.cluster.nodes
+            at = nodes.index(self.node) if self.node in nodes else 0
+            self.node = nodes[(at + 1) % len(nodes)]
 
     def batch(self, client):
         keys = [f"{self.name}:{self.number + index}" for index in range(self.pipeline)]
         self.number += self.pipeline
-        commands = [("SET", key, value_of(key, self.value_len)) for key in keys]
-        sent = time.monotonic()
+        commands = [("SET", key, value_of(key)) for key in keys]
         client.send(commands)
         refused = False
         done = []
@@ -108,11 +103,9 @@ class Writer(threading.Thread):
                 self.refused += 1
                 refused = True
         self.acknowledged += done
-        if done:
-            self.times.append((time.monotonic(), len(done), sent))
         if refused:
             time.sleep(0.005)
-        return not refused or self.pinned
+        return not refused
 
 
 class SessionClient(threading.Thread):
