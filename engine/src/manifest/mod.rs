@@ -149,34 +149,10 @@ impl Manifest {
         if names.iter().any(|name| name == CURRENT) {
             manifest.read()?;
         } else {
-            manifest.check_never_used(names)?;
+            check_never_used(&*manifest.disk, &manifest.dir, names)?;
             manifest.begin()?;
         }
         Ok(manifest)
-    }
-
-    /// Checks that a directory without `CURRENT` is new, or crashed while creating its first
-    /// manifest. Otherwise `CURRENT` was lost, and starting empty would lose data.
-    fn check_never_used(&self, names: &[String]) -> Result<()> {
-        // A manifest is unused if it is no longer than an empty one, and is either torn or empty.
-        let (unused, _) = encode_base(&Contents::new(), 1, 1);
-        for name in names {
-            let is_unused = if manifest_number(name).is_some() {
-                let path = self.dir.join(name);
-                let bytes = read_file(&*self.disk, &path)?;
-                let replayed = replay(&path, &bytes);
-                bytes.len() <= unused.len()
-                    && replayed.map_or(true, |replayed| replayed.contents == Contents::new())
-            } else {
-                table_of_name(name).is_none()
-            };
-            if !is_unused {
-                let found = format!("no such file, although {name} exists");
-                let expected = "the name of the manifest in use".into();
-                return Err(corruption(&self.dir.join(CURRENT), 0, expected, found).into());
-            }
-        }
-        Ok(())
     }
 
     /// Creates an in-memory manifest to stand in for an unusable one. Nothing on disk changes until
@@ -398,6 +374,30 @@ impl Manifest {
         replace_file(&*self.disk, &self.dir.join(CURRENT), current.as_bytes())?;
         Ok(file)
     }
+}
+
+/// Checks that a directory without `CURRENT` is new, or crashed while creating its first
+/// manifest. Otherwise `CURRENT` was lost, and starting empty would lose data.
+pub(crate) fn check_never_used(disk: &dyn Disk, dir: &Path, names: &[String]) -> Result<()> {
+    // A manifest is unused if it is no longer than an empty one, and is either torn or empty.
+    let (unused, _) = encode_base(&Contents::new(), 1, 1);
+    for name in names {
+        let is_unused = if manifest_number(name).is_some() {
+            let path = dir.join(name);
+            let bytes = read_file(disk, &path)?;
+            let replayed = replay(&path, &bytes);
+            bytes.len() <= unused.len()
+                && replayed.map_or(true, |replayed| replayed.contents == Contents::new())
+        } else {
+            table_of_name(name).is_none()
+        };
+        if !is_unused {
+            let found = format!("no such file, although {name} exists");
+            let expected = "the name of the manifest in use".into();
+            return Err(corruption(&dir.join(CURRENT), 0, expected, found).into());
+        }
+    }
+    Ok(())
 }
 
 /// Encodes a manifest file that holds `contents`. Also returns the sequence number of its next

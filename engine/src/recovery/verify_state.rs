@@ -15,7 +15,7 @@ use strandline_disk::Disk;
 
 use crate::manifest::replay::replay;
 use crate::manifest::version::Version;
-use crate::manifest::{CURRENT, manifest_name, read_current, read_file};
+use crate::manifest::{CURRENT, check_never_used, manifest_name, read_current, read_file};
 use crate::table::{BlockCache, Table, TableMeta};
 use crate::{Error, Result, VerifyReport};
 
@@ -31,8 +31,8 @@ const CACHE_SIZE: usize = 32 << 20;
 pub fn verify_state(disk: &Arc<dyn Disk>, dir: &Path) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     let names = disk.list(dir)?;
-    let is_new = names.iter().all(|name| crate::manifest::table_of_name(name).is_none());
-    if is_new && !names.iter().any(|name| name == CURRENT) {
+    let has_current = names.iter().any(|name| name == CURRENT);
+    if !has_current && check_never_used(&**disk, dir, &names).is_ok() {
         // The process crashed while creating its first manifest, so there is no data yet.
         return Ok(report);
     }

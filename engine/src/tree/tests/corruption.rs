@@ -152,6 +152,10 @@ fn offline_verification_lists_each_damaged_table_or_else_the_manifest() {
 
     store.disk.remove(&Path::new(DIR).join("CURRENT")).unwrap();
     assert_eq!(verify(), (false, 0, 0, 1));
+
+    // Even without any table, the manifest shows that the store is not new.
+    store.disk.remove(&paths[0]).unwrap();
+    assert_eq!(verify(), (false, 0, 0, 1));
 }
 
 #[test]

@@ -250,7 +250,7 @@ fn overwritten_values_above_many_small_ones_become_garbage() {
         fill(&mut store, 0, (0..200).map(|key| 10 * key));
     }
 
-    // A busy store tolerates twice the 200 values, and one that has time far fewer.
+    // A busy store tolerates twice the 200 values, and an idle one far fewer.
     let values = store.tree.stats().values;
     // A full key has 11 bytes.
     assert!(values.live_bytes <= 400 * weight(&[0; 11], LEN), "{values:?}");
