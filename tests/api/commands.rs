@@ -1,4 +1,7 @@
-//! A machine for tests, and its commands when nodes differ or the leader changes.
+//! Tests user-defined commands across leader changes and mixed versions.
+//!
+//! `Machine::apply` runs only on the leader, which logs its writes and its reply. This file also
+//! defines the test machine `Counter`.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -84,7 +87,8 @@ impl Gate {
         self.0.path().into()
     }
 
-    /// Waits for the command to arrive, and lets it continue.
+    /// Waits for the command to arrive. Dropping `self` then removes the directory, which lets the
+    /// command continue.
     pub(crate) fn open(self) {
         self.wait_for_command();
     }
@@ -137,6 +141,7 @@ fn leader(nodes: &[Db]) -> (usize, u64) {
     })
 }
 
+/// The "task" stands for work tied to one leader: its `Op::Fenced` fails in any later term.
 #[test]
 fn commands_take_effect_once_and_a_task_is_fenced_when_the_leader_stops() {
     let cluster = Cluster::new(3);
@@ -245,7 +250,7 @@ fn a_leader_without_the_machine_or_with_another_version_says_so() {
     ));
     put.unwrap();
 
-    // Regression: each attempt logged the write behind the command in full.
+    // Regression: each retry of the command logged the following 1 MiB put again.
     assert!(nodes[0].statistics().unwrap().wal_written_bytes < 20 << 20);
     assert!(matches!(early, Err(Error::Command(CommandError::NoMachine))), "{early:?}");
 

@@ -118,6 +118,7 @@ impl DiskState {
     pub(super) fn fail_pending_writes(&mut self, crash: Fault) {
         for queue in 0..self.queues.len() {
             for flight in std::mem::take(&mut self.queues[queue].flights) {
+                // After a kill, `is_issued` decides at random whether the write takes effect.
                 if self.is_issued(crash) {
                     if crash == Fault::Kill && self.orphan_timing.chance(500) {
                         self.orphaned_writes.push(flight.clone())
@@ -219,6 +220,7 @@ impl SimulatedQueue {
 
 impl WriteQueue for SimulatedQueue {
     fn submit(&self, write: DurableWrite) -> Submitted {
+        // This calls the test's `watch_syncs` hook.
         announce_sync(&self.state, Some(self.generation), None);
 
         let mut state = lock_state(&self.state);

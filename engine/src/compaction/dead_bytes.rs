@@ -51,6 +51,7 @@ impl DeadBytes {
             let has_older = level == 0 || version.bytes[level + 1..].iter().any(|bytes| *bytes > 0);
             for table in tables.iter() {
                 let key = (level, table.meta().id);
+                // Without value files, only tables with tombstones are sampled.
                 let may_free = table.meta().tombstones > 0 || !version.values.all().is_empty();
                 if let Some(bytes) = known.remove(&key) {
                     self.0.insert(key, bytes);

@@ -50,7 +50,7 @@ type Write = Option<Value>;
 struct Overlay {
     /// The last write to each full key, unless a range deletion followed it.
     writes: BTreeMap<Vec<u8>, Write>,
-    /// The deleted ranges. They hide the whole state before the entry, so they need no real index.
+    /// The deleted ranges. They hide every earlier version, so their log index is `Index::NEWEST`.
     deleted: RangeTombstones,
     /// The number of encoded bytes that are indexed.
     indexed_len: usize,
@@ -290,6 +290,7 @@ impl Read for Changes<'_> {
 
         let direction = range.direction;
         let writes = self.writes_in(keyspace, &range);
+        // The closure ignores the report that the scan began with many deletions.
         Box::new(merge_pending(self.base_pairs(keyspace, range), writes, direction, |_| ()))
     }
 }

@@ -2,8 +2,8 @@
 //! when the WAL is trimmed. See [`Commit::External`](crate::Commit).
 //!
 //! A replica that is too far behind, or whose tables are corrupt, receives a *checkpoint* as its
-//! Raft snapshot. It calls `begin_install`, then `continue_install` until all tables are linked,
-//! and last `install` (see `recovery/install.rs`).
+//! Raft snapshot. It calls `begin_install`, then `continue_install` until all tables are
+//! hard-linked into the store, and last `install` (see `recovery/install.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ impl Engine {
     pub fn truncate(&self, last: Index) -> Result<()> {
         assert!(last >= self.applied(), "committed entries are never truncated");
         let truncated = self.inner.wal.truncate(Lsn(last.0));
-        // The applier may have read ahead into the removed entries, and must not apply them. This
+        // The committer may have read ahead into the removed entries, and must not apply them. This
         // is needed even after an error, which may have left the WAL partly truncated.
         self.inner.committer.restart_reader(&self.inner.wal);
         Ok(truncated?)

@@ -24,6 +24,7 @@ fn open(disk: &SimulatedDisk, limit: usize) -> (Tree, MemoryBudget) {
 }
 
 fn work(tree: &Tree) {
+    // `Done` means that one piece of work was done, so more may remain.
     while tree.work(tree.applied()).unwrap() == Worked::Done {}
 }
 
@@ -76,12 +77,13 @@ fn a_cold_get_takes_one_read_with_any_shape_of_key() {
         add_run(&disk, (0..8000).map(shape), 2000);
         add_run(&disk, (0..8000).step_by(20).map(shape), 2000);
 
-        // The proportion of 15 GiB to 1 GiB.
+        // The data is 15 times the memory budget.
         let (tree, _) = open(&disk, disk.used() as usize / 15);
         assert!(reads(&disk, &tree, shape, 8000, true) <= 1020);
     }
 }
 
+/// A get takes two reads instead of one: one for the index, and one for the block.
 #[test]
 fn with_1024_times_more_data_than_memory_a_get_takes_one_read_more() {
     const COUNT: u64 = 140_000;
@@ -96,7 +98,8 @@ fn with_1024_times_more_data_than_memory_a_get_takes_one_read_more() {
     assert!(usage.block_cache >= budget.limit() / 16, "{usage:?}");
     assert!(reads(&disk, &tree, nested, 1, true) <= 2, "a hot key is cached");
 
-    // Lookups that fail go back to reading the filter, and not the index and a block.
+    // While lookups usually find their keys, a table skips an uncached filter. Absent keys make it
+    // read the filter again, which costs one read instead of two.
     let absent = |number| [nested(number), vec![0]].concat();
     assert!(reads(&disk, &tree, absent, COUNT, false) <= 1100);
 }

@@ -6,6 +6,9 @@
 //! that it applies the changes without executing the requests again. The next round starts while
 //! earlier ones are still being replicated, and sees their uncommitted changes.
 //!
+//! With an `Executor::trigger`, this holds only from the first request of a term that needs the
+//! executor. Earlier proposals are logged unchanged.
+//!
 //! ```text
 //! submit --> queue --run--> Round --accept--> held --+-- its entry is installed ----+--> replies
 //!              ^              |                      +-- or: leadership is confirmed +
@@ -35,8 +38,8 @@
 //! - Replies are released in the order of their rounds. A round without changes needs a
 //!   confirmation that this node still led after the round had run (X5).
 //!
-//! A proposal is never split between rounds. If the executor stops in the middle of one, the
-//! remaining requests are refused as [`Refusal::Deferred`], and the proposer submits them again.
+//! If the executor stops in the middle of a proposal, no later round resumes it. The remaining
+//! requests are refused as [`Refusal::Deferred`], and the proposer submits them again.
 //!
 //! # Special rounds
 //!
@@ -51,7 +54,8 @@
 //!
 //! Instead of producing replies, an executor can *rewrite* a proposal into [one entry for each
 //! request](Progress::entries). That proposal is a round by itself, and gets its replies from the
-//! state machine when the entries are applied.
+//! state machine when the entries are applied. The library does this to replace each user-defined
+//! command by its result, while each request keeps its own log position.
 //!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
@@ -867,6 +871,7 @@ impl Execution {
             };
             open = Some(std::mem::replace(&mut round, part));
         } else if round.entries().is_empty() {
+            // A rewritten proposal already has its entries. Any other round is finished here.
             if let Some(bytes) = executed.is_ok().then(|| executor.take_broadcast()).flatten() {
                 has_broadcast = true;
                 // It goes first, so that it is sent before the replies of its round.
@@ -944,7 +949,8 @@ impl Execution {
         }
     }
 
-    /// Returns an empty round and its term, if one can start. Restarts the executor if necessary.
+    /// Returns the open round or a new empty one, and its term, if a round can run. Restarts the
+    /// executor if necessary.
     fn start_round(
         &self,
         executor: &mut dyn Executor,
@@ -1291,6 +1297,8 @@ fn end_round(
     time_ms: u64,
     is_short_of_space: bool,
 ) -> Vec<Vec<u8>> {
+    // The entry carries the replies to forwarded writes, so a follower can answer even if the
+    // leader dies. Long ones are omitted when space is short.
     let forwarded = answers.iter().filter(|answer| answer.is_forwarded && answer.has_written);
     let replies = forwarded.map(|Answered { waiter, executed, .. }| ForwardedReply {
         id: waiter.tag.sequence,

@@ -59,9 +59,10 @@ struct Attempt {
 pub(crate) enum Setback {
     /// An attempt has failed.
     Failed(Failure),
-    /// A request has reached the log before the one that it follows, or was postponed.
+    /// A request has reached the log before the one that it follows, or the leader could not run it
+    /// yet.
     Overtaken,
-    /// The first request is a command, and the leader has no machine.
+    /// The first request is a user-defined command, and the leader has registered no `Machine`.
     NoMachine,
     /// The session was evicted or lost. [Uncertain](Session::uncertain) requests must be given up,
     /// because a new session would not recognize them.
@@ -168,8 +169,8 @@ impl Session {
                 // This request was executed, but an earlier one has no outcome yet. Outcomes are
                 // reported in order, so it is retried too, and gets its cached reply then. The
                 // earlier one may also have expired: after a forced recovery, another session can
-                // have the same id. The numbers which that session has used are refused, but later
-                // ones are executed.
+                // have the same id. If that session has used only number 1, our request 1 collides
+                // with it and gets `Expired`, while our request 2 is executed.
                 _ if self.setback.is_some() => is_uncertain = true,
                 _ => {
                     finished.push(reply);

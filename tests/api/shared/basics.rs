@@ -1,4 +1,7 @@
 //! Keyspaces, ranges, errors and async writes.
+//!
+//! These tests run on a local store and on a follower. `open` returns the store under test and its
+//! `Place`, which owns the directories. `crate::open` always opens a local store.
 
 use std::ops::Bound;
 use std::time::Duration;

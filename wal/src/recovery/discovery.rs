@@ -54,8 +54,9 @@ pub(crate) struct Discovery {
     pub cut_through: Option<Lsn>,
     /// The bytes read so far.
     pub bytes_read: u64,
-    /// Whether the segment before the newest one lacks its final footer. A crash may have prevented
-    /// the write, and without the footer the loss of the newest segment would go unnoticed.
+    /// Whether the segment before the newest one lacks its final footer, which is written once the
+    /// next segment has a header. A crash may have prevented the write, and without the footer the
+    /// loss of the newest segment would go unnoticed.
     pub lacks_footer: bool,
 }
 
@@ -79,6 +80,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path, options: &Options) -> Result
     for found in found {
         let (segment, front) = found?;
         let front = match front {
+            // Setting `unneeded` to any LSN also allows unreadable files to be set aside.
             Err(error) if error.is_unreadable() && options.unneeded.is_some() => {
                 failed.push((segment, error));
                 continue;
@@ -131,7 +133,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path, options: &Options) -> Result
     }
 
     // A file with an unreadable header may be dropped if none of its groups shows that it is the
-    // newest segment. If it is an older one that the log needs, `arrange` misses it and fails.
+    // newest segment. If it is an older one that the log needs, `arrange` finds the gap and fails.
     let mut unreadable = Vec::new();
     for (segment, error) in failed {
         // Without any other header, this file may be the whole log.
@@ -189,6 +191,8 @@ fn check_block(segment: &Segment, offset: u64, bytes: &[u8], newest: Newest) -> 
 
     // If the block starts with a group header, this is its segment's sequence number.
     let sequence = crate::format::frame::u64_at(bytes, 8);
+    // The file is needed if this block shows that a segment header was lost. That does not depend
+    // on `Options::unneeded`.
     let is_needed = match newest {
         Some((id, header)) => {
             let is_its_own = id == segment.id && sequence == header.sequence;
@@ -276,6 +280,7 @@ pub(crate) fn arrange(
         }
         found.cut_through = Some(Lsn(next.first.0 - 1));
     }
+    // Unreadable files may be set aside only if `unneeded` is set.
     if options.unneeded.is_some() {
         // Recovery must rewrite the whole header block of each free segment that it keeps.
         let is_unreadable = |segment: &mut Segment| {

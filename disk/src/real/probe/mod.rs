@@ -10,6 +10,9 @@
 //!    for a durable write, and `pwritev2` on all others.
 //! 3. Otherwise the first working method in [`PREFERENCE_ORDER`] is used.
 //!
+//! The reason for rule 2 is that io_uring passes a write with a flush to a kernel worker on the
+//! submitting CPU, which has to wait if that CPU is busy.
+//!
 //! All methods produce the same files, so the choice may change between runs. A full disk cannot be
 //! probed but must still open, so it gets a buffered method, which works everywhere.
 

@@ -1,7 +1,7 @@
 //! The backend of a backup target that stores each object as a file in a directory.
 //!
 //! The directory may be on a file system that hangs, so every operation has a
-//! [time limit](super::time_limit).
+//! [time limit](super::time_limit): it fails after 30 s without progress.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

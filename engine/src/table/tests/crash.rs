@@ -38,6 +38,7 @@ fn finished_tables_survive_and_failed_ones_are_removed() {
             }
             restart(&disk);
             if let Ok(meta) = written {
+                // 0 is the size of the block cache.
                 open(&(disk as _), &meta, 0).unwrap().verify().unwrap();
             }
         }
@@ -67,6 +68,7 @@ fn a_table_is_written_back_while_it_grows_and_synced_at_the_end() {
     for key in 0..100 {
         writer.add(Cell { key: &[key], index: Index(1), kind: CellKind::Put, value }).unwrap();
         let [file] = &disk.files()[..] else { panic!("one file") };
+        // `syncs` also counts write-backs.
         assert_eq!(disk.counters().syncs, file.len >> 20, "one write-back for each MiB");
         assert_eq!(file.durable_len, Some(0), "a write-back makes nothing durable");
     }

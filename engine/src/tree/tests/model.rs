@@ -68,7 +68,7 @@ fn step(store: &mut Store, views: &mut Vec<(View, Model)>, random: &mut Random) 
             assert!(tree.flushed() <= synced.max(tree.trimmable()));
         }
         75..77 => work_all(tree).unwrap(),
-        // A store that has time merges more eagerly.
+        // An idle store merges more eagerly.
         77 => store.disk.advance_clock(std::time::Duration::from_secs(random.below(4))),
         78..83 if views.len() < VIEWS_MAX => views.push((tree.view(), store.model.clone())),
         83..86 if !views.is_empty() => drop(views.swap_remove(random.index(views.len()))),

@@ -49,6 +49,7 @@ impl State {
 impl RaftSnapshotBuilder<Types> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>> {
         let mut state = self.lock();
+        // Keep the old snapshot out of the new one.
         state.snapshot = None;
         let bytes = postcard::to_stdvec(&*state).expect("plain values can be encoded");
         state.snapshot = Some(bytes.clone());

@@ -89,7 +89,8 @@ fn measure(node: &Node, before: &RoundTrips) -> RoundTrips {
     round_trips
 }
 
-/// Asks the `heard` nodes that share a group with this one for their round trips.
+/// Asks peers for their round-trip times. It asks those that share a group with this node and have
+/// a round-trip time in `heard`.
 async fn ask_peers(
     node: &Node,
     map: &ClusterMap,

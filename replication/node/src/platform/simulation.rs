@@ -45,7 +45,7 @@ pub trait Simulation: Sync {
     fn now_us(&self) -> u64;
     /// Microseconds on a monotonic clock.
     fn steady_us(&self) -> u64;
-    /// Returns a number that follows from the seed.
+    /// Returns the next seeded pseudo-random number.
     fn draw(&self) -> u64;
 
     /// Starts a thread, and returns its id.

@@ -3,7 +3,7 @@
 //! Both ends of a peer connection present a certificate signed by the cluster's authority. The
 //! certificate names `node.strandline` instead of a host or an id, so nodes can move, and can get
 //! their certificates before they join. If a shared secret is also configured, both checks must
-//! pass, except while TLS is being turned on or off.
+//! pass, except while TLS is being turned on or off, when either suffices.
 //!
 //! Changed certificate files take effect at the next handshake, without a restart.
 //!

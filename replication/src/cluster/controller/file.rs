@@ -31,6 +31,7 @@ const PAGE_LEN: usize = 4096;
 pub(super) struct Record {
     pub(super) node: NodeId,
     pub(super) directory: DirectoryId,
+    /// The cluster map. `Value` is `Box<ClusterMap>`.
     pub(super) map: Value,
     /// The acceptor of the version that follows `map`.
     pub(super) acceptor: Acceptor<Value>,
@@ -128,7 +129,7 @@ impl MapFile {
         }
 
         // An acceptor that forgets a promise lets Paxos choose two maps for one version. The
-        // simulator must find the canary by that effect.
+        // canary bypasses the assertion, so the simulator must detect the two maps itself.
         let old = &self.record;
         assert!(record.map.version >= old.map.version, "the saved map never goes back");
         assert!(
@@ -186,6 +187,7 @@ fn overwrite(disk: &dyn Disk, path: &Path, copy: &[u8]) -> Result<()> {
 /// Returns the first intact copy, or `None` if there is none.
 fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Record>> {
     let path = dir.join(MAP_FILE);
+    // `twice` retries a call once if the file is unreadable.
     let file = match twice(|| disk.open(&path, OpenMode::Read)) {
         Err(error) if error.is_not_found() => return Ok(None),
         file => file?,
@@ -257,6 +259,7 @@ mod tests {
             // The seed chooses the corrupt copy, and the disk operation at which the power fails.
             // The file may be lost altogether, but record 1 must never return.
             corrupt_copy(&disk, dir, seed % 2);
+            // Each unsynced change survives with a probability of 500 in 1,000.
             disk.set_survival(Survival::of(500));
             disk.fail_at(disk.operations() + 1 + seed / 2 % 6, Fault::PowerCut);
             let is_saved = file.save(record(3)).is_ok();

@@ -25,10 +25,10 @@ pub enum Admission {
 /// cluster, if any. Otherwise this cluster would gain a voter by mistake, and lose it when the
 /// other cluster is shut down.
 ///
-/// A node may reach a member under any name, such as that of a load balancer. But a node whose
-/// `join` includes itself has the list of a whole cluster, which uses the announced addresses. It
-/// is refused if that list differs from the member's, and it has dialled an address that the member
-/// does not announce.
+/// A node may reach a member under any name, such as that of a load balancer. But a node that lists
+/// itself in its `join` setting names a whole cluster, by the announced addresses. It is refused if
+/// that list differs from the member's, and it has dialled an address that the member does not
+/// announce.
 pub fn check_destination(own: &Introduction, call: &Call) -> Option<Verdict> {
     let Call { from, purpose, dialled, .. } = call;
     let has_other_list = from.join.contains(&from.entry.peer_address) && !from.has_same_list(own);
@@ -89,10 +89,12 @@ pub fn admit(
         return check_replacement(map, id, entry).map(|()| Admission::Replace(id));
     }
 
-    // Leave the directory out. The node registers it itself, so it becomes an acceptor only once it
-    // runs.
+    // Leave the `DirectoryId` out. The node registers it itself, so it becomes an acceptor only
+    // once it runs.
     let entry = NodeEntry { directory: None, ..entry.clone() };
     let id = NodeId(map.last_node + 1);
+    // `CLUSTER MEET` may bring slots. A proxy gets no replica. Any other node gets a replica of the
+    // default database, if that is not sharded.
     Ok(Admission::Add(match purpose {
         Purpose::Meet => {
             let slots = applicant.slots.clone();

@@ -73,6 +73,7 @@ pub(super) struct Forwarding {
     registry: Arc<Registry>,
     election_us: u64,
     /// Differs in every process lifetime, so that a late message cannot match a new request.
+    /// Messages call it `run`.
     nonce: u64,
     forwards_sent: u64,
     /// Receives the completions of proposals that peers forwarded.
@@ -127,7 +128,7 @@ impl Forwarding {
     }
 
     /// Sends a well-formed proposal to the leader of `term`. `is_traceable` says whether this
-    /// replica applies entries, unlike a witness.
+    /// replica's own log can reveal the outcome. A witness's cannot, because it applies no entries.
     pub(super) fn send(
         &mut self,
         proposal: Proposal,
@@ -142,7 +143,8 @@ impl Forwarding {
         let id = mix(self.nonce.wrapping_add(self.forwards_sent));
 
         let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
-        // The id in the seed lets this replica recognize the entry when it applies it.
+        // The id replaces the entry header's random `seed`, so that this replica recognizes the
+        // entry when it applies it.
         entries[0][..ENTRY_HEADER_LEN]
             .copy_from_slice(&EntryHeader { seed: id, ..header }.encode());
 
@@ -291,12 +293,14 @@ impl Forwarding {
     }
 
     /// Returns the waiter through which the outcome of a peer's proposal gets back to it.
+    /// `format` is the encoding of the replies.
     pub(super) fn waiter(&self, from: NodeId, id: u64, format: u8) -> Waiter {
         let tag = Tag { client: from.0, sequence: id, cost: 0 };
         Waiter { tag, format, replies: Vec::new(), sink: self.remote.clone() }
     }
 
     /// Answers the fields of a [`PeerMessage::ForwardQuery`] on the node `own`.
+    /// `forwards` holds the id and the sequence number of each proposal.
     pub(super) fn answer(
         &mut self,
         own: NodeId,

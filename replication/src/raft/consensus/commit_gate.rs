@@ -16,7 +16,7 @@ use super::Consensus;
 use crate::{ReplicaId, Term};
 
 /// The members that must have an entry on disk, in addition to a majority, before it is committed.
-/// The default lets nothing through.
+/// The default has term 0, so no leader commits anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommitGate {
     /// The term in which `members` applies. A leader of any other term commits nothing.
@@ -51,7 +51,8 @@ impl Consensus {
         }
     }
 
-    /// Commits the entries that a changed gate lets through. Returns whether the gate had changed.
+    /// Commits the entries that a changed gate lets through. Returns whether this replica leads and
+    /// the gate had changed.
     pub(crate) fn recompute_commit(&mut self) -> bool {
         if !std::mem::take(&mut self.gate.has_changed) || !self.is_leader() {
             return false;
@@ -59,6 +60,8 @@ impl Consensus {
         if self.node.raft.maybe_commit() && self.gate.gate.is_none() {
             self.node.raft.bcast_append();
         }
+        // `maybe_commit` ignores the gate. This calls `enforce_commit_gate`, which lowers the index
+        // again if necessary.
         self.reset_election_timeout();
         true
     }

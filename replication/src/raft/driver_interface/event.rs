@@ -38,8 +38,9 @@ pub enum Event {
     /// This peer has closed its connection, so its process has probably exited. If it is the
     /// leader, an election starts without waiting for the full timeout.
     Lost(ReplicaId),
-    /// These members have lost their disks and will never answer again. An election that needs the
-    /// agreement of all voters then no longer waits for them. This replaces the previous set.
+    /// These members have lost their disks and will never answer again. A recovering replica's vote
+    /// may count only if all voters agree, and such an election then no longer waits for these
+    /// members. This replaces the previous set.
     DisksLost(BTreeSet<ReplicaId>),
     /// Transfers leadership. Ignored unless this replica leads and the target is a voter.
     Transfer {

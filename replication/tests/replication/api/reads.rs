@@ -30,6 +30,7 @@ fn a_follower_bounds_the_age_of_its_state() {
     cluster.isolate(follower);
     cluster.write_rounds(leader, 40, &[]);
     let fresh_us = cluster.replica(follower).fresh_us().unwrap();
+    // `fresh_us` advances only when the leader confirms a read.
     assert!(fresh_us <= now_us, "no round completes during the partition");
 
     cluster.heal();
@@ -61,6 +62,7 @@ fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
     let (reader, other) = (others[0], others[1]);
     cluster.queue.clear();
     cluster.read(reader);
+    // `LogMoved` serves as an empty event, to run one more step.
     cluster.step(reader, Event::LogMoved);
     let request = take(&mut cluster, |e| matches!(e.message.body, Body::ReadRequest { .. }));
     let request = request.into_iter().next().unwrap();
@@ -118,6 +120,7 @@ fn read_contexts_are_not_reused_after_a_restart() {
         cluster.deliver();
     }
     let late = take(&mut cluster, is_answer).pop().unwrap();
+    // This also restarts the reader.
     cluster.lose_log(reader);
     cluster.converge();
     cluster.rounds(20);
@@ -137,6 +140,7 @@ fn unconfirmed_read_requests_are_bounded() {
     cluster.queue.clear();
     let term = cluster.status(leader).term;
     for at in 0..3000_u32 {
+        // A context has 24 bytes.
         let context = [at.to_le_bytes(); 6].concat().into();
         cluster.forge(cluster.follower(), leader, term, Body::ReadRequest { context });
     }

@@ -119,6 +119,7 @@ fn an_iterator_never_mixes_batches_from_before_and_after_a_truncation() {
 
     wal.truncate(Lsn(0)).unwrap();
     wal.wait(wal.append_all(&[b"new", b"new", b"new"]).unwrap()).unwrap();
+    // The iterator has already buffered the old batch.
     assert_eq!(iter.next().unwrap().unwrap().1, b"old");
     assert!(matches!(iter.next(), Some(Err(Error::Truncated))));
 }

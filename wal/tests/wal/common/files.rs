@@ -88,6 +88,7 @@ pub(crate) fn with_bytes(
     offset: u64,
     bytes: &[u8],
 ) -> Arc<SimulatedDisk> {
+    // 1 is the seed of the copy.
     let copy = disk.fork(1);
     copy.corrupt(path, offset, bytes);
     copy

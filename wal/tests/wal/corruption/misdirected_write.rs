@@ -13,6 +13,7 @@ use strandline_wal::Salvage;
 use crate::common::*;
 
 fn options() -> Options {
+    // 0 lets the log tune its number of writes in flight, as it does by default.
     Options { depth: 0, ..small() }
 }
 
@@ -38,12 +39,14 @@ fn every_misdirected_write_is_detected() {
     // Some cases truncate first, so that segments with several sequence numbers exist.
     for (before, truncates) in (0..40).flat_map(|before| [(before, false), (before, true)]) {
         let _case = Case(format!("{before} appends before, truncated: {truncates}"));
+        // `before` also serves as the seed.
         let (disk, wal) = create(before, options());
         append(&wal, before);
         if truncates && before > 3 {
             wal.truncate(Lsn(before - 2)).unwrap();
         }
 
+        // The next durable write lands at block 8 of its file.
         disk.misdirect_next_write(8 * BLOCK);
         append(&wal, 5);
         let _ = wal.close();
@@ -58,6 +61,7 @@ fn every_misdirected_write_is_detected() {
 fn a_misdirected_last_write_is_detected() {
     let targets = || (0..16).flat_map(|block| [(block, 3000), (block, 7000)]);
     let cases = (0..32).flat_map(|before| targets().map(move |target| (before, target)));
+    // A quick run takes every fifth case, and a full run takes all.
     for (before, (block, len)) in cases.step_by(extent(5, 1)) {
         let _case = Case(format!("{before} appends before, {len} bytes to block {block}"));
         let (disk, wal) = create(before, options());
@@ -91,6 +95,7 @@ fn a_misdirected_last_write_is_detected() {
 #[test]
 fn a_misdirected_first_header_is_detected() {
     let disk = SimulatedDisk::new(1);
+    // The first durable write lands at block 8 of its file.
     disk.misdirect_next_write(8 * BLOCK);
     let wal = open(&disk, options());
     append(&wal, 3);
@@ -122,6 +127,7 @@ fn a_header_written_to_another_file_is_detected() {
     disk.corrupt(newest, 0, &old[..BLOCK_LEN]);
     assert_corrupt(&disk, options());
 
+    // Records are needed from LSN 1 on, and `None` gives no consent to lose any.
     let salvage = Salvage::apply(&*disk, Path::new(DIR), Lsn(1), None).unwrap();
     assert!(salvage.is_applied && salvage.cut.is_none(), "{salvage:?}");
     assert_eq!(open(&disk, options()).last(), wal.last());
