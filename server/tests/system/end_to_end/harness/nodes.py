@@ -6,7 +6,7 @@ import signal
 import subprocess
 import time
 
-from harness import PEER_PORT_OFFSET, CannotRun, Client, NotYet, Server, free_port, server_text, wait_for
+from harness import PEER_PORT_OFFSET, CannotRun, Client, Server, free_port, wait_for
 
 RESUME_MAX_S = 30.0
 
@@ -65,17 +65,6 @@ class Nodes:
 
     def wait_for(self, node):
         self.expect(f"node {node} answers reads", lambda: self.client(node, 2).ask("GET", "nothing") is None)
-
-    def wait_until_caught_up(self):
-        """Waits until every node has the leader's whole log. Returns false on timeout."""
-
-        def is_caught_up():
-            fields = self.info(self.leader())
-            return fields[server_text.MIN_MATCH_INDEX] == fields[server_text.LAST]
-
-        with contextlib.suppress(NotYet):
-            return wait_for("all nodes have the log", is_caught_up, RESUME_MAX_S, ignoring=(), failure=NotYet)
-        return False
 
     def expect(self, what, condition):
         """Waits for a condition without which the test cannot run."""
