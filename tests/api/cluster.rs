@@ -54,7 +54,10 @@ impl Cluster {
     /// Only chooses the addresses. A cluster of one is founded when its node first opens.
     pub(crate) fn unfounded(size: u64) -> Self {
         let peers = (1..=size).map(|_| unused_address().to_string()).collect();
-        Self { dir: tempfile::tempdir().unwrap(), peers }
+
+        // The tests can end while `follower` prepares or closes a cluster in the background. Its
+        // files then stay in the build's directory, where `cargo clean` removes them.
+        Self { dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), peers }
     }
 
     /// Returns the directory of a node. IDs start at 1, so tests use `dir(0)` as a scratch
