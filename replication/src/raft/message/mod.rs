@@ -154,8 +154,8 @@ pub enum Body {
         /// The term of the entry at `committed`.
         committed_term: Term,
         /// The latest term in which the voter may have acknowledged entries that it has lost, or 0.
-        /// The vote counts only if the candidate has led in that term or later, or if all voters
-        /// grant theirs.
+        /// The vote then counts only for a candidate that must have those entries. "Votes while
+        /// recovering" in `docs/format/hard-state.md` gives the two cases.
         lost_in: Term,
         /// The run id in the request. A vote for an earlier run was granted for another log.
         run_id: u64,
