@@ -85,6 +85,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
     let mut rows = Vec::new();
     let mut all = Found::default();
     let unflushed_bytes = args.unflushed.iter().sum::<u64>() * args.value_bytes;
+
     for &stored_mib in &args.stored_mib {
         let temp = args.common.temp_dir((stored_mib << 20) + unflushed_bytes)?;
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
@@ -98,6 +99,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
                 let db = Engine::open(temp.path(), options(args.common.sync_method))?;
                 flush_and_compact(db, temp.path(), args.common.sync_method)?;
             }
+
             kill_writer(args, temp.path(), unflushed, version)?;
             let run = measure(args, &set, temp.path(), unflushed, version)?;
             let baseline = *baseline.get_or_insert((unflushed, run.median()));
@@ -105,6 +107,7 @@ pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
             all.add(run.found);
         }
     }
+
     let pairs = vec![
         ("bench", "recovery".into()),
         ("value_bytes", args.value_bytes.into()),

@@ -34,6 +34,7 @@ pub(crate) fn pick(
     let fits = |run: &[Usage]| {
         run.len() <= INPUTS_MAX && Usage::sum(run.iter().copied()).live() <= live_max
     };
+
     let is_over = |usage: &Usage| per_million(usage) > 10_000 * garbage_percent_max;
     if is_over(&Usage::sum(files.iter().copied())) {
         let worst = (0..files.len()).max_by_key(|at| per_million(&files[*at]))?;
@@ -49,6 +50,7 @@ pub(crate) fn pick(
         }
         return Some(run);
     }
+
     // Rule 2: from the oldest possible start, take the longest series of similar files that fits.
     (0..files.len()).find_map(|start| {
         let runs = (start + SMALL_FILES_MIN..=files.len()).map(|end| start..end);

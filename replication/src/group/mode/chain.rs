@@ -75,11 +75,13 @@ impl Chain {
         else {
             return direct(envelope);
         };
+
         let end = end_of(*previous, *previous_term, entries);
         if !self.members.contains(&envelope.to) {
             self.sent_directly.insert(envelope.to, end);
             return direct(envelope);
         }
+
         // Remove the entries that an append for another member has already sent down the chain.
         if *previous < self.sent.index {
             let known = usize::try_from(self.sent.index.0 - previous.0).unwrap_or(usize::MAX);
@@ -93,6 +95,7 @@ impl Chain {
             self.empty_append = Some(envelope);
             return None;
         }
+
         assert!(end.index > self.sent.index, "each entry is sent down the chain once");
         self.sent = end;
         self.empty_append = None;

@@ -61,10 +61,12 @@ impl Storage for Store {
             // that it applies directly from the log.
             return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
         }
+
         // The peer needs the whole log. With this option it gets the flushed state instead.
         if low == 1 && self.prefers_snapshots && self.log.engine().flushed().0 > 0 {
             return Err(StorageError::Compacted.into());
         }
+
         let len_max = max_size.into().unwrap_or(u64::MAX);
         match self.log.entries(low, high, len_max) {
             Ok(payloads) if !payloads.is_empty() => {

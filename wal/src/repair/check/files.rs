@@ -59,6 +59,7 @@ impl Files {
             let Some(id) = SegmentId::from_file_name(&name) else { continue };
             found.id_max = found.id_max.max(id.0);
             let segment = Segment::open(disk, dir, id)?;
+
             // Retry once, because a transient read error is not corruption.
             let header = match segment.read_header() {
                 Err(Error::Io { .. }) => segment.read_header(),
@@ -82,6 +83,7 @@ impl Files {
                 Err(error) => return Err(error),
             }
         }
+
         files.in_use.sort_by_key(|file| file.header.sequence);
         found.sequence = files.in_use.last().map_or(0, |file| file.header.sequence);
         Ok(files)
