@@ -115,9 +115,13 @@ fn list(ids: &[u64]) -> String {
 
 fn print_plan(plan: &Plan) {
     outln!("nodes that do not answer: {}", list(&plan.silent_nodes));
+    if !plan.silent_nodes.is_empty() {
+        outln!("  that includes fenced nodes; `cluster status` says if one holds another history");
+    }
     if plan.forces_map {
         outln!("cluster map: its majority is lost; it continues from the newest surviving version");
     }
+
     for group in &plan.groups {
         let GroupPlan { group: id, continues_from_node: node, last_index, last_term, .. } = group;
         outln!(
@@ -133,6 +137,7 @@ fn print_plan(plan: &Plan) {
             outln!("  that includes the entries up to {known}, which are known to be committed");
         }
     }
+
     for id in &plan.groups_without_copy {
         outln!(
             "group {id}: no intact copy is running; start a node that has one, or restore a backup"
@@ -150,6 +155,7 @@ fn print_outcome(args: &RecoverArgs, plan: &Plan, is_needed: bool) {
         outln!("recovered");
     } else if plan.is_recovered {
         outln!("recovered; now start each lost node with an empty directory, or remove it");
+        outln!("keep their old directories, which can hold the only copy of acknowledged writes");
     } else if args.accept_data_loss {
         outln!("the recovery is recorded, but a group has not resumed yet; check the nodes' logs");
     } else {

@@ -338,8 +338,10 @@ impl Event {
                  release. Keep that directory, which may have writes that the cluster lacks."
             }
             Event::HistoriesDiverged { .. } => {
-                "Stop the clients and choose one history. Move away the directories of the nodes with \
-                 the other one, delete `FENCED` on the rest, and run `strandline cluster recover`."
+                "Stop the clients, and ignore the advice for other problems. Keep one of the two nodes \
+                 that are named here. Stop the group's other nodes, and move their directories away. \
+                 If the kept node is fenced, delete `FENCED` and restart it. Then run \
+                 `strandline cluster recover`, but with the address of the kept node."
             }
             Event::PortUnreachable { .. } => {
                 "Check the firewall, and that node's `bind`, announced address and certificate. If \

@@ -180,11 +180,17 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// If it does not exist. Nothing has changed then.
+    /// If it does not exist, or this node cannot tell. Nothing has changed then.
     pub fn select(&mut self, core: &Core, name: &str) -> Result<(), CommandError> {
         let is_default = name == DEFAULT_DATABASE;
         if !is_default && core.routing().database(name).is_none() {
-            let text = format!("ERR database {} does not exist", name.escape_debug());
+            let text = match core.absence() {
+                // Without a current map, the node cannot know which databases exist.
+                Some(Absence::Joining(why) | Absence::Excluded(why)) => {
+                    format!("CLUSTERDOWN {why}")
+                }
+                _ => format!("ERR database {} does not exist", name.escape_debug()),
+            };
             return Err(CommandError::Other(text.into()));
         }
         self.named =
