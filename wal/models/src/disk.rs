@@ -51,6 +51,8 @@ pub struct ModelDisk {
 struct State {
     /// The current use of each file.
     files: Vec<Use>,
+    /// The final names of the files. The log lists them to choose an unused id for its next segment.
+    names: Vec<String>,
     in_flight: Vec<DurableWrite>,
     /// The number of writes that have completed.
     writes: usize,
@@ -257,7 +259,7 @@ impl Disk for ModelDisk {
     }
 
     fn list(&self, _: &Path) -> Result<Vec<String>> {
-        Ok(Vec::new())
+        Ok(self.state().names.clone())
     }
 
     /// The disk starts empty, so there is never a file to read.
@@ -276,7 +278,8 @@ impl Disk for ModelDisk {
         Ok(false)
     }
 
-    fn rename(&self, _: &Path, _: &Path) -> Result<()> {
+    fn rename(&self, _: &Path, to: &Path) -> Result<()> {
+        self.state().names.extend(to.file_name().map(|name| name.display().to_string()));
         Ok(())
     }
 
