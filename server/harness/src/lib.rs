@@ -12,7 +12,7 @@
 //!
 //! The nodes are children of the running program, which must be `strandline`. This crate knows them
 //! only as a client does. Each [`demo`] runs one fixed fault on the same nodes. The process tests
-//! start their servers with the same [`ServerProcess`].
+//! start their servers with the same [`Cluster`] and [`Server`].
 
 #![deny(clippy::print_stdout)]
 
@@ -44,6 +44,8 @@ use check::serving::{Outage, check_unknowns};
 use history::History;
 use load::Load;
 use nemesis::{Event, Fault, Nemesis, Stalls, Step, Stop};
+pub use nodes::cluster::{Cluster, Server};
+pub use nodes::launcher::Launcher;
 pub use nodes::process::{ServerProcess, clean_command};
 use nodes::{Balancer, Endpoints, Nodes, Preset, Sandbox, Topology, check_tracing, watch_usage};
 use report::Report;

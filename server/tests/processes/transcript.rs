@@ -26,13 +26,12 @@ use std::path::{Path, PathBuf};
 
 use strandline_test_script::{Test, parse};
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
+use crate::common::cluster::{Cluster, three_nodes};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{await_answer, is_available, own_port, shell};
 use crate::common::scenario::{Names, Scenario, Servers, first_word, matches};
-use crate::sharding::harness::three_nodes;
 
 /// Runs the scenarios of `MODULE/transcripts/NAME.txt`, which start their own servers.
 pub(crate) fn run(module: &str, name: &str) {
@@ -103,7 +102,7 @@ impl Servers for Processes {
                 let mut cluster = Cluster::start(names.clone().count());
                 let first = if keyword == "cluster" { 0 } else { cluster.leader() };
                 cluster.nodes.rotate_left(first);
-                self.add_nodes(known, names, cluster.nodes);
+                self.add_nodes(known, names, cluster.nodes.drain(..));
             }
             "kill" => self.act(rest, Node::kill),
             "terminate" => self.act(rest, |node| node.terminate()),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use strandline_client::Reply;
 use strandline_toolkit::error::{Error, Result};
 
-use super::{DemoArgs, Scenario, wait_for};
+use super::{DemoArgs, STEP_MAX, Scenario, wait_for};
 use crate::nodes::{Endpoints, Nodes, Preset, Sandbox, Topology};
 
 /// The nodes of a chain share one saturated machine, so the default timeout would take them for
@@ -27,9 +27,7 @@ pub(super) fn with_nodes<T>(
     let sandbox = Sandbox::create(&std::env::temp_dir(), "demo")?;
     let endpoints = Endpoints::new(preset.topology, NODE_ID_MAX)?;
     let mut nodes = Nodes::found(&preset, &sandbox, &endpoints)?;
-    if preset.node_count == 1 && preset.topology != Topology::Single {
-        administer(&nodes, "init", |_| {})?;
-    }
+    nodes.form(STEP_MAX)?;
 
     // A node that joins a cluster under full load may take long to catch up.
     wait_until_readable(&nodes)?;

@@ -122,8 +122,8 @@ impl Nodes<'_> {
 
     /// Returns whether a tracer has attached to a running node.
     pub(crate) fn is_traced(&self, id: u64) -> bool {
-        let Some(process) = &self.members[&id].process else { return false };
-        let status = fs::read_to_string(format!("/proc/{}/status", process.id()));
+        let Some(pid) = self.server(id).process_id() else { return false };
+        let status = fs::read_to_string(format!("/proc/{pid}/status"));
         status.is_ok_and(|status| !status.contains("TracerPid:\t0\n"))
     }
 
@@ -205,7 +205,8 @@ impl Nodes<'_> {
         flags.extend(failure.method.map(|method| format!("--wal-sync-method={method}")));
         // The previous strace may still be writing to its file, if there is one.
         let _ = fs::remove_file(self.trace_path());
-        self.node(id).process = Some(self.launch_with(strace, id, &self.dir(id), &flags)?);
+        let process = self.launch_with(strace, id, &self.dir(id), &flags)?;
+        self.server_mut(id).adopt(process);
         Ok(())
     }
 
@@ -222,7 +223,7 @@ impl Nodes<'_> {
 
     /// Starts strace, which injects `effect` into the syncs of a running node.
     pub(crate) fn trace(&mut self, id: u64, effect: &str) -> Result<Administration> {
-        let pid = self.node(id).process.as_ref().expect("the node is running").id();
+        let pid = self.server(id).process_id().expect("the node is running");
         self.spawn("strace".into(), strace_arguments(pid, effect).split(' '))
     }
 }

@@ -15,7 +15,7 @@ pub(crate) const CLONE: u64 = 0;
 impl Nodes<'_> {
     /// Copies the directory of a node that is down. There is one copy at a time.
     pub(crate) fn save_copy(&mut self, id: u64) -> Result<()> {
-        assert!(self.node(id).process.is_none(), "node {id} is running");
+        assert!(self.server(id).process_id().is_none(), "node {id} is running");
         let path = self.dir(id);
         copy_dir(&path, &self.copy_path()).map_err(Error::path("copy", &path))
     }

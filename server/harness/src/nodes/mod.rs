@@ -1,9 +1,13 @@
 //! The server processes of a run, and the network between them.
+//!
+//! [`Nodes`] is a [`Cluster`] with the addresses, the flags and the faults of a run.
 
 mod backups;
 mod balancer;
+pub(crate) mod cluster;
 mod disks;
 mod health;
+pub(crate) mod launcher;
 mod leaders;
 mod mistakes;
 mod network;
@@ -14,12 +18,13 @@ mod topology;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use strandline_disk::simulated::Random;
@@ -28,7 +33,9 @@ use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::program;
 
 pub(super) use balancer::Balancer;
+use cluster::{Cluster, Server};
 pub(super) use disks::{Damage, SyncFailure, check_tracing};
+use launcher::Launcher;
 pub(super) use mistakes::CLONE;
 pub(super) use network::{Link, Network};
 use process::{READY_MAX, ServerProcess, clean_command};
@@ -99,19 +106,12 @@ impl Endpoints {
     }
 }
 
-#[derive(Debug)]
-struct Node {
-    /// `None` while the node is down.
-    process: Option<ServerProcess>,
-    is_witness: bool,
-}
-
 /// The members of the cluster. Dropping it kills them.
 pub(crate) struct Nodes<'a> {
     topology: Topology,
     sandbox: &'a Sandbox,
     endpoints: &'a Endpoints,
-    canary: Option<String>,
+    launcher: Arc<Launcher>,
     /// Flags for all nodes, beyond those of the topology.
     settings: Vec<String>,
     has_relays: bool,
@@ -119,10 +119,10 @@ pub(crate) struct Nodes<'a> {
     /// The flags of the nodes whose disks can be hung, if the run has that fault.
     hanging_flags: Option<&'static str>,
     network: Network,
-    members: BTreeMap<u64, Node>,
+    /// The members, in the order of their ids.
+    cluster: Cluster,
+    witnesses: BTreeSet<u64>,
     last_id: u64,
-    /// The node of each process that has been started. Each process has its own log file.
-    starts: Vec<u64>,
 }
 
 impl<'a> Nodes<'a> {
@@ -133,44 +133,44 @@ impl<'a> Nodes<'a> {
         endpoints: &'a Endpoints,
     ) -> Result<Self> {
         let topology = preset.topology;
+        let network = Network::default();
         let words = preset.flags.iter().copied().flat_map(str::split_whitespace);
-        let mut settings: Vec<String> = words.map(str::to_owned).collect();
-        if topology == Topology::Tls {
-            // Peers trust the authority, so the certificate need not name their hosts.
-            let words = "cluster certificates --host other.invalid --dir";
-            process::run_with(words, &[sandbox.path()], |command| sandbox.adopt(command))?;
-            for (flag, file) in [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")]
-            {
-                settings
-                    .push(format!("--cluster-tls-{flag}={}", sandbox.path().join(file).display()));
-            }
-        }
-
-        let (network, members, starts) = Default::default();
         let mut nodes = Nodes {
             topology,
             sandbox,
             endpoints,
-            canary: preset.canary.clone(),
-            settings,
+            launcher: Arc::new(launcher(preset, sandbox).within(sandbox, &network)),
+            settings: words.map(str::to_owned).collect(),
             has_relays: preset.has_relays,
             has_probes: preset.has_probes,
             hanging_flags: preset.has_hanging_disks.then(|| disks::hanging_flags(sandbox)),
             network,
-            members,
+            cluster: Cluster { nodes: Vec::new() },
+            witnesses: BTreeSet::new(),
             last_id: 0,
-            starts,
         };
         let has_witness = matches!(topology, Topology::PrimaryBackup | Topology::Witness);
         for id in 1..=preset.node_count {
             nodes.create(has_witness && id == preset.node_count)?;
         }
 
-        for id in nodes.ids() {
-            nodes.start(id)?;
+        if topology == Topology::Tls {
+            // Peers trust the authority, so the certificate need not name their hosts.
+            let files = nodes.cluster.create_certificates(sandbox.path(), Some("other.invalid"))?;
+            nodes.settings.extend(files.map(|(name, file)| format!("--{name}={}", file.display())));
         }
+
+        for id in nodes.ids() {
+            nodes.configure(id);
+        }
+        nodes.cluster.start()?;
         nodes.announce(None);
         Ok(nodes)
+    }
+
+    /// Waits until the founders have formed their cluster, for at most `timeout` each.
+    pub(crate) fn form(&self, timeout: Duration) -> Result<()> {
+        if self.topology == Topology::Single { Ok(()) } else { self.cluster.form(timeout) }
     }
 
     /// Prepares a node that joins once it is started, and returns the id that it will be given.
@@ -184,16 +184,29 @@ impl<'a> Nodes<'a> {
             relayed.map_err(|source| Error::System { what: "a port for a relay", source })?;
         }
 
-        self.members.insert(id, Node { process: None, is_witness });
+        self.witnesses.extend(is_witness.then_some(id));
+        self.add_server(id);
         Ok(id)
     }
 
     /// Prepares the server [`SPARE`], which exists until it is discarded.
     pub(super) fn create_spare(&mut self) -> Result<()> {
         assert_eq!(self.topology, Topology::Single, "it would join the cluster");
-        self.members.insert(SPARE, Node { process: None, is_witness: false });
+        self.add_server(SPARE);
         let dir = self.dir(SPARE);
         std::fs::create_dir(&dir).map_err(Error::path("create", &dir))
+    }
+
+    fn add_server(&mut self, id: u64) {
+        let advertised = if self.has_relays { Port::Relay } else { Port::Peer };
+        let peer_port = self.endpoints.address(id, advertised).port();
+        let mut server =
+            Server::new(self.launcher.clone(), self.dir(id), self.address(id), peer_port);
+        server.id = id;
+
+        self.cluster.nodes.retain(|server| server.id != id);
+        self.cluster.nodes.push(server);
+        self.cluster.nodes.sort_by_key(|server| server.id);
     }
 
     pub(super) fn can_create(&self) -> bool {
@@ -202,16 +215,16 @@ impl<'a> Nodes<'a> {
 
     /// Starts a node on its directory, unless it is running.
     pub(crate) fn start(&mut self, id: u64) -> Result<()> {
-        if self.node(id).process.is_some() {
-            return Ok(());
-        }
+        self.configure(id);
+        self.server_mut(id).start()
+    }
 
-        let mut flags = self.flags(id, id);
-        flags
-            .extend(["--pidfile".into(), self.dir(id).with_extension("pid").display().to_string()]);
-
-        self.node(id).process = Some(self.launch(id, &self.dir(id), &flags)?);
-        Ok(())
+    /// Sets the flags for the next start of a node, which depend on the present members.
+    fn configure(&mut self, id: u64) {
+        let dir = self.dir(id);
+        let mut flags = self.all_flags(id, &dir, &self.flags(id, id));
+        flags.extend(["--pidfile".into(), dir.with_extension("pid").into()]);
+        self.server_mut(id).flags = flags;
     }
 
     /// Returns the flags of the member `id`, for a process at the addresses of `place`.
@@ -220,9 +233,8 @@ impl<'a> Nodes<'a> {
         let mut flags = self.topology.flags().to_owned();
 
         if self.topology != Topology::Single {
-            let entries: Vec<String> = self.members.keys().map(|id| self.entry(*id)).collect();
-            flags +=
-                &format!(" --join {} --peer-listen {}", entries.join(","), address(Port::Peer));
+            let list = self.cluster.join_list();
+            flags += &format!(" --join {list} --peer-listen {}", address(Port::Peer));
         }
         if self.is_witness(id) {
             flags += " --witness yes";
@@ -237,66 +249,56 @@ impl<'a> Nodes<'a> {
         flags.split_whitespace().map(str::to_owned).chain(self.settings.iter().cloned()).collect()
     }
 
-    /// Starts a process at the client address of `place`.
-    fn launch(&mut self, place: u64, dir: &Path, flags: &[String]) -> Result<ServerProcess> {
-        self.launch_with(clean_command(program()?), place, dir, flags)
+    /// Adds a directory and the client address of `place` to `flags`.
+    fn all_flags(&self, place: u64, dir: &Path, flags: &[String]) -> Vec<OsString> {
+        let listen = self.address(place).to_string();
+        let mut all = vec!["--dir".into(), dir.into(), "--listen".into(), listen.into()];
+        all.extend(flags.iter().map(OsString::from));
+        all
+    }
+
+    /// Starts a process at the client address of `place`, which belongs to no member.
+    fn launch(&self, place: u64, dir: &Path, flags: &[String]) -> Result<ServerProcess> {
+        self.launch_with(self.launcher.command()?, place, dir, flags)
     }
 
     /// Like [`launch`](Self::launch), with a command that ends with the path of this program.
     fn launch_with(
-        &mut self,
+        &self,
         command: Command,
         place: u64,
         dir: &Path,
         flags: &[String],
     ) -> Result<ServerProcess> {
-        let log = self.log_path(self.starts.len());
-        let listen = self.endpoints.address(place, Port::Client);
-        self.starts.push(place);
-
-        let mut process = ServerProcess::spawn(command, &log, |command| {
-            command.arg("--dir").arg(dir).args(["--listen", &listen.to_string()]).args(flags);
-            self.sandbox.adopt(command);
-            if self.hanging_flags.is_some() {
-                disks::allow_tracing(command);
-            }
-            command.envs(self.canary.iter().map(|name| (crate::CANARY_VARIABLE, name)));
-        })?;
-
-        // A node calls its peers before it is ready.
-        self.network.register(place, process.id());
-        process.await_ready(READY_MAX)?;
-        Ok(process)
+        self.launcher.launch(place, command, |command| {
+            command.args(self.all_flags(place, dir, flags));
+        })
     }
 
     /// Kills a node with SIGKILL. Fails if it had exited by itself.
     pub(crate) fn kill(&mut self, id: u64) -> Result<()> {
-        self.node(id).process.take().map_or(Ok(()), ServerProcess::kill)
+        self.server_mut(id).crash()
     }
 
     pub(super) fn signal(&mut self, id: u64, signal: Signal) {
-        if let Some(process) = &mut self.node(id).process {
-            process.signal(signal);
-        }
+        self.server_mut(id).signal(signal);
     }
 
     /// Returns how a node has exited, if it has. From then on it counts as down.
     pub(super) fn reap(&mut self, id: u64) -> Option<ExitStatus> {
-        let process = &mut self.node(id).process;
-        process.as_mut()?.exit_status().inspect(|_| *process = None)
+        self.server_mut(id).reap()
     }
 
     /// Deletes the directory of a node that is down.
     pub(super) fn wipe(&mut self, id: u64) -> Result<()> {
-        assert!(self.node(id).process.is_none(), "node {id} is running");
-        remove_dir(self.dir(id))
+        self.server(id).remove_data()
     }
 
     /// Disposes of a node that has been removed from the cluster.
     pub(super) fn discard(&mut self, id: u64) -> Result<()> {
-        self.node(id).process = None;
+        self.server_mut(id).stop();
         self.wipe(id)?;
-        self.members.remove(&id);
+        self.cluster.nodes.retain(|server| server.id != id);
         Ok(())
     }
 
@@ -323,7 +325,7 @@ impl<'a> Nodes<'a> {
         let errors = output.try_clone().map_err(Error::path("create", &path))?;
 
         let mut command = clean_command(&program);
-        self.sandbox.adopt(&mut command);
+        self.launcher.confine(&mut command);
         command.args(arguments);
         command.stdin(Stdio::null()).stdout(output).stderr(errors);
         let child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
@@ -335,7 +337,7 @@ impl<'a> Nodes<'a> {
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {
-        self.members.keys().copied().collect()
+        self.cluster.nodes.iter().map(|server| server.id).collect()
     }
 
     pub(super) fn data_ids(&self) -> Vec<u64> {
@@ -357,13 +359,7 @@ impl<'a> Nodes<'a> {
     }
 
     pub(super) fn is_witness(&self, id: u64) -> bool {
-        self.members[&id].is_witness
-    }
-
-    /// Returns a node as `HOST:PORT@PEERPORT`.
-    fn entry(&self, id: u64) -> String {
-        let advertised = if self.has_relays { Port::Relay } else { Port::Peer };
-        format!("{}@{}", self.address(id), self.endpoints.address(id, advertised).port())
+        self.witnesses.contains(&id)
     }
 
     /// Returns the last lines that a node has logged, in all of its processes.
@@ -375,15 +371,16 @@ impl<'a> Nodes<'a> {
 
     /// Returns whether the process that was started last has logged anything.
     pub(super) fn has_newest_logged(&self) -> bool {
-        self.log_path(self.starts.len() - 1).metadata().is_ok_and(|file| file.len() > 0)
+        let newest = self.launcher.logs().pop();
+        newest.is_some_and(|(_, log)| log.metadata().is_ok_and(|file| file.len() > 0))
     }
 
     /// Returns the lines of all logs that contain `words`, each with its node.
     pub(super) fn logged(&self, words: &str) -> impl Iterator<Item = (u64, String)> {
-        self.starts.iter().enumerate().flat_map(move |(start, node)| {
-            let text = std::fs::read_to_string(self.log_path(start)).unwrap_or_default();
+        self.launcher.logs().into_iter().flat_map(move |(node, log)| {
+            let text = std::fs::read_to_string(log).unwrap_or_default();
             let lines = text.lines().filter(|line| line.contains(words));
-            lines.map(|line| (*node, line.to_owned())).collect::<Vec<_>>()
+            lines.map(|line| (node, line.to_owned())).collect::<Vec<_>>()
         })
     }
 
@@ -402,17 +399,29 @@ impl<'a> Nodes<'a> {
         leaders::shared_terms(&self.leaders())
     }
 
-    fn node(&mut self, id: u64) -> &mut Node {
-        self.members.get_mut(&id).expect("the node is a member")
+    fn server(&self, id: u64) -> &Server {
+        self.cluster.nodes.iter().find(|server| server.id == id).expect("the node is a member")
+    }
+
+    fn server_mut(&mut self, id: u64) -> &mut Server {
+        self.cluster.nodes.iter_mut().find(|server| server.id == id).expect("the node is a member")
     }
 
     fn dir(&self, id: u64) -> PathBuf {
         self.sandbox.path().join(format!("node-{id}"))
     }
+}
 
-    fn log_path(&self, start: usize) -> PathBuf {
-        self.sandbox.path().join(format!("log-{start}"))
-    }
+/// Returns a launcher for this program, whose servers have the canary and the disks of `preset`.
+fn launcher(preset: &Preset, sandbox: &Sandbox) -> Launcher {
+    let has_hanging_disks = preset.has_hanging_disks;
+    let canary = preset.canary.clone();
+    Launcher::new(program, sandbox.path(), READY_MAX, move |command| {
+        if has_hanging_disks {
+            disks::allow_tracing(command);
+        }
+        command.envs(canary.iter().map(|name| (crate::CANARY_VARIABLE, name)));
+    })
 }
 
 fn remove_dir(path: PathBuf) -> Result<()> {

@@ -137,18 +137,12 @@ impl Drop for ServerProcess {
 
 /// Runs another subcommand to its end, with `paths` after its `words`, and returns its output.
 pub(crate) fn run(words: &str, paths: &[&Path]) -> Result<Vec<u8>> {
-    run_with(words, paths, |_| {})
+    run_command(clean_command(program()?), words, paths)
 }
 
-/// Like [`run`], but lets `adjust` change the command first.
-pub(super) fn run_with(
-    words: &str,
-    paths: &[&Path],
-    adjust: impl FnOnce(&mut Command),
-) -> Result<Vec<u8>> {
-    let program = program()?;
-    let mut command = clean_command(&program);
-    adjust(&mut command);
+/// Like [`run`], with a prepared command for `strandline`.
+pub(super) fn run_command(mut command: Command, words: &str, paths: &[&Path]) -> Result<Vec<u8>> {
+    let program = command.get_program().into();
     let output = command.args(words.split(' ')).args(paths).output();
     let output = output.map_err(|source| Error::Spawn { program, source })?;
 

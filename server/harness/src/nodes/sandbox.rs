@@ -48,9 +48,9 @@ impl Sandbox {
         self.dir.path()
     }
 
-    /// Makes a command join the process group.
-    pub(super) fn adopt(&self, command: &mut Command) {
-        command.process_group(self.group_leader.0.id().cast_signed());
+    /// Returns the process group that all children must join.
+    pub(super) fn group(&self) -> i32 {
+        self.group_leader.0.id().cast_signed()
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
     fn the_children_of_a_dead_run_get_the_signal_that_a_tracer_cannot_lose() {
         let mut sandbox = Sandbox::create(&std::env::temp_dir(), "test").unwrap();
         let mut command = Command::new("sleep");
-        sandbox.adopt(command.arg("120"));
+        command.arg("120").process_group(sandbox.group());
         let mut child = command.spawn().unwrap();
 
         drop(sandbox._cleaner.0.stdin.take());

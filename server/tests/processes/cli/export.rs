@@ -6,14 +6,13 @@ use std::process::{Child, ChildStderr, Stdio};
 
 use rustix::process::Signal;
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::encode;
+use crate::common::cluster::{Cluster, three_nodes};
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
     assert_exit, await_answer, await_true, binary_path, clean_command, copy_directory, send_signal,
 };
-use crate::sharding::harness::three_nodes;
 
 /// A running `export --follow`, which is killed when it is dropped.
 pub(super) struct Export {

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rustix::process::{Pid, Signal, kill_process};
 use strandline_redis::encoding::slot::slot_of;
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::encode;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, await_true, binary, strandline};
 

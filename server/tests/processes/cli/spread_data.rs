@@ -8,8 +8,8 @@ use strandline_backup::format_time;
 use strandline_node::platform::clock;
 
 use super::export::{Export, WITH_HANGUP};
-use crate::cluster::harness::{Cluster, node_list};
 use crate::common::client::{Client, encode};
+use crate::common::cluster::Cluster;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
@@ -125,7 +125,7 @@ fn every_stage_of_a_spread_can_be_restored() {
 
     // The first cluster completes the gather, and the second has never heard of the rule.
     for (at, home) in [(times[4].1.as_str(), "1"), ("", "2")] {
-        let restored = Cluster::prepare(node_list(1));
+        let restored = Cluster::prepare(1);
         restore(&url, &restored.data(0), at);
         if home == "1" {
             let dir = restored.data(0);
@@ -198,7 +198,7 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
 
     let url = cluster.dir.0.join("backups").display().to_string();
     assert_exit(cluster.nodes[0].admin(&format!("backup create --to {url}")), 0, "");
-    let mut restored = Cluster::prepare(node_list(3));
+    let mut restored = Cluster::prepare(3);
     restore(&url, &restored.data(0), "--part 2/3");
 
     cluster.client(0).run(&["set s:later 1"]);

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 use rustix::process::Signal;
 
 use super::differential::{compare_through, start_redis};
-use crate::cluster::harness::Cluster;
 use crate::common::balancer::Balancer;
 use crate::common::client::Client;
+use crate::common::cluster::{Cluster, three_nodes_with};
 use crate::common::node::Node;
 use crate::common::process::{assert_has, own_port};
-use crate::sharding::harness::three_nodes_with;
 
 const SCENARIOS: &[fn(&Balancer)] = &[
     clients_are_listed_and_killed,

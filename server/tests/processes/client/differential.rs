@@ -20,9 +20,9 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 use strandline_redis::encoding::slot::slot_of;
 
-use crate::cluster::harness::Cluster;
 use crate::common::balancer::Balancer;
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{PATIENCE, await_true, clean_command, is_available, own_port};

@@ -1,7 +1,7 @@
 //! Lua scripts and functions on one node, on every node of a cluster, and over `REPLICAOF`.
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::await_answer;
 use crate::transcript;

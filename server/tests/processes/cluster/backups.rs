@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{PATIENCE, await_true};
 

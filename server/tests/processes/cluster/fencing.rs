@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{assert_has, await_true, copy_directory};
 use crate::common::relay::{pass_through, relay};
 

@@ -1,6 +1,6 @@
 //! The directories and the certificates of a cluster's nodes.
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{assert_has, own_port, refused_start};
 
 #[test]

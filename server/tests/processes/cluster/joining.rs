@@ -5,14 +5,10 @@ use std::thread;
 
 use rustix::process::Signal;
 
-use super::harness::{Cluster, await_member, node_list};
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, assert_has, await_answer, run_line};
-
-fn prepare(count: usize) -> Cluster {
-    Cluster::prepare(node_list(count))
-}
 
 /// Gives a node that is down the directory of a standalone server with one key.
 pub(super) fn give_data(cluster: &Cluster, index: usize, key: &str) {
@@ -25,7 +21,7 @@ pub(super) fn give_data(cluster: &Cluster, index: usize, key: &str) {
 #[test]
 #[ignore = "slow"]
 fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
-    let mut cluster = prepare(3);
+    let mut cluster = Cluster::prepare(3);
     for index in 0..2 {
         cluster.restart(index);
     }
@@ -60,7 +56,7 @@ fn nodes_wait_for_all_listed_nodes_and_say_for_whom() {
 #[test]
 #[ignore = "slow"]
 fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
-    let mut cluster = Cluster::prepare(node_list(3)).with_tls();
+    let mut cluster = Cluster::prepare(3).with_tls();
     cluster.restart(0);
     let founded: serde_json::Value = serde_json::from_str(&cluster.run(0, "init --json")).unwrap();
     assert!(founded["founded"] == true && founded["node_id"] == 1, "{founded}");
@@ -68,7 +64,7 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
 
     for index in 1..3 {
         cluster.restart(index);
-        await_member(cluster.ports[index]);
+        cluster.nodes[index].await_member();
     }
     cluster.await_well(0);
     cluster.await_answer(1, "set lock first", "OK");
@@ -99,7 +95,7 @@ fn the_founder_of_a_tls_cluster_with_users_returns_empty_and_founds_no_other() {
 /// Regression: a node that rejected the caller counted as unreachable, and a second cluster arose.
 #[test]
 fn init_is_refused_while_a_listed_node_rejects_the_credential() {
-    let mut cluster = Cluster::prepare(node_list(2)).with_tls();
+    let mut cluster = Cluster::prepare(2).with_tls();
     cluster.restart(0);
 
     let with_tls = fs::read_to_string(cluster.settings(1)).unwrap();
@@ -117,7 +113,7 @@ fn init_is_refused_while_a_listed_node_rejects_the_credential() {
 #[test]
 #[ignore = "slow"]
 fn only_one_founder_may_have_data() {
-    let mut cluster = prepare(3);
+    let mut cluster = Cluster::prepare(3);
     give_data(&cluster, 1, "kept");
     give_data(&cluster, 2, "other");
     for index in 0..3 {

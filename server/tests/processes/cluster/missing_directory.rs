@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{assert_has, await_file};
 
 /// Regression: the node reopened itself on a new directory and served an empty database.

@@ -3,7 +3,6 @@
 mod backups;
 mod fencing;
 mod formation;
-pub(crate) mod harness;
 mod joining;
 mod missing_directory;
 mod modes;

@@ -1,6 +1,6 @@
 //! The replication modes. `server/tests/simulated/scripts/chain.txt` tests a longer chain.
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{assert_exit, await_answer};
 
 #[test]

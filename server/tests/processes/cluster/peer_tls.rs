@@ -4,13 +4,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::thread;
 
-use super::harness::{Cluster, await_member, node_list};
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::process::{assert_has, await_answer, own_port, succeed};
 
 /// Prepares nodes that have a secret, and certificates that they do not use yet.
 fn prepare(count: usize) -> Cluster {
-    let cluster = Cluster::prepare(node_list(count));
+    let cluster = Cluster::prepare(count);
     let secret = cluster.dir.0.join("secret");
     fs::write(&secret, "the secret of this cluster").unwrap();
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
@@ -74,7 +74,7 @@ fn tls_is_turned_on_and_off_node_by_node_and_no_write_fails() {
     cluster.configure(proxy, &format!("forward-port = {}\nproxy-only = true", ports[proxy]));
     configure(&cluster, proxy, Some("accept"));
     cluster.restart(proxy);
-    await_member(cluster.ports[proxy]);
+    cluster.nodes[proxy].await_member();
     cluster.await_well(proxy);
 
     let mut count = 0;
@@ -114,7 +114,7 @@ fn both_sides_explain_a_skipped_round() {
 
 #[test]
 fn a_public_peer_port_that_accepts_plain_connections_needs_a_secret() {
-    let cluster = Cluster::prepare(node_list(1)).with_tls();
+    let cluster = Cluster::prepare(1).with_tls();
     cluster.configure(0, "cluster-tls-stage = \"dial\"");
     cluster.configure(0, &format!("peer-listen = \"0.0.0.0:{}\"", own_port()));
     assert_has(cluster.refused_start(0), "set cluster-secret-file");

@@ -2,8 +2,8 @@
 
 use std::net::TcpListener;
 
-use super::harness::{Cluster, node_list};
 use super::joining::give_data;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, own_port};
 use crate::common::relay::{pass_through, relay};
@@ -27,7 +27,7 @@ fn init_is_neither_advised_nor_allowed_beside_a_running_server() {
 
 #[test]
 fn init_is_not_advised_while_a_waiting_node_has_data() {
-    let mut cluster = Cluster::prepare(node_list(3));
+    let mut cluster = Cluster::prepare(3);
     give_data(&cluster, 1, "tide");
     for index in 0..2 {
         cluster.restart(index);
@@ -39,7 +39,7 @@ fn init_is_not_advised_while_a_waiting_node_has_data() {
 
 #[test]
 fn the_status_says_why_a_node_with_another_cluster_name_is_down() {
-    let mut cluster = Cluster::prepare(node_list(3)).found();
+    let mut cluster = Cluster::prepare(3).found();
     cluster.configure(2, "cluster-name = 'other'");
     cluster.restart(2);
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{await_answer, await_true};
 
 #[test]

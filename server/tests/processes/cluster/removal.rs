@@ -1,6 +1,6 @@
 //! `cluster remove`, also with the wrong node.
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{assert_exit, assert_has, await_answer, await_true};
 
 /// Starts three nodes, and kills the last once all is well.

@@ -3,7 +3,7 @@
 use redis::Commands;
 use redis::sentinel::{SentinelClient, SentinelServerType};
 
-use super::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::{PATIENCE, own_port};
 
 /// Writes ten more members through whichever node the sentinels name, reconnecting after errors.

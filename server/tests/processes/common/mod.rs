@@ -2,6 +2,7 @@
 
 pub(crate) mod balancer;
 pub(crate) mod client;
+pub(crate) mod cluster;
 pub(crate) mod directory;
 pub(crate) mod in_process;
 pub(crate) mod node;

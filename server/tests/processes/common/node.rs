@@ -1,14 +1,19 @@
-//! One server process, which can be killed and restarted with the same port and directory.
+//! A [`Server`] of the harness in a temporary directory, with shorthands that panic on errors.
 
+use std::borrow::{Borrow, BorrowMut};
+use std::ops::{Deref, DerefMut};
 use std::process::Command;
 
 use rustix::process::Signal;
-use strandline_cluster_fuzzer::ServerProcess;
+use strandline_cluster_fuzzer::{Server, ServerProcess};
+use strandline_redis::encoding::slot::slot_of;
+use tempfile::TempDir;
 
 use super::client::Client;
 use super::directory::Directory;
 use super::process::{
-    await_answer, await_true, clean_command, own_port, run, send_signal, serve, strandline,
+    PATIENCE, await_answer, await_true, clean_command, launcher, own_port, run, send_signal,
+    strandline,
 };
 
 /// The data directory, and timeouts that suit a loaded machine.
@@ -19,22 +24,32 @@ const CLUSTER_FLAGS: &str =
 /// A server that is killed on drop. It runs in the parent of its data directory, so flags can name
 /// files there by relative paths.
 pub(crate) struct Node {
+    // Fields are dropped in this order, so the process ends before its directory is removed.
+    server: Server,
     pub(crate) dir: Directory,
-    pub(crate) port: u16,
-    /// This is 0 on a standalone server.
-    pub(crate) peer_port: u16,
+    _log_dir: TempDir,
     /// The password with which [`client`](Self::client) logs in.
     password: Option<&'static str>,
-    flags: String,
     /// The flags that [`restart_with`](Self::restart_with) keeps.
     fixed_flags: &'static str,
-    process: Option<ServerProcess>,
 }
 
 impl Node {
-    /// Returns a node that has not been started yet.
-    pub(crate) fn new(dir: Directory, port: u16, flags: String, fixed_flags: &'static str) -> Self {
-        Self { dir, port, peer_port: 0, password: None, flags, fixed_flags, process: None }
+    /// Returns a node that has not been started yet. A standalone server has the peer port 0.
+    pub(crate) fn new(
+        dir: Directory,
+        port: u16,
+        peer_port: u16,
+        flags: &str,
+        fixed_flags: &'static str,
+    ) -> Self {
+        let log_dir = tempfile::tempdir().unwrap();
+        let launcher = launcher(&dir, log_dir.path()).into();
+        let server = Server::new(launcher, dir.0.clone(), ([127, 0, 0, 1], port).into(), peer_port);
+
+        let mut node = Self { server, dir, _log_dir: log_dir, password: None, fixed_flags };
+        node.set_flags(flags);
+        node
     }
 
     /// Starts a standalone server with the space-separated `flags`.
@@ -49,8 +64,8 @@ impl Node {
         adjust: impl FnOnce(&mut Command),
     ) -> Self {
         let port = own_port();
-        let mut node = Self::new(dir, port, format!("--port {port} {flags}"), SERVER_FLAGS);
-        node.launch(adjust);
+        let mut node = Self::new(dir, port, 0, &format!("--port {port} {flags}"), SERVER_FLAGS);
+        node.server.start_with(adjust).unwrap();
         node
     }
 
@@ -73,6 +88,13 @@ impl Node {
         })
     }
 
+    /// Starts a node that has all slots.
+    pub(crate) fn sole_master(flags: &str) -> Self {
+        let node = Self::sharded(flags);
+        node.run("cluster addslotsrange 0 16383");
+        node
+    }
+
     /// Starts a node whose flags depend on its directory, its port and its peer port.
     pub(crate) fn start_with(flags: impl FnOnce(&Directory, u16, u16) -> String) -> Self {
         Self::start_in(Directory::new(), flags)
@@ -81,58 +103,49 @@ impl Node {
     fn start_in(dir: Directory, flags: impl FnOnce(&Directory, u16, u16) -> String) -> Self {
         let [port, peer_port] = [own_port(), own_port()];
         let flags = flags(&dir, port, peer_port);
-        let mut node = Self::new(dir, port, flags, CLUSTER_FLAGS);
-        node.peer_port = peer_port;
+        let mut node = Self::new(dir, port, peer_port, &flags, CLUSTER_FLAGS);
         node.restart();
         node
     }
 
     /// Takes over a process that the test has started in its own way.
     pub(crate) fn adopt(dir: Directory, command: &mut Command) -> Self {
-        let mut node = Self::new(dir, 0, String::new(), "");
-        node.process = Some(ServerProcess::adopt(command.spawn().unwrap()));
+        let mut node = Self::new(dir, 0, 0, "", "");
+        node.server.adopt(ServerProcess::adopt(command.spawn().unwrap()));
         node
     }
 
-    fn launch(&mut self, adjust: impl FnOnce(&mut Command)) {
-        let flags = format!("{} {}", self.flags, self.fixed_flags);
-        self.process = Some(serve(|command| {
-            adjust(command.current_dir(self.dir.sibling("")).args(flags.split_whitespace()));
-        }));
+    fn set_flags(&mut self, flags: &str) {
+        let flags = format!("{flags} {}", self.fixed_flags);
+        self.server.flags = flags.split_whitespace().map(Into::into).collect();
     }
 
     /// Kills the node if it runs, and starts it again.
     pub(crate) fn restart(&mut self) {
         self.kill();
-        self.launch(|_| {});
-    }
-
-    /// Makes a node of a `Cluster` refuse requests as early as those of users do, from its next start.
-    pub(crate) fn use_default_write_timeout(&mut self) {
-        // The default would grow with the long election timeout of the tests.
-        self.fixed_flags = "--write-timeout-ms 900";
+        self.server.start().unwrap();
     }
 
     /// Like `restart`, with other flags.
     pub(crate) fn restart_with(&mut self, flags: &str) {
-        self.flags = flags.to_owned();
+        self.set_flags(flags);
         self.restart();
     }
 
     /// Like `restart`, as if the disk had been replaced.
     pub(crate) fn wipe(&mut self) {
         self.kill();
-        std::fs::remove_dir_all(&self.dir.0).unwrap();
+        self.server.remove_data().unwrap();
         self.restart();
     }
 
     /// Kills the node with SIGKILL.
     pub(crate) fn kill(&mut self) {
-        self.process = None;
+        self.server.stop();
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.process.as_ref().unwrap().id()
+        self.server.process_id().unwrap()
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -144,19 +157,26 @@ impl Node {
         self.signal(Signal::TERM);
     }
 
-    /// Returns whether the node has been started, and not killed since.
-    pub(crate) fn is_started(&self) -> bool {
-        self.process.is_some()
-    }
-
-    pub(crate) fn has_stopped(&mut self) -> bool {
-        self.process.as_mut().is_none_or(|process| process.exit_status().is_some())
-    }
-
     /// Waits for the process to end, and returns whether it has succeeded.
     pub(crate) fn await_exit(&mut self) -> bool {
-        await_true("the exit", || self.has_stopped());
-        self.process.take().unwrap().exit_status().unwrap().success()
+        let mut status = None;
+        await_true("the exit", || {
+            status = self.server.reap();
+            status.is_some()
+        });
+        status.unwrap().success()
+    }
+
+    /// Founds a cluster of one on a node with `join`.
+    #[track_caller]
+    pub(crate) fn init(&self) {
+        self.server.init().unwrap();
+    }
+
+    /// Waits until the node belongs to a cluster.
+    #[track_caller]
+    pub(crate) fn await_member(&self) {
+        self.server.await_member(PATIENCE).unwrap();
     }
 
     /// Returns the host and the port, as `REPLICAOF` takes them.
@@ -204,6 +224,20 @@ impl Node {
         self.await_word("info replication", "master_link_status:up");
     }
 
+    pub(crate) fn meet(&self, other: &Node) -> String {
+        self.ask(&format!("cluster meet {} {}", other.address(), other.peer_port))
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.ask("cluster myid")
+    }
+
+    /// Orders the move of the slot of `key` to this node.
+    pub(crate) fn take_slot_of(&self, key: &str) {
+        let order = format!("cluster setslot {} node {}", slot_of(key.as_bytes()), self.name());
+        self.client().await_answer(&order, "OK");
+    }
+
     /// Runs a subcommand against this node, next to its data directory.
     pub(crate) fn admin(&self, arguments: &str) -> (i32, String) {
         strandline(&self.dir, &format!("{arguments} --node 127.0.0.1:{}", self.port))
@@ -216,10 +250,29 @@ impl Node {
     }
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        // The process must end before its directory is removed.
-        self.kill();
+impl Deref for Node {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        &self.server
+    }
+}
+
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Server {
+        &mut self.server
+    }
+}
+
+impl Borrow<Server> for Node {
+    fn borrow(&self) -> &Server {
+        &self.server
+    }
+}
+
+impl BorrowMut<Server> for Node {
+    fn borrow_mut(&mut self) -> &mut Server {
+        &mut self.server
     }
 }
 

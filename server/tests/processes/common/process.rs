@@ -7,8 +7,8 @@ use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-use strandline_cluster_fuzzer::ServerProcess;
 pub(crate) use strandline_cluster_fuzzer::clean_command;
+use strandline_cluster_fuzzer::{Launcher, ServerProcess};
 use strandline_server::config::Config;
 use tempfile::NamedTempFile;
 
@@ -107,11 +107,12 @@ pub(crate) fn own_port() -> u16 {
     panic!("no port is free");
 }
 
-/// Starts `strandline serve` and waits until it is ready.
-pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> ServerProcess {
-    let log = NamedTempFile::new().unwrap();
-    let spawned = ServerProcess::spawn(binary(), log.path(), |command| {
-        prepare(command);
+/// Returns a launcher for servers that run next to the data directory `dir`, and log to `log_dir`.
+pub(crate) fn launcher(dir: &Directory, log_dir: &Path) -> Launcher {
+    let parent = dir.sibling("");
+    let program = || Ok(binary_path().into());
+    Launcher::new(program, log_dir, PATIENCE, move |command| {
+        command.current_dir(&parent);
 
         // The tests lengthen these settings to bear a loaded machine. An idle one can do without.
         if std::env::var_os("STRANDLINE_TEST_DEFAULT_TIMEOUTS").is_some() {
@@ -119,11 +120,7 @@ pub(crate) fn serve(prepare: impl FnOnce(&mut Command)) -> ServerProcess {
             command.args(["--election-ms", &defaults.election_ms.to_string()]);
             command.args(["--stall-max-ms", &defaults.stall_max_ms.to_string()]);
         }
-    });
-
-    let mut server = spawned.unwrap();
-    server.await_ready(PATIENCE).unwrap();
-    server
+    })
 }
 
 /// Returns the error message of a `serve` that must fail.

@@ -12,8 +12,8 @@ use strandline_client::{Connection, NameCheck, Options, Tls, TlsFiles};
 use strandline_node::platform::clock;
 
 use super::monitoring::get;
-use crate::cluster::harness::{Cluster, node_list};
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{PATIENCE, await_true, copy_directory, own_port, succeed};
@@ -181,7 +181,7 @@ struct Site {
 
 impl Site {
     fn start(is_spread: bool) -> Site {
-        let mut cluster = Cluster::prepare(node_list(3));
+        let mut cluster = Cluster::prepare(3);
         let dir = cluster.dir.0.display().to_string();
         succeed(&format!("cluster certificates --dir {dir}/tls"));
 
@@ -201,7 +201,7 @@ impl Site {
              unixsocket = \"{dir}/socket\""
         );
         cluster.configure(TARGET, &lines);
-        cluster.nodes[TARGET].use_default_write_timeout();
+        cluster.use_default_write_timeout(TARGET);
 
         let client = cluster.ports[TARGET];
         let tls = tls_ports[TARGET];

@@ -32,7 +32,7 @@ fn credentials_in_a_url_are_refused_and_not_logged() {
 #[test]
 #[cfg(feature = "lua")]
 fn the_leader_names_the_user_of_a_forwarded_script() {
-    let cluster = crate::cluster::harness::Cluster::start_with(3, |_| "logfile = \"log\"");
+    let cluster = crate::common::cluster::Cluster::start_with(3, |_| "logfile = \"log\"");
     let leader = cluster.leader();
     let mut client = cluster.client((leader + 1) % 3);
     client.await_answer("acl setuser ann on nopass +@all", "OK");

@@ -1,7 +1,7 @@
 //! The limits on the memory that clients can make the server hold.
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{await_true, own_port};
 

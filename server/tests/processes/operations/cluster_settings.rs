@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::cluster::harness::{Cluster, await_member, node_list};
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::process::{
     assert_has, await_file, await_true, clean_command, own_port, run, succeed,
 };
@@ -19,7 +19,7 @@ struct Fronted {
 impl Fronted {
     /// Starts a node for each item of `own`, which has further lines for its file.
     fn start(common: &'static str, own: &[&str]) -> Self {
-        let cluster = Cluster::prepare(node_list(own.len()));
+        let cluster = Cluster::prepare(own.len());
         let mut this = Self { cluster, forwards: Vec::new(), common };
         for lines in own {
             this.configure_next(lines);
@@ -42,7 +42,7 @@ impl Fronted {
         let index = self.cluster.prepare_another();
         self.configure_next("proxy-only = true");
         self.cluster.restart(index);
-        await_member(self.cluster.ports[index]);
+        self.cluster.nodes[index].await_member();
     }
 
     fn client(&self, index: usize) -> Client {
@@ -139,7 +139,7 @@ fn a_node_that_was_down_does_not_serve_without_the_password(front: &mut Fronted)
         front.cluster.kill(index);
     }
 
-    front.cluster.nodes[1].use_default_write_timeout();
+    front.cluster.use_default_write_timeout(1);
     front.cluster.restart(1);
     let mut impatient = front.cluster.client(1);
     for line in [

@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::monitoring::{assert_documented, get};
-use crate::cluster::harness::{Cluster, await_member};
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, assert_has, await_answer, await_true, own_port};
 
@@ -109,7 +109,7 @@ fn a_node_without_the_home_describes_the_whole_spread_cluster() {
     let new = cluster.prepare_another();
     cluster.configure(new, &settings(new));
     cluster.restart(new);
-    await_member(cluster.ports[new]);
+    cluster.nodes[new].await_member();
     cluster.run(new, "spread sess:");
     await_answer("readiness", || Some(get(https[new], "/readyz", "").1), |page| page == "ok\n");
 

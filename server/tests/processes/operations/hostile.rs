@@ -3,8 +3,8 @@
 
 use strandline_redis::commands::{SERVER_ARGS_MAX, table};
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_has, await_file};
 

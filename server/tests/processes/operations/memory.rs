@@ -3,8 +3,8 @@
 use std::io::{BufRead, Read, Write};
 
 use super::buffers::start_with_proxy;
-use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, own_port};
 

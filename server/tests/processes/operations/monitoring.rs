@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::cluster::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cluster::harness::Cluster;
+use crate::common::cluster::Cluster;
 use crate::common::process::strandline;
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::io::BufRead;
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::{Client, encode};
+use crate::common::cluster::Cluster;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{await_true, clean_command, is_available, run};
@@ -135,7 +135,7 @@ fn an_early_login_ends_with_default_off_even_after_a_failed_setuser() {
         cluster.kill(index);
     }
 
-    cluster.nodes[2].use_default_write_timeout();
+    cluster.use_default_write_timeout(2);
     cluster.restart(2);
     let (mut idle, mut changer) = (cluster.client(2), cluster.client(2));
     assert_eq!(idle.ask("ping"), "PONG");

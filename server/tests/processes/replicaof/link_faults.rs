@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{PATIENCE, await_true, own_port, serve};
+use crate::common::process::{PATIENCE, await_true, own_port};
 use crate::common::relay::{pass_through, relay};
 
 /// A proxy that injects one fault into each of its first connections.
@@ -100,10 +100,11 @@ fn a_closed_log_pipe_does_not_stop_replication() {
     let (dir, port, primary) = (Directory::new(), own_port(), own_port());
     let (reads, log) = io::pipe().unwrap();
     drop(reads);
-    let _server = serve(|command| {
-        command.args(["--listen", &format!("127.0.0.1:{port}"), "--dir"]).arg(&dir.0);
+    let mut server = Node::new(dir, port, 0, &format!("--listen 127.0.0.1:{port}"), "--dir data");
+    let started = server.start_with(|command| {
         command.stderr(log);
     });
+    started.unwrap();
     let mut client = Client::connect(port).unwrap();
     assert!(client.ask(&format!("replicaof 127.0.0.1 {primary}")).starts_with("OK"));
     client.await_word("info replication", "refused");

@@ -6,8 +6,8 @@ mod pubsub;
 mod tracking;
 mod transactions;
 
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::transcript;
 

@@ -1,8 +1,8 @@
 //! Pipelines that mix reads, writes, transactions and scripts, and their statistics.
 
 use super::{Ports, everywhere, standalone};
-use crate::cluster::harness::Cluster;
 use crate::common::client::Client;
+use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 
 const INCREMENT: &str = r#"eval "return redis.call('incr', 'n')" 0"#;

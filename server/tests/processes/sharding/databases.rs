@@ -1,6 +1,6 @@
 //! Clusters whose nodes are listed in their settings, and named databases.
 
-use crate::cluster::harness::Cluster;
+use crate::common::cluster::{Cluster, three_nodes};
 use crate::common::node::Node;
 use crate::common::process::{assert_has, await_answer, await_true};
 
@@ -46,7 +46,7 @@ fn other_nodes_count_all_the_subscriptions_that_a_node_accepts() {
 #[ignore = "slow"]
 fn idle_groups_give_up_their_threads_and_still_serve_and_elect() {
     const DATABASES: usize = 6;
-    let mut nodes = super::harness::three_nodes();
+    let mut nodes = three_nodes();
     let threads =
         |node: &Node| std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap().count();
     let write_to_all = |nodes: &[Node], value: usize| {

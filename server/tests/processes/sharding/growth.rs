@@ -5,8 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::harness::three_nodes;
-use crate::cluster::harness::await_member;
+use crate::common::cluster::three_nodes;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{assert_has, refused_start};
@@ -62,7 +61,7 @@ fn a_single_server_grows_into_a_cluster_and_gets_a_new_secret() {
              --cluster-other-secret-file {old}"
         )
     });
-    await_member(second.port);
+    second.await_member();
     second.client().await_answer("get key", "value");
     second.client().await_answer("auth app word", "OK");
 }

@@ -2,7 +2,6 @@
 
 mod databases;
 mod growth;
-pub(crate) mod harness;
 mod lanes;
 mod moves;
 mod protocol;

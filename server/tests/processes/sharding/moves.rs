@@ -7,10 +7,9 @@ use redis::cluster::{ClusterClient, ClusterConnection};
 use serde_json::Value;
 use strandline_redis::encoding::slot::slot_of;
 
-use super::harness::three_nodes;
-use crate::cluster::harness::{await_member, node_list};
+use crate::common::cluster::{Cluster, three_nodes};
 use crate::common::node::Node;
-use crate::common::process::{PATIENCE, assert_exit, assert_has, await_answer, own_port};
+use crate::common::process::{PATIENCE, assert_exit, assert_has, await_answer};
 
 /// For each data type, a command that writes `#` to the new key `@`, and one that reads it.
 const TYPES: [(&str, &str); 6] = [
@@ -181,17 +180,11 @@ fn a_move_ends_by_itself_after_a_crash_or_when_it_is_cancelled() {
 #[ignore = "slow"]
 fn a_cluster_grows_and_shrinks_under_load() {
     const KEYS: usize = 3000;
-    let (ports, list) = node_list(3);
-    let start = |port: u16, flags: &str| {
-        let flags = format!("--port {port} --cluster-enabled yes --join {list} {flags}");
-        let mut node = Node::start_with(|_, _, _| flags);
-        node.port = port;
-        node
-    };
-    let nodes: Vec<Node> = ports.iter().map(|port| start(*port, "")).collect();
-    for port in ports.iter().copied() {
-        await_member(port);
-    }
+    const SETTINGS: &str = "cluster-enabled = true\nelection-ms = 1000";
+    let mut cluster = Cluster::launch(3, |_| SETTINGS);
+    let added = cluster.prepare_another();
+    cluster.configure(added, SETTINGS);
+    let (new, nodes) = cluster.nodes.split_last_mut().unwrap();
     for node in &nodes[..3] {
         node.client().await_word("cluster info", "cluster_state:ok");
     }
@@ -199,11 +192,10 @@ fn a_cluster_grows_and_shrinks_under_load() {
     ask_owners(&nodes[..3], KEYS, |number| format!("set old{number} {number}"));
 
     let seconds = PATIENCE.as_secs();
-    let mut added = None;
     under_load(connect(&nodes[..3]), "new", || {
         // The node outlives its removal, and redirects the client until that has the new slots.
-        let new = added.insert(start(own_port(), &format!("--cluster-port {}", own_port())));
-        await_member(new.port);
+        new.restart();
+        new.await_member();
         new.client().await_answer("member progress 4", "");
         let keys = |status: &Value| -> Vec<u64> {
             status["groups"]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use redis::cluster::ClusterClient;
 
-use super::harness::three_nodes;
+use crate::common::cluster::three_nodes;
 use crate::common::node::Node;
 use crate::common::process::await_answer;
 use crate::transcript;

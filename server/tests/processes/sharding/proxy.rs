@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener};
 
-use super::harness::three_nodes;
 use crate::common::client::Client;
+use crate::common::cluster::three_nodes;
 use crate::common::node::Node;
 use crate::common::process::{assert_has, own_port};
 use crate::transcript;

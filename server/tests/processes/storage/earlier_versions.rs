@@ -14,7 +14,7 @@ use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, Formats,
 };
 
-use crate::cluster::harness::{Cluster, node_list};
+use crate::common::cluster::Cluster;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
@@ -172,7 +172,7 @@ fn check_spread(cluster: Cluster) {
 #[test]
 fn the_directories_of_a_spread_cluster_are_opened() {
     for archive in archives(SPREAD_CLUSTER) {
-        let cluster = Cluster::prepare(node_list(3));
+        let cluster = Cluster::prepare(3);
         let nodes = cluster.dir.sibling("nodes");
         unpack(&archive, &nodes);
         for index in 0..3 {
@@ -186,7 +186,7 @@ fn the_directories_of_a_spread_cluster_are_opened() {
 #[test]
 fn the_backup_of_a_spread_cluster_is_restored() {
     for archive in archives(SPREAD_BACKUP) {
-        let cluster = Cluster::prepare(node_list(3));
+        let cluster = Cluster::prepare(3);
         let backups = cluster.dir.sibling("backups");
         unpack(&archive, &backups);
         succeed(&format!("restore {} {}", backups.display(), cluster.data(0).display()));
@@ -241,8 +241,7 @@ fn pack(dir: &Path, archive: &Path) {
 }
 
 fn write_spread_cluster(version: &Path) {
-    let list = [0, 1, 2].map(|at| format!("127.0.0.1:{}@{}", KEPT_PORTS[at], KEPT_PEER_PORTS[at]));
-    let mut cluster = Cluster::prepare((KEPT_PORTS.into(), list.join(","))).found();
+    let mut cluster = Cluster::prepare_at(KEPT_PORTS.into_iter().zip(KEPT_PEER_PORTS)).found();
     cluster.await_well(0);
     write(&cluster.nodes[0], "table");
     cluster.run(0, "spread table: --trial 0");

@@ -1,38 +1,24 @@
-//! A cluster of processes with the same `join` setting, whose nodes can be killed, paused and
-//! restarted.
+//! A cluster of the harness whose nodes have configuration files, with shorthands that panic on
+//! errors.
 
 use std::fs;
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use strandline_cluster_fuzzer as harness;
 
-use crate::common::client::Client;
-use crate::common::directory::Directory;
-use crate::common::node::Node;
-use crate::common::process::{
-    PATIENCE, assert_exit, await_answer, await_true, own_port, refused_start, succeed,
-};
+use super::client::Client;
+use super::directory::Directory;
+use super::node::Node;
+use super::process::{PATIENCE, assert_exit, await_answer, await_true, own_port, refused_start};
 
-/// Reserves ports for `count` nodes. Returns the client ports and the `join` setting.
-pub(crate) fn node_list(count: usize) -> (Vec<u16>, String) {
-    let ports: Vec<u16> = (0..count).map(|_| own_port()).collect();
-    let entry = |port| format!("127.0.0.1:{port}@{}", own_port());
-    let list = ports.iter().map(entry).collect::<Vec<_>>().join(",");
-    (ports, list)
-}
-
-/// Waits until the node at `port` belongs to a cluster.
-pub(crate) fn await_member(port: u16) {
-    let status = || Some(Client::connect(port)?.ask("status"));
-    await_answer("a cluster map", status, |json| {
-        serde_json::from_str::<Value>(json).is_ok_and(|status| status["map_version"].is_u64())
-    });
-}
+const CONFIG_FLAG: &str = "--config node.toml";
 
 /// A running cluster. A node's index is its ID minus one.
 pub(crate) struct Cluster {
-    pub(crate) nodes: Vec<Node>,
+    servers: harness::Cluster<Node>,
     pub(crate) ports: Vec<u16>,
     /// A directory for the certificates and for the files of a test.
     pub(crate) dir: Directory,
@@ -48,7 +34,7 @@ impl Cluster {
 
     /// Like `start`, with TLS between the nodes.
     pub(crate) fn start_with_tls(count: usize) -> Self {
-        let cluster = Self::prepare(node_list(count)).with_tls().found();
+        let cluster = Self::prepare(count).with_tls().found();
         cluster.leader();
         cluster
     }
@@ -62,71 +48,70 @@ impl Cluster {
 
     /// Like `start_with`, without waiting for a leader.
     pub(crate) fn launch<S: AsRef<str>>(count: usize, settings: impl Fn(usize) -> S) -> Self {
-        let cluster = Self::prepare(node_list(count));
+        let cluster = Self::prepare(count);
         for index in 0..count {
             cluster.configure(index, settings(index).as_ref());
         }
         cluster.found()
     }
 
-    /// Writes the configuration files for the result of [`node_list`], but starts no node.
-    pub(crate) fn prepare((ports, list): (Vec<u16>, String)) -> Self {
+    /// Writes the configuration files, but starts no node.
+    pub(crate) fn prepare(count: usize) -> Self {
+        Self::prepare_at((0..count).map(|_| (own_port(), own_port())))
+    }
+
+    /// Like `prepare`, with the client port and the peer port of each node.
+    pub(crate) fn prepare_at(ports: impl Iterator<Item = (u16, u16)>) -> Self {
         let dir = Directory::new();
         fs::create_dir(&dir.0).unwrap();
+        let nodes: Vec<Node> = ports.map(|(port, peer_port)| new_node(port, peer_port)).collect();
+        let ports = nodes.iter().map(|node| node.port).collect();
+        let servers = harness::Cluster { nodes };
 
         // These keep a loaded machine from causing elections.
+        let list = servers.join_list();
         let common = format!("join = \"{list}\"\nelection-ms = 600\nstall-max-ms = 0\n");
-        let mut cluster = Self { nodes: Vec::new(), ports: Vec::new(), dir, common };
-        for port in ports {
-            cluster.push(port);
+        let cluster = Self { servers, ports, dir, common };
+        for index in 0..cluster.nodes.len() {
+            cluster.configure(index, &cluster.common);
         }
         cluster
     }
 
     /// Gives the prepared nodes certificates for TLS between them.
     pub(crate) fn with_tls(mut self) -> Self {
-        let tls = self.dir.0.join("certificates").display().to_string();
-        succeed(&format!("cluster certificates --dir {tls}"));
-
-        let files = [("cert", "node.pem"), ("key", "node.key"), ("ca", "authority.pem")];
-        let lines = files.map(|(name, file)| format!("cluster-tls-{name} = \"{tls}/{file}\"\n"));
+        let files = self.create_certificates(&self.dir.0.join("certificates"), None).unwrap();
+        let lines = files.map(|(name, file)| format!("{name} = {file:?}\n")).concat();
         for index in 0..self.nodes.len() {
-            self.configure(index, &lines.concat());
+            self.configure(index, &lines);
         }
-        self.common += &lines.concat();
+        self.common += &lines;
         self
     }
 
     /// Starts the prepared nodes, and waits until all of them are members.
     pub(crate) fn found(mut self) -> Self {
-        for node in &mut self.nodes {
-            node.restart();
-        }
-        if let [only] = &self.nodes[..] {
-            only.init();
-        }
-        for port in self.ports.iter().copied() {
-            await_member(port);
-        }
+        self.servers.start().unwrap();
+        self.servers.form(PATIENCE).unwrap();
         self
     }
 
     /// Prepares another node with the same `join` setting, which does not list it. Returns its index.
     pub(crate) fn prepare_another(&mut self) -> usize {
-        let index = self.push(own_port());
-        self.configure(index, &format!("cluster-port = {}", own_port()));
+        let [port, peer_port] = [own_port(), own_port()];
+        self.nodes.push(new_node(port, peer_port));
+        self.ports.push(port);
+
+        let index = self.nodes.len() - 1;
+        self.configure(index, &format!("{}cluster-port = {peer_port}", self.common));
         index
     }
 
-    fn push(&mut self, port: u16) -> usize {
-        let dir = Directory::new();
-        let text = format!("dir = {:?}\nlisten = \"127.0.0.1:{port}\"\n{}", dir.0, self.common);
-        fs::write(dir.sibling("node.toml"), text).unwrap();
-
-        let flags = "--config node.toml".to_owned();
-        self.nodes.push(Node::new(dir, port, flags, "--write-timeout-ms 20000"));
-        self.ports.push(port);
-        self.nodes.len() - 1
+    /// Makes a node refuse requests as early as those of users do, from its next start.
+    pub(crate) fn use_default_write_timeout(&mut self, index: usize) {
+        // The default would grow with the long election timeout of the tests.
+        let flags = format!("{CONFIG_FLAG} --write-timeout-ms 900");
+        self.nodes[index].flags = flags.split(' ').map(Into::into).collect();
     }
 
     /// Adds lines to a node's configuration file, in place of earlier lines for the same settings.
@@ -150,8 +135,7 @@ impl Cluster {
 
     /// Returns the peer address of a node in the list, by which other nodes name it while they wait.
     pub(crate) fn peer_address(&self, index: usize) -> String {
-        let (_, rest) = self.common.split_once(&format!(":{}@", self.ports[index])).unwrap();
-        format!("127.0.0.1:{}", rest.split([',', '"']).next().unwrap())
+        format!("127.0.0.1:{}", self.nodes[index].peer_port)
     }
 
     /// Returns the path of a node's data directory.
@@ -227,7 +211,7 @@ impl Cluster {
     /// Waits until all running nodes have finished recovery and agree on a leader. Before that, an
     /// election may need every node.
     pub(crate) fn leader(&self) -> usize {
-        let is_started = |index: &usize| self.nodes[*index].is_started();
+        let is_started = |index: &usize| self.nodes[*index].process_id().is_some();
         let indexes: Vec<usize> = (0..self.nodes.len()).filter(is_started).collect();
         for index in &indexes {
             self.nodes[*index].await_word("info replication", "recovery_status:normal");
@@ -252,4 +236,53 @@ impl Cluster {
         let id = text.lines().find_map(|line| line.strip_prefix("leader_id:"))?;
         id.trim().parse::<usize>().ok()?.checked_sub(1)
     }
+}
+
+impl Deref for Cluster {
+    type Target = harness::Cluster<Node>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.servers
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.servers
+    }
+}
+
+/// Returns a node whose configuration file has only its directory and its client address.
+fn new_node(port: u16, peer_port: u16) -> Node {
+    let dir = Directory::new();
+    let text = format!("dir = {:?}\nlisten = \"127.0.0.1:{port}\"\n", dir.0);
+    fs::write(dir.sibling("node.toml"), text).unwrap();
+    Node::new(dir, port, peer_port, CONFIG_FLAG, "--write-timeout-ms 20000")
+}
+
+/// Forms a cluster as `redis-cli --cluster create` does. The keys `b`, `c` and `a` belong to the
+/// first, second and third node.
+pub(crate) fn three_nodes() -> [Node; 3] {
+    three_nodes_with(["", "", ""])
+}
+
+/// Like [`three_nodes`], with flags for each node.
+pub(crate) fn three_nodes_with(flags: [&str; 3]) -> [Node; 3] {
+    let mut flags = flags.into_iter();
+    let nodes = ["0 5460", "5461 10922", "10923 16383"].map(|slots| {
+        let node = Node::sharded(flags.next().unwrap());
+        node.run(&format!("cluster addslotsrange {slots}"));
+        node
+    });
+    for node in &nodes[1..] {
+        assert_eq!(node.meet(&nodes[0]), "OK");
+    }
+    for (node, key) in nodes.iter().zip(["b", "c", "a"]) {
+        node.client().await_answer(&format!("del {key}"), "0");
+    }
+    for node in &nodes {
+        node.client().await_word("cluster info", "cluster_state:ok");
+        node.client().await_word("cluster info", "cluster_size:3");
+    }
+    nodes
 }
