@@ -2,22 +2,22 @@
 //!
 //! A store owns no threads. It owns a few [`Job`]s, each of which is a function that the pool calls
 //! repeatedly. One call is a *slice*: it does a piece of work, and returns a `Next` that says when
-//! to call it again. Each job belongs to a *lane*, which is a class of work such as flushes or
-//! compactions. Outside [`Lane::Dedicated`], slices are short.
+//! to call it again. Each job belongs to a *class*, which is a kind of work such as flushes or
+//! compactions. Outside [`JobClass::Dedicated`], slices are short.
 //!
 //! ```text
-//!            wake, or its timer         a thread of its lane is free
+//!            wake, or its timer         a thread of its class is free
 //!   asleep ---------------------> ready ----------------------------> running
 //!      ^                            ^                                    |
 //!      +----------------------------+------------ Next ------------------+
 //! ```
 //!
-//! Each [`Lane`] has its own queue and its own limit on running slices, so a flush never waits
-//! behind a compaction. Within a lane, the jobs take turns slice by slice.
+//! Each [`JobClass`] has its own queue and its own limit on running slices, so a flush never waits
+//! behind a compaction. Within a class, the jobs take turns slice by slice.
 //!
-//! A slice can block for ever on a disk that hangs. After a timeout (`Lane::patience`) it therefore
-//! stops counting against its lane's limit, and another thread serves the other jobs. A job runs on
-//! one thread at a time, so the number of jobs bounds the number of threads.
+//! A slice can block for ever on a disk that hangs. After a timeout (`JobClass::patience`) it
+//! therefore stops counting against its class's limit, and another thread serves the other jobs. A
+//! job runs on one thread at a time, so the number of jobs bounds the number of threads.
 //!
 //! Worker threads start on demand and exit when they have been idle. One more thread fires the
 //! timers and starts the workers. It runs while any job exists.
@@ -41,9 +41,9 @@ const STACK_LEN: usize = 16 << 20;
 /// A longer delay is shortened to this, so that adding it to the clock cannot overflow.
 const DELAY_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A kind of background work. Free threads serve the lanes in this order.
+/// A kind of background work. Free threads serve the classes in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub enum JobClass {
     /// The periodic timer ticks of idle Raft replicas. They are many and short, so one thread runs
     /// them in turn.
     Tick,
@@ -59,32 +59,38 @@ pub enum Lane {
     Compaction,
 }
 
-const LANES: [Lane; 6] =
-    [Lane::Tick, Lane::Dedicated, Lane::Commit, Lane::Log, Lane::Flush, Lane::Compaction];
+const CLASSES: [JobClass; 6] = [
+    JobClass::Tick,
+    JobClass::Dedicated,
+    JobClass::Commit,
+    JobClass::Log,
+    JobClass::Flush,
+    JobClass::Compaction,
+];
 
-impl Lane {
-    /// Returns how many slices of this lane run at a time, which depends on the number of cores.
+impl JobClass {
+    /// Returns how many slices of this class run at a time, which depends on the number of cores.
     pub fn width(self) -> usize {
         static CORES: OnceLock<usize> = OnceLock::new();
         let cores =
             *CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
 
         match self {
-            Lane::Tick => 1,
-            Lane::Dedicated => usize::MAX,
+            JobClass::Tick => 1,
+            JobClass::Dedicated => usize::MAX,
             // These threads mostly wait for the disk, which serves many fsyncs at once.
-            Lane::Commit => cores.max(16),
-            // Each of these lanes leaves half of the cores to the foreground.
-            Lane::Log | Lane::Flush | Lane::Compaction => (cores / 2).max(2),
+            JobClass::Commit => cores.max(16),
+            // Each of these classes leaves half of the cores to the foreground.
+            JobClass::Log | JobClass::Flush | JobClass::Compaction => (cores / 2).max(2),
         }
     }
 
     /// Returns how long a slice may run before it counts as stuck.
     fn patience(self) -> Duration {
         match self {
-            Lane::Tick | Lane::Dedicated => Duration::from_millis(10),
-            Lane::Commit | Lane::Log => Duration::from_millis(100),
-            Lane::Flush | Lane::Compaction => Duration::from_secs(1),
+            JobClass::Tick | JobClass::Dedicated => Duration::from_millis(10),
+            JobClass::Commit | JobClass::Log => Duration::from_millis(100),
+            JobClass::Flush | JobClass::Compaction => Duration::from_secs(1),
         }
     }
 }
@@ -92,7 +98,7 @@ impl Lane {
 /// When a job runs again. A [wake-up](Job::wake) ends any wait early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// After the other jobs of its lane that are ready.
+    /// After the other jobs of its class that are ready.
     Now,
     /// After this time.
     After(Duration),
@@ -114,8 +120,8 @@ impl Job {
     /// # Errors
     ///
     /// [`Error::Io`](crate::Error::Io) if the pool's first thread cannot be started.
-    pub fn new(lane: Lane, slice: impl FnMut() -> Next + Send + 'static) -> Result<Job> {
-        Pool::of_process().add(lane, Box::new(slice))
+    pub fn new(class: JobClass, slice: impl FnMut() -> Next + Send + 'static) -> Result<Job> {
+        Pool::of_process().add(class, Box::new(slice))
     }
 
     /// Makes sure that a slice starts after this call. Repeated calls before then take no lock.
@@ -129,13 +135,13 @@ impl Job {
         self.pool.dispatch(&mut state, Instant::now());
     }
 
-    /// Returns whether other jobs of this job's lane are waiting for a thread.
-    pub fn is_lane_crowded(&self) -> bool {
+    /// Returns whether other jobs of this job's class are waiting for a thread.
+    pub fn is_class_crowded(&self) -> bool {
         let state = self.pool.lock();
-        let lane = state.jobs.get(&self.id).map(|entry| entry.lane);
-        lane.is_some_and(|lane| {
-            let queue = &state.queues[lane as usize];
-            !queue.ready.is_empty() && queue.running.len() >= lane.width()
+        let class = state.jobs.get(&self.id).map(|entry| entry.class);
+        class.is_some_and(|class| {
+            let queue = &state.queues[class as usize];
+            !queue.ready.is_empty() && queue.running.len() >= class.width()
         })
     }
 
@@ -180,7 +186,7 @@ struct Pool {
 struct PoolState {
     jobs: BTreeMap<u64, Entry>,
     next_id: u64,
-    queues: [Queue; LANES.len()],
+    queues: [Queue; CLASSES.len()],
     /// When sleeping jobs become ready.
     timers: BTreeSet<(Instant, u64)>,
     /// Parked workers. The last one is woken first, so that surplus ones stay idle and exit.
@@ -193,7 +199,7 @@ struct PoolState {
 }
 
 struct Entry {
-    lane: Lane,
+    class: JobClass,
     /// `None` while a worker runs it.
     slice: Option<Slice>,
     is_ready: bool,
@@ -226,15 +232,15 @@ impl PoolState {
             self.timers.remove(&(due, id));
         }
         entry.is_ready = true;
-        self.queues[entry.lane as usize].ready.push_back(id);
+        self.queues[entry.class as usize].ready.push_back(id);
     }
 
-    /// Returns the first lane that has a job ready and room to run it.
-    fn runnable_lane(&self, now: Instant) -> Option<Lane> {
-        LANES.into_iter().find(|lane| {
-            let queue = &self.queues[*lane as usize];
-            let counts = |slice: &&Running| now < slice.since + lane.patience();
-            !queue.ready.is_empty() && queue.running.iter().filter(counts).count() < lane.width()
+    /// Returns the first class that has a job ready and room to run it.
+    fn runnable_class(&self, now: Instant) -> Option<JobClass> {
+        CLASSES.into_iter().find(|class| {
+            let queue = &self.queues[*class as usize];
+            let counts = |slice: &&Running| now < slice.since + class.patience();
+            !queue.ready.is_empty() && queue.running.iter().filter(counts).count() < class.width()
         })
     }
 
@@ -247,7 +253,7 @@ impl PoolState {
 
     /// Wakes an idle worker if a job could run. Returns true if a new worker is needed instead.
     fn wake_worker(&mut self, now: Instant) -> bool {
-        if self.is_worker_coming || self.runnable_lane(now).is_none() {
+        if self.is_worker_coming || self.runnable_class(now).is_none() {
             return false;
         }
 
@@ -274,7 +280,7 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(self: Arc<Self>, lane: Lane, slice: Slice) -> Result<Job> {
+    fn add(self: Arc<Self>, class: JobClass, slice: Slice) -> Result<Job> {
         let mut state = self.lock();
         if !state.has_timer_thread {
             self.spawn("strandline-timer", Pool::run_timers)?;
@@ -285,7 +291,8 @@ impl Pool {
         state.next_id += 1;
         let is_woken = Arc::new(AtomicBool::new(false));
         let slice = Some(slice);
-        let entry = Entry { lane, slice, is_ready: false, timer: None, is_woken: is_woken.clone() };
+        let entry =
+            Entry { class, slice, is_ready: false, timer: None, is_woken: is_woken.clone() };
         state.jobs.insert(id, entry);
         drop(state);
 
@@ -303,7 +310,7 @@ impl Pool {
         let mut state = self.lock();
         let Some(entry) = state.jobs.remove(&id) else { return };
 
-        state.queues[entry.lane as usize].ready.retain(|ready| *ready != id);
+        state.queues[entry.class as usize].ready.retain(|ready| *ready != id);
         if let Some(due) = entry.timer {
             state.timers.remove(&(due, id));
         }
@@ -368,8 +375,8 @@ impl Pool {
         let mut state = self.lock();
         loop {
             state.is_worker_coming = false;
-            while let Some(lane) = state.runnable_lane(Instant::now()) {
-                state = self.run_slice(state, lane, this.id());
+            while let Some(class) = state.runnable_class(Instant::now()) {
+                state = self.run_slice(state, class, this.id());
             }
 
             state.idle.push(this.clone());
@@ -390,16 +397,16 @@ impl Pool {
         }
     }
 
-    /// Runs one slice of the first job in `lane`, without the lock.
+    /// Runs one slice of the first job in `class`, without the lock.
     fn run_slice<'a>(
         &'a self,
         mut state: MutexGuard<'a, PoolState>,
-        lane: Lane,
+        class: JobClass,
         thread: ThreadId,
     ) -> MutexGuard<'a, PoolState> {
         let since = Instant::now();
-        let queue = &mut state.queues[lane as usize];
-        let id = queue.ready.pop_front().expect("the lane has a job ready");
+        let queue = &mut state.queues[class as usize];
+        let id = queue.ready.pop_front().expect("the class has a job ready");
         queue.running.push(Running { job: id, thread, since });
 
         let entry = state.jobs.get_mut(&id).expect("a cancelled job is not ready");
@@ -433,7 +440,7 @@ impl Pool {
             state = self.lock();
             self.slice_ended.notify_all();
         }
-        state.queues[lane as usize].running.retain(|running| running.job != id);
+        state.queues[class as usize].running.retain(|running| running.job != id);
         state
     }
 }
@@ -450,7 +457,7 @@ mod tests {
 
     /// Starts a job on a pool that other tests do not share.
     fn start(pool: &Arc<Pool>, slice: impl FnMut() -> Next + Send + 'static) -> Job {
-        let job = Arc::clone(pool).add(Lane::Log, Box::new(slice)).unwrap();
+        let job = Arc::clone(pool).add(JobClass::Log, Box::new(slice)).unwrap();
         job.wake();
         job
     }
@@ -461,7 +468,7 @@ mod tests {
         let disk = Arc::new(RwLock::new(()));
         let _hanging = disk.write().unwrap();
         let mut jobs = Vec::new();
-        for _ in 0..2 * Lane::Log.width() {
+        for _ in 0..2 * JobClass::Log.width() {
             let disk = Arc::clone(&disk);
             jobs.push(start(&pool, move || disk.read().map(|_| Next::WhenWoken).unwrap()));
             jobs.push(start(&pool, || {

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use strandline_disk::pool::{self, Lane, Next};
+use strandline_disk::pool::{self, JobClass, Next};
 use strandline_engine::Pause;
 
 use super::writer::Writer;
@@ -98,7 +98,7 @@ impl Queue {
             none => {
                 let queue = Arc::downgrade(self);
                 let slice = move || queue.upgrade().map_or(Next::WhenWoken, |queue| queue.run());
-                none.insert(pool::Job::new(Lane::Commit, slice)?)
+                none.insert(pool::Job::new(JobClass::Commit, slice)?)
             }
         };
 

@@ -23,7 +23,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_disk::Pacer;
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, JobClass, Next};
 use strandline_wal::{Lsn, Wal};
 
 use super::commit::Committer;
@@ -219,21 +219,23 @@ impl Background {
     pub(crate) fn start(self: &Arc<Self>, scrub_bytes_per_second: u64) -> Result<()> {
         let due = Instant::now() + POLL_INTERVAL;
         let mut poll = Poll { due, sealed_at_last_poll: None, applied_at_last_estimate: Index(0) };
-        let first = self.job(Lane::Flush, move |this, pace| this.periodic_turn(pace, &mut poll))?;
+        let first =
+            self.job(JobClass::Flush, move |this, pace| this.periodic_turn(pace, &mut poll))?;
 
         let mut flushes = vec![first];
         let mut compactions = Vec::new();
         for worker in 0..self.tree.workers {
             if worker > 0 {
-                flushes
-                    .push(self.job(Lane::Flush, move |this, pace| this.flush_turn(pace, worker))?);
+                flushes.push(
+                    self.job(JobClass::Flush, move |this, pace| this.flush_turn(pace, worker))?,
+                );
             }
             let turn = move |this: &Self, pace: &mut Pace| this.compaction_turn(pace, worker);
-            compactions.push(self.job(Lane::Compaction, turn)?);
+            compactions.push(self.job(JobClass::Compaction, turn)?);
         }
 
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
-            self.job(Lane::Compaction, move |this, pace| {
+            self.job(JobClass::Compaction, move |this, pace| {
                 let next = rate
                     .turn(&mut pace.pacer, |len| this.scrubber.step(&this.tree, &this.wal, len));
                 // After a failure the corruption is still reported, and the next turn tries again.
@@ -254,13 +256,13 @@ impl Background {
     /// Creates a job with a pacer of its own. It does not keep the store alive.
     fn job(
         self: &Arc<Self>,
-        lane: Lane,
+        class: JobClass,
         mut turn: impl FnMut(&Background, &mut Pace) -> Next + Send + 'static,
     ) -> Result<Job> {
         let this = Arc::downgrade(self);
         let mut pace = Pace::new(Pacer::new(&*self.tree.storage.disk));
         let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| turn(&this, &mut pace));
-        Ok(Job::new(lane, slice)?)
+        Ok(Job::new(class, slice)?)
     }
 
     /// Cancels the jobs and waits for the slices that are running.

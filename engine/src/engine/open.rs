@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use strandline_disk::pool::Lane;
+use strandline_disk::pool::JobClass;
 use strandline_disk::{Disk, RealDisk, canary};
 use strandline_wal::{Error as WalError, Lsn, Options as WalOptions, Recovery, Wal};
 
@@ -193,7 +193,7 @@ impl Engine {
         };
         let mut tree = tree?;
         if options.background {
-            tree.workers = Lane::Compaction.width();
+            tree.workers = JobClass::Compaction.width();
             tree.threads = tree.workers;
         }
         let tree = Arc::new(tree);

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use strandline_disk::canary;
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, JobClass, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
@@ -49,7 +49,7 @@ pub(super) const STEP_SIZE: usize = 4 << 20;
 pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
     let weak = Arc::downgrade(writer);
     let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer));
-    let job = Job::new(Lane::Commit, slice)?;
+    let job = Job::new(JobClass::Commit, slice)?;
     let view = writer.engine().view();
     let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
     if has_work || writer.is_replicated() {

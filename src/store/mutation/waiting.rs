@@ -12,7 +12,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use event_listener::Event;
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, JobClass, Next};
 #[cfg(feature = "simulation")]
 use strandline_simulation::scheduler::Scheduler;
 use strandline_wal::Wal;
@@ -42,7 +42,7 @@ impl PeriodicSync {
     pub(crate) fn new(wal: Wal, interval: Duration, synced: Arc<Event>) -> Result<Self> {
         let unsynced = Arc::new(Unsynced { len: 0.into(), since: Instant::now().into() });
         let shared = Arc::clone(&unsynced);
-        let job = Job::new(Lane::Commit, move || {
+        let job = Job::new(JobClass::Commit, move || {
             let left = interval.saturating_sub(lock(&shared.since).elapsed());
             if !left.is_zero() && shared.len.load(Ordering::SeqCst) < UNSYNCED_LEN_MAX {
                 return Next::After(left);

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, JobClass, Next};
 
 use super::Shared;
 use super::waiters::TaskKey;
@@ -85,7 +85,7 @@ impl Shared {
 
     fn new_committer(self: &Arc<Self>) -> Result<Job> {
         let log = Arc::downgrade(self);
-        Job::new(Lane::Commit, move || {
+        Job::new(JobClass::Commit, move || {
             if let Some(shared) = log.upgrade() {
                 // The tasks find a failure in the state of the log.
                 let _ = shared.drain();

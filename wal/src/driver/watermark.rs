@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, JobClass, Next};
 
 use super::{Shared, State, lock};
 use crate::Result;
@@ -67,7 +67,7 @@ impl Shared {
     pub(super) fn start_watermark_job(self: &Arc<Self>) -> Result<()> {
         let log = Arc::downgrade(self);
         let mut has_waited = false;
-        let job = Job::new(Lane::Log, move || {
+        let job = Job::new(JobClass::Log, move || {
             let Some(shared) = log.upgrade() else { return Next::WhenWoken };
             if has_waited && shared.save_watermark().is_err() {
                 return Next::After(RETRY_DELAY);

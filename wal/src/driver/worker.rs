@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use strandline_disk::OpenMode;
-use strandline_disk::pool::{Job, Lane, Next};
+use strandline_disk::pool::{Job, JobClass, Next};
 
 use super::throttle::Throttle;
 use super::{Shared, State};
@@ -109,7 +109,7 @@ impl Worker {
         // The throttle sleeps, which must not keep other logs from getting their segments.
         let mut throttle = Throttle::default();
         let mut pace = |left| {
-            let is_crowded = shared.lock().worker.job.as_ref().is_some_and(Job::is_lane_crowded);
+            let is_crowded = shared.lock().worker.job.as_ref().is_some_and(Job::is_class_crowded);
             if is_crowded { unthrottled(left) } else { throttle.await_slice(&shared, left) }
         };
         // An error can be ignored here: an append that needs a segment tries again and reports it.
@@ -161,7 +161,7 @@ impl Shared {
     pub(super) fn start_worker(self: &Arc<Self>) -> Result<()> {
         let log = Arc::downgrade(self);
         let mut worker = Worker { log, last: Lsn(0), since: Instant::now(), must_reap: false };
-        let job = Job::new(Lane::Log, move || worker.turn())?;
+        let job = Job::new(JobClass::Log, move || worker.turn())?;
 
         let mut state = self.lock();
         state.worker.job = Some(job);

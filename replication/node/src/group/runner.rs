@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use strandline_disk::pool::{Lane, Next};
+use strandline_disk::pool::{JobClass, Next};
 use strandline_replication::group::Input;
 
 use super::driver::Driver;
@@ -141,7 +141,7 @@ impl Runner {
     pub(super) fn new() -> Result<Runner> {
         let slot = Arc::new(Slot::default());
         let shared = slot.clone();
-        let idle = Arc::new(Worker::new("replica", Lane::Tick, move || shared.idle_pass())?);
+        let idle = Arc::new(Worker::new("replica", JobClass::Tick, move || shared.idle_pass())?);
 
         let shared = slot.clone();
         let successor = idle.clone();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use strandline_disk::pool::{Lane, Next};
+use strandline_disk::pool::{JobClass, Next};
 use strandline_engine::Engine;
 use strandline_replication::group::{Execution, Load, Now, Refusal, Round};
 
@@ -34,7 +34,7 @@ impl Worker {
     /// Creates a worker that sleeps until it is woken. After a panic, `run` is dropped.
     pub(super) fn new(
         name: &'static str,
-        lane: Lane,
+        class: JobClass,
         mut run: impl FnMut() -> Next + Send + 'static,
     ) -> Result<Worker> {
         let has_panicked = Arc::new(AtomicBool::new(false));
@@ -46,7 +46,7 @@ impl Worker {
             })
         };
 
-        let job = Job::new(lane, slice).map_err(StorageError::from)?;
+        let job = Job::new(class, slice).map_err(StorageError::from)?;
         Ok(Worker { name, job, has_panicked })
     }
 
@@ -55,7 +55,7 @@ impl Worker {
         name: &'static str,
         mut run: impl FnMut() + Send + 'static,
     ) -> Result<Worker> {
-        Worker::new(name, Lane::Dedicated, move || {
+        Worker::new(name, JobClass::Dedicated, move || {
             run();
             Next::WhenWoken
         })

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use strandline_disk::pool::{self, Lane, Next};
+use strandline_disk::pool::{self, JobClass, Next};
 use tokio::sync::Notify;
 
 use super::clock::Instant;
@@ -33,7 +33,7 @@ impl Signals {
         self.woken.notify_one();
     }
 
-    fn run(&self, lane: Lane, mut slice: impl FnMut() -> Next) {
+    fn run(&self, class: JobClass, mut slice: impl FnMut() -> Next) {
         let mut next = Next::WhenWoken;
         loop {
             match next {
@@ -44,7 +44,7 @@ impl Signals {
 
             // In the real pool, one thread runs all `Tick` jobs in order, so a woken job runs after
             // those that are already due. This sleep gives the same order.
-            if matches!((lane, next), (Lane::Tick, Next::WhenWoken)) {
+            if matches!((class, next), (JobClass::Tick, Next::WhenWoken)) {
                 thread::sleep(Duration::from_millis(1));
             }
             if self.is_cancelled.load(Ordering::Relaxed) {
@@ -57,16 +57,16 @@ impl Signals {
 
 impl Job {
     pub(crate) fn new(
-        lane: Lane,
+        class: JobClass,
         slice: impl FnMut() -> Next + Send + 'static,
     ) -> strandline_disk::Result<Job> {
         if installed().is_none() {
-            return pool::Job::new(lane, slice).map(Job::Real);
+            return pool::Job::new(class, slice).map(Job::Real);
         }
 
         let signals = Arc::new(Signals::default());
         let shared = signals.clone();
-        let thread = thread::spawn("job", move || shared.run(lane, slice));
+        let thread = thread::spawn("job", move || shared.run(class, slice));
         Ok(Job::Simulated(signals, Mutex::new(thread.ok())))
     }
 

@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam::sync::ShardedLock;
-use strandline_disk::pool::{Lane, Next};
+use strandline_disk::pool::{JobClass, Next};
 use strandline_replication::cluster::joining::Position;
 use strandline_replication::cluster::{ClusterMap, ControlInput, Controller};
 use strandline_replication::group::{GroupId, Input, NodeId, NodeList, PeerMessage};
@@ -108,8 +108,9 @@ impl Network {
             corked.flush();
             Next::WhenWoken
         };
-        let flusher =
-            Job::new(Lane::Tick, flush).map_err(io::Error::other).inspect_err(|_| peers.stop())?;
+        let flusher = Job::new(JobClass::Tick, flush)
+            .map_err(io::Error::other)
+            .inspect_err(|_| peers.stop())?;
 
         let services = Services::start(own, peers.clone(), exchange, requests)
             .inspect_err(|_| peers.stop())?;
