@@ -51,8 +51,8 @@ pub use engine::{
     state_dir,
 };
 pub use error::{Error, Result};
+pub use manifest::end::ManifestEnd;
 pub use manifest::inspect_manifest;
-pub use manifest::stamp::ManifestStamp;
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_disk::{Disk, File};
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestStamp};
+use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestEnd};
 use strandline_wal::Follower;
 
 use super::journal::tail::JournalTail;
@@ -41,7 +41,7 @@ pub(crate) struct Progress {
 
 /// A reader's place in the files of a local store.
 pub(crate) struct Tail {
-    manifest: ManifestStamp,
+    manifest: ManifestEnd,
     log: Follower,
     journal: JournalTail,
     /// The entries that were read but cannot be applied yet, because an earlier one is missing.
@@ -56,7 +56,7 @@ impl Tail {
     /// arrives in between is then read twice, instead of being missed.
     pub(crate) fn find(disk: &dyn Disk, dir: &Path) -> Option<Self> {
         Some(Self {
-            manifest: ManifestStamp::read(disk, &engine::state_dir(dir)).ok()?,
+            manifest: ManifestEnd::read(disk, &engine::state_dir(dir)).ok()?,
             log: Follower::at_end(disk, &engine::log_dir(dir))?,
             journal: JournalTail::find(disk, dir)?,
             waiting: BTreeMap::new(),
@@ -76,7 +76,7 @@ impl Tail {
         // After a flush or a compaction, the reader must recover to get the new tables. Otherwise
         // its memtable would grow without limit, and it would hold the deleted tables open.
         let has_same_tables =
-            || ManifestStamp::read(disk, &engine::state_dir(dir)).is_ok_and(|now| now == manifest);
+            || ManifestEnd::read(disk, &engine::state_dir(dir)).is_ok_and(|now| now == manifest);
         if log.log_id() != engine.log().id() || !has_same_tables() {
             return None;
         }

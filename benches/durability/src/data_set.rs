@@ -18,7 +18,7 @@ const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The length of a key in bytes.
 pub(crate) const KEY_LEN: u64 = 8;
 /// The length of the key's number and the version, with which each value starts.
-pub(crate) const STAMP_LEN: u64 = 16;
+pub(crate) const VALUE_HEADER_LEN: u64 = 16;
 /// The approximate size of the values in one batch, in bytes.
 const BATCH_LEN: u64 = 64 << 10;
 
@@ -63,7 +63,7 @@ impl Found {
 impl DataSet {
     /// Returns a data set of about `bytes` bytes.
     pub(crate) fn of_bytes(bytes: u64, value_len: u64) -> DataSet {
-        let value_len = value_len.max(STAMP_LEN);
+        let value_len = value_len.max(VALUE_HEADER_LEN);
         DataSet { count: (bytes / (value_len + KEY_LEN)).max(1), value_len }
     }
 

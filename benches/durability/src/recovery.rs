@@ -20,7 +20,7 @@ use strandline_engine::{Batch, Durability, Engine, EngineOptions, KeyspaceId, Op
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::{interrupt, program};
 
-use super::data_set::{DataSet, Found, STAMP_LEN};
+use super::data_set::{DataSet, Found, VALUE_HEADER_LEN};
 use super::facts::Facts;
 use super::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};
 
@@ -44,7 +44,7 @@ pub(crate) struct RecoveryArgs {
     pub(crate) unflushed: Vec<u64>,
     /// The size of a value in bytes.
     #[arg(long, default_value_t = 256,
-          value_parser = clap::value_parser!(u64).range(STAMP_LEN..=VALUE_BYTES_MAX))]
+          value_parser = clap::value_parser!(u64).range(VALUE_HEADER_LEN..=VALUE_BYTES_MAX))]
     pub(crate) value_bytes: u64,
     /// How many times to open each store. The median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=1000))]

@@ -37,10 +37,10 @@ use crate::{Error, Result};
 
 pub(crate) mod contents;
 pub(crate) mod edit;
+pub(crate) mod end;
 mod inspect;
 pub(crate) mod level_cursor;
 pub(crate) mod replay;
-pub(crate) mod stamp;
 pub(crate) mod version;
 
 use contents::Contents;

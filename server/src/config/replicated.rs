@@ -100,8 +100,8 @@ mod tests {
     use super::*;
     use crate::fixture::config;
 
-    fn stored(name: &str, stamp: u64, value: &str) -> StoredSettings {
-        [(name.to_owned(), StoredSetting { stamp, value: value.into() })].into()
+    fn stored(name: &str, revision: u64, value: &str) -> StoredSettings {
+        [(name.to_owned(), StoredSetting { revision, value: value.into() })].into()
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! state on a standalone server.
 //!
 //! The table is encoded as a 32-bit little-endian length and that many bytes of text. That has one
-//! line per user, `created name rule ...`, and then one per setting, `set name stamp value`. It
+//! line per user, `created name rule ...`, and then one per setting, `set name revision value`. It
 //! ends the machine's state, and is omitted if it is empty.
 //!
 //! The settings are here because one of them is the password of a user, and both must change
@@ -40,7 +40,7 @@ const TOO_LARGE: &str = "ERR the users are limited to 256 KiB of rules and setti
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSetting {
     /// Dates the request that has stored it, so that nodes notice when it is set to the same value.
-    pub stamp: u64,
+    pub revision: u64,
     /// The value in its normal form.
     pub value: String,
 }
@@ -79,13 +79,13 @@ impl UserTable {
     fn change_user(
         &mut self,
         name: &str,
-        stamp: u64,
+        revision: u64,
         rules: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<(), CommandError> {
         let mut user = match self.get(name) {
             Some(user) => User::clone(user),
             None if name == DEFAULT_USER => User::unrestricted_default(),
-            None => User::new(name, stamp),
+            None => User::new(name, revision),
         };
         user.apply_all(rules)?;
 
@@ -99,10 +99,10 @@ impl UserTable {
         Ok(())
     }
 
-    fn set_user(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
+    fn set_user(&mut self, revision: u64, args: Args<'_>) -> Result<(), CommandError> {
         let name = normalize_name(args.get(1).unwrap_or_default())?;
         refuse_if(args.len() > RULES_MAX, CommandError::other(TOO_LARGE))?;
-        self.change_user(name, stamp, args.from(2).map(String::from_utf8_lossy))
+        self.change_user(name, revision, args.from(2).map(String::from_utf8_lossy))
     }
 
     fn delete_users(&mut self, args: Args<'_>) -> usize {
@@ -110,25 +110,25 @@ impl UserTable {
         args.from(1).filter_map(|name| users.remove(&*String::from_utf8_lossy(name))).count()
     }
 
-    fn set_settings(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
+    fn set_settings(&mut self, revision: u64, args: Args<'_>) -> Result<(), CommandError> {
         for (name, value) in args.from(1).step_by(2).zip(args.from(1).skip(1).step_by(2)) {
             let name = normalize_name(name)?;
             let value = String::from_utf8_lossy(value).into_owned();
             if name == REQUIREPASS {
                 let rule = if value.is_empty() { "nopass" } else { &value };
-                self.change_user(DEFAULT_USER, stamp, ["resetpass", rule])?;
+                self.change_user(DEFAULT_USER, revision, ["resetpass", rule])?;
             }
-            let stored = StoredSetting { stamp, value };
+            let stored = StoredSetting { revision, value };
             Arc::make_mut(&mut self.settings).insert(name.to_owned(), stored);
         }
         Ok(())
     }
 
-    fn unset_settings(&mut self, stamp: u64, args: Args<'_>) -> Result<(), CommandError> {
+    fn unset_settings(&mut self, revision: u64, args: Args<'_>) -> Result<(), CommandError> {
         for name in args.from(1).map(String::from_utf8_lossy) {
             // Without passwords of its own, the user gets the `requirepass` of each node.
             if name == REQUIREPASS && self.get(DEFAULT_USER).is_some() {
-                self.change_user(DEFAULT_USER, stamp, ["nopass"])?;
+                self.change_user(DEFAULT_USER, revision, ["nopass"])?;
             }
             Arc::make_mut(&mut self.settings).remove(&*name);
         }
@@ -136,7 +136,7 @@ impl UserTable {
     }
 
     /// Applies the request with this `opcode` to the encoded table `before`, and returns the new
-    /// encoding. `version` dates a new user or setting. It is the stamp of the machine state, or
+    /// encoding. `revision` dates a new user or setting. It is the counter of the machine state, or
     /// the time in a cluster.
     ///
     /// # Errors
@@ -144,7 +144,7 @@ impl UserTable {
     /// If a rule is invalid, the table would become too large, or `before` is malformed.
     pub fn edit(
         before: &[u8],
-        version: u64,
+        revision: u64,
         opcode: u16,
         args: Args<'_>,
         reply: &mut Reply<'_>,
@@ -152,9 +152,9 @@ impl UserTable {
         let mut table = Self::decode(before)?.0;
         let mut deleted = None;
         match opcode {
-            OPCODE_SET_USER => table.set_user(version, args)?,
-            OPCODE_SET_SETTINGS => table.set_settings(version, args)?,
-            OPCODE_UNSET_SETTINGS => table.unset_settings(version, args)?,
+            OPCODE_SET_USER => table.set_user(revision, args)?,
+            OPCODE_SET_SETTINGS => table.set_settings(revision, args)?,
+            OPCODE_UNSET_SETTINGS => table.unset_settings(revision, args)?,
             _ => deleted = Some(table.delete_users(args)),
         }
         refuse_if(table.text().len() > TABLE_LEN_MAX, CommandError::other(TOO_LARGE))?;
@@ -171,8 +171,8 @@ impl UserTable {
 
     fn text(&self) -> String {
         let users = self.users.values().map(|user| user.description() + "\n");
-        let settings = self.settings.iter().map(|(name, StoredSetting { stamp, value })| {
-            format!("set {name} {stamp} {}\n", value.replace('%', "%25").replace('\n', "%0A"))
+        let settings = self.settings.iter().map(|(name, StoredSetting { revision, value })| {
+            format!("set {name} {revision} {}\n", value.replace('%', "%25").replace('\n', "%0A"))
         });
         users.chain(settings).collect()
     }
@@ -181,9 +181,9 @@ impl UserTable {
     fn add_line(&mut self, line: &str) -> Option<()> {
         if let Some(setting) = line.strip_prefix("set ") {
             let (name, rest) = setting.split_once(' ')?;
-            let (stamp, value) = rest.split_once(' ')?;
+            let (revision, value) = rest.split_once(' ')?;
             let value = value.replace("%0A", "\n").replace("%25", "%");
-            let stored = StoredSetting { stamp: stamp.parse().ok()?, value };
+            let stored = StoredSetting { revision: revision.parse().ok()?, value };
             Arc::make_mut(&mut self.settings).insert(name.to_owned(), stored);
         } else {
             let user = User::from_description(line)?;

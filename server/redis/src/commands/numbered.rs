@@ -168,12 +168,12 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
         Subcommand::Open => {
             make_room(apply)?;
             let owner = Owner::of_request(apply).encode();
-            let stamp = apply.stamp_session(None);
+            let revision = apply.log_session_use(None);
             apply.with_sessions(|sessions, rows| {
-                sessions.open_session(stamp, rows)?;
-                rows.put(REPLIES, &Owner::key(stamp.0), &owner)
+                sessions.open_session(revision, rows)?;
+                rows.put(REPLIES, &Owner::key(revision.0), &owner)
             })?;
-            reply.integer(i64::try_from(prefix ^ stamp.0).unwrap_or(i64::MAX));
+            reply.integer(i64::try_from(prefix ^ revision.0).unwrap_or(i64::MAX));
             return Ok(());
         }
         Subcommand::Do { request, command, args } => (request, command, args),
@@ -205,8 +205,8 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     let executed = is_new.then(|| execute(apply, command, args)).transpose()?;
 
     let digest = digest(salt, args);
-    let stamp = apply.stamp_session(Some(request));
-    match apply.with_sessions(|sessions, rows| sessions.begin(stamp, request, digest, rows))? {
+    let revision = apply.log_session_use(Some(request));
+    match apply.with_sessions(|sessions, rows| sessions.begin(revision, request, digest, rows))? {
         RequestState::New => {
             let bytes = executed.map_or_else(|| execute(apply, command, args), Ok)?;
             apply.with_sessions(|sessions, rows| sessions.record(request, digest, &bytes, rows))?;

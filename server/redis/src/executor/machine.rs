@@ -87,7 +87,7 @@ impl Shared {
     pub fn push_users_round(&self, table: &[u8], entry: &mut Vec<u8>) {
         let counters = self.published.counters();
         round::begin(entry, counters.round + 1);
-        Change::Users(counters.stamp, table).push(entry);
+        Change::Users(counters.revision, table).push(entry);
     }
 
     /// Creates the state of a group of a sharded database. It has no slots until its log
@@ -222,7 +222,7 @@ impl Shared {
         State {
             databases: counters.databases,
             shard: counters.shard,
-            stamp: counters.stamp,
+            revision: counters.revision,
             usage: self.slots.table().clone(),
             session_users: BTreeMap::new(),
             replies: lock(&self.sessions.0).clone(),
@@ -254,8 +254,8 @@ impl Default for Sessions {
 pub(crate) struct Counters {
     /// The number of the last round.
     pub(crate) round: u64,
-    /// See [`State::stamp`].
-    pub(crate) stamp: u64,
+    /// See [`State::revision`].
+    pub(crate) revision: u64,
     /// The number of times that a snapshot had replaced the state. It is not saved.
     pub(crate) restores: u64,
     pub(crate) databases: Databases,
@@ -539,13 +539,13 @@ impl Application for RedisMachine {
                     self.replace_shard(shard);
                 }
                 Change::Usage(slot, usage) => self.shared.slots.table().set(slot, usage),
-                Change::Users(stamp, bytes) => {
+                Change::Users(revision, bytes) => {
                     self.shared.users.replace(UserTable::decode(bytes)?.0);
-                    self.counters.stamp = self.counters.stamp.max(stamp);
+                    self.counters.revision = self.counters.revision.max(revision);
                 }
-                Change::Session(stamp, request) => {
-                    lock(&self.shared.sessions.0).replay(Index(stamp), request);
-                    self.counters.stamp = self.counters.stamp.max(stamp);
+                Change::Session(revision, request) => {
+                    lock(&self.shared.sessions.0).replay(Index(revision), request);
+                    self.counters.revision = self.counters.revision.max(revision);
                 }
                 Change::SessionClosed(session) => {
                     lock(&self.shared.sessions.0).replay_close(session);
@@ -642,7 +642,7 @@ impl Application for RedisMachine {
     fn state(&self) -> Vec<u8> {
         let mut bytes = self.counters.databases.encode();
         bytes.extend_from_slice(&self.counters.round.to_le_bytes());
-        bytes.extend_from_slice(&self.counters.stamp.to_le_bytes());
+        bytes.extend_from_slice(&self.counters.revision.to_le_bytes());
         lock(&self.shared.sessions.0).encode(&mut bytes);
         self.counters.shard.encode(&self.shared.slots, &mut bytes);
         self.shared.users.table().encode(&mut bytes);
@@ -657,11 +657,11 @@ impl Application for RedisMachine {
 
         let (databases, rest) = state.split_at(state.len().min(databases::STATE_LEN));
         self.counters.databases = Databases::decode(databases)?;
-        let ([round, stamp, ..], _) = rest.as_chunks::<8>() else {
+        let ([round, revision, ..], _) = rest.as_chunks::<8>() else {
             return Err(malformed("machine state", "the number of the round is missing"));
         };
         self.counters.round = u64::from_le_bytes(*round);
-        self.counters.stamp = u64::from_le_bytes(*stamp);
+        self.counters.revision = u64::from_le_bytes(*revision);
         let rest = lock(&self.shared.sessions.0).restore(&rest[16..])?;
         let (shard, rest) = Shard::restore(rest, &self.shared.slots, &self.shared.directory)?;
         self.replace_shard(shard);

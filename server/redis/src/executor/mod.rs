@@ -710,8 +710,8 @@ impl RedisExecutor {
                             if let Some(text) = calls.host.refusal(true) {
                                 return refuse(text);
                             }
-                            let State { users, stamp, .. } = &*apply.state;
-                            let table = UserTable::edit(users, stamp + 1, opcode, args, reply)?;
+                            let State { users, revision, .. } = &*apply.state;
+                            let table = UserTable::edit(users, revision + 1, opcode, args, reply)?;
                             apply.set_users(table);
                             Ok(())
                         }

@@ -58,7 +58,7 @@ pub struct State {
     /// The slots of the group.
     pub shard: Shard,
     /// Increases with each use of a session and each change to the users, and dates them.
-    pub(crate) stamp: u64,
+    pub(crate) revision: u64,
     pub(crate) usage: UsageTable,
     /// The [user](Apply::user_id) of each open session whose row has been read for an eviction.
     pub(crate) session_users: BTreeMap<u64, Vec<u8>>,
@@ -124,7 +124,7 @@ impl Effects {
     /// Moves them to the entry of a round that has ended in `state`.
     pub(crate) fn drain_into(&mut self, entry: &mut Vec<u8>, state: &State) {
         if std::mem::take(&mut self.users_len) > 0 {
-            Change::Users(state.stamp, &state.users).push(entry);
+            Change::Users(state.revision, &state.users).push(entry);
         }
         entry.append(&mut self.log);
 
@@ -438,16 +438,16 @@ impl<'a> Apply<'a> {
         // The size also grows, so that the executor sees each change.
         self.effects.users_len = table.len().max(self.effects.users_len) + 1;
         self.state.users = table;
-        self.state.stamp += 1;
+        self.state.revision += 1;
     }
 
     /// Dates the opening of a session, or its use by `request`, and logs that for the replicas.
-    pub(crate) fn stamp_session(&mut self, request: Option<Request>) -> Index {
-        self.state.stamp += 1;
+    pub(crate) fn log_session_use(&mut self, request: Option<Request>) -> Index {
+        self.state.revision += 1;
         let before = self.effects.len();
-        self.effects.log(Change::Session(self.state.stamp, request));
+        self.effects.log(Change::Session(self.state.revision, request));
         self.round_len_max += self.effects.len() - before;
-        Index(self.state.stamp)
+        Index(self.state.revision)
     }
 
     /// Lets `action` change the sessions and their rows.

@@ -3,8 +3,8 @@
 //! The executor's reads see these rows on top of the committed state. A row stays until the round
 //! of its *last* change is installed.
 //!
-//! Each row has a stamp from a counter that increases with every round and savepoint. Comparing the
-//! stamp answers two questions when the row is written again:
+//! Each row has a sequence number from a counter that increases with every round and savepoint.
+//! Comparing the sequence number answers two questions when the row is written again:
 //!
 //! - Was it already changed in this round? The round's log entry then holds it only once.
 //! - Was it already changed since the savepoint? The undo list then holds it only once.
@@ -38,7 +38,7 @@ const DEAD_RUNS_MAX: usize = 64;
 struct DeletedRange {
     start: Vec<u8>,
     end: Vec<u8>,
-    stamp: u64,
+    sequence: u64,
 }
 
 /// The state of a row before a write. A row that the overlay did not have needs none, because a
@@ -53,8 +53,8 @@ struct Undo {
 #[derive(Debug)]
 struct EndedRound {
     number: u64,
-    /// Rows with this stamp or a higher one were changed again later.
-    next_stamp: u64,
+    /// Rows with this sequence number or a higher one were changed again later.
+    next_sequence: u64,
     row_count: usize,
 }
 
@@ -62,9 +62,9 @@ struct EndedRound {
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub(crate) struct Savepoint {
-    /// The stamp of the enclosing savepoint, if there is one.
+    /// The sequence number of the enclosing savepoint, if there is one.
     outer: Option<u64>,
-    stamp: u64,
+    sequence: u64,
     undo_len: usize,
     changed_len: usize,
     round_len: usize,
@@ -77,10 +77,10 @@ pub struct Overlay {
     rows: Rows,
     /// By the id of their collection.
     ranges: BTreeMap<u64, Vec<DeletedRange>>,
-    stamp: u64,
-    /// The stamps at which the current round and the innermost savepoint began.
-    round_stamp: u64,
-    savepoint_stamp: Option<u64>,
+    sequence: u64,
+    /// The sequence numbers at which the current round and the innermost savepoint began.
+    round_sequence: u64,
+    savepoint_sequence: Option<u64>,
     /// The rows of each ended round, followed by those of the current round.
     changed: VecDeque<RowId>,
     /// For each keyspace, the position in `changed` up to which its rows are indexed for scans.
@@ -107,21 +107,22 @@ impl Overlay {
 
     /// Returns how often the current round has written a row.
     pub(crate) fn round_writes(&self, keyspace: KeyspaceId, key: &[u8]) -> u32 {
-        let version = self.rows.find(keyspace, key).filter(|row| row.stamp >= self.round_stamp);
+        let version =
+            self.rows.find(keyspace, key).filter(|row| row.sequence >= self.round_sequence);
         version.map_or(0, |version| version.round_writes)
     }
 
     /// Returns whether the current round has changed more of a head than its expiry time.
     pub(crate) fn has_new_value(&self, data_key: &[u8]) -> bool {
         let version = self.rows.find(DATA, data_key);
-        version.is_some_and(|row| row.stamp >= self.round_stamp && !row.is_renewal.get())
+        version.is_some_and(|row| row.sequence >= self.round_sequence && !row.is_renewal.get())
     }
 
     /// Records that the head which has just been written differs only in its expiry time from the
     /// one before this round. The next write to it, or a rollback, ends that.
     pub(crate) fn mark_renewal(&mut self, data_key: &[u8]) {
         let version = self.rows.find(DATA, data_key).expect("it has been written");
-        assert_eq!(version.stamp, self.stamp, "it has been written since the last savepoint");
+        assert_eq!(version.sequence, self.sequence, "it has been written since the last savepoint");
         version.is_renewal.set(version.value().is_some());
     }
 
@@ -154,19 +155,21 @@ impl Overlay {
 
         self.round_len += start.len() + end.len() + ROW_OVERHEAD;
         self.writes += 1;
-        let range = DeletedRange { start: start.to_vec(), end: end.to_vec(), stamp: self.stamp };
+        let range =
+            DeletedRange { start: start.to_vec(), end: end.to_vec(), sequence: self.sequence };
         self.ranges.entry(id).or_default().push(range);
     }
 
     /// Returns the start and the end of each range that the current round has deleted.
     pub(crate) fn deleted_ranges(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let ranges = self.ranges.values().flatten().filter(|range| range.stamp >= self.round_stamp);
+        let ranges =
+            self.ranges.values().flatten().filter(|range| range.sequence >= self.round_sequence);
         ranges.map(|range| (&range.start[..], &range.end[..]))
     }
 
-    fn retain_ranges(&mut self, keeps_stamp: impl Fn(u64) -> bool) {
+    fn retain_ranges(&mut self, keeps_sequence: impl Fn(u64) -> bool) {
         self.ranges.retain(|_, ranges| {
-            ranges.retain(|range| keeps_stamp(range.stamp));
+            ranges.retain(|range| keeps_sequence(range.sequence));
             !ranges.is_empty()
         });
     }
@@ -176,11 +179,11 @@ impl Overlay {
         if value.is_some() && !self.dead_runs.get_mut().is_empty() {
             self.split_dead_runs(keyspace, key);
         }
-        let (row, previous) = self.rows.insert(keyspace, Version::new(key, value, self.stamp));
+        let (row, previous) = self.rows.insert(keyspace, Version::new(key, value, self.sequence));
         self.round_len += row.version.value_len();
         self.writes += 1;
 
-        match previous.as_ref().filter(|row| row.stamp >= self.round_stamp) {
+        match previous.as_ref().filter(|row| row.sequence >= self.round_sequence) {
             Some(replaced) => {
                 self.round_len -= replaced.value_len();
                 row.version.round_writes = replaced.round_writes.saturating_add(1);
@@ -191,7 +194,7 @@ impl Overlay {
             }
         }
         if let Some(previous) = previous
-            && self.savepoint_stamp.is_some_and(|since| previous.stamp < since)
+            && self.savepoint_sequence.is_some_and(|since| previous.sequence < since)
         {
             self.undo.push(Undo { row: row.id, previous });
         }
@@ -212,10 +215,10 @@ impl Overlay {
     }
 
     pub(crate) fn savepoint(&mut self) -> Savepoint {
-        self.stamp += 1;
+        self.sequence += 1;
         Savepoint {
-            outer: self.savepoint_stamp.replace(self.stamp),
-            stamp: self.stamp,
+            outer: self.savepoint_sequence.replace(self.sequence),
+            sequence: self.sequence,
             undo_len: self.undo.len(),
             changed_len: self.changed.len(),
             round_len: self.round_len,
@@ -225,24 +228,24 @@ impl Overlay {
 
     /// Keeps the writes since `savepoint`. An enclosing savepoint can still undo them.
     pub(crate) fn release(&mut self, savepoint: Savepoint) {
-        self.savepoint_stamp = savepoint.outer;
+        self.savepoint_sequence = savepoint.outer;
         let Some(since) = savepoint.outer else { return self.undo.truncate(savepoint.undo_len) };
-        let is_needed = |undo: &Undo| undo.previous.stamp < since;
+        let is_needed = |undo: &Undo| undo.previous.sequence < since;
         for _unneeded in self.undo.extract_if(savepoint.undo_len.., |undo| !is_needed(undo)) {}
     }
 
     /// Undoes the writes since `savepoint`, including those of savepoints that a panic left open.
     pub(crate) fn rollback(&mut self, savepoint: Savepoint) {
-        self.savepoint_stamp = savepoint.outer;
+        self.savepoint_sequence = savepoint.outer;
         if self.writes > savepoint.writes {
             self.dead_runs.get_mut().clear();
-            self.retain_ranges(|stamp| stamp < savepoint.stamp);
+            self.retain_ranges(|sequence| sequence < savepoint.sequence);
         }
         for Undo { row, previous } in self.undo.drain(savepoint.undo_len..).rev() {
             self.rows.restore(row, previous);
         }
         for row in self.changed.drain(savepoint.changed_len..) {
-            self.rows.remove_if(row, |version| version.stamp >= savepoint.stamp);
+            self.rows.remove_if(row, |version| version.sequence >= savepoint.sequence);
         }
 
         for end in &self.indexed {
@@ -266,13 +269,13 @@ impl Overlay {
 
     /// Ends the current round, whose entry has this number.
     pub(crate) fn end_round(&mut self, number: u64) {
-        assert!(self.savepoint_stamp.is_none(), "a request is never split between rounds");
-        self.stamp += 1;
-        self.round_stamp = self.stamp;
+        assert!(self.savepoint_sequence.is_none(), "a request is never split between rounds");
+        self.sequence += 1;
+        self.round_sequence = self.sequence;
         self.round_len = 0;
         let row_count = self.changed.len() - self.round_start;
         self.round_start = self.changed.len();
-        self.ended.push_back(EndedRound { number, next_stamp: self.stamp, row_count });
+        self.ended.push_back(EndedRound { number, next_sequence: self.sequence, row_count });
         self.dead_runs.get_mut().clear();
     }
 
@@ -280,14 +283,14 @@ impl Overlay {
     pub(crate) fn forget(&mut self, installed: u64) {
         let count = self.ended.iter().take_while(|round| round.number <= installed).count();
         let row_count = self.ended.range(..count).map(|round| round.row_count).sum();
-        let Some(EndedRound { next_stamp, .. }) = self.ended.drain(..count).next_back() else {
+        let Some(EndedRound { next_sequence, .. }) = self.ended.drain(..count).next_back() else {
             return;
         };
-        self.retain_ranges(|stamp| stamp >= next_stamp);
+        self.retain_ranges(|sequence| sequence >= next_sequence);
 
         let drops_early = canary!("redis/overlay-drops-row-early");
         for id in self.changed.drain(..row_count) {
-            self.rows.remove_if(id, |version| version.stamp < next_stamp || drops_early);
+            self.rows.remove_if(id, |version| version.sequence < next_sequence || drops_early);
         }
         self.round_start -= row_count;
         for end in &self.indexed {

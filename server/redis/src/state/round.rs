@@ -53,9 +53,10 @@ pub enum Change<'a> {
     Slots(&'a [u8]),
     /// A slot and its contents.
     Usage(u16, Usage),
-    /// The stamp of the last change to the users, and their table.
+    /// The revision of the last change to the users, and their table.
     Users(u64, &'a [u8]),
-    /// A stamp, and the numbered request that used its session, or `None` if a session was opened.
+    /// A revision, and the numbered request that used its session, or `None` if a session was
+    /// opened.
     Session(u64, Option<Request>),
     /// A session that was evicted to make room for another.
     SessionClosed(u64),
@@ -102,10 +103,10 @@ impl<'a> Change<'a> {
             Self::Usage(slot, Usage { keys, expires, bytes }) => {
                 push(USAGE, &[slot.into(), keys, expires, bytes], &[]);
             }
-            Self::Users(stamp, table) => push(USERS, &[stamp], &[table]),
-            Self::Session(stamp, None) => push(SESSION_OPENED, &[stamp], &[]),
-            Self::Session(stamp, Some(Request { session, number })) => {
-                push(SESSION_USED, &[stamp, session, number], &[]);
+            Self::Users(revision, table) => push(USERS, &[revision], &[table]),
+            Self::Session(revision, None) => push(SESSION_OPENED, &[revision], &[]),
+            Self::Session(revision, Some(Request { session, number })) => {
+                push(SESSION_USED, &[revision, session, number], &[]);
             }
             Self::SessionClosed(session) => push(SESSION_CLOSED, &[session], &[]),
             Self::Event(Event { class, database, name, key }) => {

@@ -46,7 +46,7 @@ pub(super) struct Version {
     bytes: Arc<[u8]>,
     key_len: usize,
     is_deleted: bool,
-    pub(super) stamp: u64,
+    pub(super) sequence: u64,
     /// The number of writes to the row in the round of this one.
     pub(super) round_writes: u32,
     /// Whether those writes have changed only the expiry time of a head.
@@ -55,14 +55,14 @@ pub(super) struct Version {
 
 impl Version {
     /// Creates a version whose value has two parts, or a deletion.
-    pub(super) fn new(key: &[u8], value: Option<[&[u8]; 2]>, stamp: u64) -> Self {
+    pub(super) fn new(key: &[u8], value: Option<[&[u8]; 2]>, sequence: u64) -> Self {
         let [first, second] = value.unwrap_or_default();
         let bytes = concat([key, first, second]);
         Self {
             bytes,
             key_len: key.len(),
             is_deleted: value.is_none(),
-            stamp,
+            sequence,
             round_writes: 1,
             is_renewal: Cell::new(false),
         }

@@ -1,7 +1,8 @@
 //! Tells a read-only process whether the writing process has changed the set of tables.
 //!
-//! A read-only store compares stamps when it catches up with the writer. An edit either lengthens
-//! the manifest or starts one with a new number, so the number and the length are enough.
+//! A read-only store checks where the manifest ends when it catches up with the writer. An edit
+//! either lengthens the manifest or starts one with a new number, so the number and the length are
+//! enough.
 
 use std::path::Path;
 
@@ -10,15 +11,15 @@ use strandline_disk::{Disk, OpenMode};
 use super::{manifest_name, read_current};
 use crate::Result;
 
-/// Changes with every edit of a manifest, and so with every flush and compaction.
+/// Where the current manifest ends. Every edit changes that, and so every flush and compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ManifestStamp {
+pub struct ManifestEnd {
     number: u64,
     len: u64,
 }
 
-impl ManifestStamp {
-    /// Reads the stamp of the tree in `dir`.
+impl ManifestEnd {
+    /// Finds the end of the manifest in `dir`.
     ///
     /// # Errors
     ///
