@@ -7,7 +7,7 @@
 //! The archiver, restores, pruning and verification all read through this module. A backup's
 //! *manifest* names its *base*, a checkpoint whose files are stored in *chunks*, and its
 //! *timeline*, an unbroken sequence of log entries that is stored in *segments*. A timeline's
-//! *head* records where it ends. The *era* rises whenever the store's clock goes back, so times are
+//! *tip* records where it ends. The *era* rises whenever the store's clock goes back, so times are
 //! compared as `(era, time)`.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use strandline_engine::{GroupId, Index};
 
 use crate::error::unless_damaged;
 use crate::format::{
-    self, BACKUPS, CHUNKS, HEADS, Head, Invalid, LOG, Manifest, Segment, SegmentName,
+    self, BACKUPS, CHUNKS, Invalid, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
 };
 use crate::{Error, Result, Target};
 
@@ -88,8 +88,8 @@ pub struct Catalog {
     pub backups: Vec<Backup>,
     /// The names of the backups whose manifests are corrupt, oldest first, with the errors.
     pub damaged: Vec<(String, Error)>,
-    /// The readable heads of the backups' timelines.
-    pub(crate) heads: BTreeMap<String, Head>,
+    /// The readable tips of the backups' timelines.
+    pub(crate) tips: BTreeMap<String, Tip>,
 }
 
 impl Catalog {
@@ -97,14 +97,14 @@ impl Catalog {
     /// milliseconds since the Unix epoch, before which all acknowledged writes are included.
     pub fn archived_until(&self, backup: &Backup) -> (Index, u64) {
         let Manifest { timeline, index, .. } = &backup.0;
-        let archived = self.heads.get(timeline).map_or(0, |head| head.index);
+        let archived = self.tips.get(timeline).map_or(0, |tip| tip.index);
         (Index(archived.max(*index)), self.reach(backup).1)
     }
 
     /// Returns the era and the time up to which the log after `backup` is archived.
     pub(crate) fn reach(&self, Backup(manifest): &Backup) -> (u64, u64) {
-        let head = self.heads.get(&manifest.timeline).map(|head| (head.era, head.time_ms));
-        head.unwrap_or_default().max((manifest.era, manifest.time_ms))
+        let tip = self.tips.get(&manifest.timeline).map(|tip| (tip.era, tip.time_ms));
+        tip.unwrap_or_default().max((manifest.era, manifest.time_ms))
     }
 
     /// Returns the backup from which the most recent state is restored. It is not the newest backup
@@ -245,10 +245,10 @@ impl Archive {
 
         catalog.backups.sort_by_key(|backup| (backup.0.era, backup.time_ms(), backup.index()));
         for Backup(Manifest { timeline, .. }) in &catalog.backups {
-            if !catalog.heads.contains_key(timeline)
-                && let Some(head) = unless_damaged(self.read_head(timeline))?
+            if !catalog.tips.contains_key(timeline)
+                && let Some(tip) = unless_damaged(self.read_tip(timeline))?
             {
-                catalog.heads.insert(timeline.clone(), head);
+                catalog.tips.insert(timeline.clone(), tip);
             }
         }
         Ok(catalog)
@@ -289,24 +289,24 @@ impl Archive {
         format::decode_json(&self.target.get(key)?).map_err(|invalid| self.invalid(key, invalid))
     }
 
-    pub(crate) fn read_head(&self, timeline: &str) -> Result<Head> {
-        self.read_json(&format!("{HEADS}/{timeline}.json"))
+    pub(crate) fn read_tip(&self, timeline: &str) -> Result<Tip> {
+        self.read_json(&format!("{TIPS}/{timeline}.json"))
     }
 
-    /// Fails if a timeline whose head is unreadable may lead to a more recent state than
+    /// Fails if a timeline whose tip is unreadable may lead to a more recent state than
     /// [`Catalog::latest`]. Ignoring it would silently restore an old state, or prune a newer one.
-    pub(crate) fn check_heads(&self, catalog: &Catalog) -> Result<()> {
+    pub(crate) fn check_tips(&self, catalog: &Catalog) -> Result<()> {
         let Some(latest) = catalog.latest() else { return Ok(()) };
         let segments = self.segments()?;
         let (Index(reached), _) = catalog.archived_until(latest);
         for Backup(manifest) in &catalog.backups {
             let is_newest =
                 catalog.backups.last().is_some_and(|newest| newest.name() == manifest.name());
-            if !catalog.heads.contains_key(&manifest.timeline)
+            if !catalog.tips.contains_key(&manifest.timeline)
                 && (is_newest || segments.after_base(manifest).1 > reached)
             {
-                // The head was missing or corrupt for the catalog. Read it again to get that error.
-                self.read_head(&manifest.timeline)?;
+                // The tip was missing or corrupt for the catalog. Read it again to get that error.
+                self.read_tip(&manifest.timeline)?;
             }
         }
         Ok(())

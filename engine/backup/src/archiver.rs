@@ -1,7 +1,7 @@
 //! Writes backups and the log archive of one store.
 //!
 //! A backup consists of a *base*, which is a checkpoint of the tables, and the log after it. The
-//! archived entries of one history form a *timeline*, whose *head* is the object that records where
+//! archived entries of one history form a *timeline*, whose *tip* is the object that records where
 //! it ends. The archiver has no schedule of its own: its owner calls both operations.
 //!
 //! A backup does not pause writes. `Archiver::backup` takes these steps:
@@ -19,7 +19,7 @@
 //! previous one while the log since that base is short, and then uploads only the new entries.
 //!
 //! Between backups, `Archiver::archive_log` uploads new entries in segments, and then replaces the
-//! timeline's head.
+//! timeline's tip.
 //!
 //! Nothing locks an archive against a second writer. After a failover, two replicas may append to
 //! one timeline at once, which is harmless because they have the same committed entries. Before it
@@ -40,8 +40,8 @@ use strandline_wal::Lsn;
 use crate::clock::SKEW_MAX_MS;
 use crate::error::unless_damaged;
 use crate::format::{
-    self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, HEADS, Head, LOG, Manifest, NO_FINGERPRINT,
-    SEGMENT_LEN, Segment, SegmentName,
+    self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, LOG, Manifest, NO_FINGERPRINT, SEGMENT_LEN,
+    Segment, SegmentName, TIPS, Tip,
 };
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
@@ -178,12 +178,12 @@ pub struct Created {
 #[derive(Clone)]
 struct Timeline {
     id: String,
-    head: Head,
+    tip: Tip,
     /// The time of its newest backup. Without one, the timeline cannot be restored.
     backup_time_ms: Option<u64>,
-    /// The head that this archiver last wrote while its store was current. As long as the target
+    /// The tip that this archiver last wrote while its store was current. As long as the target
     /// has the same one, no other archiver has added to the timeline.
-    written: Option<Head>,
+    written: Option<Tip>,
 }
 
 /// The tables of a backup that is being taken.
@@ -240,8 +240,8 @@ pub struct Archiver {
     clock_ms: u64,
     /// The highest time of an archived entry in that era.
     entry_ms: u64,
-    /// The heads of the other timelines, as `look_for_rival` last read them.
-    other_heads: BTreeMap<String, Head>,
+    /// The tips of the other timelines, as `look_for_rival` last read them.
+    other_tips: BTreeMap<String, Tip>,
     /// When a rival was last noticed.
     rival_seen: Option<Instant>,
     on_archived: Box<dyn Fn() + Send>,
@@ -271,7 +271,7 @@ impl Archiver {
             written_at_archive,
             clock_ms: 0,
             entry_ms: 0,
-            other_heads: BTreeMap::new(),
+            other_tips: BTreeMap::new(),
             rival_seen: None,
             on_archived: Box::new(|| {}),
             uploaded_bytes: 0,
@@ -308,7 +308,7 @@ impl Archiver {
     /// is needed.
     pub fn times_ms(&self) -> Option<(u64, u64)> {
         let timeline = self.timeline.as_ref()?;
-        Some((timeline.backup_time_ms?, timeline.head.time_ms))
+        Some((timeline.backup_time_ms?, timeline.tip.time_ms))
     }
 
     /// Returns whether a *rival*, a store with another history, was found writing to the archive in
@@ -325,19 +325,19 @@ impl Archiver {
     /// If the target cannot be read.
     pub fn look_for_rival(&mut self) -> Result<()> {
         let own = self.timeline.as_ref().map(|timeline| timeline.id.as_str());
-        let mut heads = BTreeMap::new();
-        for name in self.archive.target.list(HEADS)? {
+        let mut tips = BTreeMap::new();
+        for name in self.archive.target.list(TIPS)? {
             if let Some(id) = name.strip_suffix(".json").filter(|id| Some(*id) != own)
-                && let Some(head) = unless_damaged(self.archive.read_head(id))?
+                && let Some(tip) = unless_damaged(self.archive.read_tip(id))?
             {
-                heads.insert(id.to_owned(), head);
+                tips.insert(id.to_owned(), tip);
             }
         }
 
-        if heads.iter().any(|(id, head)| self.other_heads.get(id).is_some_and(|old| old != head)) {
+        if tips.iter().any(|(id, tip)| self.other_tips.get(id).is_some_and(|old| old != tip)) {
             self.rival_seen = Some(Instant::now());
         }
-        self.other_heads = heads;
+        self.other_tips = tips;
         Ok(())
     }
 
@@ -359,28 +359,28 @@ impl Archiver {
         }
 
         let Some(Backup(latest)) = catalog.latest() else { return Ok(()) };
-        let Some(head) = catalog.heads.get(&latest.timeline) else { return Ok(()) };
+        let Some(tip) = catalog.tips.get(&latest.timeline) else { return Ok(()) };
         let id = latest.timeline.clone();
         let backup_time_ms = Some(latest.time_ms);
         if let Some(timeline) = self.timeline.as_mut().filter(|timeline| timeline.id == id) {
             timeline.backup_time_ms = backup_time_ms;
-        } else if head.fingerprint != NO_FINGERPRINT
-            && self.fingerprint(head.index)? == head.fingerprint
+        } else if tip.fingerprint != NO_FINGERPRINT
+            && self.fingerprint(tip.index)? == tip.fingerprint
         {
-            self.timeline = Some(Timeline { id, head: *head, backup_time_ms, written: None });
-            self.clock_ms = head.time_ms;
-            // The next entry may have been stamped before the head's time and committed after it.
+            self.timeline = Some(Timeline { id, tip: *tip, backup_time_ms, written: None });
+            self.clock_ms = tip.time_ms;
+            // The next entry may have been stamped before the tip's time and committed after it.
             // That must not look like a clock that has gone back.
-            self.entry_ms = head.time_ms.saturating_sub(COMMIT_DELAY_MAX_MS);
-            self.set_head(*head);
+            self.entry_ms = tip.time_ms.saturating_sub(COMMIT_DELAY_MAX_MS);
+            self.set_tip(*tip);
         }
         Ok(())
     }
 
     /// Notes the present time, and starts a new era if the clock has gone back.
-    fn observe(&mut self, head: &mut Head, now_ms: u64) {
+    fn observe(&mut self, tip: &mut Tip, now_ms: u64) {
         if now_ms.saturating_add(SKEW_MAX_MS) < self.clock_ms.max(self.entry_ms) {
-            self.begin_era(head, now_ms);
+            self.begin_era(tip, now_ms);
         }
         self.clock_ms = self.clock_ms.max(now_ms);
     }
@@ -388,7 +388,7 @@ impl Archiver {
     /// Notes the times of entries, and starts a new era if they go back. They reveal a clock that
     /// was wrong only between two calls of `observe`. An entry can take long to commit, so its time
     /// is compared only with those of earlier entries, and not with the clock.
-    fn observe_entries(&mut self, head: &mut Head, entries: &[Vec<u8>]) {
+    fn observe_entries(&mut self, tip: &mut Tip, entries: &[Vec<u8>]) {
         if self.source.program() == EMBEDDED {
             return;
         }
@@ -396,15 +396,15 @@ impl Archiver {
         let decoded = entries.iter().filter_map(|entry| Entry::decode(Index(0), entry).ok());
         for time_ms in decoded.map(|entry| entry.header.time_ms).filter(|time_ms| *time_ms != 0) {
             if time_ms.saturating_add(SKEW_MAX_MS) < self.entry_ms {
-                self.begin_era(head, time_ms);
+                self.begin_era(tip, time_ms);
             }
             self.entry_ms = self.entry_ms.max(time_ms);
         }
     }
 
-    fn begin_era(&mut self, head: &mut Head, time_ms: u64) {
-        head.era += 1;
-        head.time_ms = head.time_ms.min(time_ms);
+    fn begin_era(&mut self, tip: &mut Tip, time_ms: u64) {
+        tip.era += 1;
+        tip.time_ms = tip.time_ms.min(time_ms);
         self.clock_ms = time_ms;
         self.entry_ms = self.entry_ms.min(time_ms);
 
@@ -416,19 +416,19 @@ impl Archiver {
     /// by time, and the era is chosen so that this one comes after the earlier ones even if the
     /// clock has gone back.
     fn era_of_backup(&mut self, catalog: &Catalog, time_ms: u64) -> u64 {
-        let Some(mut head) = self.timeline.as_ref().map(|timeline| timeline.head) else { return 0 };
+        let Some(mut tip) = self.timeline.as_ref().map(|timeline| timeline.tip) else { return 0 };
         // The archive has a later time than this archiver has seen. Continue from there, so that
         // `observe` starts a new era if the clock is behind it.
-        if catalog.present() > (head.era, self.clock_ms) {
-            (head.era, self.clock_ms) = catalog.present();
-            head.time_ms = head.time_ms.min(time_ms);
+        if catalog.present() > (tip.era, self.clock_ms) {
+            (tip.era, self.clock_ms) = catalog.present();
+            tip.time_ms = tip.time_ms.min(time_ms);
         }
 
-        self.observe(&mut head, time_ms);
+        self.observe(&mut tip, time_ms);
         if let Some(timeline) = &mut self.timeline {
-            timeline.head = head;
+            timeline.tip = tip;
         }
-        head.era
+        tip.era
     }
 
     /// Takes a backup that includes every write that was acknowledged before the call.
@@ -515,12 +515,12 @@ impl Archiver {
         if self.timeline.is_none() {
             let index = checkpoint.index().0;
             let fingerprint = self.fingerprint(index)?;
-            let head = Head { index, fingerprint, era: 0, time_ms: 0, details_ms: 0 };
+            let tip = Tip { index, fingerprint, era: 0, time_ms: 0, details_ms: 0 };
             self.clock_ms = 0;
             self.entry_ms = 0;
             self.timeline =
-                Some(Timeline { id: random_id(), head, backup_time_ms: None, written: None });
-            self.set_head(head);
+                Some(Timeline { id: random_id(), tip, backup_time_ms: None, written: None });
+            self.set_tip(tip);
         }
         Ok(Tables::Local(checkpoint))
     }
@@ -528,14 +528,14 @@ impl Archiver {
     /// Returns the base of the timeline's newest backup, if the log after it is complete and short
     /// and all its chunks still exist.
     fn reusable_base(&self, catalog: &Catalog) -> Result<Option<Base>> {
-        let Some(Timeline { id, head, .. }) = &self.timeline else { return Ok(None) };
+        let Some(Timeline { id, tip, .. }) = &self.timeline else { return Ok(None) };
         let previous = catalog.backups.iter().rfind(|backup| backup.0.timeline == *id);
         let Some(Backup(previous)) = previous else { return Ok(None) };
         let segments = self.archive.segments()?;
         let chunks = self.chunks()?;
         let (run, last) = segments.after_base(previous);
         let log_len: u64 = run.iter().map(|segment| segment.len).sum();
-        let is_reusable = last >= head.index
+        let is_reusable = last >= tip.index
             && log_len <= previous.base.len() / LOG_PER_BASE_DIVISOR
             && previous.base.chunks().all(|chunk| chunks.contains(chunk));
         Ok(is_reusable.then(|| previous.base.clone()))
@@ -625,7 +625,7 @@ impl Archiver {
     /// [`Error::NoBackup`] if there is no backup to check, or if the target cannot be read. After
     /// [damage](Error::is_damage), take a new backup.
     pub fn check_objects(&self) -> Result<usize> {
-        let Some(Timeline { head, backup_time_ms: Some(time_ms), .. }) = &self.timeline else {
+        let Some(Timeline { tip, backup_time_ms: Some(time_ms), .. }) = &self.timeline else {
             return Err(self.archive.no_backup());
         };
         // The name of a backup starts with its time, in 13 digits.
@@ -637,7 +637,7 @@ impl Archiver {
         let Some(name) = find()? else { return Err(self.archive.no_backup()) };
 
         let manifest = self.archive.read_json::<Manifest>(&format!("{BACKUPS}/{name}"));
-        match manifest.and_then(|manifest| self.check_listed(&manifest, head.index)) {
+        match manifest.and_then(|manifest| self.check_listed(&manifest, tip.index)) {
             // The backup has been pruned meanwhile, which `archive_log` deals with.
             Err(error) if error.is_damage() && find()?.is_none() => Err(self.archive.no_backup()),
             checked => checked,
@@ -690,7 +690,7 @@ impl Archiver {
         self.resume_from(&catalog)
     }
 
-    /// Uploads the applied entries after the timeline's head, and then writes the new head.
+    /// Uploads the applied entries after the timeline's tip, and then writes the new tip.
     /// `before_upload` is called before each segment.
     ///
     /// Another node may have appended to the same timeline since the last call. The steps are:
@@ -699,26 +699,26 @@ impl Archiver {
     /// 2. Confirm that this store is current.
     /// 3. Check that this store's log has that same entry, and leave the timeline if not.
     /// 4. Upload the segments, and the details if they have changed.
-    /// 5. Replace the head. Its time advances only if step 2 has succeeded.
+    /// 5. Replace the tip. Its time advances only if step 2 has succeeded.
     fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         self.archived_at = Instant::now();
         self.written_at_archive = self.source.engine().log().stats().device_bytes;
-        let Some(Timeline { id, mut head, written, .. }) = self.timeline.clone() else {
+        let Some(Timeline { id, mut tip, written, .. }) = self.timeline.clone() else {
             return Err(Error::Gap(self.source.engine().applied()));
         };
 
         // Read the target before the store is confirmed. A store that is current has then applied
         // every entry of its own history that was found there.
-        let stored = unless_damaged(self.archive.read_head(&id))?;
-        // If the head is still the one that this archiver wrote, the listing can be skipped.
+        let stored = unless_damaged(self.archive.read_tip(&id))?;
+        // If the tip is still the one that this archiver wrote, the listing can be skipped.
         let is_alone = stored.is_some() && stored == written;
-        let in_segment = if is_alone { None } else { self.last_entry_after(&id, head.index)? };
+        let in_segment = if is_alone { None } else { self.last_entry_after(&id, tip.index)? };
 
-        // If the other archiver has pruned its segments, only its head names their last entry.
-        let in_head = stored.filter(|stored| stored.index > head.index);
-        let foreign = in_segment.or(in_head.map(|stored| (stored.index, Some(stored.fingerprint))));
+        // If the other archiver has pruned its segments, only its tip names their last entry.
+        let in_tip = stored.filter(|stored| stored.index > tip.index);
+        let foreign = in_segment.or(in_tip.map(|stored| (stored.index, Some(stored.fingerprint))));
 
-        // A node that is cut off still archives what it has, but it must not advance the head's
+        // A node that is cut off still archives what it has, but it must not advance the tip's
         // time. That time is read before the confirmation, so every write that was acknowledged
         // before it is within `applied`.
         let started_ms = self.source.now_ms();
@@ -727,7 +727,7 @@ impl Archiver {
         // If a step below fails, the next call must look for other archivers' segments.
         self.set_written(None);
 
-        // A node that is cut off and has nothing new must not replace the head of the node that has
+        // A node that is cut off and has nothing new must not replace the tip of the node that has
         // taken over.
         let reached = foreign.map(|(index, _)| index).max(stored.map(|stored| stored.index));
         if !is_current && reached >= Some(applied) {
@@ -737,7 +737,7 @@ impl Archiver {
         // After the recovery from a lost majority, the store can lack entries that another node has
         // archived. Appending its own would leave two histories, and neither could be restored.
         if let Some((index, fingerprint)) = foreign {
-            self.await_committed(head.index + 1, applied)?;
+            self.await_committed(tip.index + 1, applied)?;
             if Some(self.fingerprint(index)?) != fingerprint {
                 // Without a fingerprint, the segment was unreadable. It may be this store's own, so
                 // it is no evidence of a rival.
@@ -745,46 +745,46 @@ impl Archiver {
                     self.rival_seen = Some(Instant::now());
                 }
                 self.timeline = None;
-                return Err(Error::Gap(Index(head.index)));
+                return Err(Error::Gap(Index(tip.index)));
             }
         }
 
         // Another node may have seen the clock go back.
-        if let Some(stored) = stored.filter(|stored| stored.era > head.era) {
-            head.era = stored.era;
-            head.time_ms = head.time_ms.min(stored.time_ms);
+        if let Some(stored) = stored.filter(|stored| stored.era > tip.era) {
+            tip.era = stored.era;
+            tip.time_ms = tip.time_ms.min(stored.time_ms);
         }
-        while head.index != applied {
-            let entries = self.read_entries(head, applied);
+        while tip.index != applied {
+            let entries = self.read_entries(tip, applied);
             let entries = entries.inspect_err(|error| {
                 self.timeline.take_if(|_| matches!(error, Error::Gap(_)));
             })?;
             before_upload()?;
-            head = self.put_segment(&id, head, &entries)?;
-            assert!(head.index <= applied, "only applied entries are archived and then trimmed");
-            self.observe_entries(&mut head, &entries);
-            self.set_head(head);
+            tip = self.put_segment(&id, tip, &entries)?;
+            assert!(tip.index <= applied, "only applied entries are archived and then trimmed");
+            self.observe_entries(&mut tip, &entries);
+            self.set_tip(tip);
         }
 
         let now_ms = self.source.now_ms();
-        self.observe(&mut head, now_ms);
-        self.set_head(head);
+        self.observe(&mut tip, now_ms);
+        self.set_tip(tip);
 
         if is_current {
-            head.time_ms = head.time_ms.max(started_ms.min(now_ms));
+            tip.time_ms = tip.time_ms.max(started_ms.min(now_ms));
             let details = self.source.details();
             let time_ms = self.source.now_ms();
             if details != self.details {
                 self.put(&format::details_key(time_ms), format::encode_json(&details))?;
                 self.details = details;
-                head.details_ms = time_ms;
+                tip.details_ms = time_ms;
             }
         }
-        // The head comes last, so that it never promises an entry or details that a crash has kept
+        // The tip comes last, so that it never promises an entry or details that a crash has kept
         // from being uploaded.
-        self.archive.target.put(&format!("{HEADS}/{id}.json"), format::encode_json(&head))?;
-        self.set_head(head);
-        self.set_written(is_current.then_some(head));
+        self.archive.target.put(&format!("{TIPS}/{id}.json"), format::encode_json(&tip))?;
+        self.set_tip(tip);
+        self.set_written(is_current.then_some(tip));
         if is_current {
             (self.on_archived)();
         }
@@ -792,7 +792,7 @@ impl Archiver {
     }
 
     /// Returns the index of a timeline's last entry if that is after `index`, and its fingerprint
-    /// if it is readable. The head does not tell, because it is written after the segments.
+    /// if it is readable. The tip does not tell, because it is written after the segments.
     fn last_entry_after(&self, timeline: &str, index: u64) -> Result<Option<(u64, Option<u64>)>> {
         let segments = self.archive.segments()?.0.into_iter();
         let later = segments.filter(|name| name.timeline == timeline && name.last > index);
@@ -803,39 +803,39 @@ impl Archiver {
         Ok(Some((name.last, segment.and_then(|segment| segment.fingerprint_at(name.last)))))
     }
 
-    fn set_written(&mut self, written: Option<Head>) {
+    fn set_written(&mut self, written: Option<Tip>) {
         if let Some(timeline) = &mut self.timeline {
             timeline.written = written;
         }
     }
 
-    /// Records the timeline's head in memory, and lets the WAL be trimmed up to it.
-    fn set_head(&mut self, head: Head) {
+    /// Records the timeline's tip in memory, and lets the WAL be trimmed up to it.
+    fn set_tip(&mut self, tip: Tip) {
         if let Some(timeline) = &mut self.timeline {
-            timeline.head = head;
+            timeline.tip = tip;
         }
         self.note_restorable();
         // The last archived entry is kept too, because it proves that the log continues the
         // archive.
-        self.hold.set(Index(head.index));
+        self.hold.set(Index(tip.index));
     }
 
     fn note_restorable(&self) {
-        if let Some(Timeline { head, backup_time_ms: Some(_), .. }) = &self.timeline {
-            self.monitor.restorable.store(head.index, Ordering::Release);
+        if let Some(Timeline { tip, backup_time_ms: Some(_), .. }) = &self.timeline {
+            self.monitor.restorable.store(tip.index, Ordering::Release);
         }
     }
 
-    /// Reads one segment's worth of the entries after `head`, at least one and at most up to
+    /// Reads one segment's worth of the entries after `tip`, at least one and at most up to
     /// `last`.
-    fn read_entries(&self, head: Head, last: u64) -> Result<Vec<Vec<u8>>> {
-        let gap = || Error::Gap(Index(head.index));
-        self.await_committed(head.index + 1, last)?;
+    fn read_entries(&self, tip: Tip, last: u64) -> Result<Vec<Vec<u8>>> {
+        let gap = || Error::Gap(Index(tip.index));
+        self.await_committed(tip.index + 1, last)?;
 
         // Check that the log still has the archived history. On a standalone store, a full sync
         // from a `REPLICAOF` primary replaces it. An unknown fingerprint proves nothing.
-        let fingerprints = [head.fingerprint, self.fingerprint(head.index)?];
-        if last < head.index
+        let fingerprints = [tip.fingerprint, self.fingerprint(tip.index)?];
+        if last < tip.index
             || !fingerprints.contains(&NO_FINGERPRINT) && fingerprints[0] != fingerprints[1]
         {
             return Err(gap());
@@ -843,13 +843,13 @@ impl Archiver {
 
         // An ingestion entry only names tables, which the log archive does not have. Archive the
         // entries before it, and then report a gap, which a new base closes.
-        let mut entries = read_log(self.source.engine(), head.index + 1, last)?;
+        let mut entries = read_log(self.source.engine(), tip.index + 1, last)?;
         let needs_tables = |entry: &Vec<u8>| {
             Entry::decode(Index(0), entry).is_ok_and(|entry| entry.ingested_tables().is_some())
         };
         let ingestion = entries.iter().position(needs_tables);
         if ingestion == Some(0) {
-            self.monitor.ingestion.store(head.index + 1, Ordering::Release);
+            self.monitor.ingestion.store(tip.index + 1, Ordering::Release);
             // Release the hold. The log is of no use until the next backup, which sets it again.
             self.hold.set(HOLD_NOTHING);
         }
@@ -871,18 +871,18 @@ impl Archiver {
         Ok(())
     }
 
-    fn put_segment(&mut self, timeline: &str, head: Head, entries: &[Vec<u8>]) -> Result<Head> {
-        assert!(!entries.is_empty(), "an empty segment would erase the head's fingerprint");
-        let first = head.index + 1;
-        let last = head.index + entries.len() as u64;
+    fn put_segment(&mut self, timeline: &str, tip: Tip, entries: &[Vec<u8>]) -> Result<Tip> {
+        assert!(!entries.is_empty(), "an empty segment would erase the tip's fingerprint");
+        let first = tip.index + 1;
+        let last = tip.index + entries.len() as u64;
         let fingerprint = entries.last().map_or(NO_FINGERPRINT, |entry| format::fingerprint(entry));
-        let previous = head.fingerprint;
+        let previous = tip.fingerprint;
         let time_ms = self.source.now_ms();
         let entries = entries.iter().map(Vec::as_slice).collect();
         let bytes = Segment { first, previous, time_ms, entries }.encode();
         let name = SegmentName { timeline: timeline.into(), first, last, len: bytes.len() as u64 };
         self.put(&name.key(), bytes)?;
-        Ok(Head { index: last, fingerprint, ..head })
+        Ok(Tip { index: last, fingerprint, ..tip })
     }
 
     fn put(&mut self, key: &str, bytes: Vec<u8>) -> Result<()> {

@@ -135,8 +135,8 @@ impl Archive {
             search.index = first.index;
             search.clock_ms = first.time_ms;
 
-            // The catalog's heads were read before the segments were listed, so the listing
-            // includes every entry that a head promises.
+            // The catalog's tips were read before the segments were listed, so the listing
+            // includes every entry that a tip promises.
             let (run, reached) = segments.after_base(first);
             for name in run.into_iter().filter(|name| name.last > first.index) {
                 // This only checks for cancellation.
@@ -153,12 +153,12 @@ impl Archive {
                 }
             }
 
-            let head = catalog.heads.get(&first.timeline).filter(|head| head.index <= reached);
-            if let Some(head) = &head {
-                // The head says that nothing else was written up to its time, inclusive.
-                search.visit(reached, head.time_ms + 1);
+            let tip = catalog.tips.get(&first.timeline).filter(|tip| tip.index <= reached);
+            if let Some(tip) = &tip {
+                // The tip says that nothing else was written up to its time, inclusive.
+                search.visit(reached, tip.time_ms + 1);
             }
-            era = head.map_or(first.era, |head| head.era);
+            era = tip.map_or(first.era, |tip| tip.era);
         }
 
         let found = search.result().ok_or_else(|| self.unknown_time(&search))?;

@@ -5,7 +5,7 @@
 //! interval out of date. For a cluster they list the groups and the users.
 //!
 //! The archiver therefore saves them under `details/` whenever they change, and notes that time in
-//! the *head*, the object that records the end of the archived log. `details_at` chooses the newest
+//! the *tip*, the object that records the end of the archived log. `details_at` chooses the newest
 //! of those objects and the manifests.
 
 use serde_json::Value;
@@ -75,21 +75,21 @@ impl Catalog {
     /// Returns the latest time that a backup or details can really have. Objects with a later time
     /// were written by a clock that was ahead. There is no limit if the clock has never gone back.
     fn details_limit_ms(&self) -> u64 {
-        let head = self.latest().and_then(|Backup(latest)| self.heads.get(&latest.timeline));
+        let tip = self.latest().and_then(|Backup(latest)| self.tips.get(&latest.timeline));
         match self.present() {
             // Era 0 means that the clock has never gone back.
             (0, _) => u64::MAX,
-            (_, time_ms) => time_ms.max(head.map_or(0, |head| head.details_ms)),
+            (_, time_ms) => time_ms.max(tip.map_or(0, |tip| tip.details_ms)),
         }
     }
 }
 
 impl Archive {
-    /// Returns the times of the archived details. These include the ones that a head promises, so
+    /// Returns the times of the archived details. These include the ones that a tip promises, so
     /// that a missing object is noticed.
     pub(crate) fn details_times(&self, catalog: &Catalog) -> Result<Vec<u64>> {
         let oldest_ms = catalog.backups.iter().map(Backup::time_ms).min().unwrap_or(u64::MAX);
-        let promised = catalog.heads.values().map(|head| head.details_ms);
+        let promised = catalog.tips.values().map(|tip| tip.details_ms);
         let mut times: Vec<u64> = promised.filter(|time_ms| *time_ms >= oldest_ms).collect();
         times.extend(self.target.list(DETAILS)?.iter().filter_map(|name| details_time(name)));
         times.sort_unstable();

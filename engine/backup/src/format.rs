@@ -4,7 +4,7 @@
 //! backups/<time>-<index>.json           a manifest
 //! chunks/<hash>                         up to 8 MiB of a table or value file
 //! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
-//! heads/<timeline>.json                 the end of a timeline; the only object that is replaced
+//! heads/<timeline>.json                 the tip of a timeline; the only object that is replaced
 //! details/<time>.json                   the details of the source, when they have changed
 //! leases/<holder>-<expiry>-<id>         an operation in progress; empty
 //! ```
@@ -22,7 +22,8 @@ use crate::Error;
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const CHUNKS: &str = "chunks";
 pub(crate) const LOG: &str = "log";
-pub(crate) const HEADS: &str = "heads";
+/// The directory of the timelines' tips. Its name is part of the format.
+pub(crate) const TIPS: &str = "heads";
 pub(crate) const DETAILS: &str = "details";
 pub(crate) const LEASES: &str = "leases";
 
@@ -35,7 +36,7 @@ pub(crate) const CHUNK_LEN: u64 = 8 << 20;
 /// A segment ends once it has this many bytes.
 pub(crate) const SEGMENT_LEN: usize = 16 << 20;
 
-/// The first bytes of a manifest, a head or details.
+/// The first bytes of a manifest, a tip or details.
 pub(crate) const JSON_START: &[u8] = b"{\"sha256\":\"";
 
 const SEGMENT_MAGIC: &[u8; 4] = b"SLBL";
@@ -145,7 +146,7 @@ impl Manifest {
 
 /// The end of a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct Tip {
     /// The last archived entry.
     pub(crate) index: u64,
     /// The [`fingerprint`] of the entry at `index`, or [`NO_FINGERPRINT`].
@@ -177,7 +178,7 @@ struct Versioned {
     version: u32,
 }
 
-/// Encodes a manifest or a head as JSON that starts with a checksum of the rest of the text.
+/// Encodes a manifest or a tip as JSON that starts with a checksum of the rest of the text.
 pub(crate) fn encode_json(content: &impl Serialize) -> Vec<u8> {
     let content = serde_json::to_string(content).expect("the content has only string keys");
     let rest = format!("\",\"version\":{VERSION},\"content\":{content}}}\n");
@@ -306,7 +307,7 @@ impl<'a> Segment<'a> {
 pub(crate) mod tests {
     use super::*;
 
-    const HEAD: Head = Head { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900 };
+    const TIP: Tip = Tip { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900 };
 
     fn segment() -> (SegmentName, Segment<'static>) {
         let name = SegmentName { timeline: "ab".into(), first: 6, last: 7, len: 0 };
@@ -336,22 +337,22 @@ pub(crate) mod tests {
             base: Base { index: 5, replication_state_len: 0, files: vec![file] },
         };
         check_golden("manifest.json", &encode_json(&manifest));
-        check_golden("head.json", &encode_json(&HEAD));
+        check_golden("head.json", &encode_json(&TIP));
         check_golden("segment", &segment().1.encode());
     }
 
     #[test]
     fn every_flipped_bit_is_detected() {
         let (name, segment) = segment();
-        let (json, log) = (encode_json(&HEAD), segment.encode());
-        assert_eq!(decode_json(&json), Ok(HEAD));
+        let (json, log) = (encode_json(&TIP), segment.encode());
+        assert_eq!(decode_json(&json), Ok(TIP));
         assert_eq!(Segment::decode(&name, &log), Ok(segment));
         let flipped = |bytes: &[u8], bit: usize| {
             let mut bytes = bytes.to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
             bytes
         };
-        assert!((0..json.len() * 8).all(|bit| decode_json::<Head>(&flipped(&json, bit)).is_err()));
+        assert!((0..json.len() * 8).all(|bit| decode_json::<Tip>(&flipped(&json, bit)).is_err()));
         assert!((0..log.len() * 8).all(|bit| Segment::decode(&name, &flipped(&log, bit)).is_err()));
     }
 }

@@ -12,10 +12,10 @@
 //!             base A                            base B
 //!   tables      #                                 #
 //!   log         |------|------|------|------|-----|------|------|------>  one timeline
-//!   backups       ^ 1                ^ 2            ^ 3                ^ head
+//!   backups       ^ 1                ^ 2            ^ 3                ^ tip
 //! ```
 //!
-//! A *timeline* is an unbroken run of archived entries from one history, and its *head* is the
+//! A *timeline* is an unbroken run of archived entries from one history, and its *tip* is the
 //! object that records where it ends. An [`Archiver`] continues the newest timeline only if its own
 //! log contains that timeline's last entry, and otherwise starts a new one. A [`Restore`] installs
 //! a base and replays the timeline up to the chosen [`Point`].

@@ -10,12 +10,12 @@
 //! lacks an object.
 //!
 //! A backup's manifest needs the chunks of its *base* (a checkpoint of the tables), the log
-//! segments of its *timeline* after that base, and the *head* that records where the timeline ends.
+//! segments of its *timeline* after that base, and the *tip* that records where the timeline ends.
 //! Backups share these objects. The *era* rises whenever the store's clock goes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{BACKUPS, CHUNKS, DETAILS, HEADS, LEASES, LOG, SegmentName};
+use crate::format::{BACKUPS, CHUNKS, DETAILS, LEASES, LOG, SegmentName, TIPS};
 use crate::lease::{self, Holder, Lease};
 use crate::{Archive, Backup, Catalog, Error, Progress, Result};
 
@@ -43,7 +43,7 @@ impl Archive {
     /// # Errors
     ///
     /// [`Error::Busy`] while a backup or a restore is running, [`Error::Corrupt`] if a manifest or
-    /// a head is unreadable, because the objects that it needs are unknown, or [`Error::Target`].
+    /// a tip is unreadable, because the objects that it needs are unknown, or [`Error::Target`].
     pub fn prune(&self, keep: usize, is_dry_run: bool, progress: &Progress) -> Result<Pruned> {
         if keep == 0 {
             return Err(Error::InvalidInput("at least one backup must be kept".into()));
@@ -56,7 +56,7 @@ impl Archive {
         if let Some((_, error)) = catalog.damaged.pop() {
             return Err(error);
         }
-        self.check_heads(&catalog)?;
+        self.check_tips(&catalog)?;
 
         let latest = catalog.latest().map(Backup::name);
         let (era, now_ms) = catalog.present();
@@ -106,16 +106,16 @@ impl Archive {
 
         // Details from before the oldest kept backup are unused. But after the clock has gone back,
         // the current details can have an earlier time than all backups, and must stay.
-        let head = catalog.latest().and_then(|Backup(latest)| {
-            catalog.heads.get(&latest.timeline).filter(|head| head.era > latest.era)
+        let tip = catalog.latest().and_then(|Backup(latest)| {
+            catalog.tips.get(&latest.timeline).filter(|tip| tip.era > latest.era)
         });
         let times = kept.iter().map(|backup| backup.time_ms());
-        let oldest_ms = times.chain(head.map(|head| head.details_ms)).min().unwrap_or(0);
+        let oldest_ms = times.chain(tip.map(|tip| tip.details_ms)).min().unwrap_or(0);
 
         let mut unused = Vec::new();
-        for dir in [BACKUPS, CHUNKS, LOG, HEADS, DETAILS, LEASES] {
+        for dir in [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, LEASES] {
             for name in self.target.list(dir)? {
-                // The log is archived without a lease, so a temporary file of a segment, a head or
+                // The log is archived without a lease, so a temporary file of a segment, a tip or
                 // details may be a write in progress. It is kept if its final object would be.
                 let stem = name.split('.').next().unwrap_or_default();
                 let is_unused = match dir {
@@ -126,7 +126,7 @@ impl Archive {
                             .get(&*segment.timeline)
                             .is_none_or(|base| segment.last <= *base)
                     }),
-                    HEADS => !oldest_bases.contains_key(stem),
+                    TIPS => !oldest_bases.contains_key(stem),
                     DETAILS => stem.parse().is_ok_and(|time_ms: u64| time_ms < oldest_ms),
                     _ => lease::has_expired(&name),
                 };

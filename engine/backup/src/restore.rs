@@ -12,7 +12,7 @@
 //! members of the cluster that was backed up.
 //!
 //! A backup's *base* is a checkpoint of the tables. Its *timeline* is the archived log that
-//! continues the base, and the *head* is the object that records where that log ends. A `run` is a
+//! continues the base, and the *tip* is the object that records where that log ends. A `run` is a
 //! series of log segments without a gap.
 
 use std::collections::BTreeSet;
@@ -343,7 +343,7 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
         return Err(catalog.damaged.swap_remove(at).1);
     }
     if *point == Point::Latest {
-        archive.check_heads(&catalog)?;
+        archive.check_tips(&catalog)?;
     }
 
     let oldest = oldest.ok_or_else(|| archive.no_backup())?;
@@ -424,16 +424,16 @@ impl Replay<'_> {
     /// Replays the log up to `point`. Returns the digest and the time of the state.
     fn run(&mut self, point: &Point) -> Result<(u64, u64)> {
         let Manifest { index, digest: expected, timeline, .. } = self.manifest;
-        // Read the head before the segments are listed. In the other order, a running archiver
-        // could advance the head past the listing, and the log would seem to have a gap.
-        let head = match point {
-            Point::Latest | Point::Time(_) => Some(self.archive.read_head(timeline)?),
+        // Read the tip before the segments are listed. In the other order, a running archiver
+        // could advance the tip past the listing, and the log would seem to have a gap.
+        let tip = match point {
+            Point::Latest | Point::Time(_) => Some(self.archive.read_tip(timeline)?),
             Point::Index(_) | Point::Backup(_) => None,
         };
         let segments = self.archive.segments()?;
         let (run, reached) = segments.after_base(self.manifest);
         let (last, until_ms) = match point {
-            Point::Latest => (reached.max(head.map_or(0, |head| head.index)), NO_TIME_LIMIT),
+            Point::Latest => (reached.max(tip.map_or(0, |tip| tip.index)), NO_TIME_LIMIT),
             Point::Time(time_ms) => (reached, *time_ms),
             Point::Index(index) => (*index, NO_TIME_LIMIT),
             Point::Backup(_) => (*index, NO_TIME_LIMIT),
@@ -456,17 +456,17 @@ impl Replay<'_> {
         self.apply(&run, last, until_ms)?;
 
         let applied = self.db.applied().0;
-        // The replay has used up the archived log. The head tells whether segments are missing at
+        // The replay has used up the archived log. The tip tells whether segments are missing at
         // the end, and until what time no further write was acknowledged.
-        if let Some(head) = head
+        if let Some(tip) = tip
             && applied == reached
         {
-            if reached < head.index {
+            if reached < tip.index {
                 return Err(self.archive.missing_log(reached));
             }
             // After the clock has gone back, earlier entries have later times.
-            let is_new_era = head.era > self.manifest.era;
-            self.time_ms = if is_new_era { head.time_ms } else { self.time_ms.max(head.time_ms) };
+            let is_new_era = tip.era > self.manifest.era;
+            self.time_ms = if is_new_era { tip.time_ms } else { self.time_ms.max(tip.time_ms) };
             if matches!(point, Point::Time(_)) && self.time_ms < until_ms {
                 return Err(Error::NoBackup(format!(
                     "the log in {} is archived only until {}; choose that time or the latest state",

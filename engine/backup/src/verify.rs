@@ -1,12 +1,12 @@
 //! Checks every object of an archive, without restoring anything.
 //!
 //! It checks the manifests of the backups, the *chunks* of their tables, the *segments* of the log,
-//! the *heads* that record where each timeline (an unbroken log) ends, and the program's details. A
+//! the *tips* that record where each timeline (an unbroken log) ends, and the program's details. A
 //! lease keeps pruning from deleting objects meanwhile. Only a restore checks a backup's digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{self, CHUNKS, HEADS, SegmentName};
+use crate::format::{self, CHUNKS, SegmentName, TIPS};
 use crate::lease::{Holder, Lease};
 use crate::{Archive, Backup, Error, Progress, Result};
 
@@ -54,9 +54,9 @@ impl Archive {
         // A name with a dot is the temporary file of an unfinished write.
         chunks.retain(|name| !name.contains('.'));
         chunks.extend(manifests().flat_map(|manifest| manifest.base.chunks()).cloned());
-        let heads = self.target.list(HEADS)?;
+        let tips = self.target.list(TIPS)?;
         let mut timelines: BTreeSet<&str> =
-            heads.iter().filter_map(|name| name.strip_suffix(".json")).collect();
+            tips.iter().filter_map(|name| name.strip_suffix(".json")).collect();
         timelines.extend(manifests().map(|manifest| &*manifest.timeline));
         let segments = self.segments()?;
 
@@ -72,12 +72,12 @@ impl Archive {
             verified.record(self.check_segment(name, &mut ends))?;
         }
         for timeline in timelines {
-            verified.record(self.read_head(timeline))?;
+            verified.record(self.read_tip(timeline))?;
         }
         for time_ms in self.details_times(&catalog)? {
             verified.record(self.read_details(time_ms))?;
         }
-        // The log after each backup's tables must reach as far as its manifest and its head
+        // The log after each backup's tables must reach as far as its manifest and its tip
         // promise.
         let mut gaps = BTreeSet::new();
         for backup in &catalog.backups {

@@ -1,7 +1,7 @@
 //! Backups, restores and pruning on simulated disks, with a fault at every operation.
 //!
 //! A backup consists of a *base*, which is a checkpoint of the tables, and the log after it. The
-//! archived entries of one history form a *timeline*, and its *head* records where it ends. A
+//! archived entries of one history form a *timeline*, and its *tip* records where it ends. A
 //! *rival* is a store with another history that writes to the same archive.
 //!
 //! Two stores that get the same calls of `write` have the same entries, and so stand in for
@@ -114,20 +114,20 @@ fn with_each_fault<T>(
 }
 
 /// Returns an empty store with a backup on each of two timelines, the archiver of the older one,
-/// and the path of its head.
+/// and the path of its tip.
 fn two_timelines() -> (Engine, Arc<SimulatedDisk>, Archiver, PathBuf) {
     let db = open(&SimulatedDisk::new(1));
     let target = SimulatedDisk::new(2);
     let mut scheduled = archiver(&db, &target);
     scheduled.backup(&Progress::default()).unwrap();
-    let heads = Path::new("/backups/store-1/group-1/heads");
-    let head = heads.join(&target.list(heads).unwrap()[0]);
+    let tips = Path::new("/backups/store-1/group-1/heads");
+    let tip = tips.join(&target.list(tips).unwrap()[0]);
 
     // The name of a backup has its time in milliseconds.
     std::thread::sleep(std::time::Duration::from_millis(5));
     // The log is empty, so a second archiver starts a timeline of its own.
     archiver(&db, &target).backup(&Progress::default()).unwrap();
-    (db, target, scheduled, head)
+    (db, target, scheduled, tip)
 }
 
 #[test]
@@ -141,12 +141,12 @@ fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
 }
 
 #[test]
-fn a_corrupt_head_does_not_hide_the_newest_log() {
+fn a_corrupt_tip_does_not_hide_the_newest_log() {
     // The newest backup is on the second timeline, but the log continues on the first.
-    let (db, target, mut scheduled, head) = two_timelines();
+    let (db, target, mut scheduled, tip) = two_timelines();
     write(&db, 0..1);
     scheduled.archive_log().unwrap();
-    target.corrupt(&head, 20, b"!");
+    target.corrupt(&tip, 20, b"!");
     let archive = archive(&target);
     assert!(matches!(restore(&archive, &Point::Latest), Err(Error::Corrupt { .. })));
     assert!(matches!(archive.prune(1, false, &Progress::default()), Err(Error::Corrupt { .. })));
@@ -249,8 +249,8 @@ fn a_backup_has_the_details_of_its_start() {
 /// archived, and no later backup could be restored.
 #[test]
 fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
-    // The survivor's log may be shorter or longer, and the lost node may not have written its head.
-    for (new_entries, is_head_written) in [(1, true), (3, true), (1, false), (3, false)] {
+    // The survivor's log may be shorter or longer, and the lost node may not have written its tip.
+    for (new_entries, is_tip_written) in [(1, true), (3, true), (1, false), (3, false)] {
         let [survivor, lost] = [1, 2].map(|seed| open(&SimulatedDisk::new(seed)));
         let (target, is_cut_off) = (SimulatedDisk::new(3), Arc::new(AtomicBool::new(false)));
         let (archive, progress) = (archive(&target), Progress::default());
@@ -258,12 +258,12 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
         let mut first = Archiver::new(replica, archive.clone());
         assert_eq!(write(&survivor, 0..40), write(&lost, 0..40));
         let backup = first.backup(&progress).unwrap().backup;
-        let heads = Path::new("/backups/store-1/group-1/heads");
-        let head = heads.join(&target.list(heads).unwrap()[0]);
-        let old_head = target.visible_content(&head).unwrap();
+        let tips = Path::new("/backups/store-1/group-1/heads");
+        let tip = tips.join(&target.list(tips).unwrap()[0]);
+        let old_tip = target.visible_content(&tip).unwrap();
 
         // The survivor is cut off. The other node takes over, and archives two more entries. The
-        // survivor's archiver must not move the head back.
+        // survivor's archiver must not move the tip back.
         is_cut_off.store(true, Ordering::Relaxed);
         let mut second = archiver(&lost, &target);
         second.resume().unwrap();
@@ -273,8 +273,8 @@ fn a_survivor_that_lacks_archived_entries_starts_a_new_timeline() {
         second.archive_log().unwrap();
         first.archive_log().unwrap();
         assert_eq!(archive.catalog().unwrap().archived_until(&backup).0, lost.applied());
-        if !is_head_written {
-            replace_file(&*target, &head, &old_head).unwrap();
+        if !is_tip_written {
+            replace_file(&*target, &tip, &old_tip).unwrap();
         }
 
         // The group is recovered from the survivor, which writes other entries at the same indexes.
@@ -302,7 +302,7 @@ fn a_survivor_starts_a_new_timeline_if_the_entries_that_it_lacks_have_been_prune
 
     let mut second = archiver(&lost, &target);
     second.resume().unwrap();
-    // This entry is large enough for a new base, so pruning deletes its segment. Only the head then
+    // This entry is large enough for a new base, so pruning deletes its segment. Only the tip then
     // shows that the timeline has it.
     write(&lost, 0..40);
     second.backup(&progress).unwrap();

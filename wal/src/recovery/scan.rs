@@ -224,14 +224,14 @@ fn scan_remainder(scan: &mut Scan, groups: &mut Groups<'_>) {
             let mut place = [0; 16];
             place[..8].copy_from_slice(&header.sequence.to_le_bytes());
             place[8..].copy_from_slice(&scan.end.offset.to_le_bytes());
-            let is_headed = bytes.get(8..24) == Some(&place);
+            let has_header = bytes.get(8..24) == Some(&place);
             let is_ones = bytes.iter().all(|byte| *byte == u8::MAX);
             // An unreadable block may hide a header too. The window fills such a block with ones.
             // If every read has succeeded, the ones are only old data.
-            let was_headed = is_headed || (is_ones && window.unreadable > 0);
+            let may_have_header = has_header || (is_ones && window.unreadable > 0);
             // A footer or the segment header at this offset is a misdirected write, which may have
             // destroyed a group.
-            was_headed || {
+            may_have_header || {
                 let block = window.bytes(segment, scan.end.offset, ALIGNMENT_MAX);
                 let found = SegmentHeader::decode(block, &segment.path).ok().flatten();
                 Footer::decode(block).is_some_and(|footer| footer.matches_header(header))

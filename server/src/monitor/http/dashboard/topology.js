@@ -80,7 +80,7 @@ function arrange(members) {
 
 function drawMember(member, { radius, isSmall, room }) {
   const { x, y, role, side } = member;
-  const isHead = ["leader", "primary", "standalone"].includes(role);
+  const isLeading = ["leader", "primary", "standalone"].includes(role);
   const lines = isSmall ? [role] : [role, shorten(member.address, Math.max(6, Math.floor(room / 6.6)))];
   const labels = lines.map((text, line) => svg("text", {
     class: line ? "address" : "role",
@@ -89,10 +89,10 @@ function drawMember(member, { radius, isSmall, room }) {
       + (isSmall ? { right: 0, above: 6, below: -7 }[side] : 0),
     "text-anchor": side === "right" ? "start" : "middle",
   }, text));
-  return svg("g", { class: `member ${role} ${isHead ? "head" : ""}`, transform: `translate(${x} ${y})`,
+  return svg("g", { class: `member ${role} ${isLeading ? "leading" : ""}`, transform: `translate(${x} ${y})`,
     "data-node": member.name, "data-role": role },
     svg("title", {}, `${member.name ? `Node ${member.name}, ` : ""}${role}, ${member.address}`),
-    isHead && svg("circle", { class: "halo", r: radius + (isSmall ? 4 : 7) }),
+    isLeading && svg("circle", { class: "halo", r: radius + (isSmall ? 4 : 7) }),
     svg("circle", { class: "body", r: radius }),
     member.name ? svg("text", { class: "name", y: radius * 0.27, "font-size": radius * 0.78 }, member.name)
       : svg("path", { class: "symbol", d: SYMBOLS[role] ?? SYMBOLS.server }),
