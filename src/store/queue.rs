@@ -1,8 +1,9 @@
 //! The queue of async writes.
 //!
 //! Even an append can block, on backpressure or on a new WAL segment. A future therefore only
-//! queues its write, and a job of the shared thread pool commits it. The job works in *rounds*: it
-//! takes some writes, appends them all, and then waits for each, so that they share one fsync.
+//! queues its write, and a job of the shared thread pool commits it. The job works in *write
+//! groups*, as RocksDB does: it takes some writes, appends them all, and then waits for each, so
+//! that they share one fsync.
 //!
 //! The job takes the writes in the order of their submission, and a blocking write joins the queue
 //! if that is not empty. A write whose future was dropped therefore never takes effect after a
@@ -13,7 +14,7 @@
 //! for the pause of a large one.
 //!
 //! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds only
-//! the writes of live futures, plus one round, and needs no other limit.
+//! the writes of live futures, plus one write group, and needs no other limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,9 +28,9 @@ use super::writer::Writer;
 use crate::store::mutation::{Write, lock};
 use crate::{Error, MemoryReservation, Position, Result};
 
-/// A round takes writes until it has this many of them, or this many bytes.
-const ROUND_LEN: usize = 1024;
-const ROUND_SIZE: usize = 4 << 20;
+/// A write group takes writes until it has this many of them, or this many bytes.
+const WRITE_GROUP_LEN: usize = 1024;
+const WRITE_GROUP_SIZE: usize = 4 << 20;
 
 pub(crate) struct Queue {
     writer: Arc<Writer>,
@@ -112,7 +113,7 @@ impl Queue {
         Ok(Submitted { queue: self, id, outcome })
     }
 
-    /// Refuses the queued writes and all later ones, and waits for the current round.
+    /// Refuses the queued writes and all later ones, and waits for the current write group.
     pub(crate) fn stop(&self) {
         let stopped = Waiting { is_stopped: true, ..Waiting::default() };
         let Waiting { writes, committer, .. } =
@@ -134,14 +135,14 @@ impl Queue {
 
     fn run(&self) -> Next {
         let sleep = self.resolve_throttled();
-        let round = self.next_round();
-        if round.is_empty() {
+        let group = self.next_write_group();
+        if group.is_empty() {
             return sleep.map_or(Next::WhenWoken, Next::After);
         }
 
-        // A panic must not end the job. The futures of this round learn of it when their channels
+        // A panic must not end the job. The futures of this group learn of it when their channels
         // close.
-        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(round)));
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(group)));
         Next::Now
     }
 
@@ -160,31 +161,31 @@ impl Queue {
         shortest
     }
 
-    fn next_round(&self) -> Vec<Queued> {
+    fn next_write_group(&self) -> Vec<Queued> {
         let mut waiting = lock(&self.waiting);
-        let mut round = Vec::new();
+        let mut group = Vec::new();
         let mut size = 0;
-        while round.len() < ROUND_LEN
-            && size < ROUND_SIZE
+        while group.len() < WRITE_GROUP_LEN
+            && size < WRITE_GROUP_SIZE
             && let Some((_, queued)) = waiting.writes.pop_first()
         {
             size += queued.write.size();
-            round.push(queued);
+            group.push(queued);
         }
-        round
+        group
     }
 
-    fn commit(&self, round: Vec<Queued>) {
+    fn commit(&self, group: Vec<Queued>) {
         // Append everything before waiting, so that it shares one fsync.
         let append = |queued: &Queued| self.writer.append(Arc::clone(&queued.write));
-        let appended: Vec<_> = round.iter().map(append).collect();
+        let appended: Vec<_> = group.iter().map(append).collect();
 
         // Only now may blocking writes bypass the queue, because these writes have their places in
         // the log.
-        let unappended = self.unappended.fetch_sub(round.len(), Ordering::AcqRel);
-        assert!(unappended >= round.len(), "a write counts as queued until it is appended");
+        let unappended = self.unappended.fetch_sub(group.len(), Ordering::AcqRel);
+        assert!(unappended >= group.len(), "a write counts as queued until it is appended");
 
-        for (Queued { reply, write, _memory }, appended) in round.into_iter().zip(appended) {
+        for (Queued { reply, write, _memory }, appended) in group.into_iter().zip(appended) {
             let outcome = appended.and_then(|appended| self.writer.finish(appended));
             let size = write.size();
             let is_empty = write.is_empty();

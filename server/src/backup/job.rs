@@ -113,11 +113,11 @@ fn back_up_all(
     Err("groups kept being created or removed; try again when the cluster has settled".into())
 }
 
-/// Backs up `groups` for `job`. `round` tells these tasks from those of its earlier attempts.
+/// Backs up `groups` for `job`. `attempt_id` tells these tasks from those of its earlier attempts.
 fn run_tasks(
     backups: &Arc<Backups>,
     job: u64,
-    round: u64,
+    attempt_id: u64,
     groups: &[GroupId],
     url: &str,
 ) -> Result<(), String> {
@@ -134,7 +134,8 @@ fn run_tasks(
     while !backups.core.shutdown.is_asked() {
         let mut states = Vec::new();
         for (group, peer) in &placed {
-            let request = PollBackup { job: round, group: group.0, url: url.into(), may_finish };
+            let request =
+                PollBackup { job: attempt_id, group: group.0, url: url.into(), may_finish };
             let state = match backups.core.node().zip(*peer) {
                 None => poll(backups, &request)?,
                 Some((node, peer)) => {

@@ -343,8 +343,9 @@ impl Connection {
         Ok(len)
     }
 
-    /// Takes in more of a pipeline that has filled the buffer, without waiting for the client. A
-    /// round waits for a commit however short it is, so its length decides the throughput.
+    /// Takes in more of a pipeline that has filled the buffer, without waiting for the client. Each
+    /// cycle of reading, executing and replying waits for a commit however short it is, so its
+    /// length decides the throughput.
     pub(super) async fn read_ahead(&mut self) {
         if !self.state.login.is_authenticated() || self.server.client_memory.is_tight() {
             return;

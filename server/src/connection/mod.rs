@@ -292,10 +292,10 @@ impl Connection {
             if self.input.is_full() {
                 self.read_ahead().await;
             }
-            self.gate.begin_round(clock::steady_us(), self.input.is_full());
+            self.gate.begin_cycle(clock::steady_us(), self.input.is_full());
             let stays_open = self.execute_requests().await;
             yield_to_others().await;
-            let pause = self.gate.end_round(clock::steady_us(), || self.stream.unread_len());
+            let pause = self.gate.end_cycle(clock::steady_us(), || self.stream.unread_len());
 
             if self.send().await.is_err() {
                 return;

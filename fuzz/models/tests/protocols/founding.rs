@@ -262,7 +262,7 @@ impl Model for Founding {
             actions.extend(may_err.then_some(Action::Wipe(at)));
 
             if matches!(node.stage, Stage::Waiting { .. }) {
-                actions.push(Action::Decide(at, Trigger::Round));
+                actions.push(Action::Decide(at, Trigger::Periodic));
                 actions.extend(may_err.then_some(Action::Decide(at, Trigger::Init)));
             } else {
                 actions.push(Action::Promote(at));

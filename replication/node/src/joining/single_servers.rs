@@ -8,7 +8,7 @@
 //! open client port is enough to keep the node waiting, and that check needs no password.
 //!
 //! A *listed* server is one in the setting `join`. A node without a cluster calls `objection` each
-//! time that it has called the listed nodes and found no cluster among them. `Trigger::Round`
+//! time that it has called the listed nodes and found no cluster among them. `Trigger::Periodic`
 //! stands for such a periodic attempt, as opposed to `cluster init`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +70,7 @@ impl SingleServers {
         // The remaining checks only improve the message, which would otherwise suggest
         // `cluster init`. They do not apply when the operator has already run that command.
         let silent = self.addresses.keys().find(|peer| is_silent(peer));
-        let silent = silent.filter(|_| trigger == Trigger::Round)?;
+        let silent = silent.filter(|_| trigger == Trigger::Periodic)?;
 
         let has_data = |node: &&Introduction| node.applicant().is_some_and(|one| one.has_data);
         if let Some(holder) = replies.values().flatten().find(has_data) {

@@ -2,7 +2,7 @@
 //! request and one answer on the peer port. `Joining` runs this code on its thread, and saves the
 //! resulting `Outcome`.
 //!
-//! The *deciding task* repeats these steps, which together are called a round here:
+//! The *deciding task* repeats these steps:
 //!
 //! 1. It calls each node in the setting `join`, and any member that has recently called this node.
 //! 2. The rules in `strandline_replication::cluster::joining` decide from the replies.
@@ -188,11 +188,11 @@ impl Waiting {
         let mut request = Request::Review;
         let mut warned_about = String::new();
         loop {
-            let trigger = if must_init { Trigger::Init } else { Trigger::Round };
+            let trigger = if must_init { Trigger::Init } else { Trigger::Periodic };
             let (step, responder) = match request {
                 _ if lock(&self.notes).must_found => (self.found_for_meeting().await, None),
-                Request::Review => (self.round(trigger).await, None),
-                Request::Init(responder) => (self.round(Trigger::Init).await, Some(responder)),
+                Request::Review => (self.review(trigger).await, None),
+                Request::Init(responder) => (self.review(Trigger::Init).await, Some(responder)),
                 Request::Meet(address, responder) => (self.meet(&address).await, Some(responder)),
             };
 
@@ -226,7 +226,7 @@ impl Waiting {
 
     /// Calls the listed nodes and the current contact. Then joins or founds a cluster, if their
     /// replies allow it.
-    async fn round(self: &Arc<Self>, trigger: Trigger) -> Result<Outcome, Setback> {
+    async fn review(self: &Arc<Self>, trigger: Trigger) -> Result<Outcome, Setback> {
         // An existing cluster may have this address in its map without being in this node's list.
         // Give its members time to call before founding another cluster.
         if trigger == Trigger::Init {
@@ -264,7 +264,7 @@ impl Waiting {
                 self.found(&founders, &replies).map_err(Setback::Refused)
             }
             Decision::Found(_) => Err(Setback::Busy("it is about to found the cluster".into())),
-            Decision::Wait(_) if trigger == Trigger::Round && self.is_idle(&replies) => {
+            Decision::Wait(_) if trigger == Trigger::Periodic && self.is_idle(&replies) => {
                 Err(Setback::Busy(NO_LIST.into()))
             }
             Decision::Wait(reason) => Err(Setback::Refused(reason)),
@@ -398,7 +398,7 @@ impl Waiting {
         let Call { from, purpose, .. } = call;
         match (from.standing, purpose) {
             // A cluster expects its member `id` at this address, for example because this node has
-            // lost its disk. Remember the caller, so that the next round calls it back.
+            // lost its disk. Remember the caller, so that the next review calls it back.
             (Standing::Member(member), Purpose::Link(id)) if is_dialled => {
                 let expects = Some((member.cluster, id));
                 let contact =

@@ -3,7 +3,7 @@
 //! The planner decides which replicas and slots to move. Every node answers requests for statistics
 //! and notes how long its peers have been down. The running node with the lowest id also collects
 //! the statistics and proposes the planner's steps as changes of the cluster map. One such
-//! collection with its steps is a *round*. `Node::start_planner` starts both tasks.
+//! collection with its steps is a planning cycle. `Node::start_planner` starts both tasks.
 //!
 //! The nodes need not agree on which of them plans. Each step names the version of the map that it
 //! was planned for, and applies to no other, so two planners cannot interfere.
@@ -27,18 +27,18 @@ use crate::platform::task::JoinSet;
 use crate::sync::lock;
 use crate::{Error, GroupHandle, Result};
 
-/// The pause between rounds while the map is changing.
+/// The pause between cycles while the map is changing.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause between rounds once the map has not changed for [`IDLE_AFTER`].
+/// The pause between cycles once the map has not changed for [`IDLE_AFTER`].
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(5);
 
-/// A node that does not send its statistics within this time gets no new replicas in that round.
+/// A node that does not send its statistics within this time gets no new replicas in that cycle.
 const STATISTICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most steps that are planned from one set of statistics.
-const ROUND_STEPS_MAX: usize = 64;
+const CYCLE_STEPS_MAX: usize = 64;
 
 /// The longest name of a zone, in bytes.
 const ZONE_LEN_MAX: usize = 64;
@@ -156,7 +156,7 @@ async fn run(node: Weak<Inner>) {
 }
 
 async fn apply_steps(node: &Node, seen: &Observations) {
-    for _ in 0..ROUND_STEPS_MAX {
+    for _ in 0..CYCLE_STEPS_MAX {
         let Some(map) = node.map() else { return };
         let groups_per_node = map.balancing.groups_per_node.into();
         let Some(step) = next_step(&map, seen, groups_per_node) else { return };

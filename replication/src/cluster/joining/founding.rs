@@ -55,7 +55,7 @@ pub struct NoReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trigger {
     /// The node has called its list, as it does regularly.
-    Round,
+    Periodic,
     /// An operator has asked for a new cluster with `cluster init`.
     Init,
 }
@@ -78,7 +78,7 @@ pub enum Decision {
 /// If `own` is not waiting.
 pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decision {
     let applicant = own.applicant().expect("only a waiting node decides");
-    if !canary!("cluster/founded-beside-a-cluster") || trigger == Trigger::Round {
+    if !canary!("cluster/founded-beside-a-cluster") || trigger == Trigger::Periodic {
         if let Some(decision) = join_existing(applicant, replies) {
             return decision;
         }
@@ -88,7 +88,7 @@ pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decisi
     }
 
     let founders = match trigger {
-        Trigger::Round => agreed_founders(own, replies),
+        Trigger::Periodic => agreed_founders(own, replies),
         Trigger::Init => sole_founder(own, replies),
     };
     match founders {

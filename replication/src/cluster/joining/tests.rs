@@ -57,7 +57,7 @@ fn assert_decision(decision: Decision, expected: &str) {
 
 #[test]
 fn a_waiting_node_founds_joins_or_says_why_it_waits() {
-    use Trigger::{Init, Round};
+    use Trigger::{Init, Periodic};
     let empty = |host| waiting(host, "abc");
     let full = |host| with(empty(host), |node| node.has_data = true);
     let sharded = with(empty("c"), |node| node.settings.is_sharded = true);
@@ -66,21 +66,36 @@ fn a_waiting_node_founds_joins_or_says_why_it_waits() {
     let of_cluster = |host, cluster, has_leader| member(host, "abc", cluster, has_leader);
 
     for (own, others, trigger, expected) in [
-        (empty("a"), vec![empty("b"), empty("c")], Round, "found 3"),
-        (empty("b"), vec![empty("a"), empty("c")], Round, "a:1 is about to found"),
-        (full("b"), vec![empty("a"), empty("c")], Round, "found 3"),
-        (full("a"), vec![empty("b"), full("c")], Round, "both a:1 and c:1 have data"),
-        (empty("a"), vec![empty("b")], Round, "no answer from c:1"),
-        (waiting("a", "a"), vec![], Round, "join lists no other node"),
-        (waiting("d", "ab"), vec![waiting("a", "ab"), waiting("b", "ab")], Round, "is not listed"),
-        (empty("a"), vec![empty("b"), waiting("c", "ac")], Round, "c:1 has another list"),
-        (empty("a"), vec![empty("b"), sharded], Round, "c:1 has cluster-enabled yes"),
-        (empty("a"), vec![empty("b"), newer], Round, "c:1 supports cluster version 2"),
-        (empty("a"), vec![empty("b"), former.clone()], Round, "c:1 is node 3 of cluster 7"),
-        (empty("a"), vec![of_cluster("c", 7, false)], Round, "join c:1"),
-        (full("a"), vec![of_cluster("c", 7, true)], Round, "would discard this node's data"),
-        (empty("a"), vec![of_cluster("b", 7, false), of_cluster("c", 8, true)], Round, "join c:1"),
-        (empty("a"), vec![of_cluster("b", 7, true), of_cluster("c", 8, true)], Round, "different"),
+        (empty("a"), vec![empty("b"), empty("c")], Periodic, "found 3"),
+        (empty("b"), vec![empty("a"), empty("c")], Periodic, "a:1 is about to found"),
+        (full("b"), vec![empty("a"), empty("c")], Periodic, "found 3"),
+        (full("a"), vec![empty("b"), full("c")], Periodic, "both a:1 and c:1 have data"),
+        (empty("a"), vec![empty("b")], Periodic, "no answer from c:1"),
+        (waiting("a", "a"), vec![], Periodic, "join lists no other node"),
+        (
+            waiting("d", "ab"),
+            vec![waiting("a", "ab"), waiting("b", "ab")],
+            Periodic,
+            "is not listed",
+        ),
+        (empty("a"), vec![empty("b"), waiting("c", "ac")], Periodic, "c:1 has another list"),
+        (empty("a"), vec![empty("b"), sharded], Periodic, "c:1 has cluster-enabled yes"),
+        (empty("a"), vec![empty("b"), newer], Periodic, "c:1 supports cluster version 2"),
+        (empty("a"), vec![empty("b"), former.clone()], Periodic, "c:1 is node 3 of cluster 7"),
+        (empty("a"), vec![of_cluster("c", 7, false)], Periodic, "join c:1"),
+        (full("a"), vec![of_cluster("c", 7, true)], Periodic, "would discard this node's data"),
+        (
+            empty("a"),
+            vec![of_cluster("b", 7, false), of_cluster("c", 8, true)],
+            Periodic,
+            "join c:1",
+        ),
+        (
+            empty("a"),
+            vec![of_cluster("b", 7, true), of_cluster("c", 8, true)],
+            Periodic,
+            "different",
+        ),
         (empty("a"), vec![empty("b")], Init, "found 1"),
         (empty("a"), vec![full("b")], Init, "b:1 has data"),
         (empty("a"), vec![former], Init, "c:1 is node 3 of cluster 7"),
@@ -141,7 +156,8 @@ fn a_called_node_follows_the_caller_unless_its_list_is_meant_for_another_cluster
     ] {
         let others = other.into_iter().chain([member("a", "abc", 7, has_leader)]);
         let replies = others.map(|node| (node.entry.peer_address.clone(), Ok(node))).collect();
-        let decision = decide_when_called(&called("c", join), &replies, Trigger::Round, waited_us);
+        let decision =
+            decide_when_called(&called("c", join), &replies, Trigger::Periodic, waited_us);
         assert_decision(decision, expected);
     }
 }

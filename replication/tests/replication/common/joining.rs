@@ -2,7 +2,7 @@
 //!
 //! A *canary* is a deliberate bug. `canaries.rs` runs each function with its canary and expects a
 //! panic, which is why they all take a seed. Node `a` has no cluster, and decides from its peers'
-//! replies. `Trigger::Round` is its periodic attempt, and `Trigger::Init` is `cluster init`.
+//! replies. `Trigger::Periodic` is its periodic attempt, and `Trigger::Init` is `cluster init`.
 
 use strandline_replication::cluster::NodeEntry;
 use strandline_replication::cluster::joining::{
@@ -51,7 +51,7 @@ fn assert_waits(own: &Introduction, replies: &Replies, trigger: Trigger) {
 
 pub fn two_nodes_with_data_found_no_cluster(_seed: u64) {
     let replies = replies([node('b', "ab", waiting(true))]);
-    assert_waits(&node('a', "ab", waiting(true)), &replies, Trigger::Round);
+    assert_waits(&node('a', "ab", waiting(true)), &replies, Trigger::Periodic);
 }
 
 pub fn init_spares_a_node_with_data(_seed: u64) {
@@ -68,14 +68,14 @@ pub fn init_waits_for_a_node_whose_handshake_fails(_seed: u64) {
 /// Cluster 7 has called the node but has no leader. Cluster 8 has one.
 pub fn a_called_node_prefers_the_living_cluster(_seed: u64) {
     let replies = replies([node('b', "abc", member(7, false)), node('c', "abc", member(8, true))]);
-    let decision = decide_when_called(&node('a', "abc", called()), &replies, Trigger::Round, 0);
+    let decision = decide_when_called(&node('a', "abc", called()), &replies, Trigger::Periodic, 0);
     assert_eq!(decision, Decision::Join(vec!["c:1".to_owned()]));
 }
 
 /// The only member of the calling cluster that answers is not in this node's `join` list.
 pub fn a_called_node_does_not_follow_a_stranger(_seed: u64) {
     let replies = replies([node('z', "az", member(7, true))]);
-    assert_waits(&node('a', "ab", called()), &replies, Trigger::Round);
+    assert_waits(&node('a', "ab", called()), &replies, Trigger::Periodic);
 }
 
 pub fn a_clone_waits_for_a_stalled_process(_seed: u64) {

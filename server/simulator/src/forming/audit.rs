@@ -136,7 +136,7 @@ pub(super) impl World {
 
             // An operator takes the responsibility for the nodes that do not answer.
             let is_known =
-                trigger == Trigger::Round || replies.contains_key(&super::address(other));
+                trigger == Trigger::Periodic || replies.contains_key(&super::address(other));
             let is_excused = directory.is_fenced && trigger == Trigger::Init;
             let is_right = !has_history || directory.since >= began || !is_known || is_excused;
             ensure!(is_right, Split, "host {host} founds although host {other} has data or a map");

@@ -74,7 +74,7 @@ pub(super) impl World {
             waiting.has_wrong_credential = false;
         }
 
-        let trigger = if is_init { Trigger::Init } else { Trigger::Round };
+        let trigger = if is_init { Trigger::Init } else { Trigger::Periodic };
         match decide_when_called(&own, &replies, trigger, now.since(started)) {
             Decision::Found(founders) if may_found => {
                 self.check_founding(host, trigger, began, &replies)?;

@@ -1,7 +1,7 @@
 //! The overload control of one connection.
 //!
-//! A connection works in *rounds*: it reads what has arrived, executes it and replies. After a long
-//! or large round it asks the kernel how many more bytes have arrived. At the pace of that round,
+//! A connection works in *cycles*: it reads what has arrived, executes it and replies. After a long
+//! or large cycle it asks the kernel how many more bytes have arrived. At the pace of that cycle,
 //! they give the predicted queueing time of the client's newest request.
 
 use std::cell::Cell;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::Overload;
 use super::rate_limit::Limit;
-use super::shedder::{BACKLOGGED_MIN, OVERLOAD_FACTOR, Round, STANDING_US};
+use super::shedder::{BACKLOGGED_MIN, Cycle, OVERLOAD_FACTOR, STANDING_US};
 use crate::sync::lock;
 
 /// The longest that a rate limit delays a command. Beyond that, the command is rejected.
@@ -27,7 +27,7 @@ const LARGE_READ_LEN: usize = 64 << 10;
 /// The connections with long pipelines share this many bytes of input. Among enough of them to
 /// overload a node, each gets at most [`LARGE_READ_LEN`], so their backlogs stay visible.
 const READ_AHEAD_LEN: usize = BACKLOGGED_MIN * LARGE_READ_LEN;
-/// A round this long is taken for a stall, such as an election or one slow sync.
+/// A cycle this long is taken for a stall, such as an election or one slow sync.
 const STALL_US: u64 = 500_000;
 /// The backlog after a stall gets this many times the stall's length to drain. That is enough for a
 /// node at 80 % of its capacity.
@@ -67,7 +67,7 @@ struct CachedLimits {
     limits: Vec<Arc<Limit>>,
 }
 
-/// The state of the current round.
+/// The state of the current cycle.
 #[derive(Debug, Default)]
 struct Current {
     began_us: u64,
@@ -77,7 +77,7 @@ struct Current {
     /// Whether the read may have left older requests in the socket.
     is_full: bool,
     is_shed: bool,
-    /// Whether the round waited for something other than this node's capacity.
+    /// Whether the cycle waited for something other than this node's capacity.
     is_untimed: bool,
     has_rejected: bool,
 }
@@ -89,15 +89,15 @@ struct Backlog {
     age_us: u64,
     /// The time that is left for catching up after a stall.
     grace_us: u64,
-    last_round_us: u64,
+    last_cycle_us: u64,
 }
 
 impl Backlog {
-    /// Adds a round, after which the backlog is long or not.
-    fn add_round(&mut self, duration_us: u64, is_long: bool) {
-        // Under overload, rounds grow gradually.
-        let is_stall = duration_us >= STALL_US.max(4 * self.last_round_us);
-        self.last_round_us = duration_us;
+    /// Adds a cycle, after which the backlog is long or not.
+    fn add_cycle(&mut self, duration_us: u64, is_long: bool) {
+        // Under overload, cycles grow gradually.
+        let is_stall = duration_us >= STALL_US.max(4 * self.last_cycle_us);
+        self.last_cycle_us = duration_us;
         self.grace_us = if is_stall {
             self.grace_us.max(STALL_GRACE_FACTOR * duration_us)
         } else {
@@ -119,7 +119,7 @@ pub struct Gate {
     /// The connection is shed while this is at least `shed_from`. The rank never changes, so the
     /// same connections are shed and the others can finish work that takes several commands.
     rank: u32,
-    round: Current,
+    cycle: Current,
     backlog: Backlog,
     /// Whether the backlog is being rejected because it would be answered too late.
     is_discarding: bool,
@@ -142,7 +142,7 @@ impl Gate {
         Self {
             overload,
             rank: u32::try_from(hash).expect("16 bits are left"),
-            round: Current::default(),
+            cycle: Current::default(),
             backlog: Backlog::default(),
             is_discarding: false,
             reads_more: false,
@@ -153,13 +153,13 @@ impl Gate {
         }
     }
 
-    /// Returns the bytes of input that the next round may take, after a read has filled the buffer.
+    /// Returns the bytes of input that the next cycle may take, after a read has filled the buffer.
     pub fn begin_read_ahead(&mut self) -> usize {
         if self.overload.is_shedding() {
             return 0;
         }
 
-        assert!(!self.is_reading_ahead, "a share ends with its round");
+        assert!(!self.is_reading_ahead, "a share ends with its cycle");
         self.is_reading_ahead = true;
         READ_AHEAD_LEN / (self.overload.reading_ahead.fetch_add(1, Relaxed) + 1)
     }
@@ -170,19 +170,19 @@ impl Gate {
         }
     }
 
-    /// Starts a round. `is_full` says whether its read has filled the input buffer.
-    pub fn begin_round(&mut self, now_us: u64, is_full: bool) {
+    /// Starts a cycle. `is_full` says whether its read has filled the input buffer.
+    pub fn begin_cycle(&mut self, now_us: u64, is_full: bool) {
         let shed_from = self.overload.shed_from.load(Relaxed);
         self.is_discarding &= shed_from < super::RANKS;
         let is_shed = self.rank >= shed_from || self.is_discarding;
-        self.round = Current { began_us: now_us, is_full, is_shed, ..Current::default() };
+        self.cycle = Current { began_us: now_us, is_full, is_shed, ..Current::default() };
     }
 
     /// Admits the current data command if no rate limit or overload could prevent that. Otherwise
     /// the caller must [`check`](Self::check) it.
     #[inline]
     pub fn admit_quickly(&mut self) -> bool {
-        if !self.round.is_shed && self.overload.limits_version.load(Relaxed) == 0 {
+        if !self.cycle.is_shed && self.overload.limits_version.load(Relaxed) == 0 {
             self.admit();
         }
         self.is_admitted
@@ -191,7 +191,7 @@ impl Gate {
     /// Decides about the current data command, whose arguments have `len` bytes. A rejection
     /// changes nothing until the caller [confirms](Self::count_rejection) it.
     pub fn check(&mut self, account: Account<'_>, len: usize, now_us: u64) -> Verdict {
-        if self.round.is_shed {
+        if self.cycle.is_shed {
             return Verdict::Reject(OVERLOADED.into());
         }
         self.look_up_limits(account);
@@ -216,7 +216,7 @@ impl Gate {
     }
 
     fn admit(&mut self) {
-        self.round.commands += u64::from(!self.is_admitted);
+        self.cycle.commands += u64::from(!self.is_admitted);
         self.is_admitted = true;
     }
 
@@ -238,9 +238,9 @@ impl Gate {
     /// Records that the current command was rejected.
     pub fn count_rejection(&mut self) {
         let counters = &self.overload.counters;
-        let counter = if self.round.is_shed { &counters.shed } else { &counters.limited };
+        let counter = if self.cycle.is_shed { &counters.shed } else { &counters.limited };
         counter.fetch_add(1, Relaxed);
-        self.round.has_rejected = true;
+        self.cycle.has_rejected = true;
         self.skip_timing();
     }
 
@@ -248,7 +248,7 @@ impl Gate {
     #[inline]
     pub fn finish_request(&mut self, len: usize) {
         self.is_admitted = false;
-        self.round.len += u64::try_from(len).unwrap_or(u64::MAX);
+        self.cycle.len += u64::try_from(len).unwrap_or(u64::MAX);
     }
 
     /// Exempts `len` bytes of replies that the proxy has received on another connection.
@@ -263,9 +263,9 @@ impl Gate {
         self.prepaid.set(self.prepaid.get() - prepaid);
 
         let len = len - prepaid;
-        if self.round.commands > 0 || !self.round.has_rejected {
+        if self.cycle.commands > 0 || !self.cycle.has_rejected {
             for limit in &self.cached.limits {
-                limit.spend(0, len, self.round.began_us);
+                limit.spend(0, len, self.cycle.began_us);
             }
         }
     }
@@ -276,23 +276,23 @@ impl Gate {
         if self.reads_more || self.overload.is_shedding() { LARGE_READ_LEN } else { 0 }
     }
 
-    /// Excludes this round from the measurements, because it waits at the client's request.
+    /// Excludes this cycle from the measurements, because it waits at the client's request.
     pub fn skip_timing(&mut self) {
-        self.round.is_untimed = true;
+        self.cycle.is_untimed = true;
         self.end_read_ahead();
         self.change_backlog(|backlog| backlog.age_us = 0);
     }
 
-    /// Ends a round before its last replies are sent. `unread` returns the number of bytes that
+    /// Ends a cycle before its last replies are sent. `unread` returns the number of bytes that
     /// have arrived since. Returns how long to wait before the next read.
-    pub fn end_round(&mut self, now_us: u64, unread: impl FnOnce() -> u64) -> Option<Duration> {
+    pub fn end_cycle(&mut self, now_us: u64, unread: impl FnOnce() -> u64) -> Option<Duration> {
         self.end_read_ahead();
 
-        let Current { began_us, commands, is_untimed, has_rejected, .. } = self.round;
+        let Current { began_us, commands, is_untimed, has_rejected, .. } = self.cycle;
         if has_rejected {
-            self.is_discarding = self.round.is_shed && self.round.is_full;
+            self.is_discarding = self.cycle.is_shed && self.cycle.is_full;
             let is_next_admitted =
-                self.round.is_shed && self.rank < self.overload.shed_from.load(Relaxed);
+                self.cycle.is_shed && self.rank < self.overload.shed_from.load(Relaxed);
             return (!self.is_discarding && !is_next_admitted).then_some(REJECTED_PAUSE);
         }
         if commands == 0 || is_untimed {
@@ -300,9 +300,9 @@ impl Gate {
         }
         let duration_us = now_us.saturating_sub(began_us);
         self.overload.latency.record(duration_us, commands);
-        let target_us = self.overload.round_target_us();
+        let target_us = self.overload.cycle_target_us();
         if target_us > 0 {
-            let may_have_backlog = self.round.is_full || duration_us > target_us;
+            let may_have_backlog = self.cycle.is_full || duration_us > target_us;
             let unread = if may_have_backlog { unread() } else { 0 };
             self.measure_queue(duration_us, unread, target_us, now_us);
         }
@@ -310,10 +310,10 @@ impl Gate {
     }
 
     fn measure_queue(&mut self, duration_us: u64, unread: u64, target_us: u64, now_us: u64) {
-        let Current { commands, len, is_full, .. } = self.round;
+        let Current { commands, len, is_full, .. } = self.cycle;
         let backlog_us = match unread {
             ..BACKLOG_LEN_MIN => 0,
-            // The next read may take everything, so this round's pace would overstate the wait.
+            // The next read may take everything, so this cycle's pace would overstate the wait.
             _ if !is_full => duration_us,
             _ => duration_us.saturating_mul(unread) / len.max(1),
         };
@@ -324,11 +324,11 @@ impl Gate {
         let is_deep = is_full && unread >= BACKLOG_LEN_DEEP;
         let is_long = is_full && backlog_us > overloaded_us || is_deep && len >= BACKLOG_LEN_DEEP;
         self.reads_more |= is_deep && !is_long;
-        self.change_backlog(|backlog| backlog.add_round(duration_us, is_long));
+        self.change_backlog(|backlog| backlog.add_cycle(duration_us, is_long));
         let is_shedding = self.overload.is_shedding();
         self.is_discarding = is_shedding && (is_deep || is_full && backlog_us > 2 * target_us);
         if is_shedding || duration_us > overloaded_us || self.backlog.is_standing() {
-            self.overload.advance(now_us, Some(Round { commands, duration_us, backlog_us }));
+            self.overload.advance(now_us, Some(Cycle { commands, duration_us, backlog_us }));
         }
     }
 
@@ -364,20 +364,20 @@ mod tests {
         (0..count).map(|client| Gate::new(overload.clone(), client)).collect()
     }
 
-    /// Runs rounds of 16 KiB on all connections. Each entry of `script` is a number of rounds,
+    /// Runs cycles of 16 KiB on all connections. Each entry of `script` is a number of cycles,
     /// their length in milliseconds and the unread bytes after each. Returns the number of
     /// rejections.
     fn rejections(connections: u64, script: &[(u32, u64, u64)]) -> u64 {
         let (mut gates, mut now_us) = (gates(connections, ""), 0);
-        for (rounds, ms, unread) in script {
-            for _ in 0..*rounds {
+        for (cycles, ms, unread) in script {
+            for _ in 0..*cycles {
                 for gate in &mut gates {
-                    gate.begin_round(now_us, *unread > 0);
+                    gate.begin_cycle(now_us, *unread > 0);
                     if !gate.admit_quickly() {
                         gate.count_rejection();
                     }
                     gate.finish_request(16 << 10);
-                    gate.end_round(now_us + ms * 1000, || *unread);
+                    gate.end_cycle(now_us + ms * 1000, || *unread);
                 }
                 now_us += ms * 1000;
             }
@@ -386,9 +386,9 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_charged_after_an_earlier_rejection_in_the_round() {
+    fn replies_are_charged_after_an_earlier_rejection_in_the_cycle() {
         let mut gate = gates(1, "app=0/1000").remove(0);
-        gate.begin_round(0, false);
+        gate.begin_cycle(0, false);
         gate.count_rejection();
         assert!(matches!(gate.check(APP, 1, 0), Verdict::Admit));
         gate.charge_replies(1 << 20);

@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
 use crate::config::{Config, Rates};
 use crate::core::stats::histogram::SharedHistogram;
 use crate::sync::lock;
-use shedder::{Round, Shedder};
+use shedder::{Cycle, Shedder};
 
 pub use gate::{Account, Gate, Verdict};
 pub use rate_limit::RateLimits;
@@ -119,19 +119,19 @@ impl Overload {
         self.advance(now_us, None);
     }
 
-    /// Returns the time that a round should take at most, or 0 if shedding is disabled.
-    fn round_target_us(&self) -> u64 {
+    /// Returns the time that a cycle should take at most, or 0 if shedding is disabled.
+    fn cycle_target_us(&self) -> u64 {
         match self.target_us.load(Relaxed) {
             0 => 0,
             target_us => target_us + self.sync_us.load(Relaxed),
         }
     }
 
-    fn advance(&self, now_us: u64, round: Option<Round>) {
-        let target_us = self.round_target_us();
+    fn advance(&self, now_us: u64, cycle: Option<Cycle>) {
+        let target_us = self.cycle_target_us();
         let mut shedder = lock(&self.shedder);
-        if let Some(round) = round {
-            shedder.observe(round, target_us);
+        if let Some(cycle) = cycle {
+            shedder.observe(cycle, target_us);
         }
         shedder.advance(now_us, target_us, self.backlogged.load(Relaxed));
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to RANKS")]

@@ -31,23 +31,23 @@ const LARGE_STEP: f64 = 1.1;
 
 /// The requests that a connection read at once, and how long they took.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Round {
+pub(super) struct Cycle {
     pub(super) commands: u64,
     pub(super) duration_us: u64,
     /// The predicted queueing time of the requests that the client has sent since.
     pub(super) backlog_us: u64,
 }
 
-/// Sums over the rounds of one window. By Little's law, a sum of waiting times divided by the
+/// Sums over the cycles of one window. By Little's law, a sum of waiting times divided by the
 /// window's length is the average number of waiters.
 #[derive(Debug, Default)]
 struct Window {
     began_us: u64,
     commands: u64,
     commands_waited_us: u64,
-    /// The time in rounds that left a backlog above the target.
+    /// The time in cycles that left a backlog above the target.
     late_us: u64,
-    /// The time in rounds that took several times the target.
+    /// The time in cycles that took several times the target.
     slow_us: u64,
 }
 
@@ -67,16 +67,16 @@ impl Shedder {
         self.share
     }
 
-    /// Adds a round of an admitted connection. In normal operation only slow rounds matter.
-    pub(super) fn observe(&mut self, round: Round, target_us: u64) {
+    /// Adds a cycle of an admitted connection. In normal operation only slow cycles matter.
+    pub(super) fn observe(&mut self, cycle: Cycle, target_us: u64) {
         let window = &mut self.window;
-        window.commands += round.commands;
-        window.commands_waited_us += round.commands * round.duration_us;
-        if round.backlog_us > target_us {
-            window.late_us += round.duration_us;
+        window.commands += cycle.commands;
+        window.commands_waited_us += cycle.commands * cycle.duration_us;
+        if cycle.backlog_us > target_us {
+            window.late_us += cycle.duration_us;
         }
-        if round.duration_us > OVERLOAD_FACTOR * target_us {
-            window.slow_us += round.duration_us;
+        if cycle.duration_us > OVERLOAD_FACTOR * target_us {
+            window.slow_us += cycle.duration_us;
         }
     }
 
@@ -155,15 +155,15 @@ mod tests {
             while self.now_us < end_us {
                 let admitted = (f64::from(connections) * self.shedder.share.unwrap_or(1.0)) as u64;
                 duration_us = (admitted * SECOND_US / self.per_second).max(1000);
-                self.finish_rounds(admitted, duration_us);
+                self.finish_cycles(admitted, duration_us);
             }
             duration_us
         }
 
-        fn finish_rounds(&mut self, count: u64, duration_us: u64) {
+        fn finish_cycles(&mut self, count: u64, duration_us: u64) {
             self.now_us += duration_us;
             for _ in 0..count {
-                self.shedder.observe(Round { commands: 1, duration_us, backlog_us: 0 }, TARGET_US);
+                self.shedder.observe(Cycle { commands: 1, duration_us, backlog_us: 0 }, TARGET_US);
             }
             self.shedder.advance(self.now_us, TARGET_US, 0);
         }
@@ -184,7 +184,7 @@ mod tests {
         slow.run(200, 60);
         let mut stalled = Model::new(100_000);
         stalled.run(5000, 1);
-        stalled.finish_rounds(5000, 10 * SECOND_US);
+        stalled.finish_cycles(5000, 10 * SECOND_US);
         stalled.run(5000, 1);
         assert_eq!((slow.shedder.shed_at_us, stalled.shedder.shed_at_us), (0, 0));
     }

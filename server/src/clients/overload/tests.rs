@@ -11,8 +11,8 @@ const REQUEST_LEN: u64 = 300;
 /// The requests in one read, and in a full socket buffer.
 const READ_MAX: u64 = 54;
 const BUFFERED_MAX: u64 = 330;
-/// The processor time of a round besides its requests.
-const ROUND_US: u64 = 15;
+/// The processor time of a cycle besides its requests.
+const CYCLE_US: u64 = 15;
 
 /// A node, and clients that send at a fixed rate whether or not they get replies.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ impl Model {
             (read..read + BUFFERED_MAX).take_while(|number| due_us(id, *number) <= now_us).count()
                 as u64
         };
-        // For each connection: its gate, the requests read so far, and those of its open round.
+        // For each connection: its gate, the requests read so far, and those of its open cycle.
         let connection = |id| (Gate::new(overload.clone(), id), 0, None);
         let mut connections: Vec<_> = (0..self.connections).map(connection).collect();
         let mut ready: BinaryHeap<_> =
@@ -55,14 +55,14 @@ impl Model {
             && now_us < end_us
         {
             now_us = ready_us.max(now_us);
-            let (gate, read, round) = &mut connections[usize::try_from(id).unwrap()];
-            let next_us = if let Some(executed) = round.take() {
+            let (gate, read, cycle) = &mut connections[usize::try_from(id).unwrap()];
+            let next_us = if let Some(executed) = cycle.take() {
                 let is_in_time =
                     |sent_us: &u64| *sent_us >= end_us / 2 && now_us - sent_us <= 100_000;
                 let executed: std::ops::Range<u64> = executed;
                 in_time +=
                     executed.map(|number| due_us(id, number)).filter(is_in_time).count() as u64;
-                let pause = gate.end_round(now_us, || waiting(id, *read, now_us) * REQUEST_LEN);
+                let pause = gate.end_cycle(now_us, || waiting(id, *read, now_us) * REQUEST_LEN);
                 let pause_us = u64::try_from(pause.unwrap_or_default().as_micros()).unwrap();
                 // A connection that has input continues at once.
                 let next_us = due_us(id, *read).max(now_us + pause_us);
@@ -70,10 +70,10 @@ impl Model {
             } else {
                 let read_max = READ_MAX.max(gate.read_len() as u64 / REQUEST_LEN);
                 let count = waiting(id, *read, now_us).min(read_max);
-                gate.begin_round(now_us, count == read_max);
+                gate.begin_cycle(now_us, count == read_max);
                 let admitted = (0..count).filter(|_| serve(gate)).count() as u64;
-                now_us += ROUND_US + self.request_us * (8 * admitted + count - admitted) / 8;
-                *round = Some(*read..*read + admitted);
+                now_us += CYCLE_US + self.request_us * (8 * admitted + count - admitted) / 8;
+                *cycle = Some(*read..*read + admitted);
                 *read += count;
                 now_us + if admitted > 0 { self.sync_us } else { 0 }
             };

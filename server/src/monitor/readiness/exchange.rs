@@ -27,7 +27,7 @@ requests! {
     struct CheckReadiness { stranded: BTreeMap<u64, Vec<u64>> } -> Answer;
 }
 
-/// The answers of one round.
+/// The answers of one check.
 pub(super) type Answers = BTreeMap<NodeId, Answer>;
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -41,12 +41,12 @@ use replica::Replica;
 pub(super) use disk::probe_disk;
 pub(super) use exchange::serve;
 
-/// The pause between two rounds.
+/// The pause between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The same on an impaired node, which must notice its recovery as soon as its clients do.
 const IMPAIRED_INTERVAL: Duration = Duration::from_millis(100);
-/// A round counts for at most this long, so that a process which was suspended looks again first.
-const ROUND_MAX: Duration = Duration::from_millis(1500);
+/// A check counts for at most this long, so that a process which was suspended looks again first.
+const CHECK_TIME_MAX: Duration = Duration::from_millis(1500);
 
 /// A disk hangs if it has completed no write for this long.
 const HUNG_AFTER: Duration = Duration::from_secs(3);
@@ -72,7 +72,7 @@ pub(super) async fn watch(monitor: Arc<Monitor>) {
 
         judge.follow_stores(core);
         let answers = exchange::ask(core, judge.stranded()).await;
-        let passed = std::mem::replace(&mut last, Instant::now()).elapsed().min(ROUND_MAX);
+        let passed = std::mem::replace(&mut last, Instant::now()).elapsed().min(CHECK_TIME_MAX);
 
         let probing_since = monitor.observed().probing_since;
         let is_probe_hung = probing_since.is_some_and(|since| since.elapsed() >= HUNG_AFTER);
@@ -86,7 +86,7 @@ pub(super) async fn watch(monitor: Arc<Monitor>) {
     }
 }
 
-/// The observations of the rounds so far.
+/// The observations of the checks so far.
 #[derive(Debug, Default)]
 struct Judge {
     /// How long an impaired node stays ready.

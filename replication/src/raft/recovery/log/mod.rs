@@ -2,8 +2,8 @@
 //!
 //! 1. The store *scrubs* its log: it verifies the checksums in the background. The replica speeds
 //!    that up after a failed read.
-//! 2. The replica requests a corrupt range in a sealed segment from one peer after another. Asking
-//!    each peer once is a *round*.
+//! 2. The replica requests a corrupt range in a sealed segment from one peer after another. Each
+//!    round of requests asks every peer once.
 //! 3. It writes the entries back with [`Wal::repair`](strandline_wal::Wal::repair), which checks
 //!    them against the surviving checksums.
 //!
