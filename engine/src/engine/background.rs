@@ -1,6 +1,6 @@
 //! Runs the flushes and compactions of a store as jobs on the [pool](strandline_disk::pool).
 //!
-//! A *job* is a function that the pool calls repeatedly. Each call is a *turn*, which does one
+//! A *job* is a function that the pool calls repeatedly. Each call does one
 //! bounded *slice* of work and says when to run again. The tree has one *worker* for each thread
 //! that may work on it, and each worker has one job for flushes and one for compactions. One more
 //! job runs the [scrub](super::scrub).
@@ -220,25 +220,26 @@ impl Background {
         let due = Instant::now() + POLL_INTERVAL;
         let mut poll = Poll { due, sealed_at_last_poll: None, applied_at_last_estimate: Index(0) };
         let first =
-            self.job(JobClass::Flush, move |this, pace| this.periodic_turn(pace, &mut poll))?;
+            self.job(JobClass::Flush, move |this, pace| this.run_periodic_job(pace, &mut poll))?;
 
         let mut flushes = vec![first];
         let mut compactions = Vec::new();
         for worker in 0..self.tree.workers {
             if worker > 0 {
                 flushes.push(
-                    self.job(JobClass::Flush, move |this, pace| this.flush_turn(pace, worker))?,
+                    self.job(JobClass::Flush, move |this, pace| this.run_flush_job(pace, worker))?,
                 );
             }
-            let turn = move |this: &Self, pace: &mut Pace| this.compaction_turn(pace, worker);
-            compactions.push(self.job(JobClass::Compaction, turn)?);
+            let run = move |this: &Self, pace: &mut Pace| this.run_compaction_job(pace, worker);
+            compactions.push(self.job(JobClass::Compaction, run)?);
         }
 
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
             self.job(JobClass::Compaction, move |this, pace| {
-                let next = rate
-                    .turn(&mut pace.pacer, |len| this.scrubber.step(&this.tree, &this.wal, len));
-                // After a failure the corruption is still reported, and the next turn tries again.
+                let next = rate.run_slice(&mut pace.pacer, |len| {
+                    this.scrubber.step(&this.tree, &this.wal, len)
+                });
+                // After a failure the corruption is still reported, and the next slice tries again.
                 let _ = this.replace_corrupt_segments();
                 next
             })
@@ -257,11 +258,11 @@ impl Background {
     fn job(
         self: &Arc<Self>,
         class: JobClass,
-        mut turn: impl FnMut(&Background, &mut Pace) -> Next + Send + 'static,
+        mut run: impl FnMut(&Background, &mut Pace) -> Next + Send + 'static,
     ) -> Result<Job> {
         let this = Arc::downgrade(self);
         let mut pace = Pace::new(Pacer::new(&*self.tree.storage.disk));
-        let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| turn(&this, &mut pace));
+        let slice = move || this.upgrade().map_or(Next::WhenWoken, |this| run(&this, &mut pace));
         Ok(Job::new(class, slice)?)
     }
 
@@ -278,9 +279,9 @@ impl Background {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a turn of the first flush job, which also polls and does the requested syncs of the
+    /// Runs a slice of the first flush job, which also polls and does the requested syncs of the
     /// WAL.
-    fn periodic_turn(&self, pace: &mut Pace, poll: &mut Poll) -> Next {
+    fn run_periodic_job(&self, pace: &mut Pace, poll: &mut Poll) -> Next {
         if Instant::now() >= poll.due {
             self.poll(poll);
         }
@@ -290,20 +291,20 @@ impl Background {
             let _ = self.wal.sync();
         }
 
-        match self.flush_turn(pace, 0) {
+        match self.run_flush_job(pace, 0) {
             Next::WhenWoken => Next::After(poll.due.saturating_duration_since(Instant::now())),
             sooner => sooner,
         }
     }
 
-    fn flush_turn(&self, pace: &mut Pace, worker: usize) -> Next {
+    fn run_flush_job(&self, pace: &mut Pace, worker: usize) -> Next {
         if self.tree.state().sealed.is_empty() || self.leaves_retry_to_first(worker) {
             return Next::WhenWoken;
         }
         self.paced(pace, || self.flush_slice(worker))
     }
 
-    pub(super) fn compaction_turn(&self, pace: &mut Pace, worker: usize) -> Next {
+    pub(super) fn run_compaction_job(&self, pace: &mut Pace, worker: usize) -> Next {
         if self.leaves_retry_to_first(worker) {
             return Next::WhenWoken;
         }

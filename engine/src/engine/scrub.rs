@@ -149,7 +149,7 @@ impl ScrubRate {
     }
 
     /// Runs one step, and returns when the next one is due.
-    pub(super) fn turn(&mut self, pacer: &mut Pacer, step: impl FnOnce(u64) -> Step) -> Next {
+    pub(super) fn run_slice(&mut self, pacer: &mut Pacer, step: impl FnOnce(u64) -> Step) -> Next {
         /// The time until which the scrub rate is used up by the steps that all stores have made.
         /// Each step extends it by `bytes read / rate`. If each store had a rate of its own, a
         /// process with a hundred of them would never be idle.

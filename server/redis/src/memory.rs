@@ -6,14 +6,14 @@
 //! 1. A small request reserves nothing, and touches no memory that the threads share.
 //! 2. A larger one reserves bytes from a shared *pool* of `maxmemory / 8` bytes. It must leave as
 //!    many bytes free as it takes.
-//! 3. If that fails, it takes the *turn*, a permit that only one request of the node can hold. It
+//! 3. If that fails, it takes the *permit*, which only one request of the node can hold. It
 //!    may then grow to the limits of a single request.
-//! 4. If another request has the turn, this one is undone and gets a place in the queue for the
-//!    turn. Its connection sends it again until it may run.
+//! 4. If another request has the permit, this one is undone and gets a place in the queue for the
+//!    permit. Its connection sends it again until it may run.
 //!
 //! No executor ever waits for memory, so small requests overtake large ones and groups cannot
-//! deadlock. The request with the turn does not depend on any other, so a request that succeeds on
-//! an idle node also succeeds under load.
+//! deadlock. The request with the permit does not depend on any other, so a request that succeeds
+//! on an idle node also succeeds under load.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -40,18 +40,18 @@ const UNCOMMITTED_LEN_MIN: usize = 2 << 20;
 
 /// A request that has not been sent again for this long may be overtaken. Its client may be gone.
 const ABSENCE_MAX: Duration = Duration::from_secs(1);
-/// The longest time between two turns in which clients can take their replies. Those that do not
-/// read are disconnected by then.
+/// The longest time for which the permit is withheld, so that clients can take their replies. Those
+/// that do not read are disconnected by then.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(3);
 /// A request is refused after this long in the queue.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The most requests in the queue. Further ones are refused.
 const QUEUE_LEN_MAX: usize = 4096;
 
-const NO_TURN: &str = "OOM too many large commands are waiting for memory; nothing was changed, so \
+const NO_PERMIT: &str = "OOM too many large commands are waiting for memory; nothing was changed, so \
      try again later or raise maxmemory";
 
-/// The state of the node that decides when the next turn begins.
+/// The state of the node that decides when the permit is granted again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conditions {
     /// The time on a clock that is never set.
@@ -72,8 +72,8 @@ pub struct RequestMemory {
 #[derive(Debug, Default)]
 struct Usage {
     pooled_len: usize,
-    is_turn_taken: bool,
-    /// Until then, the next turn waits while the buffers of the clients are full.
+    is_permit_taken: bool,
+    /// Until then, the permit is withheld while the buffers of the clients are full.
     drain_until: Duration,
     queue: Vec<Waiting>,
 }
@@ -88,11 +88,11 @@ struct Waiting {
 }
 
 impl Usage {
-    fn may_take_turn(&self, request: u64, conditions: Conditions) -> bool {
+    fn may_take_permit(&self, request: u64, conditions: Conditions) -> bool {
         let Conditions { now, are_buffers_full } = conditions;
         let is_draining = are_buffers_full && now < self.drain_until;
         let mut earlier = self.queue.iter().take_while(|other| other.request != request);
-        !self.is_turn_taken
+        !self.is_permit_taken
             && !is_draining
             && earlier.all(|other| now >= other.last_seen + ABSENCE_MAX)
     }
@@ -115,7 +115,7 @@ impl RequestMemory {
         self.limit.store(len, Relaxed);
     }
 
-    /// Returns the most bytes that a request may create or collect, even with the turn.
+    /// Returns the most bytes that a request may create or collect, even with the permit.
     pub fn limit(&self) -> usize {
         self.limit.load(Relaxed)
     }
@@ -156,7 +156,7 @@ impl RequestMemory {
             None if has_room => {
                 queue.push(Waiting { request, len, first_seen: now, last_seen: now })
             }
-            _ => return CommandError::Aborted(NO_TURN.into()),
+            _ => return CommandError::Aborted(NO_PERMIT.into()),
         }
         self.has_queue.store(true, Relaxed);
         CommandError::MemoryBusy
@@ -175,18 +175,18 @@ impl std::fmt::Debug for RequestMemory {
     }
 }
 
-/// Bytes of the pool, or the turn. Dropping it gives them back.
+/// Bytes of the pool, or the permit. Dropping it gives them back.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     memory: Arc<RequestMemory>,
     pooled_len: usize,
-    has_turn: bool,
+    has_permit: bool,
 }
 
 impl Reservation {
     /// Makes it cover `len` bytes, and returns whether that was possible.
     fn grow(&mut self, request: u64, len: usize) -> bool {
-        if self.has_turn || len <= self.pooled_len {
+        if self.has_permit || len <= self.pooled_len {
             return true;
         }
 
@@ -195,9 +195,9 @@ impl Reservation {
         let others_len = usage.pooled_len - self.pooled_len;
         if others_len + 2 * len <= memory.limit.load(Relaxed) / POOL_DIVISOR {
             self.pooled_len = len;
-        } else if usage.may_take_turn(request, (memory.observe)()) {
-            usage.is_turn_taken = true;
-            self.has_turn = true;
+        } else if usage.may_take_permit(request, (memory.observe)()) {
+            usage.is_permit_taken = true;
+            self.has_permit = true;
             self.pooled_len = 0;
         } else {
             return false;
@@ -211,8 +211,8 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let mut usage = lock(&self.memory.usage);
         usage.pooled_len -= self.pooled_len;
-        if self.has_turn {
-            usage.is_turn_taken = false;
+        if self.has_permit {
+            usage.is_permit_taken = false;
             usage.drain_until = (self.memory.observe)().now + DRAIN_TIME_MAX;
         }
     }
@@ -329,7 +329,8 @@ impl Meter {
     }
 
     fn try_reserve(&self, len: usize) -> bool {
-        let empty = || Reservation { memory: self.memory.clone(), pooled_len: 0, has_turn: false };
+        let empty =
+            || Reservation { memory: self.memory.clone(), pooled_len: 0, has_permit: false };
         lock(&self.reservation).get_or_insert_with(empty).grow(self.request.load(Relaxed), len)
     }
 
@@ -378,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_turn_goes_to_the_oldest_request_that_is_still_being_sent() {
+    fn the_permit_goes_to_the_oldest_request_that_is_still_being_sent() {
         let conditions = Arc::<Mutex<Conditions>>::default();
         let observed = conditions.clone();
         let memory = Arc::new(RequestMemory::new(move || *lock(&observed)));
@@ -392,24 +393,24 @@ mod tests {
         };
         let must_wait = |request| matches!(attempt(request, 60), Err(CommandError::MemoryBusy));
 
-        let turn = attempt(1, 60).unwrap();
+        let permit = attempt(1, 60).unwrap();
         assert!([2, 3, 4, 5].into_iter().all(must_wait));
         let pooled = attempt(6, 5).unwrap();
         assert!(attempt(7, 5).is_err() && attempt(8, 2).is_ok());
 
-        drop((turn, pooled));
+        drop((permit, pooled));
         assert_eq!([3, 2, 4].map(must_wait), [true, false, true]);
         lock(&conditions).now += ABSENCE_MAX;
         assert!(!must_wait(4));
 
-        // Unsent replies delay the next turn, but not for ever.
+        // Unsent replies delay the permit, but not for ever.
         lock(&conditions).are_buffers_full = true;
         assert!(must_wait(5) && must_wait(3));
         lock(&conditions).now += DRAIN_TIME_MAX;
-        let _turn = attempt(5, 60).unwrap();
+        let _permit = attempt(5, 60).unwrap();
 
         lock(&conditions).now = WAIT_MAX;
-        assert_eq!(attempt(3, 60).unwrap_err().to_string(), NO_TURN);
+        assert_eq!(attempt(3, 60).unwrap_err().to_string(), NO_PERMIT);
         assert!(lock(&memory.usage).queue.is_empty());
         assert_eq!(lock(&memory.usage).pooled_len, 0);
     }

@@ -1,7 +1,7 @@
 //! The background worker of a log, which is a job on the [pool](strandline_disk::pool). It
 //! preallocates segments, writes footers, writes a marker when the log becomes idle, and frees the
-//! memory and disk space of an idle log. The pool calls it for one *turn* at a time. A turn creates
-//! at most one segment, so that other logs get their turns.
+//! memory and disk space of an idle log. The pool calls it for one *slice* at a time. A slice
+//! creates at most one segment, so that other logs get their turns.
 //!
 //! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
 //! or has memory or disk space to give back.
@@ -74,7 +74,7 @@ impl State {
     }
 }
 
-/// The state that the worker keeps between its turns.
+/// The state that the worker keeps between its slices.
 struct Worker {
     log: Weak<Shared>,
     /// The last LSN that the worker saw, and when it first saw it.
@@ -86,8 +86,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Does one turn of work.
-    fn turn(&mut self) -> Next {
+    /// Does one slice of work.
+    fn run_slice(&mut self) -> Next {
         let Some(shared) = self.log.upgrade() else { return Next::WhenWoken };
         let (may_need_marker, last) = {
             let mut state = shared.lock();
@@ -135,7 +135,7 @@ impl Worker {
         self.schedule(&mut shared.lock(), has_more, may_need_marker && !is_idle)
     }
 
-    /// Decides when the next turn runs. `has_more` says that preallocation has work left, and
+    /// Decides when the next slice runs. `has_more` says that preallocation has work left, and
     /// `is_busy` that a marker is being put off because appends still arrive.
     fn schedule(&mut self, state: &mut State, has_more: bool, is_busy: bool) -> Next {
         let core = &state.core;
@@ -161,7 +161,7 @@ impl Shared {
     pub(super) fn start_worker(self: &Arc<Self>) -> Result<()> {
         let log = Arc::downgrade(self);
         let mut worker = Worker { log, last: Lsn(0), since: Instant::now(), must_reap: false };
-        let job = Job::new(JobClass::Log, move || worker.turn())?;
+        let job = Job::new(JobClass::Log, move || worker.run_slice())?;
 
         let mut state = self.lock();
         state.worker.job = Some(job);
@@ -184,7 +184,7 @@ impl Shared {
         let next =
             || self.lock().core.segments().writable_sealed(SHARED_DESCRIPTOR_LEN_MAX).cloned();
         while let Some(live) = next() {
-            // After a failure the segment keeps its descriptor, and the next turn tries again.
+            // After a failure the segment keeps its descriptor, and the next slice tries again.
             let Ok(file) = self.disk.open(&live.segment.path, OpenMode::Immutable) else { return };
             self.lock().core.make_read_only(&live, file);
         }

@@ -249,7 +249,7 @@ fn a_job_rests_between_failures_however_often_it_is_woken() {
     let mut attempts = 0;
     while attempts < 3 {
         let before = disk.operations();
-        while engine.inner.background.compaction_turn(&mut pace, 0) == Next::Now {}
+        while engine.inner.background.run_compaction_job(&mut pace, 0) == Next::Now {}
         attempts += u32::from(disk.operations() > before);
     }
 
@@ -266,7 +266,7 @@ fn only_the_first_worker_retries_a_failed_merge() {
     let operations_of_worker = |worker| {
         let mut pace = Pace::new(engine.pacer());
         let before = disk.operations();
-        while engine.inner.background.compaction_turn(&mut pace, worker) == Next::Now {}
+        while engine.inner.background.run_compaction_job(&mut pace, worker) == Next::Now {}
         disk.operations() - before
     };
 

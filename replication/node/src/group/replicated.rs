@@ -194,13 +194,14 @@ impl Replicated {
         }
 
         let input = Input::Propose(std::mem::take(&mut proposals));
-        let Some(mut turn) = may_step.then(|| self.mailbox.brief_turn(&input)).flatten() else {
+        let Some(mut guard) = may_step.then(|| self.mailbox.try_lock_brief(&input)).flatten()
+        else {
             return self.mailbox.step(input);
         };
         drop(proposals);
-        let must_execute = turn.run(|driver| driver.brief_proposal(input)) == Some(true);
+        let must_execute = guard.run(|driver| driver.brief_proposal(input)) == Some(true);
         // Release the driver before the executor runs, so that a slow command delays no heartbeat.
-        drop(turn);
+        drop(guard);
 
         if let Some(execution) = &self.execution
             && must_execute

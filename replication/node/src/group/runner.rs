@@ -4,12 +4,11 @@
 //!
 //! A driver is *busy* while it has a thread of its own. After [`LINGER`](super::worker::LINGER)
 //! with nothing but heartbeats, it becomes *idle* and gives that thread up. Any other request makes
-//! it busy again at once. In both states, a thread must lock the driver to use it, which is called
-//! taking a *turn*.
+//! it busy again at once. In both states, a thread must lock the driver to use it.
 //!
 //! | thread | when it runs the driver |
 //! |---|---|
-//! | the one that has an input | the input is brief, the driver is busy, and no other thread has a turn |
+//! | the one that has an input | the input is brief, the driver is busy, and no other thread has locked it |
 //! | the driver's own | for ticks, and for all other requests of a busy driver |
 //! | one that all idle drivers share | once in each [`IDLE_PERIOD`] |
 //!
@@ -17,7 +16,7 @@
 //! executes, appends and sends the write. The thread that has synced a follower's log acknowledges
 //! it, and the thread that reads the acknowledgement installs it.
 //!
-//! A thread with an input never waits for a turn, but queues the input instead. Under load,
+//! A thread with an input never waits for the lock, but queues the input instead. Under load,
 //! requests therefore collect for the driver's own thread, which handles them in batches.
 //!
 //! An idle driver runs several ticks in each pass, to make up for the time between its passes. The
@@ -54,12 +53,12 @@ struct Slot {
 }
 
 /// One thread's exclusive use of the driver.
-pub(super) struct Turn<'a> {
+pub(super) struct DriverGuard<'a> {
     driver: MutexGuard<'a, Option<Box<Driver>>>,
     has_panicked: &'a AtomicBool,
 }
 
-impl Turn<'_> {
+impl DriverGuard<'_> {
     /// Calls `run`, unless the driver has ended. A panic drops the driver, which releases its
     /// callers, and leaves this thread to its other work.
     pub(super) fn run<T>(&mut self, run: impl FnOnce(&mut Driver) -> T) -> Option<T> {
@@ -78,12 +77,12 @@ impl Turn<'_> {
 }
 
 impl Slot {
-    fn turn(&self) -> Turn<'_> {
-        Turn { driver: lock(&self.driver), has_panicked: &self.has_panicked }
+    fn lock(&self) -> DriverGuard<'_> {
+        DriverGuard { driver: lock(&self.driver), has_panicked: &self.has_panicked }
     }
 
-    fn try_turn(&self) -> Option<Turn<'_>> {
-        Some(Turn { driver: self.driver.try_lock().ok()?, has_panicked: &self.has_panicked })
+    fn try_lock(&self) -> Option<DriverGuard<'_>> {
+        Some(DriverGuard { driver: self.driver.try_lock().ok()?, has_panicked: &self.has_panicked })
     }
 
     fn is_busy(&self) -> bool {
@@ -92,39 +91,39 @@ impl Slot {
 
     fn idle_pass(&self) -> Next {
         // The driver's own thread may be waiting for the disk, which the shared thread must not do.
-        let Some(mut turn) = self.try_turn() else { return Next::After(until_idle_pass()) };
+        let Some(mut guard) = self.try_lock() else { return Next::After(until_idle_pass()) };
         if self.is_busy() {
             return Next::WhenWoken;
         }
-        turn.run(Driver::idle_pass).map_or(Next::WhenWoken, |()| Next::After(until_idle_pass()))
+        guard.run(Driver::idle_pass).map_or(Next::WhenWoken, |()| Next::After(until_idle_pass()))
     }
 
     /// Runs on the driver's own thread. Returns `None` if the driver has ended.
     fn run_until_idle(&self, parker: &Parker) -> Option<()> {
-        let mut turn = self.turn();
-        while !turn.run(|driver| driver.is_idle())? {
-            if turn.run(|driver| driver.must_stop())? {
+        let mut guard = self.lock();
+        while !guard.run(|driver| driver.is_idle())? {
+            if guard.run(|driver| driver.must_stop())? {
                 // Empty the slot, so that all inputs during the shutdown go through the queue.
-                let driver = turn.driver.take()?;
-                drop(turn);
+                let driver = guard.driver.take()?;
+                drop(guard);
                 driver.shut_down();
                 return None;
             }
 
             self.is_busy.store(true, Ordering::Release);
-            let next_pass = turn.run(Driver::busy_pass)?;
+            let next_pass = guard.run(Driver::busy_pass)?;
 
             // Park instead of blocking on the channel, for two reasons. A request that is received
-            // outside a turn leaves the queue empty, so a brief input could overtake it. And a
+            // without the lock leaves the queue empty, so a brief input could overtake it. And a
             // blocking receive first yields the processor, which under load can take as long as an
             // election timeout.
-            drop(turn);
+            drop(guard);
             parker.park_deadline(next_pass);
-            turn = self.turn();
+            guard = self.lock();
         }
 
         self.is_busy.store(false, Ordering::Release);
-        turn.run(Driver::become_idle)
+        guard.run(Driver::become_idle)
     }
 }
 
@@ -171,13 +170,13 @@ impl Runner {
         self.unparker.unpark();
     }
 
-    /// Returns a turn if this thread may run a brief pass for `input`. It does not wait.
-    pub(super) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
+    /// Locks the driver if this thread may run a brief pass for `input`. It does not wait.
+    pub(super) fn try_lock_brief(&self, input: &Input) -> Option<DriverGuard<'_>> {
         // An idle driver has ticks to make up for, which must come before any input.
-        let turn = self.slot.is_busy().then(|| self.slot.try_turn())??;
+        let guard = self.slot.is_busy().then(|| self.slot.try_lock())??;
         // Check again under the lock, because the driver may have become idle meanwhile.
-        let is_brief = self.slot.is_busy() && turn.driver.as_ref()?.is_brief(input);
-        is_brief.then_some(turn)
+        let is_brief = self.slot.is_busy() && guard.driver.as_ref()?.is_brief(input);
+        is_brief.then_some(guard)
     }
 
     /// Releases the workers, once the driver has ended.

@@ -19,7 +19,7 @@ use strandline_replication::{CommitPoint, Comparison, Status};
 use tokio::sync::{Notify, oneshot};
 
 use crate::group::driver::BRIEF_LEN_MAX;
-use crate::group::runner::{Runner, Turn};
+use crate::group::runner::{DriverGuard, Runner};
 use crate::platform::channel::{SendError, Sender};
 use crate::transport::Frame;
 
@@ -152,27 +152,27 @@ impl Mailbox {
     /// Like [`step`](Self::step), but steps the replica on this thread if that is brief. Returns
     /// the input if the replica has ended.
     pub(crate) fn step_here(&self, input: Input) -> Option<Request> {
-        let Some(mut turn) = self.brief_turn(&input) else {
+        let Some(mut guard) = self.try_lock_brief(&input) else {
             return self.try_send(Request::Step(input));
         };
-        turn.run(|driver| driver.brief_pass(input));
+        guard.run(|driver| driver.brief_pass(input));
         None
     }
 
     /// Locks the driver if `input` is brief and the driver is free. The caller must then step
-    /// `input` during the returned turn.
-    pub(in crate::group) fn brief_turn(&self, input: &Input) -> Option<Turn<'_>> {
+    /// `input` while it holds the returned guard.
+    pub(in crate::group) fn try_lock_brief(&self, input: &Input) -> Option<DriverGuard<'_>> {
         let len = match input {
             Input::Propose(all) => all.iter().flat_map(|one| &one.entries).map(Vec::len).sum(),
             Input::Round(round) => round.entries_len(),
             _ => 0,
         };
-        let turn = (len <= BRIEF_LEN_MAX).then(|| self.runner.brief_turn(input))??;
+        let guard = (len <= BRIEF_LEN_MAX).then(|| self.runner.try_lock_brief(input))??;
 
         if !is_routine(input) {
             self.has_work.store(true, Ordering::Release);
         }
-        Some(turn)
+        Some(guard)
     }
 
     /// Passes on a message from a peer, unless too many are waiting. With `may_step`, a brief one
@@ -185,8 +185,8 @@ impl Mailbox {
         };
 
         let is_short = may_step && cost <= BRIEF_LEN_MAX;
-        if let Some(mut turn) = is_short.then(|| self.brief_turn(&input)).flatten() {
-            turn.run(|driver| driver.brief_pass(input));
+        if let Some(mut guard) = is_short.then(|| self.try_lock_brief(&input)).flatten() {
+            guard.run(|driver| driver.brief_pass(input));
         } else if self.frame_bytes.fetch_add(cost, Ordering::Relaxed) > FRAME_BYTES_MAX {
             self.frame_bytes.fetch_sub(cost, Ordering::Relaxed);
         } else {
@@ -197,9 +197,9 @@ impl Mailbox {
     /// Starts confirming a linearizable read, on this thread if that is brief.
     pub(crate) fn read(&self, responder: Responder) -> std::result::Result<(), Refusal> {
         // Only the kind of input matters for this check. The driver issues the real token.
-        match self.brief_turn(&Input::Read { token: 0 }) {
-            Some(mut turn) => {
-                turn.run(|driver| driver.brief_read(responder)).ok_or(Refusal::Closed)
+        match self.try_lock_brief(&Input::Read { token: 0 }) {
+            Some(mut guard) => {
+                guard.run(|driver| driver.brief_read(responder)).ok_or(Refusal::Closed)
             }
             None => self.query(Query::Read(responder)),
         }
