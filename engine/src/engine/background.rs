@@ -1,9 +1,9 @@
 //! Runs the flushes and compactions of a store as jobs on the [pool](strandline_disk::pool).
 //!
-//! A *job* is a function that the pool calls repeatedly. Each call does one
-//! bounded *slice* of work and says when to run again. The tree has one *worker* for each thread
-//! that may work on it, and each worker has one job for flushes and one for compactions. One more
-//! job runs the [scrub](super::scrub).
+//! A *job* is a function that the pool calls repeatedly. Each call does one bounded *slice* of work
+//! and says when to run again. The tree has one *worker* for each thread that may work on it, and
+//! each worker has one job for flushes and one for compactions. One more job runs the
+//! [scrub](super::scrub).
 //!
 //! A flush or compaction is divided into *parts*, which different workers can run at once. The
 //! *pressure* says how far this work is behind, from 0 to 1,000, at which writes stall.

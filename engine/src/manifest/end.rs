@@ -11,7 +11,7 @@ use strandline_disk::{Disk, OpenMode};
 use super::{manifest_name, read_current};
 use crate::Result;
 
-/// Where the current manifest ends. Every edit changes that, and so every flush and compaction.
+/// Where the current manifest ends. It moves with every edit, such as a flush or a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManifestEnd {
     number: u64,

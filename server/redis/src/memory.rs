@@ -48,8 +48,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The most requests in the queue. Further ones are refused.
 const QUEUE_LEN_MAX: usize = 4096;
 
-const NO_PERMIT: &str = "OOM too many large commands are waiting for memory; nothing was changed, so \
-     try again later or raise maxmemory";
+const NO_PERMIT: &str = "OOM too many large commands are waiting for memory; nothing was changed, \
+     so try again later or raise maxmemory";
 
 /// The state of the node that decides when the permit is granted again.
 #[derive(Clone, Copy, Debug, Default)]

@@ -202,7 +202,7 @@ fn rest_after(store: &Store, slices: Option<u16>, elapsed: Duration) -> Duration
 struct Duties {
     store: Arc<Store>,
     cleanup: Cleanup,
-    /// The term of the group at the last tick.
+    /// The term of the group in the last iteration.
     term: u64,
     /// Whether a node lags by more log than a witness retains.
     is_witness_short: bool,
@@ -255,7 +255,7 @@ impl Duties {
         Ok(())
     }
 
-    /// Performs one tick, and returns the deletions that are due.
+    /// Performs one iteration, and returns the deletions that are due.
     fn perform(&mut self, server: &Server) -> Vec<Due> {
         let kept_max = server.config().retention_bytes_max;
         if let Some(store) = server.replicaof.store() {

@@ -8,7 +8,7 @@
 //!
 //! | thread | when it runs the driver |
 //! |---|---|
-//! | the one that has an input | the input is brief, the driver is busy, and no other thread has locked it |
+//! | the one that has an input | the input is brief, the driver is busy, and its lock is free |
 //! | the driver's own | for ticks, and for all other requests of a busy driver |
 //! | one that all idle drivers share | once in each [`IDLE_PERIOD`] |
 //!
