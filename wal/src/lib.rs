@@ -71,7 +71,7 @@ pub use repair::verify::{Verification, verify};
 pub use segments::removal::remove;
 pub use stats::histogram::Histogram;
 pub use stats::{Space, Stats};
-pub use strandline_disk::{Error, Result};
+pub use strandline_disk::{Disk, Error, RealDisk, Result, SyncMethod};
 pub use wal::Wal;
 
 /// A log sequence number: the position of a record in the local log. Records are numbered from 1

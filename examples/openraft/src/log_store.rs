@@ -326,10 +326,8 @@ where
     {
         return Ok(state.purged.clone());
     }
-    let records = wal.reader(last).next_records()?;
-    let record = records.as_ref().and_then(|records| records.iter().next());
-    let Some(Ok((_, record))) = record else { return Ok(state.purged.clone()) };
-    let entry: Entry<C> = postcard::from_bytes(record.payload).map_err(|error| {
+    let Some(payload) = wal.read(last)? else { return Ok(state.purged.clone()) };
+    let entry: Entry<C> = postcard::from_bytes(&payload).map_err(|error| {
         let expected = "an encoded openraft entry".into();
         Error::Corruption { path: "log".into(), offset: 0, expected, found: error.to_string() }
     })?;

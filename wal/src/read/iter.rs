@@ -29,8 +29,14 @@ impl Iter {
         Self { shared, reader, group: Vec::new().into_iter(), rewinds }
     }
 
-    /// Returns the records of the next group, or none at the end of the log.
-    fn read_group(&self, reader: &mut Reader) -> Result<Vec<(Lsn, Vec<u8>)>> {
+    /// Returns the payload of a new iterator's first record, without copying the rest of its group.
+    pub(crate) fn first_payload(mut self) -> Result<Option<Vec<u8>>> {
+        let mut reader = self.reader.take().expect("a new iterator has a reader");
+        Ok(self.read_group(&mut reader, 1)?.pop().map(|(_, payload)| payload))
+    }
+
+    /// Returns up to `count_max` records of the next group, or none at the end of the log.
+    fn read_group(&self, reader: &mut Reader, count_max: usize) -> Result<Vec<(Lsn, Vec<u8>)>> {
         let records = reader.next_records();
         // The check follows the read, so that it also covers a truncation during the read.
         if self.shared.lock().waiters.rewinds > self.rewinds {
@@ -38,7 +44,7 @@ impl Iter {
         }
         let Some(records) = records? else { return Ok(Vec::new()) };
 
-        let copies = records.iter().map(|record| match record {
+        let copies = records.iter().take(count_max).map(|record| match record {
             Ok((lsn, record)) => Ok((lsn, record.payload.to_vec())),
             Err(error) => Err(Error::Corruption {
                 path: self.shared.dir.clone(),
@@ -57,7 +63,7 @@ impl Iterator for Iter {
     fn next(&mut self) -> Option<Self::Item> {
         if self.group.as_slice().is_empty() {
             let mut reader = self.reader.take()?;
-            match self.read_group(&mut reader) {
+            match self.read_group(&mut reader, usize::MAX) {
                 Ok(group) => self.group = group.into_iter(),
                 Err(error) => return Some(Err(error)),
             }

@@ -98,16 +98,13 @@ impl Wal {
     ///
     /// The records become durable and readable together, and a crash leaves all of them or none.
     /// The log does not store where a batch ends, so [`truncate`](Wal::truncate) cuts one if it is
-    /// given an LSN inside it.
+    /// given an LSN inside it. An empty batch appends nothing, and returns the [last](Wal::last)
+    /// LSN of the log.
     ///
     /// # Errors
     ///
     /// As for [`append`](Wal::append). The batch may take as much space as the [largest
     /// record](Options::payload_len_max). Each record adds a header of 12 bytes.
-    ///
-    /// # Panics
-    ///
-    /// If `payloads` is empty.
     pub fn append_all(&self, payloads: &[&[u8]]) -> Result<Lsn> {
         self.shared.append(self.frame(payloads, Atomicity::Batch)?, |_| ())
     }
@@ -116,22 +113,18 @@ impl Wal {
     /// has no limit, but a crash may leave only the first few of them.
     ///
     /// Calls `then` with the last LSN before any other thread can append or see the records become
-    /// durable. `then` runs under the log's lock and must not call the log.
+    /// durable. `then` runs under the log's lock and must not call the log. If `payloads` is empty,
+    /// the LSN is the [last](Wal::last) one of the log, which may already be durable.
     ///
     /// # Errors
     ///
     /// As for [`append`](Wal::append). `then` is not called after an error.
-    ///
-    /// # Panics
-    ///
-    /// If `payloads` is empty.
     pub fn append_each(&self, payloads: &[&[u8]], then: impl FnOnce(Lsn)) -> Result<Lsn> {
         self.shared.append(self.frame(payloads, Atomicity::Record)?, then)
     }
 
     /// Does the part of an append that needs no lock: checks the sizes and computes the checksums.
     fn frame<'a>(&self, payloads: &[&'a [u8]], atomicity: Atomicity) -> Result<Append<'a>> {
-        assert!(!payloads.is_empty(), "an append has at least one record");
         let limits = self.shared.limits;
         let size_max = limits.payload_len_max;
         if let Some(payload) = payloads.iter().find(|payload| payload.len() > size_max) {
@@ -146,7 +139,7 @@ impl Wal {
 
         // A group is recovered completely or not at all, so a batch is atomic if it stays in one.
         let is_kept_together = is_batch && !canary!("wal/batch-spans-groups");
-        let together = if is_kept_together { payloads.len() } else { 1 };
+        let together = if is_kept_together { payloads.len().max(1) } else { 1 };
         if !limits.is_whole(len, together < payloads.len()) {
             let framed = payloads.iter().map(|payload| FramedRecord::new(Kind::ENTRY, payload));
             return Ok(Append::Shared { records: framed.collect(), together });
@@ -221,6 +214,23 @@ impl Wal {
     /// The first LSN that is still in the log.
     pub fn first(&self) -> Lsn {
         self.shared.lock().core.first()
+    }
+
+    /// Returns the payload of the record `lsn`, or `None` if there is no such durable record yet.
+    ///
+    /// This reads and verifies the record's whole group, so [`iter`](Wal::iter) is faster for
+    /// consecutive records.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::OutOfRange`] if `lsn` is before the [first](Wal::first) record, or another error of
+    /// [`iter`](Wal::iter).
+    pub fn read(&self, lsn: Lsn) -> Result<Option<Vec<u8>>> {
+        // An iterator would start at the first record instead.
+        if lsn == Lsn(0) {
+            return Err(self.shared.lock().core.out_of_range(lsn));
+        }
+        self.iter(lsn).first_payload()
     }
 
     /// Iterates over the durable records from `from` on, with their LSNs.
@@ -303,10 +313,6 @@ impl Wal {
     /// # Errors
     ///
     /// As for [`append`](Wal::append).
-    ///
-    /// # Panics
-    ///
-    /// If `payloads` is empty.
     pub fn try_append_all(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
         self.shared.try_append(self.frame(payloads, Atomicity::Batch)?)
     }
@@ -317,10 +323,6 @@ impl Wal {
     /// # Errors
     ///
     /// As for [`append`](Wal::append).
-    ///
-    /// # Panics
-    ///
-    /// If `payloads` is empty.
     pub fn try_append_each(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
         self.shared.try_append(self.frame(payloads, Atomicity::Record)?)
     }

@@ -300,3 +300,45 @@ fn a_disk_failure_under_an_idle_log_is_reported() {
     assert!(!wal.stats().is_failing);
     write(&wal, b"after recovery");
 }
+
+#[test]
+fn one_record_is_read_from_memory_or_from_any_segment() {
+    let (disk, wal) = create(1, small());
+    let payloads: Vec<_> = (1..=200).map(|lsn| numbered(lsn, 1000)).collect();
+    for batch in payloads.chunks(5) {
+        let batch: Vec<_> = batch.iter().map(Vec::as_slice).collect();
+        wal.wait(wal.append_all(&batch).unwrap()).unwrap();
+    }
+    let check = |wal: &Wal| {
+        for lsn in [1, 3, 5, 101, 198, 200] {
+            assert_eq!(wal.read(Lsn(lsn)).unwrap(), Some(numbered(lsn, 1000)), "LSN {lsn}");
+        }
+        assert_eq!(wal.read(Lsn(201)).unwrap(), None);
+        assert!(matches!(wal.read(Lsn(0)), Err(Error::OutOfRange { .. })));
+    };
+    check(&wal);
+
+    wal.close().unwrap();
+    let wal = open(&disk, small());
+    check(&wal);
+
+    assert_eq!(wal.read(wal.append(b"not durable").unwrap()).unwrap(), None);
+    wal.trim(Lsn(200));
+    assert!(matches!(wal.read(Lsn(1)), Err(Error::OutOfRange { .. })));
+}
+
+#[test]
+fn an_empty_batch_appends_nothing_and_returns_the_last_lsn() {
+    let (_disk, wal) = create(1, small());
+    for last in [Lsn(0), Lsn(1)] {
+        assert_eq!(wal.append_all(&[]).unwrap(), last);
+        assert_eq!(wal.append_each(&[], |lsn| assert_eq!(lsn, last)).unwrap(), last);
+        assert_eq!(wal.try_append_all(&[]).unwrap(), Some(last));
+        assert_eq!(wal.try_append_each(&[]).unwrap(), Some(last));
+        wal.wait(last).unwrap();
+        assert_eq!(wal.append(b"next").unwrap(), last.next());
+    }
+
+    wal.close().unwrap();
+    assert!(matches!(wal.append_all(&[]), Err(Error::Closed)));
+}
