@@ -161,21 +161,30 @@ impl Error {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommandError {
-    /// `apply` has returned an error with this message.
+    /// `apply` has passed on an [`Error`] with this message, or has returned an error that the
+    /// caller's version of the machine cannot decode.
     #[error("the command failed: {0}")]
     Failed(String),
     /// `apply` has panicked with this message. The machine continues with the next command.
     #[error("the command panicked: {0}")]
     Panicked(String),
-    /// The leader's version of the machine cannot decode the command.
+    /// The machine cannot decode the command on any node that could lead.
     #[error("the leader does not know this command: {0}; upgrade all nodes before you use it")]
     Unrecognized(String),
     /// The command, its reply or its writes exceed their limit.
     #[error("the command is too large: {0}")]
     TooLarge(String),
-    /// The leader has had no machine for half of the request timeout.
+    /// No node that could lead has had a machine for half of the request timeout.
     #[error("the leader has no machine; call `Db::register` on every node, and keep the handle")]
     NoMachine,
+    /// Two leaders have died or stalled while the command was on its way or running. It may be the
+    /// cause, so it was not sent to a third. Another command that ran at the same time can be the
+    /// cause too, or a fault of the nodes.
+    #[error(
+        "the command was not executed, because two leaders have died or stalled during it; make sure \
+         that it is not the cause before you send it again"
+    )]
+    Abandoned,
 }
 
 pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {

@@ -5,19 +5,20 @@
 //! `apply`, and returns the writes and the encoded reply. In a local store that caller is the
 //! [writer](crate::store::writer). In a replicated store it is the leader's executor.
 
-use std::fmt::Display;
+use std::fmt::{Debug, Display};
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use strandline_disk::canary;
 
 use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
 use crate::keys::typed::value;
 use crate::store::Store;
-use crate::store::mutation::command::{Command, Context, Effect, Run};
+use crate::store::mutation::command::{Command, Context, Effect, Failure, Obstacle, Run};
 use crate::store::mutation::{Action, Write};
 #[cfg(feature = "simulation")]
 use crate::store::replicated_log::format::encode_failure;
@@ -26,7 +27,7 @@ use crate::{AsValue, CommandError, Db, Error, Result, Transaction, VALUE_LEN_MAX
 /// The most bytes of an encoded command.
 const COMMAND_LEN_MAX: usize = VALUE_LEN_MAX;
 
-/// The most bytes of an encoded reply. Each replica keeps the last 128 replies to every process.
+/// The most bytes of an encoded reply or error. Each replica keeps it until its caller has it.
 const REPLY_LEN_MAX: usize = 1 << 20;
 
 /// The most bytes of a command's writes. They share one log entry with the reply.
@@ -49,58 +50,89 @@ const MESSAGE_LEN_MAX: usize = 4096;
 /// ```
 /// use strandline::{Keyspace, Machine, Transaction};
 ///
+/// #[derive(Debug, thiserror::Error, serde::Serialize, serde::Deserialize)]
+/// enum BookingError {
+///     #[error("{0} has this seat")]
+///     Taken(String),
+///     #[error(transparent)]
+///     Store(#[from] strandline::Error),
+/// }
+///
 /// /// Gives a seat to the first customer who asks for it.
 /// struct TicketOffice(Keyspace<u32, String>);
 ///
 /// impl Machine for TicketOffice {
 ///     type Command = (u32, String);
-///     type Reply = bool;
-///     type Error = strandline::Error;
+///     type Reply = ();
+///     type Error = BookingError;
 ///
-///     fn apply(&self, tx: &mut Transaction, (seat, name): (u32, String)) -> strandline::Result<bool> {
-///         let is_free = tx.get(&self.0, seat)?.is_none();
-///         if is_free {
-///             tx.put(&self.0, seat, name)?;
+///     fn apply(&self, tx: &mut Transaction, (seat, name): (u32, String)) -> Result<(), BookingError> {
+///         match tx.get(&self.0, seat)? {
+///             Some(owner) => Err(BookingError::Taken(owner)),
+///             None => Ok(tx.put(&self.0, seat, name)?),
 ///         }
-///         Ok(is_free)
 ///     }
 /// }
 ///
 /// # let db = strandline::Db::temporary()?;
 /// let office = db.register(TicketOffice(db.typed_keyspace("tickets")?))?;
-/// assert!(office.execute(&(7, "Ada".into()))?);
-/// assert!(!futures_lite::future::block_on(office.execute_async(&(7, "Grace".into())))?);
+/// office.execute(&(7, "Ada".into()))?;
+/// let second = futures_lite::future::block_on(office.execute_async(&(7, "Grace".into())));
+/// assert!(matches!(second, Err(BookingError::Taken(owner)) if owner == "Ada"));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait Machine: Send + Sync + 'static {
-    /// A request, usually an enum, of up to 32 MiB as MessagePack. A leader refuses a command with
-    /// a variant or a field that its version of this type lacks, unless the field is `None`.
+    /// A request, usually an enum, of up to 32 MiB as MessagePack.
     type Command: Serialize + DeserializeOwned + 'static;
     /// The answer to a command, of up to 1 MiB as MessagePack.
     type Reply: Serialize + DeserializeOwned + 'static;
-    /// The failure of a command. The caller gets only its message, so put the outcomes that callers
-    /// must tell apart into the reply.
-    type Error: Display;
+    /// The failure of a command, of up to 1 MiB as MessagePack. The caller of
+    /// [`execute`](MachineHandle::execute) gets the value that `apply` has returned, and the store's
+    /// own errors through `From`. A machine without errors of its own can use [`Error`] itself.
+    type Error: From<Error> + Serialize + DeserializeOwned + Debug + 'static;
+
+    /// The version of the commands. Raise it when you remove a field from a command.
+    ///
+    /// Serde ignores a field that it does not know. If the sender's version is lower than the
+    /// leader's, such a field has been removed, and the leader runs the command without it.
+    /// Otherwise it may be a new field that matters, so the leader lets a newer node take over. A
+    /// field that is `None` does not count.
+    const VERSION: u32 = 0;
 
     /// Executes one command, which can write up to 126 MiB.
     ///
     /// Keep all state in the store, and have no effects outside of `tx`. If the result is not
     /// committed, as when the leader fails, it is discarded and the command runs again. Reads and
-    /// writes of the store that bypass `tx` fail with [`Error::NestedTransaction`].
+    /// writes of the store that bypass `tx` fail with [`Error::NestedTransaction`]. Take the time
+    /// from [`Transaction::now`], and random numbers from [`Transaction::random`].
     ///
-    /// All other writes wait for this call, and so does closing the store. Reads and heartbeats do
-    /// not. Keys expire by the time at which it began.
+    /// All other writes wait for this call. Reads and heartbeats do not.
     ///
     /// # Errors
     ///
-    /// An error or a panic discards the command's writes. The caller gets a [`CommandError`].
+    /// An error discards the command's writes, and goes to its caller. So does a panic, as
+    /// [`CommandError::Panicked`].
+    ///
+    /// If the node's storage fails under a call of `tx`, the result is discarded, whatever it is. The
+    /// same holds for an error after this version has failed to decode or to rewrite a stored value.
+    /// Another node then takes over and runs the command. If none can, the caller gets the error, or
+    /// for a failure of the storage [`Error::Unavailable`]. A local store returns the storage error.
+    ///
+    /// # Slow and hung commands
+    ///
+    /// A command makes *progress* when it writes through `tx`, reads a new key, or continues a scan.
+    /// In a replicated store, a leader gives up a command that makes none for 5 s, or that runs for 12
+    /// times that. A node that has seen slower commands end waits twice as long as they needed.
+    ///
+    /// The next leader runs the command again, and waits for 60 s. So does a leader from which no node
+    /// could take over. A command that has stalled or killed two leaders is not sent to a third, and
+    /// fails with [`CommandError::Abandoned`]. A thread cannot be stopped from outside, so a node with
+    /// a hung command runs no further ones until it is restarted.
     ///
     /// # Limitations
     ///
-    /// - Behind a slow command, other writes fail after the request timeout, or a minute later on
-    ///   the node that has sent the command.
-    /// - A command that hangs or aborts the process does the same to the next leader, because it is
-    ///   repeated there.
+    /// - Behind a slow command, other writes fail after the request timeout.
+    /// - In a local store, no other node can take over, so a hung command stops all writes.
     /// - A command sees the keys as of its start, so it can renew a key that a reader has meanwhile
     ///   found expired. Preventing that would make readers wait for commands.
     fn apply(
@@ -136,7 +168,7 @@ impl<M> Clone for MachineHandle<M> {
     }
 }
 
-impl<M> std::fmt::Debug for MachineHandle<M> {
+impl<M> Debug for MachineHandle<M> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_tuple("MachineHandle").field(&std::any::type_name::<M>()).finish()
     }
@@ -144,7 +176,8 @@ impl<M> std::fmt::Debug for MachineHandle<M> {
 
 impl Db {
     /// Makes `machine` execute the store's commands whenever this node leads. Call it on every node
-    /// that holds data, after each opening. [`Machine`] has an example.
+    /// that holds data, after each opening. A leader without a machine lets another node take over
+    /// when a command arrives. [`Machine`] has an example.
     ///
     /// # Errors
     ///
@@ -158,6 +191,12 @@ impl Db {
             .machine()
             .register(Box::new(move |command, context| run(&machine, &store, command, context)))?;
 
+        // This node may have been passed over as the leader for its earlier machine, or for none.
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = writer.replica() {
+            replica.applier().health.reset();
+        }
+
         let registration = Arc::new(Registration(Arc::clone(self.store())));
         Ok(MachineHandle { registration, machine: PhantomData })
     }
@@ -169,13 +208,15 @@ impl<M: Machine> MachineHandle<M> {
     ///
     /// # Errors
     ///
-    /// - [`Error::Command`] if the command has failed, and has changed nothing.
+    /// The error that `apply` has returned, or one of these, converted with `From`:
+    ///
+    /// - [`Error::Command`] if the command could not be run, and has changed nothing.
     /// - [`Error::UnreadableReply`] if it has taken effect, but on a leader whose reply this version
     ///   of the program cannot decode.
     /// - [`Error::NestedTransaction`] inside [`Db::transact`] or [`Machine::apply`].
     /// - Those of a write to a [`Keyspace`](crate::Keyspace#errors). After [`Error::Unknown`], another
     ///   call is another command. To make that safe, give the command an id that `apply` remembers.
-    pub fn execute(&self, command: &M::Command) -> Result<M::Reply> {
+    pub fn execute(&self, command: &M::Command) -> Result<M::Reply, M::Error> {
         let (command, write) = Self::encode(command)?;
         self.registration.0.commit(write)?;
         Self::decode(&command)
@@ -187,7 +228,7 @@ impl<M: Machine> MachineHandle<M> {
     /// # Errors
     ///
     /// The same as [`execute`](Self::execute).
-    pub async fn execute_async(&self, command: &M::Command) -> Result<M::Reply> {
+    pub async fn execute_async(&self, command: &M::Command) -> Result<M::Reply, M::Error> {
         let (command, write) = Self::encode(command)?;
         self.registration.0.commit_async(write).await?;
         Self::decode(&command)
@@ -199,12 +240,44 @@ impl<M: Machine> MachineHandle<M> {
         let bytes = <M::Command as AsValue<M::Command>>::to_value(command)?.into_owned();
         check_len("it has", bytes.len(), COMMAND_LEN_MAX)?;
 
-        let command = Arc::new(Command::new(bytes));
+        let command = Arc::new(Command::new(bytes, M::VERSION));
         Ok((Arc::clone(&command), Write::durable(Action::Command(command))))
     }
 
-    fn decode(command: &Command) -> Result<M::Reply> {
-        value::decode(command.reply()?).map_err(|error| Error::UnreadableReply(message(error)))
+    fn decode(command: &Command) -> Result<M::Reply, M::Error> {
+        let error = match command.reply() {
+            Ok(reply) => match value::decode(reply) {
+                Ok(reply) => return Ok(reply),
+                Err(reason) => Error::UnreadableReply(message(reason)),
+            },
+            Err(Failure::OfProgram(error)) => match value::decode(error) {
+                Ok(error) => return Err(error),
+                Err(reason) => {
+                    let text = format_args!("this version cannot decode its error: {reason}");
+                    CommandError::Failed(message(text)).into()
+                }
+            },
+            Err(Failure::OfStore(error)) => error.clone(),
+        };
+        Err(error.into())
+    }
+}
+
+/// An `Error` is encoded as its message, so that it can be part of a [`Machine::Error`].
+impl Serialize for Error {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Error::Command(CommandError::Failed(text)) => out.serialize_str(&message(text)),
+            _ => out.serialize_str(&message(self)),
+        }
+    }
+}
+
+/// An `Error` is decoded as [`CommandError::Failed`]. Whatever it was inside `apply`, it then tells
+/// the caller the truth, which is that the command has changed nothing.
+impl<'de> Deserialize<'de> for Error {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Ok(CommandError::Failed(String::deserialize(input)?).into())
     }
 }
 
@@ -217,57 +290,100 @@ fn run<M: Machine>(
 ) -> Option<Run> {
     store.lifecycle().check().ok()?;
     let began_ms = store.now_ms();
+    let is_older = context.sender_version < M::VERSION;
+    let mut tx = Transaction::of_command(store, context);
 
     // Decoding and encoding run the program's code too.
-    let result = catch_unwind(AssertUnwindSafe(|| apply(machine, store, command, context)))
-        .unwrap_or_else(|panic| Err(CommandError::Panicked(message(panic_message(&*panic)))));
+    let reply = catch_unwind(AssertUnwindSafe(|| apply(machine, &mut tx, command, is_older)))
+        .unwrap_or_else(
+            |panic| Err(CommandError::Panicked(message(panic_message(&*panic))).into()),
+        );
 
     // Closing the store makes the command's reads fail. That failure must not be logged as its
     // outcome, because the next leader can still run it.
     store.lifecycle().check().ok()?;
-    Some(Run { result, took_ms: store.now_ms().saturating_sub(began_ms) })
-}
-
-fn apply<M: Machine>(
-    machine: &M,
-    store: &Arc<Store>,
-    command: &[u8],
-    context: Context,
-) -> Result<Effect, CommandError> {
-    let failed = |error: Error| CommandError::Failed(message(error));
-    let encode = |reply| Ok(<M::Reply as AsValue<M::Reply>>::to_value(&reply)?.into_owned());
-    let decoded = decode_command(command)?;
-
-    let mut tx = Transaction::of_command(store, context);
-    let reply = match machine.apply(&mut tx, decoded) {
-        Ok(reply) => encode(reply).map_err(failed),
-        Err(error) => Err(CommandError::Failed(message(error))),
-    };
 
     // A cluster test records the command's reads, to check them when its result is applied.
     #[cfg(feature = "simulation")]
-    if let Some(replica) = store.replica().filter(|_| store.is_in_cluster_test()) {
-        let detail = reply.clone().unwrap_or_else(|error| encode_failure(&error));
-        replica.host().observe_run(command, detail, tx.prove_reads().map_err(failed)?);
+    if let Some(replica) = store.replica().filter(|_| store.is_in_cluster_test())
+        && let Ok(proof) = tx.prove_reads()
+    {
+        let detail = reply.clone().unwrap_or_else(|failure| encode_failure(&failure));
+        replica.host().observe_run(command, detail, proof);
     }
 
-    let reply = reply?;
-    check_len("its reply has", reply.len(), REPLY_LEN_MAX)?;
-
-    let batch = tx.into_command_batch().map_err(failed)?;
-    check_len("its writes have", batch.size(), WRITES_LEN_MAX)?;
-    Ok(Effect { write: batch.into_write(), reply })
+    let (result, obstacle) = conclude(tx, reply);
+    Some(Run { result, obstacle, took_ms: store.now_ms().saturating_sub(began_ms) })
 }
 
-/// Decodes a command, and refuses one with a field that this version of the type lacks. Otherwise
-/// the caller would be told that the command succeeded, although a part of it was ignored.
-fn decode_command<C: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<C, CommandError> {
+/// Calls the machine, and returns its encoded reply.
+fn apply<M: Machine>(
+    machine: &M,
+    tx: &mut Transaction,
+    command: &[u8],
+    is_older: bool,
+) -> Result<Vec<u8>, Failure> {
+    match machine.apply(tx, decode_command(command, is_older)?) {
+        Ok(reply) => Ok(encode_outcome("its reply has", &reply)?),
+        Err(error) => Err(Failure::OfProgram(encode_outcome("its error has", &error)?)),
+    }
+}
+
+/// Returns the effect of a command that has ended, and whether this node is to blame for a failure.
+fn conclude(
+    tx: Transaction,
+    reply: Result<Vec<u8>, Failure>,
+) -> (Result<Effect, Failure>, Option<Obstacle>) {
+    let obstacle = tx.obstacle().filter(|_| !canary!("library/node-fault-becomes-result"));
+
+    // The machine may have taken a failed read for a missing key, so even a success is not trusted.
+    if let Some(Obstacle::StorageFault(error)) = &obstacle {
+        return (Err(Failure::OfStore(error.clone())), obstacle);
+    }
+
+    let reply = match reply {
+        Ok(reply) => reply,
+        Err(Failure::OfStore(error @ Error::Command(CommandError::Unrecognized(_)))) => {
+            return (Err(Failure::OfStore(error.clone())), Some(Obstacle::Outdated(error)));
+        }
+        Err(failure) => return (Err(failure), obstacle),
+    };
+
+    // A machine that succeeds has dealt with any value that it could not decode.
+    let batch = tx.into_command_batch().map_err(|error| CommandError::Failed(message(error)));
+    let effect = batch.and_then(|batch| {
+        check_len("its writes have", batch.size(), WRITES_LEN_MAX)?;
+        Ok(Effect { write: batch.into_write(), reply })
+    });
+    (effect.map_err(Failure::from), None)
+}
+
+/// Decodes a command. Unless it `is_older` than the machine, this refuses one with a field that the
+/// type lacks. The caller would otherwise be told that it succeeded, although a part was ignored.
+fn decode_command<C: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    is_older: bool,
+) -> Result<C, CommandError> {
     let unrecognized = |reason: &dyn Display| CommandError::Unrecognized(message(reason));
+    if is_older {
+        return value::decode(bytes).map_err(|error| unrecognized(&error));
+    }
 
     match value::decode_with_loss(bytes).map_err(|error| unrecognized(&error))? {
         (_, Some(loss)) => Err(unrecognized(&format!("unknown field `{}`", loss.field))),
         (command, None) => Ok(command),
     }
+}
+
+/// Encodes the reply or the error of a command.
+fn encode_outcome<T: Serialize + DeserializeOwned + 'static>(
+    subject: &str,
+    outcome: &T,
+) -> Result<Vec<u8>, CommandError> {
+    let bytes = <T as AsValue<T>>::to_value(outcome);
+    let bytes = bytes.map_err(|error| CommandError::Failed(message(error)))?;
+    check_len(subject, bytes.len(), REPLY_LEN_MAX)?;
+    Ok(bytes.into_owned())
 }
 
 fn check_len(subject: &str, len: usize, limit: usize) -> Result<(), CommandError> {
@@ -280,8 +396,7 @@ fn check_len(subject: &str, len: usize, limit: usize) -> Result<(), CommandError
 }
 
 fn message(text: impl Display) -> String {
-    // The alternate form of `anyhow` and similar errors includes their causes.
-    format!("{text:#}").chars().take(MESSAGE_LEN_MAX).collect()
+    text.to_string().chars().take(MESSAGE_LEN_MAX).collect()
 }
 
 #[cfg(test)]
@@ -300,7 +415,12 @@ mod tests {
 
         for (memo, is_known) in [(None, true), (Some("dry run"), false)] {
             let new = BTreeMap::from([("op", Some("Pay")), ("to", Some("ada")), ("memo", memo)]);
-            assert_eq!(decode_command::<Old>(&rmp_serde::to_vec(&new).unwrap()).is_ok(), is_known);
+            let bytes = rmp_serde::to_vec(&new).unwrap();
+            assert_eq!(decode_command::<Old>(&bytes, false).is_ok(), is_known);
+            assert!(
+                decode_command::<Old>(&bytes, true).is_ok(),
+                "an older sender's field was removed"
+            );
         }
     }
 }

@@ -21,7 +21,8 @@ use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
 use common::{
-    Cluster, corrupt_log, full_disks, joining, member_rules, options, set, upgrades, workload,
+    Cluster, corrupt_log, full_disks, joining, member_rules, options, set, takeover, upgrades,
+    workload,
 };
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
@@ -410,6 +411,11 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("group/closed-as-leader", 1, |_| member_rules::stop_a_leader()),
     ("group/leaving-node-forwards", 1, |_| member_rules::write_on_a_leaving_node()),
     ("group/notice-held-from-client", 1, |_| member_rules::hold_notices()),
+    ("group/impaired-node-preferred", 1, |_| takeover::hang_the_preferred_leader(2)),
+    ("group/impaired-node-takes-over", 1, |_| takeover::impair_all_nodes()),
+    ("group/abandoned-round-appended", 1, |_| takeover::hang_the_only_node()),
+    ("group/repeated-command-hurried", 1, |_| takeover::run_slow_commands()),
+    ("group/slow-commands-not-learned", 1, |_| takeover::run_slow_commands()),
     ("raft/full-followers-ignored", 1, full_followers),
     ("raft/full-follower-takes-all", 1, full_disks::outrun_the_report_of_a_follower),
     ("raft/writers-outrun-snapshot", 1, common::transfers::outrun_a_transfer),

@@ -68,11 +68,19 @@ impl Scan {
 
     /// Decodes the value of a row of the keyspace `name`.
     pub(super) fn decode<V: ValueType>(&self, content: Content, name: &str) -> Result<V::Owned> {
-        self.losses.decode::<V>(content.into_value(), self.keyspace, name, |error| {
+        let decoded = self.losses.decode::<V>(content.into_value(), self.keyspace, name, |error| {
             if let Some(recorder) = &self.recorder {
                 recorder.record_loss::<V>(error);
             }
-        })
+        });
+        decoded.inspect_err(|error| self.note_error(error))
+    }
+
+    #[cold]
+    fn note_error(&self, error: &Error) {
+        if let Some(recorder) = &self.recorder {
+            recorder.note_error(error);
+        }
     }
 
     /// Returns the next key that has not expired.
@@ -83,7 +91,9 @@ impl Scan {
                 recorder.record(&mut self.merge, direction, matches!(row, Ok(Some(_))));
             }
 
-            let Some((key, content)) = row? else { return Ok(None) };
+            let Some((key, content)) = row.inspect_err(|error| self.note_error(error))? else {
+                return Ok(None);
+            };
             if !layout.expires() {
                 return Ok(Some((key, content)));
             }

@@ -13,8 +13,10 @@
 use std::any::TypeId;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rpds::RedBlackTreeSetSync;
 use strandline_disk::canary;
@@ -29,6 +31,7 @@ use crate::keys::range::Bounds;
 use crate::store::Store;
 #[cfg(feature = "typed")]
 use crate::store::mutation::command::Context;
+use crate::store::mutation::command::Obstacle;
 use crate::store::mutation::history::ReadSet;
 use crate::store::mutation::{OnConflict, Reads, Write, lock};
 #[cfg(feature = "replicated")]
@@ -145,9 +148,25 @@ struct Workspace {
     losses: BTreeMap<TypeId, Error>,
     /// How often `writes` has returned to a savepoint.
     rollbacks: u64,
+    /// In a command, the counter by which the leader tells that it does not hang.
+    progress: Option<Arc<AtomicU64>>,
+    /// The worst error so far that another node might not meet. Only a command looks at it.
+    obstacle: Option<Obstacle>,
 }
 
 impl Workspace {
+    fn note_progress(&self) {
+        if let Some(progress) = &self.progress {
+            progress.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn note_error(&mut self, error: &Error) {
+        if !matches!(self.obstacle, Some(Obstacle::StorageFault(_))) {
+            self.obstacle = Obstacle::of(error).or(self.obstacle.take());
+        }
+    }
+
     fn reads(&self) -> ReadSet {
         let keys = self.keys_read.iter().map(|(id, key)| (*id, Bounds::of_key(key)));
         ReadSet::new(keys.chain(self.ranges_read.iter().cloned()))
@@ -212,8 +231,18 @@ impl Transaction {
     /// Returns the transaction of a command. No other write can come between its reads and its
     /// writes, so it is never validated, and is not registered with the history.
     #[cfg(feature = "typed")]
-    pub(crate) fn of_command(store: &Arc<Store>, Context { state, now_ms, term }: Context) -> Self {
-        Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, NOT_IN_HISTORY))) }
+    pub(crate) fn of_command(store: &Arc<Store>, context: Context) -> Self {
+        let Context { state, now_ms, term, progress, .. } = context;
+        let tx = Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, NOT_IN_HISTORY))) };
+        lock(&tx.workspace).progress = progress;
+        tx
+    }
+
+    /// Returns the error that this transaction has met because of its node, whatever the command has
+    /// made of it.
+    #[cfg(feature = "typed")]
+    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
+        lock(&self.workspace).obstacle.clone()
     }
 
     #[cfg(feature = "typed")]
@@ -229,6 +258,50 @@ impl Transaction {
     /// a leader's task can thus refuse to act for a deposed leader. Elsewhere this returns `None`.
     pub fn term(&self) -> Option<u64> {
         self.term
+    }
+
+    /// Returns the time at which the transaction began, in whole milliseconds. It sees exactly the
+    /// keys that expire later than this, and its times to live start here.
+    ///
+    /// In a command of a `Machine`, the time is never before that of an earlier command, even if a
+    /// new leader's clock is behind. Two commands can have the same time.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use strandline::Readable;
+    /// # let db = strandline::Db::temporary()?;
+    /// let leases: strandline::Keyspace = db.expiring_keyspace("leases")?;
+    /// let mut tx = db.transaction();
+    /// tx.put_with_ttl(&leases, "printer", "ada", Duration::from_secs(30))?;
+    /// assert_eq!(tx.view(&leases).expires_at("printer")?, Some(tx.now() + Duration::from_secs(30)));
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Limitations
+    ///
+    /// - If a leader's clock has been ahead, the store's time stays ahead, and runs at 90 % of its
+    ///   speed until the clock has caught up. [`Statistics::clock_set_back`](crate::Statistics) shows
+    ///   the difference.
+    /// - A local store does not save that time, so it follows a clock that was set back while the
+    ///   store was closed.
+    pub fn now(&self) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.now_ms)
+    }
+
+    /// Returns a new random number with each call. It is not meant for cryptography.
+    ///
+    /// In the tests of the module [`testing`](crate::testing), the seed determines the numbers, so
+    /// that a failure can be replayed. A command that runs again gets other numbers.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let tx = db.transaction();
+    /// assert_ne!(tx.random(), tx.random());
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    pub fn random(&self) -> u64 {
+        // The tokens of a crash test only count up.
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(self.store().new_token())
     }
 
     #[cfg(feature = "simulation")]
@@ -342,17 +415,23 @@ impl Transaction {
         deadline: Option<Deadline>,
     ) -> Result<()> {
         if self.store().losses().has_any() {
-            if let Some(error) = lock(&self.workspace).losses.get(&TypeId::of::<V>()) {
-                return Err(error.clone());
-            }
-            keyspace.check_put(self.store(), &self.open()?.snapshot, &key, value)?;
+            let loss = lock(&self.workspace).losses.get(&TypeId::of::<V>()).cloned();
+            let checked = match loss {
+                Some(error) => Err(error),
+                None => keyspace.check_put(self.store(), &self.open()?.snapshot, &key, value),
+            };
+            checked.inspect_err(|error| self.note_error(error))?;
         }
         self.write(keyspace, Edit::Put(key, value, deadline))
     }
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
         self.open()?;
-        self.batch.add(keyspace, edit, |op| lock(&self.workspace).writes.apply(op))
+        self.batch.add(keyspace, edit, |op| {
+            let mut workspace = lock(&self.workspace);
+            workspace.writes.apply(op);
+            workspace.note_progress();
+        })
     }
 
     /// Marks the writes so far, so that [`rollback_to_savepoint`](Self::rollback_to_savepoint) can
@@ -508,6 +587,11 @@ impl Transaction {
         open.store.check_keyspace_in(&open.snapshot.view, keyspace).map(|()| open)
     }
 
+    /// Notes an error that the program is about to get.
+    pub(super) fn note_error(&self, error: &Error) {
+        lock(&self.workspace).note_error(error);
+    }
+
     /// Records that a row was read before its deadline.
     pub(super) fn record_live(&self, keyspace: KeyspaceId, row_key: &[u8], deadline: Deadline) {
         lock(&self.workspace).record_live(keyspace, row_key, deadline);
@@ -530,17 +614,24 @@ impl Transaction {
         let mut workspace = lock(&self.workspace);
         let written = workspace.writes.get(keyspace, key);
         // The overlay of a speculative transaction also has the pending writes of others.
-        if written.is_none() || open.is_speculative {
-            workspace.keys_read.insert((keyspace, key.to_vec()));
+        let is_read = written.is_none() || open.is_speculative;
+
+        // Reading a key again is no progress, or an endless loop would pass for a slow command.
+        if is_read && workspace.keys_read.insert((keyspace, key.to_vec())) {
+            workspace.note_progress();
         }
         written
+    }
+
+    fn noting_errors<T>(&self, read: strandline_engine::Result<T>) -> Result<T> {
+        read.map_err(Error::from).inspect_err(|error| self.note_error(error))
     }
 
     pub(super) fn row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         let open = self.source(keyspace)?;
         match self.written(open, keyspace, key) {
             Some(value) => Ok(value),
-            None => Ok(open.snapshot.view.get(keyspace, key)?),
+            None => self.noting_errors(open.snapshot.view.get(keyspace, key)),
         }
     }
 
@@ -555,7 +646,8 @@ impl Transaction {
         let unwritten = keys.iter().zip(&written).filter(|(_, value)| value.is_none());
         let unwritten: Vec<_> = unwritten.map(|(key, _)| key.as_ref()).collect();
 
-        let mut stored = open.snapshot.view.multi_get(keyspace, &unwritten)?.into_iter();
+        let mut stored =
+            self.noting_errors(open.snapshot.view.multi_get(keyspace, &unwritten))?.into_iter();
         let mut next_stored = || stored.next().expect("each key has a result");
         Ok(written.into_iter().map(|value| value.unwrap_or_else(&mut next_stored)).collect())
     }
@@ -564,7 +656,7 @@ impl Transaction {
         let open = self.source(keyspace)?;
         match self.written(open, keyspace, key) {
             Some(value) => Ok(value.is_some()),
-            None => Ok(open.snapshot.view.value_len(keyspace, key)?.is_some()),
+            None => Ok(self.noting_errors(open.snapshot.view.value_len(keyspace, key))?.is_some()),
         }
     }
 
@@ -600,6 +692,11 @@ impl ScanRecorder {
         lock(&self.workspace).record_live(self.keyspace, row_key, deadline);
     }
 
+    /// Like [`Transaction::note_error`].
+    pub(crate) fn note_error(&self, error: &Error) {
+        lock(&self.workspace).note_error(error);
+    }
+
     /// Like [`Transaction::record_loss`].
     pub(crate) fn record_loss<V: ValueType>(&self, error: Error) {
         lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
@@ -623,7 +720,12 @@ impl ScanRecorder {
             workspace.writes.skip(self.keyspace, skipped);
         }
 
+        // The first step does not count, for the same reason as a key that is read again.
         let is_forward = direction == Direction::Forward;
+        if has_found && self.slots[usize::from(is_forward)].is_some() {
+            workspace.note_progress();
+        }
+
         let slot = *self.slots[usize::from(is_forward)].get_or_insert_with(|| {
             workspace.ranges_read.push((self.keyspace, self.bounds.clone()));
             workspace.ranges_read.len() - 1

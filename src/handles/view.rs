@@ -229,7 +229,11 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         };
 
         let losses = self.keyspace.store().losses();
-        losses.decode::<V>(value, self.id()?, self.keyspace.name(), on_loss).map(Some)
+        let decoded = losses.decode::<V>(value, self.id()?, self.keyspace.name(), on_loss);
+        if let (Source::Transaction(tx), Err(error)) = (self.source, &decoded) {
+            tx.note_error(error);
+        }
+        decoded.map(Some)
     }
 
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {

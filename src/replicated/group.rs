@@ -42,6 +42,10 @@ pub struct Status {
     pub cluster_version: Option<u32>,
     /// The error that has stopped this replica, if any. Reopen the store once its cause is fixed.
     pub failure: Option<String>,
+    /// The running nodes that cannot run the commands of a [`Machine`](crate::Machine), each with the
+    /// reason. They pass the leadership on if another node can run more. A node is listed until it
+    /// registers a machine, its stalled command ends, or five minutes have passed without a failure.
+    pub impaired: Vec<(u64, String)>,
     /// The nodes that have stopped with [`Error::Diverged`](crate::Error::Diverged), in any store of
     /// the cluster, and the description of each conflict.
     pub diverged: Vec<(u64, String)>,
@@ -82,6 +86,7 @@ impl Group {
         };
 
         let peers = raft.peers.iter();
+        let impaired = self.replica()?.applier().health.impaired(host.id());
         Ok(Status {
             id: host.group().id().0,
             node: host.node().id().0,
@@ -93,6 +98,7 @@ impl Group {
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
             cluster_version: host.node().map().map(|map| map.formats.active.0),
             failure: host.failure().map(|error| error.to_string()),
+            impaired: impaired.into_iter().map(|(id, reason)| (id.0, reason)).collect(),
             diverged: host.node().diverged().into_iter().map(|(id, text)| (id.0, text)).collect(),
         })
     }

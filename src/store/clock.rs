@@ -4,9 +4,63 @@
 //!
 //! The store still follows such a clock. If it kept the later time, a clock that was a year ahead
 //! for a moment would stop all expiry for that year.
+//!
+//! The exception is a store that has run commands. Their time must never run backwards, and must
+//! agree with expiry, so such a store has a [`TimeFloor`].
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::store::mutation::waiting;
+
+/// A lower bound for the store's time, which each command raises to its own time.
+///
+/// The bound rises at 90 % of the speed of the steady clock. Keys therefore go on expiring while the
+/// wall clock is behind, and the wall clock catches up in the end:
+///
+/// ```text
+/// floor = time of the latest command + 0.9 * time since it was seen
+/// ```
+///
+/// For example, if a new leader's clock is 2 s behind, the floor applies for 20 s.
+pub(crate) struct TimeFloor {
+    epoch: Instant,
+    /// The floor at `epoch`, in tenths of a millisecond. All floors rise at the same speed, so the
+    /// highest one is the one that is highest at `epoch`.
+    origin: AtomicI64,
+}
+
+/// The value of `TimeFloor::origin` before the first command.
+const NO_FLOOR: i64 = i64::MIN;
+
+impl Default for TimeFloor {
+    fn default() -> Self {
+        Self { epoch: waiting::now(), origin: AtomicI64::new(NO_FLOOR) }
+    }
+}
+
+impl TimeFloor {
+    /// Notes that a command has had the time `time_ms`.
+    pub(crate) fn raise(&self, time_ms: u64) {
+        let origin = time_ms.cast_signed().saturating_mul(10).saturating_sub(self.rise());
+        self.origin.fetch_max(origin, Ordering::AcqRel);
+    }
+
+    /// Returns the later of `wall_ms` and the floor.
+    pub(crate) fn lift(&self, wall_ms: u64) -> u64 {
+        match self.origin.load(Ordering::Acquire) {
+            NO_FLOOR => wall_ms,
+            origin => {
+                wall_ms.max(u64::try_from(origin.saturating_add(self.rise()) / 10).unwrap_or(0))
+            }
+        }
+    }
+
+    /// Returns by how many tenths of a millisecond a floor has risen since `epoch`.
+    fn rise(&self) -> i64 {
+        (waiting::since(self.epoch).as_micros() * 9 / 1000) as i64
+    }
+}
 
 /// Compares each reading of a clock with the earlier ones.
 #[derive(Default)]
@@ -55,6 +109,20 @@ mod tests {
         db.store().clock.observe(|| now_ms + 60_000);
         drop(db.snapshot());
         assert!(db.statistics().unwrap().clock_set_back > Duration::from_secs(59));
+    }
+
+    #[test]
+    fn a_floor_holds_the_time_until_the_wall_clock_has_caught_up() {
+        let mut floor = TimeFloor::default();
+        assert_eq!(floor.lift(5), 5);
+
+        floor.raise(1_000_000);
+        floor.raise(7);
+        assert!(floor.lift(5) >= 1_000_000);
+
+        floor.epoch -= Duration::from_secs(10);
+        assert!(floor.lift(5) >= 1_009_000, "keys go on expiring");
+        assert_eq!(floor.lift(2_000_000), 2_000_000);
     }
 
     #[test]

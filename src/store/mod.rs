@@ -18,12 +18,12 @@
 //! | `replicated_log` | carries the writes of a replicated store through its Raft group |
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
-//! | [`clock`] | notices when the clock is set back |
+//! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
 //! | [`fork`] | keeps a forked child away from the store |
 
 pub(crate) mod catch_up;
 pub(crate) mod cleaning;
-mod clock;
+pub(crate) mod clock;
 mod fork;
 pub(crate) mod journal;
 pub(crate) mod mutation;
@@ -296,11 +296,17 @@ impl Store {
 
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.clock.observe(|| self.writer_unchecked().now_ms())
+        let writer = self.writer_unchecked();
+        writer.machine().time_floor().lift(self.clock.observe(|| writer.wall_ms()))
     }
 
     pub(crate) fn clock_set_back(&self) -> Duration {
-        self.clock.set_back()
+        // The floor also shows a step that happened before this process, or on another leader. A
+        // follower learns the leader's time late, so a small difference means nothing.
+        let writer = self.writer_unchecked();
+        let wall_ms = writer.wall_ms();
+        let lead = Duration::from_millis(writer.machine().time_floor().lift(wall_ms) - wall_ms);
+        self.clock.set_back().max(if lead.as_secs() > 0 { lead } else { Duration::ZERO })
     }
 
     pub(crate) fn recovered(&self) -> Option<Position> {

@@ -250,8 +250,13 @@ impl Writer {
         if self.is_local() { Box::pin(self.closed.listen()) } else { self.listen() }
     }
 
-    /// Returns the leader's time, in milliseconds since the Unix epoch.
+    /// Returns the time by which keys expire, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
+        self.machine.time_floor().lift(self.wall_ms())
+    }
+
+    /// Returns the leader's wall clock, in milliseconds since the Unix epoch.
+    pub(crate) fn wall_ms(&self) -> u64 {
         if let Some(disk) = &self.clock {
             return disk.now().as_millis() as u64;
         }
@@ -671,11 +676,19 @@ impl Writer {
         // change before its writes.
         let order = self.exclusive();
         let (state, last) = self.state_after_all_writes()?;
-        let context = Context { state, now_ms: self.now_ms(), term: LOCAL_TERM };
+        let now_ms = self.now_ms();
+
+        // The clock of a crash test never runs backwards, and a floor would rise in real time.
+        if self.clock.is_none() {
+            self.machine.time_floor().raise(now_ms);
+        }
+
+        let sender_version = command.version();
+        let context = Context { state, now_ms, term: LOCAL_TERM, sender_version, progress: None };
         let (write, reply) =
             match self.machine.run(command.bytes(), context).ok_or(Error::Closed)?.result {
                 Ok(Effect { write, reply }) => (Some(write), Ok(reply)),
-                Err(error) => (None, Err(error)),
+                Err(failure) => (None, Err(failure)),
             };
         command.answer(reply);
 

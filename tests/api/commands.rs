@@ -37,6 +37,16 @@ pub(crate) enum Op {
     WriteOutside,
 }
 
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+pub(crate) enum CounterError {
+    #[error("failed on purpose at {count}")]
+    OnPurpose { count: u64 },
+    #[error("the task's leader was deposed")]
+    Deposed,
+    #[error(transparent)]
+    Store(#[from] Error),
+}
+
 pub(crate) struct Counter {
     pub counts: Keyspace<u8, u64>,
 }
@@ -50,7 +60,7 @@ impl Counter {
 impl Machine for Counter {
     type Command = Op;
     type Reply = (u64, String);
-    type Error = Box<dyn std::error::Error>;
+    type Error = CounterError;
 
     fn apply(&self, tx: &mut Transaction, op: Op) -> Result<Self::Reply, Self::Error> {
         let count = tx.get(&self.counts, 0)?.unwrap_or(0) + 1;
@@ -58,11 +68,11 @@ impl Machine for Counter {
 
         match op {
             Op::Draw => tx.put(&self.counts, 0, RandomState::new().hash_one(0))?,
-            Op::Fail => return Err("on purpose".into()),
+            Op::Fail => return Err(CounterError::OnPurpose { count }),
             Op::Panic => panic!("on purpose"),
             Op::Reply(len) => return Ok((count, "x".repeat(len))),
             Op::Wait(gate) => Gate::pass(&gate),
-            Op::Fenced { term } if tx.term() != Some(term) => return Err("deposed".into()),
+            Op::Fenced { term } if tx.term() != Some(term) => return Err(CounterError::Deposed),
             Op::ReadOutside => _ = self.counts.get(0)?,
             Op::WriteOutside => self.counts.put(0, 7)?,
             Op::Add | Op::Carry(_) | Op::Fenced { .. } => {}
@@ -184,7 +194,7 @@ fn commands_take_effect_once_and_a_task_is_fenced_when_the_leader_stops() {
     assert_eq!(replies, Vec::from_iter(1..=counts.get(0).unwrap().unwrap()));
 
     let stale = counters[0].execute(&Op::Fenced { term });
-    assert!(matches!(stale, Err(Error::Command(CommandError::Failed(_)))));
+    assert!(matches!(stale, Err(CounterError::Deposed)));
     let (_, term) = leader(&nodes);
     assert!(counters[0].execute(&Op::Fenced { term }).is_ok() || leader(&nodes).1 > term);
 }

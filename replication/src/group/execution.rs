@@ -57,6 +57,9 @@
 //! state machine when the entries are applied. The library does this to replace each user-defined
 //! command by its result, while each request keeps its own log position.
 //!
+//! A round that has stalled (see `takeover`) is *abandoned*: its proposal is refused at once, and its
+//! result is dropped if it ever ends.
+//!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
 use std::collections::VecDeque;
@@ -69,8 +72,8 @@ use strandline_engine::{Engine, Index, Result, View};
 use super::proposals::lock;
 use super::round::{self, ForwardedReply};
 use super::{
-    Completion, CompletionSink, Failure, LogId, NodeId, Now, PeerMessage, Proposal, Refusal,
-    ReplyBuffer, Tag, Waiter,
+    Completion, CompletionSink, ExecutorHealth, Failure, LogId, NodeId, Now, PeerMessage, Proposal,
+    Refusal, ReplyBuffer, Tag, Waiter,
 };
 
 /// A round takes no further proposal after this many microseconds.
@@ -110,6 +113,13 @@ pub trait Executor: Send {
     /// requests do. In each term, the leader logs proposals unchanged until the first request that
     /// needs the executor, and passes all later ones to the executor. This is called once.
     fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
+        None
+    }
+
+    /// Returns the state through which the executor shows its progress and reports that it cannot
+    /// run commands, if another node should then take over. It needs a [`trigger`](Self::trigger).
+    /// This is called once.
+    fn health(&self) -> Option<Arc<ExecutorHealth>> {
         None
     }
 
@@ -357,6 +367,15 @@ impl Round {
     }
 }
 
+/// The round that occupies the executor.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RunningRound {
+    pub(super) serial: u64,
+    /// Its start on the steady clock.
+    pub(super) since_us: u64,
+    pub(super) is_abandoned: bool,
+}
+
 /// The driver's next step for a round that was accepted.
 #[derive(Debug)]
 pub enum Accepted {
@@ -453,8 +472,10 @@ struct Pipeline {
     last_serial: u64,
     /// The last round that was released without a failure.
     installed_serial: u64,
-    /// The start of the running round on the steady clock.
-    running_since_us: Option<u64>,
+    running: Option<RunningRound>,
+    /// A duplicate of the waiter of the proposal that is being executed, if the executor can stall.
+    /// Whoever takes it completes the proposal.
+    running_waiter: Option<Waiter>,
     held: VecDeque<Held>,
     /// The bytes of all rounds that have run and are not released.
     held_len: usize,
@@ -486,6 +507,11 @@ impl Pipeline {
         let has_room =
             self.held_len < self.held_len_max.unwrap_or(HELD_LEN_MAX) && !self.has_broadcast;
         (has_work && can_start && has_room).then_some(term)
+    }
+
+    /// Returns the start of the running round, unless that was abandoned.
+    fn running_since_us(&self) -> Option<u64> {
+        self.running.filter(|round| !round.is_abandoned).map(|round| round.since_us)
     }
 
     /// Whether the next round would continue from the executor's uncommitted state.
@@ -597,6 +623,8 @@ pub struct Execution {
     is_patient: fn(&[u8]) -> bool,
     /// See `Executor::trigger`.
     trigger: Option<fn(&[u8]) -> bool>,
+    /// See `Executor::health`.
+    health: Option<Arc<ExecutorHealth>>,
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// When the leader's executor was last known to be busy, on the steady clock.
     busy_us: AtomicU64,
@@ -611,6 +639,7 @@ impl Execution {
             last_broadcast: Mutex::default(),
             is_patient: executor.patience_check(),
             trigger: executor.trigger(),
+            health: executor.health(),
             executor: Mutex::new(executor),
             pipeline: Mutex::default(),
             wake: OnceLock::new(),
@@ -622,6 +651,50 @@ impl Execution {
     /// See [`Executor::trigger`].
     pub fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
         self.trigger
+    }
+
+    /// See [`Executor::health`].
+    pub fn health(&self) -> Option<&Arc<ExecutorHealth>> {
+        self.health.as_ref()
+    }
+
+    /// Whether a round occupies the executor, even an abandoned one.
+    pub fn is_running(&self) -> bool {
+        self.running().is_some()
+    }
+
+    pub(super) fn running(&self) -> Option<RunningRound> {
+        lock(&self.pipeline).running
+    }
+
+    /// Gives up the round `serial` and the queued proposals. Returns false if that round has ended.
+    pub(super) fn abandon(&self, serial: u64) -> bool {
+        let mut pipeline = lock(&self.pipeline);
+        let Some(round) = pipeline.running.as_mut().filter(|round| round.serial == serial) else {
+            return false;
+        };
+        round.is_abandoned = true;
+
+        // A refusal promises that the proposal has no effect. The round must therefore be dropped,
+        // even if it ends while this node still leads.
+        if !canary!("group/abandoned-round-appended") {
+            pipeline.drop_from(serial, &Refusal::NoLeader);
+        }
+        let waiter = pipeline.running_waiter.take();
+        let queue = std::mem::take(&mut pipeline.queue);
+        drop(pipeline);
+
+        if let Some(waiter) = waiter {
+            waiter.fail(Failure::Refused(Refusal::Stalled));
+        }
+        refuse(queue, &Refusal::NoLeader);
+        true
+    }
+
+    /// Makes the executor start again from the committed state, because entries have been logged
+    /// without it. No round with an entry may be outstanding.
+    pub(super) fn invalidate(&self) {
+        lock(&self.pipeline).generation += 1;
     }
 
     /// Sets the function that makes the driver call [`run`](Self::run). It must not block.
@@ -665,11 +738,16 @@ impl Execution {
         for held in pipeline.held.iter_mut().filter(|held| !held.has_entry) {
             held.outcome.get_or_insert(Err(Failure::Refused(reason.clone())));
         }
+        let running_waiter = pipeline.running_waiter.take();
         let queue = std::mem::take(&mut pipeline.queue);
         let released = pipeline.release();
         let can_free_memory = pipeline.can_free_memory();
         drop(pipeline);
 
+        // The running round will be dropped, so its proposer need not wait until it ends.
+        if let Some(waiter) = running_waiter {
+            waiter.fail(Failure::Refused(reason.clone()));
+        }
         refuse(queue, reason);
         complete(released);
         if can_free_memory {
@@ -760,7 +838,7 @@ impl Execution {
     pub fn has_unfinished(&self) -> bool {
         let pipeline = lock(&self.pipeline);
         !pipeline.queue.is_empty()
-            || pipeline.running_since_us.is_some()
+            || pipeline.running_since_us().is_some()
             || pipeline.open.is_some()
             || pipeline.held_len > 0
     }
@@ -770,7 +848,8 @@ impl Execution {
     /// keeps writing parts.
     pub fn check_busy(&self, now_us: u64) -> bool {
         let mut pipeline = lock(&self.pipeline);
-        let elapsed_us = pipeline.running_since_us.map_or(0, |since| now_us.saturating_sub(since));
+        let elapsed_us =
+            pipeline.running_since_us().map_or(0, |since| now_us.saturating_sub(since));
         if elapsed_us < BUSY_AFTER_US {
             if pipeline.is_installing {
                 let since_us = *pipeline.installing_since_us.get_or_insert(now_us);
@@ -792,7 +871,7 @@ impl Execution {
     /// sinks, so the caller must hold no lock that those need.
     pub fn refuse_if_stuck(&self, now_us: u64) {
         let mut pipeline = lock(&self.pipeline);
-        if pipeline.running_since_us.is_some_and(|since| now_us >= since + REFUSE_AFTER_US) {
+        if pipeline.running_since_us().is_some_and(|since| now_us >= since + REFUSE_AFTER_US) {
             let stays = |queued: &Queued| self.is_patient(&queued.proposal);
             let (kept, refused) = std::mem::take(&mut pipeline.queue).into_iter().partition(stays);
             pipeline.queue = kept;
@@ -889,7 +968,7 @@ impl Execution {
         round.len += executor.take_unlogged_len();
 
         let mut pipeline = lock(&self.pipeline);
-        pipeline.running_since_us = None;
+        pipeline.running = None;
         pipeline.held_len += round.len;
         pipeline.open = open;
         pipeline.has_broadcast = has_broadcast;
@@ -966,8 +1045,9 @@ impl Execution {
         }
 
         pipeline.last_serial += 1;
-        pipeline.running_since_us = Some(now.steady_us);
         let serial = pipeline.last_serial;
+        pipeline.running =
+            Some(RunningRound { serial, since_us: now.steady_us, is_abandoned: false });
         if let Some(open) = pipeline.open.take() {
             return Some((Round { serial, ..open }, term));
         }
@@ -1224,13 +1304,27 @@ impl Running<'_> {
         let is_current = pipeline.generation == self.round.generation;
         let next = pipeline.queue.front()?;
         let may_run = is_current && (!is_brief || next.is_brief(self.executor));
-        may_run.then(|| pipeline.queue.pop_front())?
+        let next = may_run.then(|| pipeline.queue.pop_front())??;
+
+        if self.execution.health.is_some() {
+            pipeline.running_waiter = Some(next.proposal.waiter.duplicate());
+        }
+        Some(next)
+    }
+
+    /// Returns whether the proposal from [`next`](Self::next) is still this round's to complete. It
+    /// is not if it has been refused meanwhile, which has also invalidated the round.
+    fn reclaim(&self) -> bool {
+        self.execution.health.is_none()
+            || lock(&self.execution.pipeline).running_waiter.take().is_some()
     }
 
     /// Adds the next proposal to a round that has failed. It receives the error, so that the queue
     /// empties even if every round fails.
     fn fail_next(&mut self) {
-        if let Some(Queued { proposal: Proposal { waiter, .. }, .. }) = self.next(false) {
+        if let Some(Queued { proposal: Proposal { waiter, .. }, .. }) = self.next(false)
+            && self.reclaim()
+        {
             self.round.answers.push(Answered::failed(waiter));
         }
     }
@@ -1241,19 +1335,23 @@ impl Running<'_> {
         let must_wait = queued.parkings >= PARKINGS_MAX;
         let work = Work { requests: entries, origin: queued.origin, time_ms, must_wait };
         let reply = ReplyBuffer { bytes: &mut waiter.replies, format: waiter.format };
-        let Progress { executed, has_written, load, entries } =
-            match self.executor.execute(view, work, reply) {
-                Ok(progress) => progress,
-                Err(error) => {
-                    // Only this proposal gets the error. Without `has_written`, the others of the
-                    // round are told to try again.
-                    for answer in &mut self.round.answers {
-                        answer.has_written = false;
-                    }
-                    self.round.answers.push(Answered::failed(queued.proposal.waiter));
-                    return Err(error);
+        let progress = self.executor.execute(view, work, reply);
+        if !self.reclaim() && !canary!("group/abandoned-round-appended") {
+            return Ok(());
+        }
+
+        let Progress { executed, has_written, load, entries } = match progress {
+            Ok(progress) => progress,
+            Err(error) => {
+                // Only this proposal gets the error. Without `has_written`, the others of the
+                // round are told to try again.
+                for answer in &mut self.round.answers {
+                    answer.has_written = false;
                 }
-            };
+                self.round.answers.push(Answered::failed(queued.proposal.waiter));
+                return Err(error);
+            }
+        };
         assert!(executed > 0 || load.is_some(), "the executor makes progress");
 
         let mut replies = Replies::Executed;

@@ -36,6 +36,7 @@ use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::notices::Notices;
 use super::proposals::Forwarded;
 use super::reconciler::{self, Reconciler};
+use super::takeover::Takeover;
 use super::throttle::GroupThrottle;
 use super::time::LeaderClock;
 use super::{
@@ -217,6 +218,8 @@ pub struct GroupMember {
     broadcasts: Broadcasts,
     notices: Notices,
     handover: Handover,
+    /// `None` unless the executor has a [health](super::Executor::health).
+    takeover: Option<Takeover>,
     keyspaces: Vec<String>,
     role: Role,
     term: u64,
@@ -286,7 +289,13 @@ impl GroupMember {
         // `majority` or `all`, and the node may have lost its copy.
         replica.set_commit_gate(needs_map.then(CommitGate::default));
 
+        let health = shared.execution().and_then(|execution| execution.health());
+        let mut takeover = health.map(|health| Takeover::new(Arc::clone(health), election_us));
+
         let status = replica.status();
+        if let Some(takeover) = &mut takeover {
+            takeover.role_changed(status.role, 0);
+        }
         let seeds = [seed, status.id.0, replica.hard_state().open_count];
         let mut group = Self {
             forwarding: Forwarding::new(shared.registry.clone(), election_us, seeds),
@@ -300,6 +309,7 @@ impl GroupMember {
             broadcasts: Broadcasts::default(),
             notices: Notices::default(),
             handover: Handover::new(group_id, election_us),
+            takeover,
             keyspaces,
             role: status.role,
             term: status.term.0,
@@ -403,6 +413,9 @@ impl GroupMember {
             Input::NotSent(id) => self.forwarding.refuse_unsent(id),
             Input::Disconnected(peer) | Input::Interrupted(peer) => {
                 self.forget_clients(peer);
+                if let (Input::Disconnected(_), Some(takeover)) = (&input, &self.takeover) {
+                    takeover.forget(peer);
+                }
                 self.forwarding.hurry(now_us, |leader| leader == peer);
                 self.forwarding.note_outage(peer, now_us);
                 let is_gone = matches!(input, Input::Disconnected(_)) && self.leader == Some(peer);
@@ -500,6 +513,9 @@ impl GroupMember {
         self.forwarding.set_election_us(ticks * self.tick_us);
         self.handover.set_election_us(ticks * self.tick_us);
         self.reconciler.set_election_ticks(ticks);
+        if let Some(takeover) = &mut self.takeover {
+            takeover.set_election_us(ticks * self.tick_us);
+        }
 
         // Heartbeats are late because of load. An election would not help, because the next leader
         // would have the same load.
@@ -871,6 +887,7 @@ impl GroupMember {
             self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
         }
 
+        self.check_executor(effects);
         if let Some(execution) = self.execution() {
             execution.set_quorum_full(self.replica.is_quorum_full());
             execution.refuse_if_stuck(steady_us);
@@ -886,6 +903,37 @@ impl GroupMember {
         self.check_link_to_successor(effects);
         if self.handover.is_transfer_due(self.is_leader()) || self.forwarding.is_full() {
             self.step_down(effects);
+        }
+    }
+
+    /// Abandons a round that has stalled, and lets another node take over if this one cannot run
+    /// commands.
+    fn check_executor(&mut self, effects: &mut Effects) {
+        let (Some(takeover), Some(execution)) = (&mut self.takeover, self.shared.execution())
+        else {
+            return;
+        };
+        let now_us = self.now.steady_us;
+        let plan = self.map.as_ref().and_then(|map| map.groups.get(&self.reconciler.group()));
+        let is_wanted = |id| plan.is_none_or(|plan| plan.wants(id));
+
+        // Later writes are logged without the executor. They must not overtake the fragments of an
+        // earlier round, whose commands have not seen them.
+        let round = execution.running();
+        let has_successor =
+            |takeover: &Takeover| takeover.has_successor(&self.replica.status(), is_wanted);
+        let is_abandoned_now = takeover.has_stalled(round, now_us, has_successor)
+            && !self.fragmenter.has_source(Source::Executor)
+            && round.is_some_and(|round| execution.abandon(round.serial));
+        if is_abandoned_now {
+            self.triggered_term = None;
+        }
+
+        let is_stalled = is_abandoned_now || round.is_some_and(|round| round.is_abandoned);
+        if takeover.tick(is_stalled, now_us)
+            && let Some(to) = takeover.give_way(&self.replica.status(), is_wanted, now_us, effects)
+        {
+            self.step_replica(Event::Transfer { to }, effects);
         }
     }
 
@@ -1009,6 +1057,9 @@ impl GroupMember {
             return;
         }
 
+        if let Some(takeover) = &self.takeover {
+            self.reconciler.set_impaired(takeover.impaired_peers());
+        }
         let changes = &mut effects.map_changes;
         let events = match self.reconciler.review(&mut self.replica, map, &self.suspected, changes)
         {
@@ -1058,6 +1109,9 @@ impl GroupMember {
                     self.follow_role();
                     self.forwarding.lead(self.led_term());
                     self.mode.role_changed(&self.replica);
+                    if let Some(takeover) = &mut self.takeover {
+                        takeover.role_changed(role, self.now.steady_us);
+                    }
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
                         self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
@@ -1148,6 +1202,11 @@ impl GroupMember {
             PeerMessage::Busy => self.note_busy(),
             PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
             PeerMessage::Congested => {}
+            PeerMessage::Impaired { impairment, reason } => {
+                if let Some(takeover) = &self.takeover {
+                    takeover.receive(from, impairment, reason, self.now.steady_us);
+                }
+            }
             PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {
                 let execution = self.shared.execution().map(Arc::as_ref);
                 self.broadcasts.receive(self.replica.id(), from, message, execution, effects);
@@ -1173,7 +1232,15 @@ impl GroupMember {
                 continue;
             }
 
-            if self.triggers_executor(&queued.proposal) {
+            if let Some(refusal) = self.takeover.as_ref().and_then(Takeover::refusal)
+                && self.is_leader()
+                && self.has_command(&queued.proposal)
+            {
+                queued.proposal.waiter.fail(Failure::Refused(refusal.clone()));
+                continue;
+            }
+
+            if self.is_leader() && !self.is_executing() && self.has_command(&queued.proposal) {
                 // The executor starts from the committed state, so the proposals that were logged
                 // without it must be applied first. Later proposals queue behind this one.
                 let is_settled = offer.entries.is_empty()
@@ -1185,6 +1252,11 @@ impl GroupMember {
                     continue;
                 }
                 self.triggered_term = Some(self.term);
+
+                // A round without proposals may have started the executor earlier in this term.
+                if let Some(execution) = self.execution() {
+                    execution.invalidate();
+                }
             }
 
             if self.is_executing()
@@ -1220,14 +1292,10 @@ impl GroupMember {
         self.offer(offer, effects);
     }
 
-    /// Whether a proposal is the first in this leader's term that needs the executor.
-    fn triggers_executor(&self, proposal: &Proposal) -> bool {
-        let Some(trigger) = self.execution().and_then(|execution| execution.trigger()) else {
-            return false;
-        };
-        self.is_leader()
-            && !self.is_executing()
-            && proposal.entries.iter().any(|entry| trigger(entry))
+    /// Whether a proposal has a request that [triggers](super::Executor::trigger) the executor.
+    fn has_command(&self, proposal: &Proposal) -> bool {
+        let trigger = self.execution().and_then(|execution| execution.trigger());
+        trigger.is_some_and(|trigger| proposal.entries.iter().any(|entry| trigger(entry)))
     }
 
     /// Returns the proposal if it is to be appended now. Otherwise holds, forwards or refuses it.

@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::mode::message::KINDS as MODE_KINDS;
-use super::{Backlog, Failure, GroupId, LogId, ModeMessage, Refusal};
+use super::takeover::REASON_LEN_MAX;
+use super::{Backlog, Failure, GroupId, Impairment, LogId, ModeMessage, Refusal};
 use crate::raft::message::fields::{Field, Reader, put_len, put_slice, put_words};
 use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
 
@@ -25,6 +26,7 @@ const FORWARD_QUERY: u8 = 10;
 const BACKLOG: u8 = 11;
 const WRITE_RATE: u8 = 12;
 const CONGESTED: u8 = 13;
+const IMPAIRED: u8 = 14;
 
 /// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
@@ -89,6 +91,13 @@ pub enum PeerMessage {
     /// The sender is receiving data from the recipient, whose heartbeats or their answers may be
     /// queued behind that data. Both then use a longer election timeout for a while.
     Congested,
+    /// The sender cannot run commands, so it should not lead. It repeats this while that lasts.
+    Impaired {
+        /// How severe that is.
+        impairment: Impairment,
+        /// A description for the status, of up to 512 bytes.
+        reason: String,
+    },
     /// Tells the leader that a follower cannot keep up, or that its writers are being throttled.
     Backlog(Backlog),
     /// The bytes per second to which the leader limits the writers of each node.
@@ -177,6 +186,7 @@ impl PeerMessage {
             Self::Time(_)
             | Self::Busy
             | Self::Congested
+            | Self::Impaired { .. }
             | Self::Backlog(_)
             | Self::WriteRate(_) => true,
             _ => false,
@@ -194,7 +204,10 @@ impl PeerMessage {
                 _ => false,
             },
             Self::Mode(ModeMessage::Layout { .. } | ModeMessage::Report { .. }) => true,
-            Self::Time(_) | Self::Congested | Self::BroadcastCount { .. } => true,
+            Self::Time(_)
+            | Self::Congested
+            | Self::Impaired { .. }
+            | Self::BroadcastCount { .. } => true,
             _ => false,
         }
     }
@@ -235,6 +248,11 @@ impl PeerMessage {
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
             Self::Congested => begin(CONGESTED, &[]),
+            Self::Impaired { impairment, reason } => {
+                begin(IMPAIRED, &[]);
+                out.push(*impairment as u8);
+                put_slice(&mut out, reason.as_bytes());
+            }
             Self::Backlog(Backlog { rate, has_waiting_writers }) => {
                 begin(BACKLOG, &[rate.unwrap_or(u64::MAX)]);
                 has_waiting_writers.put(&mut out);
@@ -343,6 +361,8 @@ fn put_failure(out: &mut Vec<u8>, failure: Option<&Failure>) {
         }
         Some(Failure::Refused(Refusal::Deferred)) => out.push(8),
         Some(Failure::Refused(Refusal::Busy)) => out.push(9),
+        Some(Failure::Refused(Refusal::Stalled)) => out.push(10),
+        Some(Failure::Refused(Refusal::ExecutorStalled)) => out.push(11),
         Some(Failure::Refused(Refusal::TooFewInSync { in_sync, min })) => {
             out.extend_from_slice(&[16, *in_sync, *min]);
         }
@@ -359,16 +379,19 @@ fn take_failure(input: &mut Reader<'_>) -> Result<Option<Failure>> {
         4 => Refusal::DiskFull,
         5 => Refusal::NoLeader,
         6 => Refusal::LeaderUnreachable(input.take()?),
-        7 => {
-            let reason = String::from_utf8(input.slice()?.to_vec());
-            Refusal::Invalid(reason.map_err(|_| input.invalid("the reason is not UTF-8"))?)
-        }
+        7 => Refusal::Invalid(take_reason(input)?),
         8 => Refusal::Deferred,
         9 => Refusal::Busy,
+        10 => Refusal::Stalled,
+        11 => Refusal::ExecutorStalled,
         16 => Refusal::TooFewInSync { in_sync: input.take()?, min: input.take()? },
         _ => return Err(input.invalid("unknown failure")),
     };
     Ok(Some(Failure::Refused(refusal)))
+}
+
+fn take_reason(input: &mut Reader<'_>) -> Result<String> {
+    String::from_utf8(input.slice()?.to_vec()).map_err(|_| input.invalid("the reason is not UTF-8"))
 }
 
 /// Reads the fields of a message of `kind`, which must be all that is left.
@@ -407,6 +430,12 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         TIME => PeerMessage::Time(input.take()?),
         BUSY => PeerMessage::Busy,
         CONGESTED => PeerMessage::Congested,
+        IMPAIRED => match (Impairment::from_code(input.take()?), take_reason(input)?) {
+            (Some(impairment), reason) if reason.len() <= REASON_LEN_MAX => {
+                PeerMessage::Impaired { impairment, reason }
+            }
+            _ => return Err(input.invalid("invalid impairment")),
+        },
         BACKLOG => PeerMessage::Backlog(Backlog {
             rate: Some(input.take()?).filter(|rate| *rate != u64::MAX),
             has_waiting_writers: input.take()?,
@@ -450,6 +479,7 @@ mod tests {
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
             PeerMessage::Congested,
+            PeerMessage::Impaired { impairment: Impairment::NoMachine, reason: "none".into() },
             PeerMessage::Backlog(Backlog { rate: Some(1 << 24), has_waiting_writers: false }),
             PeerMessage::Backlog(Backlog { rate: None, has_waiting_writers: true }),
             PeerMessage::WriteRate(1 << 23),
@@ -467,6 +497,8 @@ mod tests {
             Refusal::Overloaded,
             Refusal::Deferred,
             Refusal::Busy,
+            Refusal::Stalled,
+            Refusal::ExecutorStalled,
             Refusal::DiskFull,
             Refusal::NoLeader,
             Refusal::LeaderUnreachable(NodeId(4)),

@@ -33,6 +33,7 @@
 //! | `mode` | Chain replication, and commits that wait for all in-sync replicas. |
 //! | `reconciler` | Changes Raft's membership to match the cluster map. |
 //! | `handover` | Transfers leadership before a shutdown. |
+//! | `takeover` | Transfers leadership from a node whose executor cannot run commands. |
 //! | `throttle` | Slows writers down when a voter cannot keep up. |
 //! | `notices` | Saves the messages that only carry a new commit index. |
 //! | `time` | Tracks the leader's wall clock, by which keys expire. |
@@ -53,6 +54,7 @@ mod reconciler;
 mod reply_cache;
 mod round;
 mod sessions;
+mod takeover;
 mod throttle;
 mod time;
 
@@ -68,6 +70,7 @@ pub use reconciler::AdminCommand;
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
 pub use round::{READING_ROUND, ROUND, mark_round_as_reading, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
+pub use takeover::{ExecutorHealth, Impairment};
 pub use throttle::{Backlog, LagControl};
 pub use time::Now;
 

@@ -73,6 +73,11 @@ impl Waiter {
         self.complete(0, LogId::default(), Some(failure));
     }
 
+    /// Returns another way to complete the same proposal. Only one of the two may be used.
+    pub(super) fn duplicate(&self) -> Waiter {
+        Waiter { replies: Vec::new(), sink: Arc::clone(&self.sink), ..*self }
+    }
+
     pub(super) fn complete(self, executed: u64, last: LogId, failure: Option<Failure>) {
         let Waiter { tag, replies, sink, .. } = self;
         if sink.push(Completion { tag, replies, executed, last, failure }) {
@@ -287,7 +292,7 @@ impl Matcher {
         if is_new_term {
             let is_lost = |sent: &Forwarded| sent.is_traceable && sent.term < entry.term;
             for lost in self.registry.take_forwarded(is_lost) {
-                let failure = Some(Failure::Refused(Refusal::Overwritten));
+                let failure = Some(Failure::Refused(Refusal::LeaderLost));
                 self.decided.push((lost.waiter, 0, LogId::default(), failure));
             }
         }
@@ -558,7 +563,8 @@ mod tests {
         }
         assert_eq!(fixture.completed(), [(77, vec![2, 3], None)]);
         fixture.apply(3, 4, 0);
-        assert_eq!(fixture.completed(), [(78, vec![], LOST)]);
+        let lost = Some(Failure::Refused(Refusal::LeaderLost));
+        assert_eq!(fixture.completed(), [(78, vec![], lost)]);
     }
 
     #[test]

@@ -93,6 +93,24 @@ impl ReplyCache {
         self.sessions.by_use()
     }
 
+    /// Returns the sessions that no entry from `index` on has used, least recently used first.
+    pub fn sessions_unused_since(&self, index: Index) -> impl Iterator<Item = u64> {
+        self.sessions.unused_since(index.0)
+    }
+
+    /// Deletes the replies to `last` and to the earlier requests of its session, because the client
+    /// has received them. A late repetition of such a request is [`RequestState::Missing`].
+    ///
+    /// # Errors
+    ///
+    /// If the store cannot be read.
+    pub fn release(&self, last: Request, changes: &mut Changes<'_>) -> Result<()> {
+        // The replies before the window are deleted already, and a scan would pass their tombstones.
+        let highest = self.sessions.highest(last.session).unwrap_or(0);
+        let first = highest.saturating_sub(SESSION_WINDOW).min(last.number);
+        self.delete(last.session, first, last.number, changes)
+    }
+
     /// Closes a session and deletes its replies. A caller that does this whenever the table is full
     /// chooses for itself which sessions are evicted.
     ///

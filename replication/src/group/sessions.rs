@@ -82,6 +82,11 @@ impl Sessions {
         self.by_use.iter().map(|(_, id)| *id)
     }
 
+    /// Returns the sessions that no entry from `index` on has used, least recently used first.
+    pub(super) fn unused_since(&self, index: u64) -> impl Iterator<Item = u64> {
+        self.by_use.range(..(index, 0)).map(|(_, id)| *id)
+    }
+
     /// The highest number that a session has executed, or `None` if it is not open.
     pub(super) fn highest(&self, session: u64) -> Option<u64> {
         self.open.get(&session).map(|session| session.highest)

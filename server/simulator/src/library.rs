@@ -33,11 +33,15 @@ pub(crate) struct Bank(Db);
 impl Machine for Bank {
     type Command = Transfer;
     type Reply = i64;
-    type Error = Box<dyn std::error::Error>;
+    type Error = Error;
 
-    fn apply(&self, tx: &mut Transaction, transfer: Transfer) -> Result<i64, Self::Error> {
+    fn apply(&self, tx: &mut Transaction, transfer: Transfer) -> Result<i64> {
         let lowest = make_transfer(&self.0, tx, transfer)?;
-        if lowest < BALANCE_MIN { Err("overdrawn".into()) } else { Ok(lowest) }
+        if lowest < BALANCE_MIN {
+            Err(CommandError::Failed("overdrawn".into()).into())
+        } else {
+            Ok(lowest)
+        }
     }
 }
 
@@ -92,7 +96,9 @@ impl Program for Library {
 
 fn assert_expected(error: &Error) {
     match error {
-        Error::Unknown | Error::KeyspaceDropped { .. } => {}
+        Error::Unknown
+        | Error::KeyspaceDropped { .. }
+        | Error::Command(CommandError::Abandoned) => {}
         Error::Command(CommandError::Failed(reason)) => assert_eq!(reason, "overdrawn"),
         _ => assert!(error.is_retryable(), "no fault explains {error:?}"),
     }

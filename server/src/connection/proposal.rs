@@ -617,9 +617,10 @@ impl Connection {
 
             // A follower concludes from its log that a proposal was lost with the leader. Messages
             // are not logged, so they may have been delivered all the same.
-            let may_have_published = completion.failure
-                == Some(Failure::Refused(Refusal::Overwritten))
-                && self.server.role.forwards_writes()
+            let may_have_published = matches!(
+                completion.failure,
+                Some(Failure::Refused(Refusal::Overwritten | Refusal::LeaderLost))
+            ) && self.server.role.forwards_writes()
                 && !(self.state.lane.is_remote() || self.state.lane.has_repeated)
                 && self.batch.mark_maybe_published();
             if may_have_published && !wait.as_ref().is_some_and(Wait::is_served) {

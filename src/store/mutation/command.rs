@@ -11,27 +11,35 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::mem::ManuallyDrop;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::time::Duration;
 
 use strandline_engine as engine;
 use strandline_engine::View;
 
 use super::{Write, lock};
 use crate::keys::overlay::{Layered, Overlay};
+use crate::store::clock::TimeFloor;
 use crate::{CommandError, Error, Result};
+
+/// Unregistering a machine waits this long for its running command, which may never end.
+const UNREGISTER_WAIT: Duration = Duration::from_secs(5);
 
 /// An encoded command, which receives its reply on its way through the store.
 pub(crate) struct Command {
     bytes: Vec<u8>,
-    reply: OnceLock<Result<Vec<u8>, CommandError>>,
+    /// The version of the machine that has encoded it.
+    version: u32,
+    reply: OnceLock<Result<Vec<u8>, Failure>>,
     /// The bytes that it has written to a local store, by which its caller is throttled.
     written_len: AtomicUsize,
 }
 
 impl Command {
-    pub(crate) fn new(bytes: Vec<u8>) -> Self {
-        Self { bytes, reply: OnceLock::new(), written_len: AtomicUsize::new(0) }
+    pub(crate) fn new(bytes: Vec<u8>, version: u32) -> Self {
+        Self { bytes, version, reply: OnceLock::new(), written_len: AtomicUsize::new(0) }
     }
 
     /// Fails inside a command of any store. Two machines that call each other would deadlock.
@@ -43,6 +51,10 @@ impl Command {
         &self.bytes
     }
 
+    pub(crate) fn version(&self) -> u32 {
+        self.version
+    }
+
     pub(crate) fn size(&self) -> usize {
         self.bytes.len() + self.written_len.load(Ordering::Relaxed)
     }
@@ -51,14 +63,54 @@ impl Command {
         self.written_len.store(len, Ordering::Relaxed);
     }
 
-    pub(crate) fn answer(&self, reply: Result<Vec<u8>, CommandError>) {
+    pub(crate) fn answer(&self, reply: Result<Vec<u8>, Failure>) {
         assert!(self.reply.set(reply).is_ok(), "a command is answered once");
     }
 
     /// Returns the reply. Call this only after the commit of the command has succeeded.
-    pub(crate) fn reply(&self) -> Result<&[u8], CommandError> {
-        let reply = self.reply.get().expect("a committed command has been answered");
-        reply.as_deref().map_err(CommandError::clone)
+    pub(crate) fn reply(&self) -> Result<&[u8], &Failure> {
+        self.reply.get().expect("a committed command has been answered").as_deref()
+    }
+}
+
+/// Why a command has had no effect.
+#[derive(Clone, Debug)]
+pub(crate) enum Failure {
+    /// The encoded error that the machine has returned.
+    OfProgram(Vec<u8>),
+    OfStore(Error),
+}
+
+impl From<CommandError> for Failure {
+    fn from(error: CommandError) -> Self {
+        Self::OfStore(error.into())
+    }
+}
+
+/// A cause of a command's failure that lies in the node which has run it. Another node may succeed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    /// This version of the program cannot decode the command or a stored value, or would erase a
+    /// stored field.
+    #[error("its program may be outdated: {0}")]
+    Outdated(Error),
+    #[error("its storage has failed under a command: {0}")]
+    StorageFault(Error),
+}
+
+impl Obstacle {
+    /// Returns the obstacle, if any, that an error of a command's transaction shows.
+    pub(crate) fn of(error: &Error) -> Option<Self> {
+        match error {
+            Error::WrongType { .. } | Error::UnknownField { .. } => {
+                Some(Self::Outdated(error.clone()))
+            }
+            Error::Corruption(_)
+            | Error::Storage(_)
+            | Error::DiskFull(_)
+            | Error::Incompatible(_) => Some(Self::StorageFault(error.clone())),
+            _ => None,
+        }
     }
 }
 
@@ -68,6 +120,10 @@ pub(crate) struct Context {
     pub state: Layered,
     pub now_ms: u64,
     pub term: u64,
+    /// The version of the machine that has encoded the command.
+    pub sender_version: u32,
+    /// Counts the command's new reads and its writes, if something watches them.
+    pub progress: Option<Arc<AtomicU64>>,
 }
 
 /// The writes and the encoded reply of a command that has succeeded.
@@ -78,12 +134,14 @@ pub(crate) struct Effect {
 
 /// One call of a machine.
 pub(crate) struct Run {
-    pub result: Result<Effect, CommandError>,
+    pub result: Result<Effect, Failure>,
+    /// Set if the command has failed because of this node.
+    pub obstacle: Option<Obstacle>,
     pub took_ms: u64,
 }
 
 /// Runs an encoded command, or returns `None` if the store is closing. It does not panic.
-type Apply = Box<dyn Fn(&[u8], Context) -> Option<Run> + Send>;
+type Apply = Box<dyn Fn(&[u8], Context) -> Option<Run> + Send + Sync>;
 
 thread_local! {
     /// The slot whose machine this thread is running.
@@ -92,41 +150,72 @@ thread_local! {
 
 /// Holds the machine of a store, if one is registered.
 ///
-/// The slot stays locked while a command runs, so `unregister` waits for that and drops the machine
-/// on its own thread. The machine may own the last handle of the store, and the thread that runs
-/// commands must not be the one to close the store.
+/// The machine may own the last handle of the store, and the thread that runs commands must not be
+/// the one to close the store. So `unregister` waits for the running command, and drops the machine
+/// on its own thread.
 #[derive(Default)]
-pub(crate) struct MachineSlot(Mutex<Option<Apply>>);
+pub(crate) struct MachineSlot {
+    /// A running command holds a second reference, which it gives up under this lock.
+    apply: Mutex<Option<Arc<Apply>>>,
+    has_run: Condvar,
+    time_floor: TimeFloor,
+}
 
 impl MachineSlot {
     pub(crate) fn register(&self, apply: Apply) -> Result<()> {
         self.check_outside_command()?;
-        let mut slot = lock(&self.0);
+        let mut slot = lock(&self.apply);
         if slot.is_some() {
             let reason =
                 "the store already has a machine; clone its handle, or drop all its handles first";
             return Err(Error::InvalidArgument(reason.into()));
         }
 
-        *slot = Some(apply);
+        *slot = Some(Arc::new(apply));
         Ok(())
     }
 
-    /// Waits for the running command, and drops the machine.
+    pub(crate) fn is_registered(&self) -> bool {
+        lock(&self.apply).is_some()
+    }
+
+    /// Returns the bound that keeps the time of commands from running backwards.
+    pub(crate) fn time_floor(&self) -> &TimeFloor {
+        &self.time_floor
+    }
+
+    /// Waits for the running command, and drops the machine. If the command seems to hang, the
+    /// machine is dropped only when that ends.
     pub(crate) fn unregister(&self) {
+        let mut slot = lock(&self.apply);
+        let Some(apply) = slot.take() else { return };
+        let is_running = |_: &mut _| Arc::strong_count(&apply) > 1;
+        let waited = self.has_run.wait_timeout_while(slot, UNREGISTER_WAIT, is_running);
+        let machine = Arc::into_inner(apply);
+
         // The machine's destructor may use the store, so it runs without the lock.
-        let apply = lock(&self.0).take();
-        drop(apply);
+        drop(waited);
+        drop(machine);
     }
 
     /// Runs a command, if there is a machine to do it.
     pub(crate) fn run(&self, command: &[u8], context: Context) -> Option<Run> {
-        let slot = lock(&self.0);
-        let apply = slot.as_ref()?;
-
+        let apply = lock(&self.apply).clone()?;
         let outer = RUNNING.replace(self);
         let run = apply(command, context);
         RUNNING.set(outer);
+
+        let slot = lock(&self.apply);
+        if slot.as_ref().is_some_and(|registered| Arc::ptr_eq(registered, &apply)) {
+            drop(apply);
+        } else if let Some(machine) = Arc::into_inner(apply) {
+            // `unregister` has stopped waiting. Without a new thread, the machine is leaked.
+            let machine = ManuallyDrop::new(machine);
+            let _ =
+                std::thread::Builder::new().spawn(move || drop(ManuallyDrop::into_inner(machine)));
+        } else {
+            self.has_run.notify_all();
+        }
         run
     }
 

@@ -27,23 +27,28 @@ use std::time::Duration;
 use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, EntryKind, KeyspaceCommand, KeyspaceId, OpKind, Read};
-use strandline_replication::group::{self, ReplyBuffer, ReplyCache, Request, RequestState};
+use strandline_replication::group::{
+    self, ExecutorHealth, ReplyBuffer, ReplyCache, Request, RequestState,
+};
 
 use super::executor::CommandExecutor;
 use super::format::{
-    Body, END_OF_TURN, FOLLOWING_REQUEST, INTERNAL, OPEN_SESSION, Outcome, REQUEST, Reply,
-    decode_request, malformed, skipped_key,
+    Body, END_OF_TURN, FOLLOWING_REQUEST, INTERNAL, Input, OPEN_ANONYMOUS_SESSION, OPEN_SESSION,
+    Outcome, REQUEST, Reply, UPKEEP, body_of, decode_request, malformed, skipped_key,
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
+use super::upkeep;
 use crate::keys::overlay::Overlay;
 use crate::store::mutation::command::MachineSlot;
 use crate::store::mutation::history::Footprint;
 use crate::store::mutation::turns::{Claim, PlaceId, Turns};
 use crate::store::mutation::{INTERNAL_KEYSPACE, lock};
 
-/// The saved state is this magic, followed by the table of sessions.
-const STATE_MAGIC: [u8; 4] = *b"SLE1";
+/// The saved state is this magic, the latest time of a command, and the table of sessions. Version 1
+/// had no time.
+const STATE_MAGIC: [u8; 4] = *b"SLE2";
+const STATE_MAGIC_V1: [u8; 4] = *b"SLE1";
 
 /// A longer reply to a command counts as data, which a full disk refuses.
 const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
@@ -56,6 +61,8 @@ pub(crate) struct ApplierState {
     /// on the outcome of any entry.
     pub turns: Arc<Turns>,
     pub machine: Arc<MachineSlot>,
+    /// Knows which nodes cannot run commands.
+    pub health: Arc<ExecutorHealth>,
 }
 
 impl ApplierState {
@@ -115,32 +122,50 @@ pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request)
 }
 
 /// Applies the log of a replicated store's group.
-pub(crate) struct RequestApplier(Arc<ApplierState>);
+pub(crate) struct RequestApplier {
+    state: Arc<ApplierState>,
+    /// The latest time in the entry of a command, in milliseconds since the Unix epoch.
+    command_time_ms: u64,
+}
 
 impl RequestApplier {
     pub(crate) fn new() -> Self {
-        Self(Arc::new(ApplierState {
+        let state = ApplierState {
             replies: ReplyCache::new(INTERNAL).keeping_long_replies().into(),
             recent: Mutex::default(),
             turns: Arc::new(Turns::new()),
             machine: Arc::default(),
-        }))
+            health: Arc::default(),
+        };
+        Self { state: Arc::new(state), command_time_ms: 0 }
     }
 
     pub(crate) fn shared(&self) -> Arc<ApplierState> {
-        Arc::clone(&self.0)
+        Arc::clone(&self.state)
+    }
+
+    /// Keeps the store's clock from going below a time that a command has seen on any leader.
+    fn note_command_time(&mut self, time_ms: u64) {
+        if time_ms > self.command_time_ms && !canary!("library/clock-follows-new-leader") {
+            self.command_time_ms = time_ms;
+            self.state.machine.time_floor().raise(time_ms);
+        }
     }
 
     /// Handles one attempt of a request, and returns the encoded reply.
-    fn attempt(&self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
+    fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
         let (request, owner, body) = decode_request(entry.command)?;
+        if matches!(body, Body::Result { .. }) {
+            self.note_command_time(entry.header.time_ms);
+        }
+
         let reply = |outcome, detail| Reply { outcome, index: entry.index, detail }.encode();
         let skip = |changes: &mut Changes<'_>, reply| {
             changes.put(INTERNAL, &skipped_key(entry.index), &entry.index.0.to_le_bytes())?;
             Ok(reply)
         };
 
-        let mut replies = lock(&self.0.replies);
+        let mut replies = lock(&self.state.replies);
         if is_early(&replies, entry.header.kind, request) {
             return skip(changes, reply(Outcome::Early, Vec::new()));
         }
@@ -192,12 +217,12 @@ impl RequestApplier {
             Body::Result { outcome, detail, .. } => return Ok((outcome, detail.into())),
             Body::Claim { id, length_ms, claim } => return Ok(self.announce(id, length_ms, claim)),
             Body::Keyspace(command) => return self.change_keyspaces(command, changes),
-            Body::Command(_) => {
+            Body::Command { .. } => {
                 return Err(malformed("a command was logged without its result".into()));
             }
         };
 
-        let verdict = self.0.validate(proof, batch, time_ms, changes, None)?;
+        let verdict = self.state.validate(proof, batch, time_ms, changes, None)?;
         if verdict != DONE {
             return Ok(verdict);
         }
@@ -211,19 +236,19 @@ impl RequestApplier {
         // If a command has changed keys that a retried transaction has claimed, later commands must
         // wait for that transaction (see `turns`).
         if command_reply.is_some() {
-            self.0.turns.contest(&footprint);
+            self.state.turns.contest(&footprint);
         }
 
         // Every change must be recorded here. A later proof would otherwise pass without being
         // hashed, unlike on a replica that has just restarted.
-        lock(&self.0.recent).record(footprint);
+        lock(&self.state.recent).record(footprint);
         Ok((Outcome::Done, command_reply.unwrap_or_default().into()))
     }
 
     fn announce(&self, id: PlaceId, length_ms: u32, claim: Claim) -> Verdict {
         match length_ms {
-            END_OF_TURN => self.0.turns.leave(id),
-            _ => self.0.turns.announce(id, claim, Duration::from_millis(length_ms.into())),
+            END_OF_TURN => self.state.turns.leave(id),
+            _ => self.state.turns.announce(id, claim, Duration::from_millis(length_ms.into())),
         }
         DONE
     }
@@ -239,13 +264,13 @@ impl RequestApplier {
                 if !changes.has_keyspace(keyspace) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.0.recent).record(Footprint::of_keyspace(keyspace));
+                lock(&self.state.recent).record(Footprint::of_keyspace(keyspace));
             }
             KeyspaceCommand::Ingest(ingest) => {
                 if let Some(keyspace) = ingest.keyspaces().find(|id| !changes.has_keyspace(*id)) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.0.recent).record(Footprint::of_ops(ingest.ranges()));
+                lock(&self.state.recent).record(Footprint::of_ops(ingest.ranges()));
             }
             KeyspaceCommand::Rename(renaming) => {
                 if !renaming.is_possible(|name| changes.find_keyspace(name)) {
@@ -269,19 +294,19 @@ impl group::Application for RequestApplier {
 
     fn growth_check(&self) -> engine::GrowthCheck {
         // Sessions and the other internal rows are bounded, so only the enclosed write counts.
-        Box::new(|entry| match decode_request(entry.command) {
-            Ok((_, _, Body::Result { detail, .. })) if detail.len() > SHORT_REPLY_LEN_MAX => true,
-            Ok((_, _, Body::Write { batch, .. } | Body::Result { batch, .. })) => {
+        Box::new(|entry| match body_of(entry) {
+            Some(Body::Result { detail, .. }) if detail.len() > SHORT_REPLY_LEN_MAX => true,
+            Some(Body::Write { batch, .. } | Body::Result { batch, .. }) => {
                 engine::Batch::decode(batch).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
             }
-            Ok((_, _, Body::Keyspace(command))) => {
+            Some(Body::Keyspace(command)) => {
                 matches!(
                     engine::decode_keyspace_command(command),
                     Ok(KeyspaceCommand::Create(_) | KeyspaceCommand::Ingest(_))
                 )
             }
-            Ok((_, _, Body::Claim { .. } | Body::Command(_))) => false,
-            Err(_) => entry.header.kind != OPEN_SESSION,
+            Some(Body::Claim { .. } | Body::Command { .. }) => false,
+            None => !matches!(entry.header.kind, OPEN_ANONYMOUS_SESSION | OPEN_SESSION | UPKEEP),
         })
     }
 
@@ -291,10 +316,17 @@ impl group::Application for RequestApplier {
         changes: &mut Changes<'_>,
         reply: ReplyBuffer<'_>,
     ) -> engine::Result<()> {
-        lock(&self.0.recent).begin_entry(entry.index);
+        lock(&self.state.recent).begin_entry(entry.index);
+        let is_own_log = || changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL);
         match entry.header.kind {
-            OPEN_SESSION if changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL) => {
-                lock(&self.0.replies).open_session(entry.index, changes)
+            OPEN_ANONYMOUS_SESSION if is_own_log() => {
+                lock(&self.state.replies).open_session(entry.index, changes)
+            }
+            OPEN_SESSION if is_own_log() => {
+                upkeep::open_session(&mut lock(&self.state.replies), entry, changes)
+            }
+            UPKEEP if is_own_log() => {
+                upkeep::release(&mut lock(&self.state.replies), entry, changes)
             }
             REQUEST | FOLLOWING_REQUEST => {
                 self.attempt(entry, changes).map(|bytes| reply.bytes.extend(bytes))
@@ -308,8 +340,8 @@ impl group::Application for RequestApplier {
     }
 
     fn state(&self) -> Vec<u8> {
-        let mut state = STATE_MAGIC.to_vec();
-        lock(&self.0.replies).encode(&mut state);
+        let mut state = [&STATE_MAGIC[..], &self.command_time_ms.to_le_bytes()].concat();
+        lock(&self.state.replies).encode(&mut state);
         state
     }
 
@@ -317,12 +349,16 @@ impl group::Application for RequestApplier {
         // A Raft snapshot skips entries whose writes `recent` has not seen. It must start again, or
         // it would report ranges as unchanged that those entries have changed.
         if !canary!("library/recent-writes-outlive-snapshot") {
-            *lock(&self.0.recent) = RecentWrites::default();
+            *lock(&self.state.recent) = RecentWrites::default();
         }
 
-        let sessions = state.strip_prefix(&STATE_MAGIC);
-        let foreign = || malformed("another program or version wrote this directory".into());
-        lock(&self.0.replies).restore(sessions.ok_or_else(foreign)?).map(drop)
+        let mut input = Input(state);
+        match input.array() {
+            Ok(STATE_MAGIC) => self.note_command_time(input.u64()?),
+            Ok(STATE_MAGIC_V1) => {}
+            _ => return Err(malformed("another program or version wrote this directory".into())),
+        }
+        lock(&self.state.replies).restore(input.0).map(drop)
     }
 }
 
@@ -330,7 +366,9 @@ impl group::Application for RequestApplier {
 mod tests {
     use strandline_disk::SimulatedDisk;
     use strandline_engine::{Durability, EngineOptions, EntryHeader, Index};
-    use strandline_replication::group::{Completion, GroupMachine, LogId, Shared, Tag, Waiter};
+    use strandline_replication::group::{
+        Completion, GroupMachine, LogId, NodeId, Shared, Tag, Waiter,
+    };
 
     use super::super::format::request_prefix;
     use super::super::proof::{limit, prove};
@@ -372,7 +410,7 @@ mod tests {
         }
 
         fn session(&self) -> u64 {
-            self.append(&[&EntryHeader::of_kind(OPEN_SESSION).encode()]).last.index.0
+            self.append(&[&EntryHeader::of_kind(OPEN_ANONYMOUS_SESSION).encode()]).last.index.0
         }
 
         fn send(&self, (session, number): (u64, u64), body: &Body<'_>) -> Reply {
@@ -478,7 +516,7 @@ mod tests {
     #[test]
     fn an_attempt_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it() {
         let open_session = |log: &Log, owner| {
-            let mut session = Session::new(owner);
+            let mut session = Session::new(NodeId(1), owner);
             let done = log.append(&[&session.begin_opening(0).unwrap()]);
             session.finish_attempt(done);
             session

@@ -13,28 +13,34 @@
 //! the applier's checks in advance, on a copy of the sessions, and adds the writes that pass to an
 //! overlay of pending writes.
 //!
-//! Some requests are not predicted: the opening of a session, a change of keyspaces, and a large
-//! batch. After one of those:
+//! Some entries are not predicted: the opening and the upkeep of a session, a change of keyspaces,
+//! and a large batch. After one of those:
 //!
 //! 1. The remaining commands of the round are *postponed*. Each is logged with the outcome `Early`,
 //!    which does not use up its number, and its sender proposes it again.
 //! 2. The next round waits until all earlier entries are applied.
 //! 3. That round starts from the applier's state, and predicts again.
+//!
+//! A command is postponed too if this node is *impaired*: it has no machine, its machine is too old,
+//! or its storage has failed. The group then transfers the leadership, and the sender's next attempt
+//! reaches the successor. Only if no node can take over does the command fail.
 
 use std::sync::Arc;
 
 use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{Engine, Entry, EntryHeader, Index, View};
-use strandline_replication::group::{Executor, Progress, ReplyBuffer, ReplyCache, Work};
+use strandline_replication::group::{
+    Executor, ExecutorHealth, Impairment, Progress, ReplyBuffer, ReplyCache, Work,
+};
 
 use super::applier::{ApplierState, is_early};
 use super::format::{
-    Body, FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, decode_request, encode_failure,
-    malformed, request_prefix,
+    Body, FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, UPKEEP, body_of, decode_request,
+    encode_failure, malformed, request_prefix,
 };
 use crate::keys::overlay::Layered;
-use crate::store::mutation::command::{Context, Effect, PendingWrites};
+use crate::store::mutation::command::{Context, Effect, Obstacle, PendingWrites};
 use crate::store::mutation::lock;
 
 /// For a larger batch, waiting for the commit takes less time than copying it into the overlay.
@@ -100,7 +106,7 @@ impl CommandExecutor {
         let Entry { header, command, .. } = Entry::decode(NOT_LOGGED, bytes)?;
         match header.kind {
             REQUEST | FOLLOWING_REQUEST => {}
-            OPEN_SESSION => {
+            OPEN_SESSION | UPKEEP => {
                 self.stop_predicting();
                 return Ok(bytes.to_vec());
             }
@@ -120,8 +126,9 @@ impl CommandExecutor {
         let is_skipped = !is_due && (self.sessions.is_some() || round.has_postponed);
         let mut entry = request_prefix(header, request, owner);
         let uses_number = match body {
-            Body::Command(command) => {
-                let has_run = self.run(command, is_due, round, &mut entry).is_final();
+            Body::Command { version, is_repetition, bytes } => {
+                self.applier.health.begin_command(is_repetition);
+                let has_run = self.run(version, bytes, is_due, round, &mut entry).is_final();
                 round.has_postponed |= !has_run;
                 has_run
             }
@@ -151,6 +158,7 @@ impl CommandExecutor {
     /// Runs or postpones a command, and appends its result to `entry`.
     fn run(
         &mut self,
+        version: u32,
         command: &[u8],
         is_due: bool,
         round: &mut Round,
@@ -165,11 +173,34 @@ impl CommandExecutor {
         }
 
         assert!(self.sessions.is_some(), "a command runs only if all earlier outcomes are known");
-        let context = Context { state: self.state(round), now_ms: round.time_ms, term: self.term };
-        let Some(run) = self.applier.machine.run(command, context) else {
-            return log(Outcome::NoMachine, &[], &[]);
+        let ApplierState { machine, health, .. } = &*self.applier;
+        let context = Context {
+            state: self.state(round),
+            now_ms: round.time_ms,
+            term: self.term,
+            sender_version: version,
+            progress: Some(Arc::clone(health.progress())),
+        };
+        let Some(run) = machine.run(command, context) else {
+            let has_successor = health.report(Impairment::NoMachine, "no machine is registered");
+
+            // A machine may have been registered just now, after which this report would stay.
+            if machine.is_registered() {
+                health.reset();
+            }
+            return log(if has_successor { Outcome::Early } else { Outcome::NoMachine }, &[], &[]);
         };
         round.time_ms += run.took_ms;
+
+        if let Some(obstacle) = &run.obstacle {
+            let impairment = match obstacle {
+                Obstacle::Outdated(_) => Impairment::Outdated,
+                Obstacle::StorageFault(_) => Impairment::StorageFault,
+            };
+            if health.report(impairment, &obstacle.to_string()) {
+                return log(Outcome::Early, &[], &[]);
+            }
+        }
 
         match run.result {
             Ok(Effect { write, reply }) => {
@@ -177,7 +208,7 @@ impl CommandExecutor {
                 self.predict_write(&[], batch, round);
                 log(Outcome::Done, &reply, batch)
             }
-            Err(error) => log(Outcome::Failed, &encode_failure(&error), &[]),
+            Err(failure) => log(Outcome::Failed, &encode_failure(&failure), &[]),
         }
     }
 
@@ -187,7 +218,9 @@ impl CommandExecutor {
             Body::Write { .. } if canary!("library/command-misses-pending-writes") => {}
             Body::Write { proof, batch } => self.predict_write(proof, batch, round),
             Body::Claim { .. } => {}
-            Body::Keyspace(_) | Body::Command(_) | Body::Result { .. } => self.stop_predicting(),
+            Body::Keyspace(_) | Body::Command { .. } | Body::Result { .. } => {
+                self.stop_predicting()
+            }
         }
     }
 
@@ -224,7 +257,11 @@ impl CommandExecutor {
 
 impl Executor for CommandExecutor {
     fn trigger(&self) -> Option<fn(&[u8]) -> bool> {
-        Some(|request| matches!(body_of(request), Some(Body::Command(_))))
+        Some(|request| matches!(body_of_request(request), Some(Body::Command { .. })))
+    }
+
+    fn health(&self) -> Option<Arc<ExecutorHealth>> {
+        Some(Arc::clone(&self.applier.health))
     }
 
     fn restart(&mut self, _: Option<u64>) {
@@ -256,13 +293,8 @@ impl Executor for CommandExecutor {
         _: ReplyBuffer<'_>,
     ) -> engine::Result<Progress> {
         let view = Arc::new(self.view.take().expect("a round has one proposal"));
-        let mut round = Round {
-            view,
-            began_ms: work.time_ms,
-            time_ms: work.time_ms,
-            len: 0,
-            has_postponed: false,
-        };
+        let time_ms = self.applier.machine.time_floor().lift(work.time_ms);
+        let mut round = Round { view, began_ms: time_ms, time_ms, len: 0, has_postponed: false };
 
         let mut entries = Vec::with_capacity(work.requests.len());
         for request in work.requests {
@@ -273,6 +305,9 @@ impl Executor for CommandExecutor {
             round.len += entry.len();
             entries.push(entry);
         }
+
+        // The next round can run before this one is applied, and must not have an earlier time.
+        self.applier.machine.time_floor().raise(round.time_ms);
         Ok(Progress { executed: entries.len(), has_written: true, load: None, entries })
     }
 
@@ -300,11 +335,10 @@ impl Executor for CommandExecutor {
 
     fn is_brief(&self, request: &[u8]) -> bool {
         request.len() <= BRIEF_LEN_MAX
-            && matches!(body_of(request), Some(Body::Write { proof: [], .. }))
+            && matches!(body_of_request(request), Some(Body::Write { proof: [], .. }))
     }
 }
 
-fn body_of(request: &[u8]) -> Option<Body<'_>> {
-    let (_, _, body) = decode_request(Entry::decode(NOT_LOGGED, request).ok()?.command).ok()?;
-    Some(body)
+fn body_of_request(request: &[u8]) -> Option<Body<'_>> {
+    body_of(&Entry::decode(NOT_LOGGED, request).ok()?)
 }

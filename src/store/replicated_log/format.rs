@@ -8,20 +8,29 @@
 //! a `Body`, which starts with a tag (1). Numbers are little-endian.
 
 use strandline_engine as engine;
-use strandline_engine::{EntryHeader, EntryKind, Index, KeyspaceId};
+use strandline_engine::{Entry, EntryHeader, EntryKind, Index, KeyspaceId};
+use strandline_node::NodeId;
 use strandline_replication::Request;
 
-use crate::CommandError;
 use crate::keys::range::Bounds;
+use crate::store::mutation::command::Failure;
 use crate::store::mutation::history::ReadSet;
 use crate::store::mutation::turns::{Claim, PlaceId};
+use crate::{CommandError, Error};
 
-/// Opens a session, whose id is the entry's index.
-pub(crate) const OPEN_SESSION: EntryKind = EntryKind(32);
+/// Opens a session that belongs to no node. Only earlier versions wrote this.
+pub(crate) const OPEN_ANONYMOUS_SESSION: EntryKind = EntryKind(32);
 /// A numbered request of a session.
 pub(crate) const REQUEST: EntryKind = EntryKind(33);
 /// A request that is executed only after the one with the previous number.
 pub(crate) const FOLLOWING_REQUEST: EntryKind = EntryKind(34);
+/// Opens a session for a node's process. Its id is the entry's index.
+pub(crate) const OPEN_SESSION: EntryKind = EntryKind(35);
+/// Releases the replies that a process has received (see `upkeep`). It has no reply itself.
+pub(crate) const UPKEEP: EntryKind = EntryKind(36);
+
+/// The request number in an [`UPKEEP`] entry that closes its session.
+pub(crate) const SESSION_END: u64 = u64::MAX;
 
 /// The keyspace of the cached replies and of the rows below. It is the first that a group creates.
 pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
@@ -30,6 +39,9 @@ pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
 /// in the internal row number `index % SKIPPED_SLOTS`. Reusing these slots bounds their space. It
 /// affects only a feed that is at least this many entries behind, which then gets `ChangesTrimmed`.
 pub(crate) const SKIPPED_SLOTS: u64 = 1 << 20;
+
+/// The key of the internal row with the index and the time of the last sweep of idle sessions.
+pub(crate) const SWEEP_KEY: &[u8] = b"s";
 
 /// The most bytes of a batch. The rest of the engine's limit is left for the internal rows.
 pub(crate) const WRITE_LEN_MAX: usize = engine::BATCH_LEN_MAX - (64 << 10);
@@ -49,6 +61,23 @@ pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
     u32::try_from(index.0 % SKIPPED_SLOTS).expect("a slot number fits 32 bits").to_le_bytes()
 }
 
+/// Returns the key of the internal row with a node's latest session.
+pub(crate) fn node_key(node: u64) -> [u8; 8] {
+    node.to_le_bytes()
+}
+
+/// Returns the entry that opens a session for the process `owner` of `node`.
+pub(crate) fn opening_entry(node: NodeId, owner: u32) -> Vec<u8> {
+    let header = EntryHeader::of_kind(OPEN_SESSION).encode();
+    [&header[..], &node.0.to_le_bytes(), &owner.to_le_bytes()].concat()
+}
+
+/// Returns the entry that releases the replies up to the request `received`.
+pub(crate) fn upkeep_entry(received: Request) -> Vec<u8> {
+    let header = EntryHeader::of_kind(UPKEEP).encode();
+    [&header[..], &received.session.to_le_bytes(), &received.number.to_le_bytes()].concat()
+}
+
 /// The operation of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Body<'a> {
@@ -59,8 +88,9 @@ pub(crate) enum Body<'a> {
     Claim { id: PlaceId, length_ms: u32, claim: Claim },
     /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),
-    /// A command for the program's machine. The leader logs a `Result` in its place.
-    Command(&'a [u8]),
+    /// A command for the program's machine. The leader logs a `Result` in its place. `version` is
+    /// that of the sender's machine, and a repetition has already been lost with a leader.
+    Command { version: u32, is_repetition: bool, bytes: &'a [u8] },
     /// The reply and the writes of a command. Unless the outcome is final, it has not run.
     Result { outcome: Outcome, detail: &'a [u8], batch: &'a [u8] },
 }
@@ -84,9 +114,11 @@ impl<'a> Body<'a> {
                 out.push(TAG_KEYSPACE);
                 out.extend_from_slice(command);
             }
-            Body::Command(command) => {
+            Body::Command { version, is_repetition, bytes } => {
                 out.push(TAG_COMMAND);
-                out.extend_from_slice(command);
+                out.extend_from_slice(&version.to_le_bytes());
+                out.push(u8::from(*is_repetition));
+                out.extend_from_slice(bytes);
             }
             Body::Result { outcome, detail, batch } => {
                 out.extend_from_slice(&[TAG_RESULT, *outcome as u8]);
@@ -117,7 +149,11 @@ impl<'a> Body<'a> {
                 engine::decode_keyspace_command(input.0)?;
                 Body::Keyspace(input.0)
             }
-            [TAG_COMMAND] => Body::Command(input.0),
+            [TAG_COMMAND] => Body::Command {
+                version: input.u32()?,
+                is_repetition: input.array()? != [0],
+                bytes: input.0,
+            },
             [TAG_RESULT] => {
                 Body::Result { outcome: input.outcome()?, detail: input.bytes()?, batch: input.0 }
             }
@@ -135,6 +171,12 @@ pub(crate) fn request_prefix(header: EntryHeader, request: Request, owner: u32) 
     let session = request.session.to_le_bytes();
     let number = request.number.to_le_bytes();
     [&header[..], &session, &number, &owner.to_le_bytes()].concat()
+}
+
+/// Returns the operation of an entry, if that is a well-formed request.
+pub(crate) fn body_of<'a>(entry: &Entry<'a>) -> Option<Body<'a>> {
+    let is_request = matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST);
+    is_request.then(|| decode_request(entry.command).ok())?.map(|(_, _, body)| body)
 }
 
 pub(crate) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Body<'_>)> {
@@ -171,25 +213,38 @@ impl Outcome {
     }
 }
 
-/// Returns the detail of [`Outcome::Failed`].
-pub(crate) fn encode_failure(error: &CommandError) -> Vec<u8> {
-    let (kind, message) = match error {
-        CommandError::Failed(message) => (0, message),
-        CommandError::Panicked(message) => (1, message),
-        CommandError::Unrecognized(message) => (2, message),
-        CommandError::TooLarge(message) => (3, message),
-        CommandError::NoMachine => unreachable!("this has an outcome of its own"),
-    };
-    [&[kind], message.as_bytes()].concat()
+/// Returns the detail of [`Outcome::Failed`]: a cause, and then a message or the program's error.
+pub(crate) fn encode_failure(failure: &Failure) -> Vec<u8> {
+    let encode = |cause: u8, rest: &[u8]| [&[cause], rest].concat();
+    match failure {
+        Failure::OfProgram(error) => encode(4, error),
+        Failure::OfStore(Error::Command(error)) => match error {
+            CommandError::Failed(message) => encode(0, message.as_bytes()),
+            CommandError::Panicked(message) => encode(1, message.as_bytes()),
+            CommandError::Unrecognized(message) => encode(2, message.as_bytes()),
+            CommandError::TooLarge(message) => encode(3, message.as_bytes()),
+            CommandError::Abandoned => encode(5, b""),
+            CommandError::NoMachine => unreachable!("this has an outcome of its own"),
+        },
+        Failure::OfStore(Error::Unavailable(message)) => encode(6, message.as_bytes()),
+        // The caller's own node is fine, so it must not get the leader's error as its own.
+        Failure::OfStore(error) => {
+            encode(6, format!("the storage of the leader has failed: {error}").as_bytes())
+        }
+    }
 }
 
-pub(crate) fn decode_failure(detail: &[u8]) -> CommandError {
-    let message = String::from_utf8_lossy(detail.get(1..).unwrap_or_default()).into();
+pub(crate) fn decode_failure(detail: &[u8]) -> Failure {
+    let rest = detail.get(1..).unwrap_or_default();
+    let message = || String::from_utf8_lossy(rest).into();
     match detail.first() {
-        Some(1) => CommandError::Panicked(message),
-        Some(2) => CommandError::Unrecognized(message),
-        Some(3) => CommandError::TooLarge(message),
-        _ => CommandError::Failed(message),
+        Some(1) => CommandError::Panicked(message()).into(),
+        Some(2) => CommandError::Unrecognized(message()).into(),
+        Some(3) => CommandError::TooLarge(message()).into(),
+        Some(4) => Failure::OfProgram(rest.into()),
+        Some(5) => CommandError::Abandoned.into(),
+        Some(6) => Failure::OfStore(Error::Unavailable(message())),
+        _ => CommandError::Failed(message()).into(),
     }
 }
 
@@ -332,16 +387,26 @@ mod tests {
             assert!((0..prefix.len() + 5).all(|len| decode_request(&command[..len]).is_err()));
         }
 
-        assert_eq!(Body::Command(b"c").encode(), b"\x09c");
-        let failures = [
-            CommandError::Failed,
-            CommandError::Panicked,
-            CommandError::Unrecognized,
-            CommandError::TooLarge,
+        let command = Body::Command { version: 3, is_repetition: true, bytes: b"c" };
+        assert_eq!(command.encode(), b"\x09\x03\0\0\0\x01c");
+        assert_eq!(
+            &opening_entry(NodeId(2), 7)[ENTRY_HEADER_LEN..],
+            b"\x02\0\0\0\0\0\0\0\x07\0\0\0"
+        );
+        assert_eq!(upkeep_entry(request)[ENTRY_HEADER_LEN..], prefix[..16]);
+
+        let failures: [(Failure, &[u8]); 7] = [
+            (CommandError::Failed("m".into()).into(), b"\0m"),
+            (CommandError::Panicked("m".into()).into(), b"\x01m"),
+            (CommandError::Unrecognized("m".into()).into(), b"\x02m"),
+            (CommandError::TooLarge("m".into()).into(), b"\x03m"),
+            (Failure::OfProgram(b"m".into()), b"\x04m"),
+            (CommandError::Abandoned.into(), b"\x05"),
+            (Failure::OfStore(Error::Unavailable("m".into())), b"\x06m"),
         ];
-        for (kind, failure) in (0..).zip(failures) {
-            assert_eq!(encode_failure(&failure("m".into())), [kind, b'm']);
-            assert_eq!(decode_failure(&[kind, b'm']), failure("m".into()));
+        for (failure, bytes) in failures {
+            assert_eq!(encode_failure(&failure), bytes);
+            assert_eq!(format!("{:?}", decode_failure(bytes)), format!("{failure:?}"));
         }
 
         let reply = Reply { outcome: Outcome::NoKeyspace, index: Index(3), detail: b"d".into() };

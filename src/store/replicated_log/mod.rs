@@ -14,7 +14,8 @@
 //!    `recent` writes.
 //! 5. The reply returns to the proposer, which wakes the writer.
 //!
-//! `format` encodes requests and replies. `preparation` prepares the replicas for an ingestion.
+//! `format` encodes requests and replies. `upkeep` removes the stored replies that are no longer
+//! needed. `preparation` prepares the replicas for an ingestion.
 
 pub(crate) mod applier;
 mod executor;
@@ -25,6 +26,7 @@ pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
 pub(crate) mod session;
+mod upkeep;
 
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -207,6 +209,7 @@ impl ReplicatedLog {
         let mut thread = lock(&self.thread);
         let Some(running) = thread.take() else { return Ok(()) };
         self.proposer.stop();
+        self.proposer.close_session();
 
         // The thread ends only once each queued write has an outcome. Closing the host before
         // joining it fails those writes, which could otherwise wait for their timeout.

@@ -18,6 +18,12 @@
 //! queued or for which nobody waits, and it wakes the writers of large attempts. It also repeats
 //! failed attempts, as during an election, until they succeed or the request timeout passes.
 //!
+//! A command may itself be the reason why its leader has died or stalled, and would do the same to
+//! every successor. After the first such loss, the writes of the attempt are therefore proposed one at
+//! a time, which spares the innocent ones. After the second, a failure is proposed in place of the
+//! command. It has the command's number, so the caller gets the reply if an earlier attempt was
+//! committed, and otherwise knows that none ever will be.
+//!
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
 use std::collections::VecDeque;
@@ -27,13 +33,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use event_listener::Event;
+use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId};
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
+use strandline_replication::Request;
 
-use super::format::{Body, Outcome, Reply, decode_failure};
+use super::format::{
+    Body, Outcome, Reply, SESSION_END, decode_failure, encode_failure, upkeep_entry,
+};
 use super::host::Host;
 use super::session::{Session, Setback};
+use super::upkeep::Schedule;
 use crate::keys::layout::Layout;
 use crate::store::mutation::waiting::{self, block_on};
 use crate::store::mutation::{Action, Write, lock};
@@ -53,8 +64,12 @@ const DIRECT_REPLIES_MAX: usize = 4;
 /// The pause before a proposal that met an election is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A command that the leader is still running is given up this long after the request timeout.
-const SLOW_COMMAND_WAIT: Duration = Duration::from_secs(60);
+/// A command is abandoned once it has been lost with this many leaders.
+const LOST_LEADERS_MAX: u32 = 2;
+
+/// The longest wait for the entry that closes the session. If that is lost, the replicas close the
+/// session later by themselves.
+const CLOSE_WAIT: Duration = Duration::from_millis(100);
 
 /// The longest wait for this node to apply an entry.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
@@ -85,14 +100,17 @@ struct State {
     /// The writes whose outcome has not been delivered.
     finished: Vec<(Job, Result<Reply>)>,
     session: Session,
+    upkeep: Schedule,
+    /// The last attempt with an upkeep entry, until its outcome is known.
+    upkeep_token: Option<u64>,
     last_sequence: u64,
     /// The sequence number of the last write whose ticket was dropped before it had settled.
     last_unawaited: u64,
     /// The highest index in a final reply, and when the last such reply arrived.
     last_index: Index,
     last_reply: Instant,
-    /// The number of jobs at the front that are proposed one at a time. The group has refused them
-    /// together, and this finds out which of them it accepts alone.
+    /// The number of jobs at the front that are proposed one at a time. They have failed together,
+    /// and this finds out which of them succeed alone.
     singles: usize,
     is_stopped: bool,
 }
@@ -101,6 +119,8 @@ struct State {
 struct Job {
     write: Arc<Write>,
     submitted: Instant,
+    /// The number of leaders that have died or stalled while this write was in flight.
+    lost_leaders: u32,
     /// Receives the outcome, and an index that covers this write and all earlier ones.
     reply: async_channel::Sender<(Result<Reply>, Index)>,
 }
@@ -129,11 +149,16 @@ impl Ticket {
         self.proposer.host.observe_outcome(self.sequence, &reply);
         self.proposer.settle(self.sequence, index);
 
-        let mut reply = reply?;
-        if let (Action::Command(command), Outcome::Done) = (&self.write.action, reply.outcome) {
-            command.answer(Ok(std::mem::take(&mut reply.detail)));
+        let Reply { outcome, index, detail } = reply?;
+        match (&self.write.action, outcome) {
+            (Action::Command(command), Outcome::Done) => command.answer(Ok(detail)),
+            (Action::Command(command), Outcome::Failed) => {
+                command.answer(Err(decode_failure(&detail)))
+            }
+            (_, Outcome::Done) => {}
+            _ => return Err(self.proposer.error(outcome, &detail)),
         }
-        self.proposer.outcome(reply)
+        Ok(Position(index.0))
     }
 }
 
@@ -153,7 +178,9 @@ impl Proposer {
         let state = State {
             jobs: VecDeque::new(),
             finished: Vec::new(),
-            session: Session::new(waiting::random() as u32),
+            session: Session::new(host.id(), waiting::random() as u32),
+            upkeep: Schedule::new(waiting::now()),
+            upkeep_token: None,
             last_sequence: 0,
             last_unawaited: 0,
             last_index: Index(0),
@@ -188,7 +215,8 @@ impl Proposer {
         then(sequence);
 
         let (reply, outcome) = async_channel::bounded(1);
-        state.jobs.push_back(Job { write: Arc::clone(&write), submitted: waiting::now(), reply });
+        let submitted = waiting::now();
+        state.jobs.push_back(Job { write: Arc::clone(&write), submitted, lost_leaders: 0, reply });
         Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, write })
     }
 
@@ -214,14 +242,26 @@ impl Proposer {
             Some(entry) => (vec![entry], Vec::new()),
             None => (
                 state.session.begin_attempt(*token, positions.len()),
-                state.jobs.range(positions).map(|job| Arc::clone(&job.write)).collect(),
+                state
+                    .jobs
+                    .range(positions)
+                    .map(|job| (Arc::clone(&job.write), job.lost_leaders))
+                    .collect(),
             ),
         };
 
+        // The upkeep comes last, because the leader postpones the commands that follow it.
+        if let Some(received) = state.session.last_finished()
+            && state.upkeep.take_due(waiting::now())
+        {
+            entries.push(upkeep_entry(received));
+            state.upkeep_token = Some(*token);
+        }
+
         // The group's threads need the state, so it is not locked while large writes are copied.
         drop(state);
-        for (entry, write) in entries.iter_mut().zip(writes) {
-            encode_into(entry, &write);
+        for (entry, (write, lost_leaders)) in entries.iter_mut().zip(writes) {
+            encode_into(entry, &write, lost_leaders);
         }
 
         let tag = Tag { sequence: *token, ..Tag::default() };
@@ -279,9 +319,9 @@ impl Proposer {
         self.settled.fetch_max(sequence, Ordering::AcqRel);
     }
 
-    fn outcome(&self, Reply { outcome, index: Index(index), detail }: Reply) -> Result<Position> {
-        Err(match outcome {
-            Outcome::Done => return Ok(Position(index)),
+    /// Returns the error for a write that the replicas have refused.
+    fn error(&self, outcome: Outcome, detail: &[u8]) -> Error {
+        match outcome {
             Outcome::Conflict => Error::Conflict,
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
@@ -290,17 +330,36 @@ impl Proposer {
                     name: Layout::decode(&name.unwrap_or_default()).name().into(),
                 }
             }
-            Outcome::Failed => decode_failure(&detail).into(),
-            Outcome::Expired | Outcome::Early | Outcome::NoMachine => {
-                unreachable!("this outcome is not final")
+            // Only a command fails, so this reply is garbled.
+            Outcome::Failed => Error::Unknown,
+            Outcome::Done | Outcome::Expired | Outcome::Early | Outcome::NoMachine => {
+                unreachable!("this outcome is no final refusal")
             }
-        })
+        }
     }
 
     /// Makes the thread end once the queue is empty.
     pub(crate) fn stop(&self) {
         lock(&self.queue.state).is_stopped = true;
         self.queue.has_work.notify(1);
+    }
+
+    /// Asks the replicas to forget this process's replies. The proposer must have been stopped.
+    pub(crate) fn close_session(&self) {
+        // The outcome of an unfinished write can be learned only from the session.
+        let state = lock(&self.queue.state);
+        let Some(last) = state.session.last_finished().filter(|_| state.jobs.is_empty()) else {
+            return;
+        };
+        drop(state);
+
+        let (done, is_done) = async_channel::bounded(1);
+        let entry = upkeep_entry(Request { number: SESSION_END, ..last });
+        let sink = Arc::new(Signal(done));
+        let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
+        self.host.submit(0, vec![entry], waiter);
+        self.host.flush();
+        block_on(CLOSE_WAIT, is_done.recv());
     }
 
     /// The body of the thread.
@@ -354,12 +413,6 @@ impl Proposer {
         let len = state.jobs.front().map_or(0, |job| job.write.size());
         let sending = Duration::from_secs((len / FORWARDED_BYTES_PER_SECOND_MIN) as u64);
         let waited = state.waited().saturating_sub(sending);
-
-        // Unlike a large write, a command can keep the leader busy for ever.
-        let is_command = |job: &Job| matches!(job.write.action, Action::Command(_));
-        if waited >= self.timeout + SLOW_COMMAND_WAIT && state.jobs.iter().any(is_command) {
-            return waited;
-        }
         self.host.since_delayed(waited).map_or(waited, |since| waited.min(since))
     }
 
@@ -409,6 +462,7 @@ impl Proposer {
             return self.give_up(state, &error);
         }
 
+        state.note_lost_leader();
         state.session.resume();
         if is_lasting && state.singles == 0 && state.jobs.len() > 1 {
             // A full disk still accepts deletions, which must not fail with the other writes.
@@ -451,6 +505,17 @@ impl State {
         since.map_or(Duration::ZERO, waiting::since)
     }
 
+    /// Counts a lost leader against the writes that it had, before they are proposed again.
+    fn note_lost_leader(&mut self) {
+        let lost = self.session.lost();
+        for job in self.jobs.range_mut(..lost) {
+            job.lost_leaders += 1;
+            if matches!(job.write.action, Action::Command(_)) {
+                self.singles = self.singles.max(lost);
+            }
+        }
+    }
+
     /// Returns the sequence number up to which every write has an outcome.
     fn last_finished(&self) -> u64 {
         self.last_sequence - self.jobs.len() as u64
@@ -469,6 +534,7 @@ impl State {
         if let Ok(reply) = &outcome {
             self.last_index = self.last_index.max(reply.index);
             self.last_reply = waiting::now();
+            self.upkeep.note_reply(reply.detail.len());
         }
         self.finished.push((job, outcome));
     }
@@ -489,6 +555,10 @@ impl CompletionSink for Queue {
     fn push(&self, completion: Completion) -> bool {
         let mut state = lock(&self.state);
         let has_unawaited = state.last_unawaited > state.last_finished();
+        let had_upkeep = state.upkeep_token.take_if(|token| *token == completion.tag.sequence);
+        if had_upkeep.is_some() && completion.failure.is_some() {
+            state.upkeep.note_failure();
+        }
         for reply in state.session.finish_attempt(completion) {
             state.finish_first(Ok(reply));
         }
@@ -517,14 +587,39 @@ impl CompletionSink for Queue {
     }
 }
 
-/// Appends the body of the request for `write`.
-fn encode_into(entry: &mut Vec<u8>, write: &Write) {
+/// Tells a thread that a proposal has an outcome, whichever that is.
+struct Signal(async_channel::Sender<()>);
+
+impl CompletionSink for Signal {
+    fn push(&self, _: Completion) -> bool {
+        // The thread may have stopped waiting.
+        let _ = self.0.try_send(());
+        false
+    }
+}
+
+/// Appends the body of the request for `write`, which has been lost with `lost_leaders` leaders.
+fn encode_into(entry: &mut Vec<u8>, write: &Write, lost_leaders: u32) {
     let enclosed = match &write.action {
         Action::Batch(batch) => {
             let proof = write.reads.as_ref().map_or(&[][..], |reads| &reads.proof);
             return Body::Write { proof, batch: batch.encoded() }.encode_into(entry);
         }
-        Action::Command(command) => return Body::Command(command.bytes()).encode_into(entry),
+        Action::Command(_)
+            if lost_leaders >= LOST_LEADERS_MAX && !canary!("library/fatal-command-repeated") =>
+        {
+            let detail = &encode_failure(&CommandError::Abandoned.into());
+            return Body::Result { outcome: Outcome::Failed, detail, batch: &[] }
+                .encode_into(entry);
+        }
+        Action::Command(command) => {
+            let body = Body::Command {
+                version: command.version(),
+                is_repetition: lost_leaders > 0,
+                bytes: command.bytes(),
+            };
+            return body.encode_into(entry);
+        }
         Action::Request(body) => return entry.extend_from_slice(body),
         Action::CreateKeyspace(name) => {
             engine::keyspace_create_entry(name).expect("the name was checked before it was queued")

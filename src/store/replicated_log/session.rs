@@ -22,9 +22,9 @@ use std::ops::Range;
 use strandline_disk::canary;
 use strandline_engine::EntryHeader;
 use strandline_replication::Request;
-use strandline_replication::group::{Completion, Failure, SESSION_WINDOW};
+use strandline_replication::group::{Completion, Failure, NodeId, Refusal, SESSION_WINDOW};
 
-use super::format::{FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, Reply, request_prefix};
+use super::format::{FOLLOWING_REQUEST, Outcome, REQUEST, Reply, opening_entry, request_prefix};
 
 /// A further attempt starts only while fewer than this many requests are in flight. Under more
 /// load, requests wait and then share one attempt, which takes less processor time.
@@ -35,6 +35,7 @@ const OVERLAP_MAX: usize = 4;
 pub(crate) struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
+    node: NodeId,
     /// A random number that tells this session from another one with the same id.
     owner: u32,
     /// The attempts in flight, oldest first.
@@ -43,6 +44,8 @@ pub(crate) struct Session {
     sent: usize,
     /// The requests before this position were in an attempt that has ended without a known outcome.
     uncertain: usize,
+    /// The requests before this position were in an attempt whose leader has failed or stalled.
+    lost: usize,
     setback: Option<Setback>,
 }
 
@@ -71,8 +74,22 @@ pub(crate) enum Setback {
 
 impl Session {
     /// Creates a session that is not open yet. `owner` must be random.
-    pub(crate) fn new(owner: u32) -> Self {
-        Self { next: None, owner, attempts: VecDeque::new(), sent: 0, uncertain: 0, setback: None }
+    pub(crate) fn new(node: NodeId, owner: u32) -> Self {
+        Self {
+            next: None,
+            node,
+            owner,
+            attempts: VecDeque::new(),
+            sent: 0,
+            uncertain: 0,
+            lost: 0,
+            setback: None,
+        }
+    }
+
+    /// Returns the last request that will not be proposed again, if the session is open.
+    pub(crate) fn last_finished(&self) -> Option<Request> {
+        self.next.map(|next| Request { number: next.number - 1, ..next })
     }
 
     /// Returns the positions that the next attempt may cover. An attempt takes a prefix of this
@@ -97,7 +114,7 @@ impl Session {
         }
         assert!(self.attempts.is_empty(), "one session is opened at a time");
         self.attempts.push_back(Attempt { token, count: 0, done: None });
-        Some(EntryHeader::of_kind(OPEN_SESSION).encode().to_vec())
+        Some(opening_entry(self.node, self.owner))
     }
 
     /// Starts an attempt with the first `count` requests of the [room](Self::room). Returns the start
@@ -181,10 +198,22 @@ impl Session {
             }
         }
 
+        let later: usize = self.attempts.iter().map(|attempt| attempt.count).sum();
         if is_uncertain {
-            let later: usize = self.attempts.iter().map(|attempt| attempt.count).sum();
             self.uncertain = self.uncertain.max(self.sent - later);
         }
+
+        // An outcome stays unknown if the leader never answers, and this node's log cannot tell.
+        if let Some(Failure::Unknown | Failure::Refused(Refusal::LeaderLost | Refusal::Stalled)) =
+            done.failure
+        {
+            self.lost = self.sent - later;
+        }
+    }
+
+    /// Returns how many of the first requests have been lost with a leader since the last setback.
+    pub(crate) fn lost(&self) -> usize {
+        self.lost
     }
 
     /// Returns the setback, once no attempt is in flight. The caller must then
@@ -216,6 +245,7 @@ impl Session {
         }
 
         self.sent = 0;
+        self.lost = 0;
         if self.uncertain > 0 && canary!("library/retry-gets-new-number") {
             self.skip(SESSION_WINDOW);
         }
@@ -248,7 +278,7 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use strandline_engine::Index;
-    use strandline_replication::group::{Refusal, Tag};
+    use strandline_replication::group::Tag;
 
     use super::*;
 
@@ -267,7 +297,7 @@ mod tests {
     /// Regression: a surplus reply acknowledged the next write, or caused a panic.
     #[test]
     fn more_replies_than_requests_acknowledge_nothing() {
-        let mut session = Session::new(7);
+        let mut session = Session::new(NodeId(1), 7);
         session.begin_opening(1).unwrap();
         session.finish_attempt(completion(1, &Ok(Outcome::Done)));
         session.begin_attempt(2, 1);
@@ -293,7 +323,7 @@ mod tests {
             ([Err(Failure::Unknown), Ok(Done), refused()], 0, 2),
             ([Ok(Expired), Ok(Expired), Ok(Done)], 0, 3),
         ] {
-            let mut session = Session::new(7);
+            let mut session = Session::new(NodeId(1), 7);
             session.begin_opening(9).unwrap();
             session.finish_attempt(completion(9, &Ok(Done)));
             for token in 0..3 {

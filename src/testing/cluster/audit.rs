@@ -26,9 +26,10 @@ use strandline_simulation::world::violation::{CheckResult, Violation, ensure};
 
 use super::history::History;
 use super::program::CLIENTS_PER_NODE;
+use crate::store::mutation::command::Failure;
 use crate::store::mutation::lock;
 use crate::store::replicated_log::applier::RequestApplier;
-use crate::store::replicated_log::format::{Body, Outcome, Reply, decode_failure, decode_request};
+use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
 use crate::store::replicated_log::proof::Proof;
 use crate::{CommandError, Error, Machine, Result};
 
@@ -65,6 +66,7 @@ pub(super) struct Audit {
     pub started: Vec<ProcessId>,
     show_command: fn(&[u8]) -> String,
     show_reply: fn(&[u8]) -> String,
+    show_error: fn(&[u8]) -> String,
     /// The position of a write is its id.
     writes: Vec<Proposed>,
     ids: BTreeMap<(ProcessId, u64), usize>,
@@ -98,6 +100,7 @@ impl Audit {
             started: Vec::new(),
             show_command: show::<M::Command>,
             show_reply: show::<M::Reply>,
+            show_error: show::<M::Error>,
             writes: Vec::new(),
             ids: BTreeMap::new(),
             proofs: BTreeMap::new(),
@@ -125,12 +128,12 @@ impl Audit {
     /// Puts the id of a write into an entry that proposes it.
     pub(super) fn mark(&mut self, process: ProcessId, sequence: u64, bytes: &mut [u8]) {
         let entry = Entry::decode(Index(0), bytes).expect("the proposer has encoded it");
-        let Ok((_, _, body)) = decode_request(entry.command) else { return };
+        let Some(body) = body_of(&entry) else { return };
 
         let id = *self.ids.entry((process, sequence)).or_insert(self.writes.len());
         if id == self.writes.len() {
             let (name, command) = match body {
-                Body::Command(command) => ((self.show_command)(command), Some(command.to_vec())),
+                Body::Command { bytes, .. } => ((self.show_command)(bytes), Some(bytes.to_vec())),
                 Body::Write { proof: [], .. } => (format!("write {id}"), None),
                 Body::Write { .. } => (format!("transaction {id}"), None),
                 Body::Keyspace(_) => (format!("keyspace change {id}"), None),
@@ -196,9 +199,10 @@ impl Audit {
             Ok(Reply { outcome: Outcome::Done, detail, .. }) if write.command.is_some() => {
                 (self.show_reply)(detail)
             }
-            Ok(Reply { outcome: Outcome::Failed, detail, .. }) => {
-                decode_failure(detail).to_string()
-            }
+            Ok(Reply { outcome: Outcome::Failed, detail, .. }) => match decode_failure(detail) {
+                Failure::OfProgram(error) => (self.show_error)(&error),
+                Failure::OfStore(error) => error.to_string(),
+            },
             Ok(reply) => format!("{:?}", reply.outcome),
             Err(Error::Unknown) if write.has_taken_effect() => "Unknown, but it took effect".into(),
             Err(error) => format!("{error:?}"),
@@ -221,7 +225,7 @@ impl Audit {
             }
             // These failures do not come from the machine.
             Body::Result { outcome: Outcome::Failed, detail, .. }
-                if !matches!(decode_failure(detail), CommandError::Failed(_)) =>
+                if !matches!(decode_failure(detail), Failure::OfProgram(_)) =>
             {
                 Ok(true)
             }
@@ -272,8 +276,9 @@ impl Audit {
             "{name} has read another state than that before its entry {index}"
         );
 
-        if reply.outcome == Outcome::Failed {
-            let failure = decode_failure(&reply.detail);
+        if reply.outcome == Outcome::Failed
+            && let Failure::OfStore(Error::Command(failure)) = decode_failure(&reply.detail)
+        {
             ensure!(!matches!(failure, CommandError::Panicked(_)), Panic, "{name}: {failure}");
         }
 
@@ -337,7 +342,7 @@ impl Application for AuditedApplier {
         changes: &mut Changes<'_>,
         reply: ReplyBuffer<'_>,
     ) -> engine::Result<()> {
-        let Ok((_, _, body)) = decode_request(entry.command) else {
+        let Some(body) = body_of(entry) else {
             return self.applier.apply(entry, changes, reply);
         };
 

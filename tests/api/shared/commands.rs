@@ -8,7 +8,7 @@ use futures_lite::future::{block_on, poll_once};
 use strandline::{CommandError, Db, Error, MachineHandle};
 
 use super::{Place, open};
-use crate::commands::{Counter, Op, register};
+use crate::commands::{Counter, CounterError, Op, register};
 use crate::{PATIENCE, wait_for};
 
 /// Registers the counter on `db`, whose handle comes first, and on all other nodes.
@@ -122,11 +122,11 @@ fn a_failed_command_gives_a_typed_error_and_changes_nothing() {
     let (place, db) = open();
     let counters = register_all(&place, &db);
     let failure = |op| match counters[0].execute(&op) {
-        Err(Error::Command(error)) => error,
+        Err(CounterError::Store(Error::Command(error))) => error,
         other => panic!("{other:?}"),
     };
 
-    assert_eq!(failure(Op::Fail), CommandError::Failed("on purpose".into()));
+    assert!(matches!(counters[0].execute(&Op::Fail), Err(CounterError::OnPurpose { count: 1 })));
     assert_eq!(failure(Op::Panic), CommandError::Panicked("on purpose".into()));
     assert!(matches!(failure(Op::Reply(1 << 20)), CommandError::TooLarge(_)));
     assert!(matches!(failure(Op::Carry("x".repeat(32 << 20))), CommandError::TooLarge(_)));
@@ -135,7 +135,7 @@ fn a_failed_command_gives_a_typed_error_and_changes_nothing() {
     }
     assert!(matches!(
         db.transact(|_| counters[0].execute(&Op::Add)),
-        Err(Error::NestedTransaction)
+        Err(CounterError::Store(Error::NestedTransaction))
     ));
 
     assert_eq!(counters[0].execute(&Op::Reply(500_000)).unwrap(), (1, "x".repeat(500_000)));

@@ -15,12 +15,16 @@ use strandline_replication::group::{Execution, Load, Now, Refusal, Round};
 
 use crate::platform::channel::{self, Sender};
 use crate::platform::job::Job;
-use crate::platform::{clock, disk};
+use crate::platform::{clock, disk, thread};
 use crate::{Error, Result, StorageError};
 
 /// A worker keeps its thread for this long after its last work, so that a group in use does not go
 /// through the pool for every request.
 pub(super) const LINGER: Duration = Duration::from_secs(2);
+
+/// Closing waits this long for a round that runs the program's code, which may never return.
+const CLOSE_WAIT: Duration = Duration::from_secs(5);
+const CLOSE_POLL: Duration = Duration::from_millis(1);
 
 /// A job of the pool whose panic is reported when the group closes.
 #[derive(Debug)]
@@ -113,16 +117,32 @@ impl ExecutorThread {
         Ok(Self { execution, wake, is_closed, worker })
     }
 
-    /// Refuses the queued proposals, and waits for the running round.
+    /// Refuses the queued proposals, and waits for the running round, unless that may be hung.
     pub(super) fn close(&self) -> Result<()> {
         self.execution.lead(None, &Refusal::Closed);
         // Set the flag before the signal, or the worker could wait for another `LINGER`.
         self.is_closed.store(true, Ordering::Release);
         let _ = self.wake.try_send(());
 
+        // The result of the round is dropped in any case, so a hung one can be left behind. Dropping
+        // the worker would wait for it.
+        if self.execution.health().is_some() && !self.wait_for_round() {
+            std::mem::forget(Arc::clone(&self.worker));
+            return Ok(());
+        }
+
         // A request can hold the last handle of the group. Dropping it then calls this function on
         // the executor's own thread, in which case `stop` does not wait.
         self.worker.stop()
+    }
+
+    /// Returns false if a round is still running after `CLOSE_WAIT`.
+    fn wait_for_round(&self) -> bool {
+        let deadline = clock::Instant::now() + CLOSE_WAIT;
+        while self.execution.is_running() && clock::Instant::now() < deadline {
+            thread::sleep(CLOSE_POLL);
+        }
+        !self.execution.is_running()
     }
 }
 

@@ -61,6 +61,8 @@ pub(in crate::group) struct Reconciler {
     /// suspected since. No early transfer goes back to it.
     resigned: Option<NodeId>,
     advice: LeaderAdvice,
+    /// The nodes that cannot run commands, and would only hand the leadership back.
+    impaired: BTreeSet<NodeId>,
 }
 
 /// The state that belongs to one term as leader.
@@ -91,7 +93,16 @@ impl Reconciler {
             manual_transfer: None,
             resigned: None,
             advice: LeaderAdvice::default(),
+            impaired: BTreeSet::new(),
         }
+    }
+
+    pub(in crate::group) fn group(&self) -> GroupId {
+        self.group
+    }
+
+    pub(in crate::group) fn set_impaired(&mut self, nodes: BTreeSet<NodeId>) {
+        self.impaired = nodes;
     }
 
     pub(in crate::group) fn set_election_ticks(&mut self, ticks: u64) {
@@ -317,7 +328,8 @@ impl Reconciler {
 
         let preferred = plan.preferred_leader.filter(|node| !self.advice.avoided.contains(node));
         let nodes = self.advice.successors.iter().copied().chain(preferred);
-        let to = nodes.filter(|node| !suspected.contains(node)).find_map(|node| {
+        let is_well = |node: &NodeId| !suspected.contains(node) && !self.impaired.contains(node);
+        let to = nodes.filter(is_well).find_map(|node| {
             let id = plan.placement_on(node)?.replica;
             let peer = status.peers.iter().find(|peer| peer.id == id)?;
             let is_fit = peer.role == MemberRole::Voter && !peer.is_disk_full;

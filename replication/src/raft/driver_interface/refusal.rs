@@ -21,6 +21,10 @@ pub enum Refusal {
     /// A new leader was elected before the write was committed, and discarded it.
     #[error("the leader changed before the write was committed")]
     Overwritten,
+    /// The leader to which the write was forwarded has been replaced, and has never answered. Its
+    /// successor does not have the write.
+    #[error("the leader was replaced before the write was committed")]
+    LeaderLost,
     /// Too many requests are in progress.
     #[error("too many requests are in progress")]
     Overloaded,
@@ -31,6 +35,15 @@ pub enum Refusal {
     /// The executor has been occupied by one request for several seconds.
     #[error("the leader is busy with a slow request")]
     Busy,
+    /// The executor has stalled on this proposal, and the leader has abandoned it.
+    #[error("the request has stopped making progress on the leader")]
+    Stalled,
+    /// An earlier request still occupies the executor, and no other node can take over.
+    #[error(
+        "an earlier command hangs on the leader, and no other node can take over; restart the \
+         nodes that the status lists as impaired"
+    )]
+    ExecutorStalled,
     /// The leader's disk is full.
     #[error("the disk is full")]
     DiskFull,
@@ -79,21 +92,17 @@ impl Refusal {
     pub fn is_due_to_election(&self) -> bool {
         matches!(
             self,
-            Self::NoLeader | Self::LeaderUnreachable(_) | Self::NoQuorum | Self::Overwritten
+            Self::NoLeader
+                | Self::LeaderUnreachable(_)
+                | Self::NoQuorum
+                | Self::Overwritten
+                | Self::LeaderLost
         )
     }
 
     /// Whether the cause usually passes within an election or two, so that a retry makes sense.
     pub fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Self::NoLeader
-                | Self::LeaderUnreachable(_)
-                | Self::NoQuorum
-                | Self::Overwritten
-                | Self::Overloaded
-                | Self::Corrupt
-                | Self::NotReady(_)
-        )
+        self.is_due_to_election()
+            || matches!(self, Self::Overloaded | Self::Stalled | Self::Corrupt | Self::NotReady(_))
     }
 }

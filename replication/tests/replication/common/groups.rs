@@ -27,7 +27,7 @@ const TICK_US: u64 = 10_000;
 type LossRule = Box<dyn Fn(u64, u64, &PeerMessage) -> bool>;
 
 /// Stores each command as a key, and replies with it.
-struct Keys;
+pub struct Keys;
 
 impl Application for Keys {
     fn apply(
@@ -66,6 +66,7 @@ pub struct Groups {
     /// Each node that has wanted a new connection, and its peer.
     pub redials: Vec<(u64, NodeId)>,
     adjust: Box<dyn Fn(&mut Options)>,
+    machine: Box<dyn Fn(u64) -> Box<dyn Application>>,
     leaders: BTreeMap<u64, u64>,
     now: Now,
     opened: u64,
@@ -83,6 +84,17 @@ impl Groups {
         witnesses: &[u64],
         mode: Mode,
         adjust: impl Fn(&mut Options) + 'static,
+    ) -> Self {
+        Self::start_machines(count, witnesses, mode, adjust, |_| Box::new(Keys))
+    }
+
+    /// Like [`start_with`](Self::start_with), with the state machine that `machine` gives each node.
+    pub fn start_machines(
+        count: u64,
+        witnesses: &[u64],
+        mode: Mode,
+        adjust: impl Fn(&mut Options) + 'static,
+        machine: impl Fn(u64) -> Box<dyn Application> + 'static,
     ) -> Self {
         let suffix = |id| if witnesses.contains(&id) { "+witness" } else { "" };
         let list: Vec<_> = (1..=count).map(|id| format!("{id}=host:{id}{}", suffix(id))).collect();
@@ -103,6 +115,7 @@ impl Groups {
             missed_broadcasts: BTreeSet::new(),
             redials: Vec::new(),
             adjust: Box::new(adjust),
+            machine: Box::new(machine),
             leaders: BTreeMap::new(),
             now: Now::default(),
             opened: 0,
@@ -137,7 +150,7 @@ impl Groups {
         (self.adjust)(&mut options);
 
         let replica =
-            GroupMember::open(disk.mount(), Path::new(DIR), options, config, Box::new(Keys));
+            GroupMember::open(disk.mount(), Path::new(DIR), options, config, (self.machine)(id));
         self.running.insert(id, replica.unwrap());
     }
 
@@ -184,6 +197,10 @@ impl Groups {
         let last = LogId { index: status.last, term: status.last_term.0 };
         let (seed, others) = (placement(&seed), others.iter().map(placement).collect());
         self.change(&MapChange::RecoverGroup { group: GROUP, seed, last, others });
+    }
+
+    pub fn now(&self) -> Now {
+        self.now
     }
 
     pub fn plan(&self) -> &GroupPlan {

@@ -18,6 +18,7 @@ pub mod member_rules;
 mod recorder;
 pub mod script;
 mod steps;
+pub mod takeover;
 pub mod throttling;
 pub mod transfers;
 pub mod upgrades;

@@ -12,8 +12,8 @@ use crate::common::groups::Groups;
 use crate::common::member_rules;
 
 const WRITE: &[&[u8]] = &[b"one", b"two"];
-const OVERWRITTEN: Option<Result<Vec<u8>, Failure>> =
-    Some(Err(Failure::Refused(Refusal::Overwritten)));
+const LEADER_LOST: Option<Result<Vec<u8>, Failure>> =
+    Some(Err(Failure::Refused(Refusal::LeaderLost)));
 
 /// Starts three nodes, whose messages are then lost if `drops` returns true for their sender.
 fn start(drops: fn(u64, &PeerMessage) -> bool) -> Groups {
@@ -42,7 +42,7 @@ fn a_follower_replies_from_its_own_log_when_the_leaders_reply_is_lost() {
 fn a_write_that_is_lost_with_the_leader_is_refused() {
     let mut groups = start(|from, _| from == 1);
     groups.propose(2, WRITE);
-    assert_eq!(groups.outcome(200), OVERWRITTEN);
+    assert_eq!(groups.outcome(200), LEADER_LOST);
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn a_forwarded_write_keeps_waiting_through_a_long_election() {
     assert_eq!(groups.outcome(500), None);
 
     groups.drops = Box::new(|from, _, _| from == 1);
-    assert_eq!(groups.outcome(200), OVERWRITTEN);
+    assert_eq!(groups.outcome(200), LEADER_LOST);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_deposed_leaders_proposal_is_undecided_until_a_later_term_commits() {
     assert!(groups.running[&1].has_pending_proposals());
 
     groups.drops = Box::new(|_, _, _| false);
-    assert_eq!(groups.outcome(200), OVERWRITTEN);
+    assert_eq!(groups.outcome(200), Some(Err(Failure::Refused(Refusal::Overwritten))));
     assert!((1..=3).all(|id| groups.status(id).last_term == groups.status(id).term));
 }
 

@@ -7,5 +7,6 @@ mod map;
 mod messages;
 mod modes;
 mod recovery_plan;
+mod takeover;
 mod throttle;
 mod upgrades;

@@ -107,7 +107,7 @@ impl From<&Refusal> for Miss {
             Refusal::NotLeader(_) => Self::denied(format!("READONLY {refusal}")),
             Refusal::Invalid(reason) => Self::denied(format!("ERR {reason}")),
             Refusal::NotReady(reason) => Self::unavailable(format!("TRYAGAIN {reason}")),
-            Refusal::Overwritten | Refusal::Closed => {
+            Refusal::Overwritten | Refusal::LeaderLost | Refusal::Closed => {
                 Self::unavailable(format!("TRYAGAIN {refusal}; the command was not executed"))
             }
             Refusal::Witness | Refusal::Corrupt | Refusal::Leaving | Refusal::Stopped => {
