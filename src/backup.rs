@@ -25,6 +25,9 @@
 //! on a thread of your own. [`Archiver::archive`] returns the `Archive`, which lists, verifies and
 //! prunes backups.
 //!
+//! The calls return this module's [`Error`], which `?` turns into a
+//! [`strandline::Error`](crate::Error).
+//!
 //! With the feature `encryption`, [`Target::with_key`] encrypts the backups.
 
 use std::path::Path;
@@ -38,12 +41,29 @@ use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
 use strandline_disk::RealDisk;
 use strandline_engine::{EngineOptions, GroupId};
 
-use crate::{Db, testing};
+use crate::{Db, StorageError, testing};
 
 /// Each backup names the kind of program that wrote it, so that a restore can refuse the wrong
 /// kind. This is the name for replicated stores. Local ones use `EMBEDDED`.
 #[cfg(feature = "replicated")]
 pub(crate) const REPLICATED: &str = "replicated";
+
+/// A failure that other calls can have too gets its usual variant. The others become
+/// [`Backup`](crate::Error::Backup), so that a corrupt backup is not taken for a corrupt store.
+impl From<Error> for crate::Error {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Store(error) => error.into(),
+            Error::InvalidInput(_) | Error::NotEmpty { .. } => {
+                Self::InvalidArgument(error.to_string())
+            }
+            Error::Unavailable(_) | Error::Busy { .. } => Self::Unavailable(error.to_string()),
+            Error::DiskFull { .. } => Self::DiskFull(StorageError::new(error)),
+            Error::Incompatible(_) => Self::Incompatible(StorageError::new(error)),
+            _ => Self::Backup(Arc::new(error)),
+        }
+    }
+}
 
 impl Db {
     /// Returns an archiver that backs this store up to `target`. See the [module](crate::backup).
@@ -56,8 +76,10 @@ impl Db {
     /// cluster, also if this node has never opened its replica of the store `default`. A restore
     /// needs a backup of every store, and that one always exists.
     pub fn archiver(&self, target: &Target) -> Result<Archiver> {
-        let writer =
-            self.store().writer().map_err(|error| Error::Unavailable(error.to_string()))?;
+        let writer = self.store().writer().map_err(|error| match error {
+            crate::Error::Closed => Error::Store(strandline_engine::Error::Closed),
+            error => Error::InvalidInput(error.to_string()),
+        })?;
         writer.check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {

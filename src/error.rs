@@ -131,6 +131,11 @@ pub enum Error {
     /// effect. Reopen the store and read to find out.
     #[error(transparent)]
     Storage(StorageError),
+    /// A backup or a restore has failed because of its target or the backups in it, or was given
+    /// up. The store itself is not affected.
+    #[cfg(feature = "backup")]
+    #[error(transparent)]
+    Backup(Arc<crate::backup::Error>),
 }
 
 impl Error {

@@ -1,4 +1,4 @@
-//! Large range deletions, compaction, size estimates and checkpoints on a real disk.
+//! Large range deletions, compaction, size estimates, checkpoints and backups on a real disk.
 
 use strandline::{Db, Durability, Error};
 use strandline_disk::simulated::Fault;
@@ -142,4 +142,31 @@ fn a_small_memory_budget_limits_the_keys_of_a_table() {
 
     // By their bytes, the 70,000 keys would fit into one table.
     assert_eq!(db.statistics().unwrap().tables_per_level.iter().sum::<usize>(), 2);
+}
+
+#[test]
+fn the_errors_of_backups_convert_to_those_of_the_store() {
+    use strandline::backup::{self, Point, Progress, Target};
+
+    let (dir, db) = open();
+    let backups = tempfile::tempdir().unwrap();
+    let target = Target::open(backups.path().to_str().unwrap()).unwrap();
+    let back_up = || -> strandline::Result<_> {
+        db.archiver(&target)?.backup(&Progress::default())?;
+        Ok(())
+    };
+    let restore = |dir: &std::path::Path, point| -> strandline::Result<_> {
+        backup::restore(&target, dir, &point)?;
+        Ok(())
+    };
+    db.put("key", "").unwrap();
+    back_up().unwrap();
+
+    assert!(matches!(restore(dir.path(), Point::Latest), Err(Error::InvalidArgument(_))));
+    let too_early = restore(tempfile::tempdir().unwrap().path(), Point::Index(0));
+    let Err(Error::Backup(cause)) = too_early else { panic!("{too_early:?}") };
+    assert!(matches!(*cause, backup::Error::NoBackup(_)));
+
+    db.clone().close().unwrap();
+    assert!(matches!(back_up(), Err(Error::Closed)));
 }
