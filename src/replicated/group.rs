@@ -24,7 +24,7 @@ pub struct Group(Arc<Store>);
 pub struct Status {
     /// The group's number within its cluster, which also names its directory.
     pub id: u64,
-    /// This node.
+    /// The id of this node. The cluster assigns it when the node first joins.
     pub node: u64,
     /// The leader, if one is known.
     pub leader: Option<u64>,
@@ -34,6 +34,9 @@ pub struct Status {
     pub voters: Vec<u64>,
     /// The nodes that are still catching up.
     pub learners: Vec<u64>,
+    /// The id and the `HOST:PORT` of each node of the cluster, in ascending order of ids. This
+    /// includes nodes that are down or not in this group. It is empty if this node is fenced.
+    pub addresses: Vec<(u64, String)>,
     /// The last commit that this node has applied.
     pub applied: Position,
     /// On the leader, each other member and the bytes of log that it lacks.
@@ -81,6 +84,10 @@ impl Group {
             nodes
         };
 
+        let map = host.node().map();
+        let nodes = map.iter().flat_map(|map| &map.nodes);
+        let addresses = nodes.map(|(id, node)| (id.0, node.peer_address.clone())).collect();
+
         let peers = raft.peers.iter();
         Ok(Status {
             id: host.group().id().0,
@@ -89,9 +96,10 @@ impl Group {
             term: raft.term.0,
             voters: members(false),
             learners: members(true),
+            addresses,
             applied: Position(status.applied.0),
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
-            cluster_version: host.node().map().map(|map| map.formats.active.0),
+            cluster_version: map.map(|map| map.formats.active.0),
             failure: host.failure().map(|error| error.to_string()),
             diverged: host.node().diverged().into_iter().map(|(id, text)| (id.0, text)).collect(),
         })
@@ -106,6 +114,7 @@ impl Group {
 
     /// Removes another node from this group. Once it is in no group, the node leaves the cluster,
     /// and its id cannot be used again. Its requests and feeds fail with [`Error::Removed`](crate::Error::Removed).
+    /// [`Status::addresses`] has the id that belongs to an address.
     ///
     /// # Errors
     ///

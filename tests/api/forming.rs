@@ -108,13 +108,15 @@ fn a_fourth_node_joins_the_default_store_and_a_named_one() {
     let names = ["default", "orders"];
     let stores = names.map(|name| nodes.each_ref().map(|node| store(node, name)));
 
-    let options = cluster.options_at(&unused_address().to_string());
-    let fourth = Node::open(cluster.dir(4), options).unwrap();
+    let address = unused_address().to_string();
+    let fourth = Node::open(cluster.dir(4), cluster.options_at(&address)).unwrap();
+    let addresses: Vec<_> = (1..).zip(cluster.peers.iter().cloned().chain([address])).collect();
     for (name, replicas) in names.into_iter().zip(&stores) {
         replicas[0].put(name, "").unwrap();
         let joined = store(&fourth, name);
         assert_eq!(keys(joined.iter()), name);
         wait_for(|| (voters(&joined) == [1, 2, 3, 4]).then_some(()));
+        assert_eq!(joined.group().unwrap().status().unwrap().addresses, addresses);
     }
 }
 
