@@ -439,11 +439,60 @@ fn packed_bytes_are_read_by_a_later_version_of_their_type() {
     assert!(read::<String>(&old).is_err());
 }
 
+/// Regression: the value was first copied with two bytes for each packed one, which made bytes far
+/// slower to read than text.
+#[test]
+fn packed_bytes_are_decoded_in_place() {
+    /// The address from which a string was decoded.
+    #[derive(Serialize)]
+    struct Address(usize);
+
+    impl<'de> Deserialize<'de> for Address {
+        fn deserialize<D: serde::Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+            Ok(Self(<&str>::deserialize(source)?.as_ptr().addr()))
+        }
+    }
+
+    let bytes = stored((String::from("a"), vec![200_u8; 1000], String::from("b")));
+    let (before, _, after) = read::<(Address, Vec<u8>, Address)>(&bytes).unwrap();
+    assert!(after.0 - before.0 < bytes.len());
+}
+
+#[test]
+fn packed_bytes_are_read_like_an_array_of_numbers() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Level(i128);
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Tide {
+        Low,
+        High,
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Reading {
+        level: Option<Level>,
+        tide: Tide,
+    }
+
+    for bytes in [stored([200_u8, 1]), stored([200_u16, 1])] {
+        let reading = Reading { level: Some(Level(200)), tide: Tide::High };
+        assert_eq!(read::<Reading>(&bytes).unwrap(), reading);
+        assert!(read::<Vec<i8>>(&bytes).is_err());
+    }
+}
+
 #[test]
 fn no_other_part_is_taken_for_packed_bytes() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     #[serde(rename = "_ExtStruct")]
     struct Extension((i8, CString));
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Buffered {
+        Pair(Extension, [u8; 1]),
+    }
 
     // The bytes D4 7F start a packed sequence. These values contain them in every other kind of
     // MessagePack item, where unpacking must leave them alone.
@@ -457,6 +506,7 @@ fn no_other_part_is_taken_for_packed_bytes() {
         let map: BTreeMap<usize, ()> = (127..127 + len).map(|key| (key, ())).collect();
         stored((binary.clone(), "é".repeat(len), vec![127_u16; len], map, vec![200_u8; len]));
         stored((Extension((1, binary.clone())), [200_u8]));
+        stored(Buffered::Pair(Extension((1, binary.clone())), [200]));
 
         make_familiar(&Extension((1, binary.clone())));
         assert!(AsValue::<Extension>::to_value(&Extension((127, binary))).is_err());

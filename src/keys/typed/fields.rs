@@ -18,9 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::ops::Range;
 
-use rmp::decode;
-
-use super::packing::next_token;
+use rmp::{Marker, decode};
 
 /// The MessagePack for `[true, {"\0": true}]`. A type that really reads a field either fails to
 /// decode this, or encodes a new path afterwards.
@@ -125,7 +123,7 @@ impl<'a> Walk<'a> {
     fn part(&mut self, place: Place) -> Option<Range<usize>> {
         let start = self.offset;
         let input = &self.bytes[start..];
-        self.offset = self.bytes.len() - next_token(input)?.1.len();
+        self.offset = self.bytes.len() - skip_token(input)?.len();
 
         if let Ok(len) = decode::read_map_len(&mut &*input) {
             self.entries(len, place)?;
@@ -153,6 +151,32 @@ impl<'a> Walk<'a> {
         }
         Some(())
     }
+}
+
+/// Skips a scalar, or the header of an array or a map, and returns the input after it.
+fn skip_token(mut input: &[u8]) -> Option<&[u8]> {
+    use Marker as M;
+
+    // A fixed length includes the marker byte. The `read_*` calls consume the header instead, and
+    // return the length of the payload.
+    let len = match M::from_u8(*input.first()?) {
+        M::Null
+        | M::True
+        | M::False
+        | M::FixPos(_)
+        | M::FixNeg(_)
+        | M::FixArray(_)
+        | M::FixMap(_) => 1,
+        M::U8 | M::I8 => 2,
+        M::U16 | M::I16 | M::Array16 | M::Map16 => 3,
+        M::U32 | M::I32 | M::F32 | M::Array32 | M::Map32 => 5,
+        M::U64 | M::I64 | M::F64 => 9,
+        M::FixStr(_) | M::Str8 | M::Str16 | M::Str32 => decode::read_str_len(&mut input).ok()?,
+        M::Bin8 | M::Bin16 | M::Bin32 => decode::read_bin_len(&mut input).ok()?,
+        _ => decode::read_ext_meta(&mut input).ok()?.size,
+    };
+
+    input.get(len as usize..)
 }
 
 /// Returns the string with which `input` starts.

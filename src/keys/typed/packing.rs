@@ -1,27 +1,27 @@
 //! Stores the sequences of `u8` in a typed value with one byte for each element. Serde presents
 //! them as numbers, and MessagePack takes two bytes for each number from 128 up.
 //!
-//! `tracer` calls `pack` while it encodes a value, and `value` calls `unpack` before it decodes
-//! one.
-//!
-//! A packed sequence is a MessagePack extension, which becomes an array again before the value is
-//! decoded. No type can therefore tell that it was packed, whatever type has written it.
+//! A packed sequence is a MessagePack extension. `tracer` calls `pack` while it encodes a value.
+//! While a value is decoded, `probe` passes each extension to `Extension::read`, and presents a
+//! packed one as a sequence of numbers again. No type can therefore tell that it was packed,
+//! whatever type has written it.
 //!
 //! A binary string would not do. It could not be told from one that a type has written itself, and
 //! inside a tagged, untagged or flattened part serde takes it for text and never for a sequence.
 
-use std::borrow::Cow;
+use std::marker::PhantomData;
+use std::{array, slice};
 
-use rmp::{Marker, decode, encode};
-use serde::{Serialize, Serializer};
+use serde::de::value::{SeqDeserializer, U32Deserializer};
+use serde::de::{self, DeserializeSeed, IntoDeserializer, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, forward_to_deserialize_any};
 
-/// The type of the extension. Text rarely contains this byte, and a value without it needs no
-/// unpacking.
-const PACKED: u8 = 0x7f;
+/// The type of the extension.
+const PACKED: i8 = 0x7f;
 
 /// Writes a sequence of `u8` to a serializer of `rmp_serde`.
 pub(super) fn pack<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
-    let extension = (PACKED.cast_signed(), Binary(bytes));
+    let extension = (PACKED, Binary(bytes));
     out.serialize_newtype_struct(rmp_serde::MSGPACK_EXT_STRUCT_NAME, &extension)
 }
 
@@ -33,64 +33,109 @@ impl Serialize for Binary<'_> {
     }
 }
 
-/// Replaces each packed sequence by an array, which at most doubles the size. Malformed input is
-/// left for the decoder to report.
-pub(super) fn unpack(value: &[u8]) -> Cow<'_, [u8]> {
-    if !value.contains(&PACKED) {
-        return value.into();
-    }
-
-    let mut unpacked = Vec::new();
-    let mut uncopied = value;
-    let mut rest = value;
-    while let Some((packed, after)) = next_token(rest) {
-        if let Some(bytes) = packed {
-            unpacked.reserve(uncopied.len() + bytes.len());
-            unpacked.extend_from_slice(&uncopied[..uncopied.len() - rest.len()]);
-            encode::write_array_len(&mut unpacked, bytes.len() as u32).expect("a vector grows");
-            unpacked.extend(bytes.iter().flat_map(|byte| [Marker::U8.to_u8(), *byte]));
-            uncopied = after;
-        }
-        rest = after;
-    }
-
-    if unpacked.is_empty() {
-        return value.into();
-    }
-    unpacked.extend_from_slice(uncopied);
-    unpacked.into()
+/// A MessagePack extension that has been read. `E` is the error type of the decoder.
+pub(super) enum Extension<'de, E> {
+    Packed(Unpacked<'de, E>),
+    /// One that the program has written itself. It is presented as `rmp_serde` does: as a pair of
+    /// its type and its bytes.
+    Other(SeqDeserializer<array::IntoIter<ExtensionPart<'de, E>, 2>, E>),
 }
 
-/// Skips a scalar, or the header of an array or a map. Returns its bytes if it is a packed sequence,
-/// and the input after it.
-pub(super) fn next_token(mut input: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
-    use Marker as M;
-
-    let mut is_packed = false;
-
-    // A fixed length includes the marker byte. The `read_*` calls consume the header instead, and
-    // return the length of the payload.
-    let len = match M::from_u8(*input.first()?) {
-        M::Null
-        | M::True
-        | M::False
-        | M::FixPos(_)
-        | M::FixNeg(_)
-        | M::FixArray(_)
-        | M::FixMap(_) => 1,
-        M::U8 | M::I8 => 2,
-        M::U16 | M::I16 | M::Array16 | M::Map16 => 3,
-        M::U32 | M::I32 | M::F32 | M::Array32 | M::Map32 => 5,
-        M::U64 | M::I64 | M::F64 => 9,
-        M::FixStr(_) | M::Str8 | M::Str16 | M::Str32 => decode::read_str_len(&mut input).ok()?,
-        M::Bin8 | M::Bin16 | M::Bin32 => decode::read_bin_len(&mut input).ok()?,
-        _ => {
-            let extension = decode::read_ext_meta(&mut input).ok()?;
-            is_packed = extension.typeid == PACKED.cast_signed();
-            extension.size
+impl<'de, E: de::Error> Extension<'de, E> {
+    /// Reads the newtype struct that `rmp_serde` makes of an extension. The bytes are not copied.
+    pub(super) fn read(source: impl Deserializer<'de, Error = E>) -> Result<Self, E> {
+        let (kind, bytes) = <(i8, &[u8])>::deserialize(source)?;
+        if kind == PACKED {
+            return Ok(Self::Packed(Unpacked(bytes.iter(), PhantomData)));
         }
-    };
 
-    let (bytes, after) = input.split_at_checked(len as usize)?;
-    Some((is_packed.then_some(bytes), after))
+        let parts = [ExtensionPart::Kind(kind, PhantomData), ExtensionPart::Bytes(bytes)];
+        Ok(Self::Other(SeqDeserializer::new(parts.into_iter())))
+    }
+}
+
+/// The remaining elements of a packed sequence.
+pub(super) struct Unpacked<'de, E>(slice::Iter<'de, u8>, PhantomData<E>);
+
+impl<'de, E: de::Error> SeqAccess<'de> for Unpacked<'de, E> {
+    type Error = E;
+
+    #[inline]
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, E> {
+        self.0.next().map(|&byte| seed.deserialize(Element(byte, PhantomData))).transpose()
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.0.len())
+    }
+}
+
+/// An element of a packed sequence. Like a number in a MessagePack array, it can also be read as a
+/// `Some`, a newtype struct or the index of a variant.
+struct Element<E>(u8, PhantomData<E>);
+
+impl<'de, E: de::Error> Deserializer<'de> for Element<E> {
+    type Error = E;
+
+    #[inline]
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, E> {
+        visitor.visit_u8(self.0)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, E> {
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _name: &'static str,
+        _variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, E> {
+        visitor.visit_enum(U32Deserializer::new(self.0.into()))
+    }
+
+    // The probe handles newtype structs, and does not pass them on.
+    forward_to_deserialize_any! {
+        bool u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 f32 f64 char str string bytes byte_buf unit
+        unit_struct newtype_struct seq tuple tuple_struct map struct identifier ignored_any
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// The type or the bytes of an [`Extension::Other`].
+pub(super) enum ExtensionPart<'de, E> {
+    Kind(i8, PhantomData<E>),
+    Bytes(&'de [u8]),
+}
+
+impl<'de, E: de::Error> IntoDeserializer<'de, E> for ExtensionPart<'de, E> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+impl<'de, E: de::Error> Deserializer<'de> for ExtensionPart<'de, E> {
+    type Error = E;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, E> {
+        match self {
+            Self::Kind(kind, _) => visitor.visit_i8(kind),
+            Self::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+        }
+    }
+
+    forward_to_deserialize_any! {
+        bool u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 f32 f64 char str string bytes byte_buf option
+        unit unit_struct newtype_struct seq tuple tuple_struct map struct enum identifier
+        ignored_any
+    }
 }

@@ -8,7 +8,8 @@
 //! A *part* is a field, an element or the content of a variant. It is *opaque* if it is read with
 //! `deserialize_any`, as for an untagged enum, because the wrapper cannot see how it is used.
 //!
-//! The wrapper also refuses a sequence of which the type reads only the start.
+//! The wrapper also presents [packed](super::packing) bytes as a sequence, and refuses a sequence
+//! of which the type reads only the start.
 
 use std::fmt;
 
@@ -16,6 +17,7 @@ use serde::de::{
     self, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 
+use super::packing::Extension;
 use super::value::Findings;
 
 /// Wraps a deserializer, and everything through which that reaches the parts of a value.
@@ -39,13 +41,25 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Probe<'_, D> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.1.note_opaque_part();
-        self.0.deserialize_any(visitor)
+        self.0.deserialize_any(Probe(visitor, self.1))
     }
 
     /// An ignored field is read back as itself only while it has its default.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.1.note_dependence_on_data();
-        self.0.deserialize_ignored_any(visitor)
+        self.0.deserialize_ignored_any(Probe(visitor, self.1))
+    }
+
+    /// MessagePack has no bytes for a newtype struct. Answering the request here leaves extensions
+    /// as the only newtype structs that the wrapped deserializer reports.
+    fn deserialize_newtype_struct<V>(self, name: Name, visitor: V) -> Result<V::Value, D::Error>
+    where
+        V: Visitor<'de>,
+    {
+        if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME {
+            return self.0.deserialize_newtype_struct(name, Probe(visitor, self.1));
+        }
+        visitor.visit_newtype_struct(self)
     }
 
     requests! {
@@ -56,7 +70,6 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Probe<'_, D> {
         deserialize_option() deserialize_unit() deserialize_seq() deserialize_map()
         deserialize_identifier()
         deserialize_unit_struct(name: Name)
-        deserialize_newtype_struct(name: Name)
         deserialize_tuple(len: usize)
         deserialize_tuple_struct(name: Name, len: usize)
         deserialize_struct(name: Name, fields: &'static [Name])
@@ -101,11 +114,17 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Probe<'_, V> {
     }
 
     compounds! {
-        visit_some(Deserializer) visit_newtype_struct(Deserializer)
-        visit_map(MapAccess) visit_enum(EnumAccess)
+        visit_some(Deserializer) visit_map(MapAccess) visit_enum(EnumAccess)
     }
 
-    /// `rmp_serde` checks the length of an array, but not of a binary string that is read as one.
+    fn visit_newtype_struct<S: Deserializer<'de>>(self, source: S) -> Result<V::Value, S::Error> {
+        match Extension::read(source)? {
+            Extension::Packed(elements) => self.visit_seq(elements),
+            Extension::Other(parts) => self.0.visit_newtype_struct(Probe(parts, self.1)),
+        }
+    }
+
+    /// `rmp_serde` checks the length of an array, but not of bytes that are read as one.
     fn visit_seq<S: SeqAccess<'de>>(self, mut source: S) -> Result<V::Value, S::Error> {
         let value = self.0.visit_seq(Probe(&mut source, self.1))?;
 

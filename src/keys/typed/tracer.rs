@@ -111,6 +111,15 @@ fn name_of<T: ?Sized>() -> &'static str {
     name.strip_prefix("&").unwrap_or(name)
 }
 
+/// Returns the value of a `u8` that is known only as a `Serialize`. Because this cannot fail and is
+/// inlined, the compiler turns a loop over a slice into a copy.
+#[inline]
+fn to_byte(element: &impl Serialize) -> u8 {
+    let mut byte = [0];
+    postcard::to_slice(element, &mut byte).expect("`postcard` encodes a `u8` as itself");
+    byte[0]
+}
+
 /// Wraps a serializer, or one of its states within a compound value.
 struct Tracer<'a, S> {
     inner: S,
@@ -260,10 +269,7 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
 
         // An empty sequence is shorter as an array.
         if name_of::<I::Item>() == "u8" && elements.peek().is_some() {
-            let mut bytes = Vec::with_capacity(least);
-            for element in elements {
-                bytes.push(postcard::to_slice(&element, &mut [0]).map_err(S::Error::custom)?[0]);
-            }
+            let bytes: Vec<u8> = elements.map(|element| to_byte(&element)).collect();
             return pack(&bytes, self.inner);
         }
 

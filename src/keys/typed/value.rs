@@ -32,7 +32,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::unknown_field;
-use super::packing::unpack;
 use super::probe::Probe;
 use super::tracer::{Place, Traced, extend};
 use super::unstorable;
@@ -180,8 +179,7 @@ fn find_loss<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> Optio
 }
 
 fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, DecodeError> {
-    let bytes = unpack(bytes);
-    V::deserialize(Probe(&mut rmp_serde::Deserializer::from_read_ref(&*bytes), findings))
+    V::deserialize(Probe(&mut rmp_serde::Deserializer::from_read_ref(bytes), findings))
 }
 
 /// Encodes something that stands for a `V`.
