@@ -14,7 +14,7 @@ use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
 use crate::handles::retry::{transact, transact_async};
-use crate::keys::layout::Layout;
+use crate::keys::layout::{Layout, TypeNames};
 use crate::read_only;
 use crate::store::journal::PageCache;
 use crate::store::mutation::{Action, INTERNAL_KEYSPACE, Write, is_internal};
@@ -33,6 +33,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Db {
     default: Keyspace,
+    type_names: Arc<TypeNames>,
 }
 
 impl Deref for Db {
@@ -97,7 +98,10 @@ impl Db {
 
     pub(crate) fn of(store: Arc<Store>) -> Db {
         let layout = Arc::new(Layout::decode(KEYSPACE_DEFAULT_NAME));
-        Db { default: Keyspace::new(store, KeyspaceId::DEFAULT, layout) }
+        Db {
+            default: Keyspace::new(store, KeyspaceId::DEFAULT, layout),
+            type_names: Arc::default(),
+        }
     }
 
     /// Returns the keyspace with this name, and creates it durably if it does not exist. Keyspaces
@@ -136,15 +140,55 @@ impl Db {
     ///
     /// # Limitations
     ///
-    /// Rust has no stable description of a type, so only the names are compared. To rename a type,
-    /// copy the data to a new keyspace.
+    /// Rust has no stable description of a type, so only the names are compared. After you rename
+    /// a type, declare its original name with [`with_type_name`](Db::with_type_name).
     ///
     /// If a key type keeps its name but its fields change, old keys give `WrongType` only if they
     /// no longer decode. A `u32` that becomes an `i32` is misread. The stored bytes cannot show
     /// that, because the format of keys has no type tags. Nor can the store save the shape of every
     /// type: `serde` shows only the parts that one value uses. So give a changed type a new name.
     pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
-        self.open_keyspace(&Layout::new::<K, V>(name, false))
+        self.open_keyspace(&self.layout::<K, V>(name, false))
+    }
+
+    /// Returns a handle of the same store that knows the type `T` as `name`, also within other
+    /// types. Use it after you have renamed a type, with the name that it had at first.
+    ///
+    /// The handle and its clones open and create keyspaces as if `T` still had that name. Nothing
+    /// changes on disk, so programs from before and after the renaming can use the same keyspaces.
+    /// Other handles are not affected. Chain the calls for several types.
+    ///
+    /// `name` has no modules. For a generic type it includes the parameters, as in `Page<u64>`. The
+    /// store cannot check that `T` is encoded like the original type.
+    ///
+    /// ```
+    /// # use serde::{Deserialize, Serialize};
+    /// # let db = strandline::Db::temporary()?;
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Account { balance: u64 }
+    /// db.typed_keyspace::<u32, Vec<Account>>("branches")?.put(1, vec![Account { balance: 5 }])?;
+    ///
+    /// // The next version of the program:
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Customer { balance: u64 }
+    /// let db = db.with_type_name::<Customer>("Account")?;
+    /// let branches = db.typed_keyspace::<u32, Vec<Customer>>("branches")?;
+    /// assert_eq!(branches.get(1)?.unwrap()[0].balance, 5);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if `name` is empty, or contains NUL, `+` or `@`.
+    pub fn with_type_name<T>(&self, name: &str) -> Result<Db> {
+        let mut db = self.clone();
+        Arc::make_mut(&mut db.type_names).insert::<T>(name)?;
+        Ok(db)
+    }
+
+    /// Returns the layout of a keyspace that this handle opens or creates.
+    pub(crate) fn layout<K, V>(&self, name: &str, expires: bool) -> Layout {
+        Layout::with_type_names::<K, V>(name, expires, &self.type_names)
     }
 
     /// Like [`typed_keyspace`](Db::typed_keyspace), for a keyspace whose keys can have a time to
@@ -184,7 +228,7 @@ impl Db {
         &self,
         name: &str,
     ) -> Result<Keyspace<K, V>> {
-        self.open_keyspace(&Layout::new::<K, V>(name, true))
+        self.open_keyspace(&self.layout::<K, V>(name, true))
     }
 
     fn open_keyspace<K, V>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {

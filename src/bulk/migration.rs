@@ -29,7 +29,7 @@ impl Db {
         name: &str,
     ) -> Result<Option<Keyspace<K, V>>> {
         let Some((id, found)) = self.find_visible(name)? else { return Ok(None) };
-        found.check(&Layout::new::<K, V>(name, false))?;
+        found.check(&self.layout::<K, V>(name, false))?;
         Ok(Some(self.handle(id, found)))
     }
 

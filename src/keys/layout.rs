@@ -17,6 +17,7 @@
 
 use std::any::type_name;
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -98,6 +99,43 @@ impl Deadline {
     }
 }
 
+/// The names under which some types are recorded instead of their own, by their full Rust names.
+/// See [`Db::with_type_name`](crate::Db::with_type_name).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TypeNames(BTreeMap<&'static str, String>);
+
+impl TypeNames {
+    pub(crate) fn insert<T>(&mut self, name: &str) -> Result<()> {
+        // These characters have a meaning of their own in a keyspace's stored name.
+        if name.is_empty() || name.contains(['\0', '+', '@']) {
+            return Err(Error::InvalidArgument(format!("{name:?} cannot name a type")));
+        }
+
+        self.0.insert(type_name::<T>(), name.into());
+        Ok(())
+    }
+
+    /// Returns the name under which `T` is recorded.
+    fn of<T>(&self) -> String {
+        let is_in_path = |letter: char| is_in_name(letter) || letter == ':';
+        let mut rest = type_name::<T>();
+        let mut replaced = String::new();
+
+        while let Some(letter) = rest.chars().next() {
+            // Only a whole type is replaced, so `Account` matches no part of `AccountId`.
+            let found = self.0.iter().find_map(|(own, name)| {
+                let after = rest.strip_prefix(own)?;
+                let is_whole = !replaced.ends_with(is_in_path) && !after.starts_with(is_in_path);
+                is_whole.then_some((name.as_str(), after))
+            });
+            let (part, after) = found.unwrap_or_else(|| rest.split_at(letter.len_utf8()));
+            replaced.push_str(part);
+            rest = after;
+        }
+        without_paths(&replaced)
+    }
+}
+
 /// The name and the properties of a keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
@@ -108,7 +146,11 @@ pub(crate) struct Layout {
 
 impl Layout {
     pub(crate) fn new<K, V>(name: &str, expires: bool) -> Self {
-        let types = [type_name::<K>(), type_name::<V>()].map(without_paths).join(", ");
+        Self::with_type_names::<K, V>(name, expires, &TypeNames::default())
+    }
+
+    pub(crate) fn with_type_names<K, V>(name: &str, expires: bool, names: &TypeNames) -> Self {
+        let types = [names.of::<K>(), names.of::<V>()].join(", ");
         Self { name: String::new(), types, expires }.renamed(name)
     }
 
@@ -186,7 +228,10 @@ impl Layout {
         if self.types != wanted.types && self.types != wanted.types_hash() {
             let found = &self.types;
             let wanted = &wanted.types;
-            return Err(self.wrong_type(&format!("it was created as <{found}>, not <{wanted}>")));
+            return Err(self.wrong_type(&format!(
+                "it was created as <{found}>, not <{wanted}>; open it with its own types, or if \
+                 one of them was renamed, give its original name to `Db::with_type_name`"
+            )));
         }
         if wanted.expires && !self.expires {
             return Err(self.wrong_type("it was not created with `expiring_keyspace`"));
@@ -296,10 +341,13 @@ fn without_paths(name: &str) -> String {
         return "::Bytes".into();
     }
 
-    let is_in_name = |letter: char| letter.is_alphanumeric() || letter == '_';
     let mut parts: Vec<_> = name.split("::").collect();
     let last = parts.pop().unwrap_or_default();
     parts.into_iter().map(|part| part.trim_end_matches(is_in_name)).chain([last]).collect()
+}
+
+fn is_in_name(letter: char) -> bool {
+    letter.is_alphanumeric() || letter == '_'
 }
 
 #[cfg(test)]

@@ -539,6 +539,48 @@ fn another_type_named_bytes_is_not_the_raw_one() {
 }
 
 #[test]
+fn programs_from_before_and_after_the_renaming_of_a_type_share_their_keyspaces() {
+    #[derive(Serialize, Deserialize, PartialEq)]
+    struct Account(u64);
+    #[derive(Serialize, Deserialize, PartialEq)]
+    struct AccountId(u8);
+    #[derive(Serialize, Deserialize, PartialEq)]
+    struct Customer(u64);
+    #[derive(Serialize, Deserialize, PartialEq)]
+    struct CustomerId(u8);
+
+    let old = Db::temporary().unwrap();
+    let partly = old.with_type_name::<Customer>("Account").unwrap();
+    let new = partly.with_type_name::<CustomerId>("AccountId").unwrap();
+    let open_old = |name: &str| old.typed_keyspace::<(AccountId, u64), Vec<Account>>(name).unwrap();
+    let open_new =
+        |db: &Db, name: &str| db.typed_keyspace::<(CustomerId, u64), Vec<Customer>>(name);
+
+    // Beside 206 bytes, the old names of the types just fit, and the new ones would not.
+    for len in [1, 206, 228] {
+        let name = "a".repeat(len);
+        open_old(&name).put((AccountId(1), 2), vec![Account(3)]).unwrap();
+        let read = open_new(&new, &name).unwrap().get((CustomerId(1), 2)).unwrap();
+        assert!(read == Some(vec![Customer(3)]));
+        new.existing_keyspace::<(CustomerId, u64), Vec<Customer>>(&name).unwrap().unwrap();
+
+        for db in [&old, &partly] {
+            let error = open_new(db, &name).map(drop).unwrap_err();
+            assert!(error.to_string().contains("`Db::with_type_name`"), "{error}");
+        }
+
+        let name = "b".repeat(len);
+        let created = new.expiring_keyspace::<(CustomerId, u64), Vec<Customer>>(&name).unwrap();
+        created.put((CustomerId(1), 2), vec![Customer(3)]).unwrap();
+        assert!(open_old(&name).get((AccountId(1), 2)).unwrap() == Some(vec![Account(3)]));
+    }
+
+    for name in ["", "+Account", "@", "a\0"] {
+        assert!(matches!(old.with_type_name::<Customer>(name), Err(Error::InvalidArgument(_))));
+    }
+}
+
+#[test]
 fn the_limits_of_an_expiring_keyspace_count_only_the_bytes_of_the_caller() {
     let db = Db::temporary().unwrap();
     let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
