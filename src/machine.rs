@@ -91,12 +91,13 @@ pub trait Machine: Send + Sync + 'static {
     /// own errors through `From`. A machine without errors of its own can use [`Error`] itself.
     type Error: From<Error> + Serialize + DeserializeOwned + Debug + 'static;
 
-    /// The version of the commands. Raise it when you remove a field from a command.
+    /// The version of the commands. Raise it whenever you change a command or a stored type.
     ///
     /// Serde ignores a field that it does not know. If the sender's version is lower than the
     /// leader's, such a field has been removed, and the leader runs the command without it.
     /// Otherwise it may be a new field that matters, so the leader lets a newer node take over. A
-    /// field that is `None` does not count.
+    /// field that is `None` does not count. Of several nodes that have proved too old for some command,
+    /// the one with the highest version leads.
     const VERSION: u32 = 0;
 
     /// Executes one command, which can write up to 126 MiB.
@@ -194,7 +195,7 @@ impl Db {
         // This node may have been passed over as the leader for its earlier machine, or for none.
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {
-            replica.applier().health.reset();
+            replica.applier().health.reset(M::VERSION);
         }
 
         let registration = Arc::new(Registration(Arc::clone(self.store())));
@@ -323,7 +324,15 @@ fn apply<M: Machine>(
     command: &[u8],
     is_older: bool,
 ) -> Result<Vec<u8>, Failure> {
-    match machine.apply(tx, decode_command(command, is_older)?) {
+    let is_original = tx.identity();
+    let result = machine.apply(tx, decode_command(command, is_older)?);
+
+    // A transaction from elsewhere has read another state, and nothing would validate its reads.
+    if !is_original(tx) {
+        return Err(CommandError::Failed("a command cannot replace its transaction".into()).into());
+    }
+
+    match result {
         Ok(reply) => Ok(encode_outcome("its reply has", &reply)?),
         Err(error) => Err(Failure::OfProgram(encode_outcome("its error has", &error)?)),
     }
@@ -350,12 +359,11 @@ fn conclude(
     };
 
     // A machine that succeeds has dealt with any value that it could not decode.
-    let batch = tx.into_command_batch().map_err(|error| CommandError::Failed(message(error)));
-    let effect = batch.and_then(|batch| {
-        check_len("its writes have", batch.size(), WRITES_LEN_MAX)?;
-        Ok(Effect { write: batch.into_write(), reply })
-    });
-    (effect.map_err(Failure::from), None)
+    let batch = tx.into_command_batch();
+    match check_len("its writes have", batch.size(), WRITES_LEN_MAX) {
+        Ok(()) => (Ok(Effect { write: batch.into_write(), reply }), None),
+        Err(error) => (Err(error.into()), None),
+    }
 }
 
 /// Decodes a command. Unless it `is_older` than the machine, this refuses one with a field that the
@@ -400,10 +408,58 @@ fn message(text: impl Display) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::collections::BTreeMap;
 
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Random;
+
     use super::*;
+    use crate::testing::TestDisk;
+
+    #[test]
+    pub(crate) fn a_failed_read_is_not_the_result_of_a_command() {
+        /// Takes an error for a missing key.
+        struct Careless(Db);
+
+        impl Machine for Careless {
+            type Command = bool;
+            type Reply = bool;
+            type Error = Error;
+
+            fn apply(&self, tx: &mut Transaction, scans: bool) -> Result<bool> {
+                let is_found = if scans {
+                    tx.iter(&self.0).flatten().count() == 100
+                } else {
+                    (0..100).all(|key| tx.get(&self.0, [key]).is_ok_and(|value| value.is_some()))
+                };
+                tx.put(&self.0, "is found", [u8::from(is_found)]).map(|()| is_found)
+            }
+        }
+
+        for scans in [false, true] {
+            let disk = SimulatedDisk::new(1);
+            let open = || TestDisk::new(disk.clone()).open("/db").unwrap();
+            let db = open();
+            for key in 0..100 {
+                let mut value = [0; 1000];
+                Random::new(key.into()).fill(&mut value);
+                db.put([key], value).unwrap();
+            }
+            db.compact_range(..).unwrap();
+            db.close().unwrap();
+
+            let mut paths = disk.files().into_iter().map(|file| file.path);
+            disk.flip_bit(
+                &paths.find(|path| path.to_string_lossy().ends_with("table")).unwrap(),
+                8 * 50_000,
+            );
+
+            let db = open();
+            let outcome = db.register(Careless(db.clone())).unwrap().execute(&scans);
+            assert!(matches!(outcome, Err(Error::Corruption(_))), "{outcome:?}");
+        }
+    }
 
     #[test]
     fn a_tagged_command_is_refused_only_if_it_would_lose_a_value() {

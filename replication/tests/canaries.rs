@@ -416,6 +416,8 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("group/abandoned-round-appended", 1, |_| takeover::hang_the_only_node()),
     ("group/repeated-command-hurried", 1, |_| takeover::run_slow_commands()),
     ("group/slow-commands-not-learned", 1, |_| takeover::run_slow_commands()),
+    ("group/slow-command-interrupted", 1, |_| takeover::run_slow_commands()),
+    ("group/hung-executor-triggered", 1, |_| takeover::elect_a_hung_node()),
     ("raft/full-followers-ignored", 1, full_followers),
     ("raft/full-follower-takes-all", 1, full_disks::outrun_the_report_of_a_follower),
     ("raft/writers-outrun-snapshot", 1, common::transfers::outrun_a_transfer),

@@ -246,11 +246,15 @@ impl Transaction {
     }
 
     #[cfg(feature = "typed")]
-    pub(crate) fn into_command_batch(self) -> Result<Batch> {
-        if self.term.is_none() {
-            return Err(Error::InvalidArgument("a command cannot replace its transaction".into()));
-        }
-        Ok(self.batch)
+    pub(crate) fn into_command_batch(self) -> Batch {
+        self.batch
+    }
+
+    /// Returns a test for whether a transaction is this one, even after it has been moved.
+    #[cfg(feature = "typed")]
+    pub(crate) fn identity(&self) -> impl Fn(&Self) -> bool + use<> {
+        let workspace = Arc::clone(&self.workspace);
+        move |other| Arc::ptr_eq(&workspace, &other.workspace)
     }
 
     /// In a command of a `Machine`, returns the [term](crate::Leadership::term) of the leader that

@@ -4,9 +4,10 @@
 //! defines the test machine `Counter`.
 
 use std::hash::{BuildHasher, RandomState};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once, zip};
@@ -20,7 +21,7 @@ use crate::{PATIENCE, wait_for};
 ///
 /// - `Draw` then sets the count to a random number.
 /// - `Reply` returns this many bytes, and `Carry` only makes the command large.
-/// - `Wait` blocks at the `Gate` with this path.
+/// - `Wait` blocks at the `Gate` with this path. `WaitOnce` does so only in its first run.
 /// - `Fenced` fails unless it runs in this Raft term.
 /// - `ReadOutside` and `WriteOutside` bypass the transaction, which is forbidden.
 #[derive(Serialize, Deserialize)]
@@ -32,6 +33,7 @@ pub(crate) enum Op {
     Reply(usize),
     Carry(String),
     Wait(PathBuf),
+    WaitOnce(PathBuf),
     Fenced { term: u64 },
     ReadOutside,
     WriteOutside,
@@ -71,7 +73,8 @@ impl Machine for Counter {
             Op::Fail => return Err(CounterError::OnPurpose { count }),
             Op::Panic => panic!("on purpose"),
             Op::Reply(len) => return Ok((count, "x".repeat(len))),
-            Op::Wait(gate) => Gate::pass(&gate),
+            Op::WaitOnce(gate) if gate.join("arrived").exists() => {}
+            Op::Wait(gate) | Op::WaitOnce(gate) => Gate::pass(&gate),
             Op::Fenced { term } if tx.term() != Some(term) => return Err(CounterError::Deposed),
             Op::ReadOutside => _ = self.counts.get(0)?,
             Op::WriteOutside => self.counts.put(0, 7)?,
@@ -111,6 +114,32 @@ impl Gate {
         let _ = std::fs::write(path.join("arrived"), "");
         wait_for(|| (!path.exists()).then_some(()));
     }
+}
+
+/// Regression: the writes of the kept transaction were committed, although its reads were stale.
+#[test]
+fn a_command_cannot_use_the_transaction_of_an_earlier_one() {
+    struct Swapper {
+        db: Db,
+        kept: Mutex<Transaction>,
+    }
+
+    impl Machine for Swapper {
+        type Command = u8;
+        type Reply = ();
+        type Error = Error;
+
+        fn apply(&self, tx: &mut Transaction, value: u8) -> Result<(), Error> {
+            tx.put(&self.db, "key", [value])?;
+            std::mem::swap(tx, &mut self.kept.lock().unwrap());
+            Ok(())
+        }
+    }
+
+    let db = Db::temporary().unwrap();
+    let swapper = db.register(Swapper { db: db.clone(), kept: db.transaction().into() }).unwrap();
+    assert!(swapper.execute(&1).is_err() && swapper.execute(&2).is_err());
+    assert!(db.get("key").unwrap().is_none());
 }
 
 /// Regression: such a transaction committed without validation.
@@ -278,25 +307,178 @@ fn a_leader_without_the_machine_or_with_another_version_says_so() {
     assert_eq!(counts.get(0).unwrap(), Some(1));
 }
 
+/// Opens three nodes, and makes the first one lead.
+fn three_nodes(cluster: &Cluster) -> [Db; 3] {
+    let nodes = [1, 2, 3].map(|id| cluster.open(id));
+    lead(&nodes, 0);
+    nodes
+}
+
+fn lead(nodes: &[Db], position: usize) {
+    wait_for(|| {
+        let (current, _) = leader(nodes);
+        if current != position {
+            let _ = nodes[current].group().unwrap().transfer_leadership(position as u64 + 1);
+        }
+        (current == position).then_some(())
+    });
+}
+
+/// Waits until `db` lists the first node as impaired, and returns the reason.
+fn impairment_of_first(db: &Db) -> String {
+    wait_for(|| {
+        let impaired = db.group().unwrap().status().unwrap().impaired;
+        impaired.into_iter().find_map(|(id, reason)| (id == 1).then_some(reason))
+    })
+}
+
+/// The versions of a machine that keeps a sum. `NewSum` has removed a field and added a command.
+mod versions {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum OldOp {
+        Add { step: u64, memo: String },
+    }
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum NewOp {
+        Add { step: u64 },
+        Double,
+    }
+
+    pub(super) struct OldSum(pub Keyspace<u8, u64>);
+    pub(super) struct NewSum(pub Keyspace<u8, u64>);
+
+    impl Machine for OldSum {
+        type Command = OldOp;
+        type Reply = u64;
+        type Error = Error;
+
+        fn apply(
+            &self,
+            tx: &mut Transaction,
+            OldOp::Add { step, .. }: OldOp,
+        ) -> Result<u64, Error> {
+            NewSum(self.0.clone()).apply(tx, NewOp::Add { step })
+        }
+    }
+
+    impl Machine for NewSum {
+        type Command = NewOp;
+        type Reply = u64;
+        type Error = Error;
+        const VERSION: u32 = 1;
+
+        fn apply(&self, tx: &mut Transaction, op: NewOp) -> Result<u64, Error> {
+            let before = tx.get(&self.0, 0)?.unwrap_or(0);
+            let sum = match op {
+                NewOp::Add { step } => before + step,
+                NewOp::Double => 2 * before,
+            };
+            tx.put(&self.0, 0, sum).map(|()| sum)
+        }
+    }
+}
+
+#[test]
+fn leaders_without_a_machine_or_with_an_old_one_give_way() {
+    use versions::{NewOp, NewSum, OldOp, OldSum};
+
+    let cluster = Cluster::new(3);
+    let nodes = three_nodes(&cluster);
+    let old = nodes[1].register(OldSum(nodes[1].typed_keyspace("sum").unwrap())).unwrap();
+    let new = nodes[2].register(NewSum(nodes[2].typed_keyspace("sum").unwrap())).unwrap();
+    let add = OldOp::Add { step: 5, memo: "removed in version 1".into() };
+
+    assert_eq!(old.execute(&add).unwrap(), 5);
+    assert!(impairment_of_first(&nodes[1]).contains("no machine"));
+    assert_eq!(new.execute(&NewOp::Double).unwrap(), 10);
+
+    // The new leader runs the older command itself, and so is not impaired.
+    assert_eq!(old.execute(&add).unwrap(), 15);
+    let status = nodes[2].group().unwrap().status().unwrap();
+    assert!(status.impaired.iter().all(|(id, _)| *id != 3), "{status:?}");
+
+    let _first = nodes[0].register(NewSum(nodes[0].typed_keyspace("sum").unwrap())).unwrap();
+    let status = nodes[0].group().unwrap().status().unwrap();
+    assert!(status.impaired.iter().all(|(id, _)| *id != 1), "{status:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_command_that_meets_a_corrupt_table_runs_on_another_node() {
+    let cluster = Cluster::new(3);
+    let [first, second, third] = three_nodes(&cluster);
+    let ballast = first.keyspace("ballast").unwrap();
+    for key in 0..20 {
+        ballast.put([key], [key; 4000]).unwrap();
+    }
+    Counter::open(&first).counts.put(0, 41).unwrap();
+    first.compact_range(..).unwrap();
+
+    // The restart empties the cache. The ballast keeps the count out of the blocks that opening the
+    // store and a session read.
+    first.close().unwrap();
+    let nodes = [cluster.open(1), second, third];
+    let counters = nodes.each_ref().map(register);
+    lead(&nodes, 0);
+
+    nodes[1].put("opens", "a session").unwrap();
+    let is_table = |path: &PathBuf| path.extension() == Some("table".as_ref());
+    for table in crate::contents(&cluster.dir(1)).into_keys().filter(is_table) {
+        let file = std::fs::File::options().write(true).open(table).unwrap();
+        file.write_all_at(&vec![0xff; file.metadata().unwrap().len() as usize], 0).unwrap();
+    }
+    assert_eq!(counters[1].execute(&Op::Add).unwrap().0, 42);
+    assert!(impairment_of_first(&nodes[1]).contains("storage"));
+}
+
+/// The command is sent by the leader itself, whose later writes are ordered behind it.
+#[test]
+#[ignore = "slow"]
+fn a_hung_command_moves_to_the_next_leader_and_does_not_keep_its_node_from_closing() {
+    let cluster = Cluster::new(3);
+    let nodes = three_nodes(&cluster);
+    let [first, _others @ ..] = nodes.each_ref().map(register);
+    lead(&nodes, 0);
+
+    let gate = Gate::new();
+    let hang = Op::WaitOnce(gate.path());
+    let (reply, put) = block_on(zip(first.execute_async(&hang), nodes[0].put_async("key", "")));
+    assert_eq!(reply.unwrap().0, 1);
+    put.unwrap();
+    assert!(impairment_of_first(&nodes[2]).contains("progress"));
+
+    let [hung, other, _third] = nodes;
+    hung.close().unwrap();
+    drop(gate);
+    assert_eq!(Counter::open(&other).counts.get(0).unwrap(), Some(1));
+}
+
 /// Regression: refusing the leader's own write behind the command deadlocked its proposer.
 #[test]
 #[ignore = "slow"]
-fn a_write_behind_a_stuck_command_is_refused_and_later_ones_succeed() {
-    let cluster = Cluster::new(2);
-    let open =
-        |id| cluster.open_with(id, cluster.options(id).request_timeout(Duration::from_secs(10)));
-    let nodes = [1, 2].map(|id| open(id).unwrap());
-    let counters = nodes.each_ref().map(register);
-    let (leader, _) = leader(&nodes);
+fn a_write_behind_a_slow_command_is_refused_and_later_ones_succeed() {
+    let cluster = Cluster::unfounded(2);
+    let options =
+        |id| cluster.options(id).witness(id == 2).request_timeout(Duration::from_secs(10));
+    let open = |id| cluster.open_with(id, options(id)).unwrap();
+    let (leader, witness) = std::thread::scope(|scope| {
+        let witness = scope.spawn(|| open(2));
+        (open(1), witness.join().unwrap())
+    });
+    let counters = [&leader, &witness].map(|db| db.register(Counter::open(&leader)).unwrap());
 
+    // No other node has data, so the leader keeps waiting for the command.
     let gate = Gate::new();
     let wait = Op::Wait(gate.path());
-    let mut stuck = Box::pin(counters[1 - leader].execute_async(&wait));
-    assert!(block_on(poll_once(&mut stuck)).is_none());
+    let mut slow = Box::pin(counters[1].execute_async(&wait));
+    assert!(block_on(poll_once(&mut slow)).is_none());
     gate.wait_for_command();
-    assert!(matches!(nodes[leader].put("key", ""), Err(Error::Unavailable(_))));
+    assert!(matches!(leader.put("key", ""), Err(Error::Unavailable(_))));
 
     gate.open();
-    assert_eq!(block_on(stuck).unwrap().0, 1);
-    nodes[leader].put("key", "").unwrap();
+    assert_eq!(block_on(slow).unwrap().0, 1);
+    leader.put("key", "").unwrap();
 }

@@ -373,6 +373,8 @@ pub(super) struct RunningRound {
     pub(super) serial: u64,
     /// Its start on the steady clock.
     pub(super) since_us: u64,
+    /// Whether it has made no progress for so long that it may be hung.
+    pub(super) is_suspect: bool,
     pub(super) is_abandoned: bool,
 }
 
@@ -658,13 +660,25 @@ impl Execution {
         self.health.as_ref()
     }
 
-    /// Whether a round occupies the executor, even an abandoned one.
+    /// Whether a round occupies the executor.
     pub fn is_running(&self) -> bool {
         self.running().is_some()
     }
 
+    /// Whether that round has stalled, and may never end.
+    pub fn is_stalled(&self) -> bool {
+        self.running().is_some_and(|round| round.is_abandoned)
+    }
+
     pub(super) fn running(&self) -> Option<RunningRound> {
         lock(&self.pipeline).running
+    }
+
+    /// Notes that the round `serial` may be hung, if it is still running.
+    pub(super) fn suspect(&self, serial: u64) {
+        if let Some(round) = &mut lock(&self.pipeline).running {
+            round.is_suspect |= round.serial == serial;
+        }
     }
 
     /// Gives up the round `serial` and the queued proposals. Returns false if that round has ended.
@@ -739,14 +753,20 @@ impl Execution {
             held.outcome.get_or_insert(Err(Failure::Refused(reason.clone())));
         }
         let running_waiter = pipeline.running_waiter.take();
+        let is_suspect = pipeline.running.is_some_and(|round| round.is_suspect);
         let queue = std::mem::take(&mut pipeline.queue);
         let released = pipeline.release();
         let can_free_memory = pipeline.can_free_memory();
         drop(pipeline);
 
-        // The running round will be dropped, so its proposer need not wait until it ends.
+        // The running round will be dropped, so its proposer need not wait until it ends. If it
+        // seems to hang, the proposer must know, or it could go on to hang every node.
         if let Some(waiter) = running_waiter {
-            waiter.fail(Failure::Refused(reason.clone()));
+            waiter.fail(Failure::Refused(if is_suspect {
+                Refusal::Stalled
+            } else {
+                reason.clone()
+            }));
         }
         refuse(queue, reason);
         complete(released);
@@ -1046,8 +1066,12 @@ impl Execution {
 
         pipeline.last_serial += 1;
         let serial = pipeline.last_serial;
-        pipeline.running =
-            Some(RunningRound { serial, since_us: now.steady_us, is_abandoned: false });
+        pipeline.running = Some(RunningRound {
+            serial,
+            since_us: now.steady_us,
+            is_suspect: false,
+            is_abandoned: false,
+        });
         if let Some(open) = pipeline.open.take() {
             return Some((Round { serial, ..open }, term));
         }

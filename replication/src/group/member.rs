@@ -928,6 +928,9 @@ impl GroupMember {
         if is_abandoned_now {
             self.triggered_term = None;
         }
+        if let Some(round) = round.filter(|_| takeover.is_suspect(now_us)) {
+            execution.suspect(round.serial);
+        }
 
         let is_stalled = is_abandoned_now || round.is_some_and(|round| round.is_abandoned);
         if takeover.tick(is_stalled, now_us)
@@ -1059,6 +1062,13 @@ impl GroupMember {
 
         if let Some(takeover) = &self.takeover {
             self.reconciler.set_impaired(takeover.impaired_peers());
+
+            // A transfer would discard a slow command, which could then never complete.
+            let is_busy = self
+                .shared
+                .execution()
+                .is_some_and(|execution| execution.check_busy(self.now.steady_us));
+            self.reconciler.set_busy(is_busy && !canary!("group/slow-command-interrupted"));
         }
         let changes = &mut effects.map_changes;
         let events = match self.reconciler.review(&mut self.replica, map, &self.suspected, changes)
@@ -1202,9 +1212,9 @@ impl GroupMember {
             PeerMessage::Busy => self.note_busy(),
             PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
             PeerMessage::Congested => {}
-            PeerMessage::Impaired { impairment, reason } => {
+            PeerMessage::Impaired { impairment, version, reason } => {
                 if let Some(takeover) = &self.takeover {
-                    takeover.receive(from, impairment, reason, self.now.steady_us);
+                    takeover.receive(from, (impairment, version), reason, self.now.steady_us);
                 }
             }
             PeerMessage::Broadcast { .. } | PeerMessage::BroadcastCount { .. } => {

@@ -95,6 +95,8 @@ pub enum PeerMessage {
     Impaired {
         /// How severe that is.
         impairment: Impairment,
+        /// The version of the sender's program.
+        version: u32,
         /// A description for the status, of up to 512 bytes.
         reason: String,
     },
@@ -248,9 +250,10 @@ impl PeerMessage {
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
             Self::Congested => begin(CONGESTED, &[]),
-            Self::Impaired { impairment, reason } => {
+            Self::Impaired { impairment, version, reason } => {
                 begin(IMPAIRED, &[]);
                 out.push(*impairment as u8);
+                version.put(&mut out);
                 put_slice(&mut out, reason.as_bytes());
             }
             Self::Backlog(Backlog { rate, has_waiting_writers }) => {
@@ -430,12 +433,14 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         TIME => PeerMessage::Time(input.take()?),
         BUSY => PeerMessage::Busy,
         CONGESTED => PeerMessage::Congested,
-        IMPAIRED => match (Impairment::from_code(input.take()?), take_reason(input)?) {
-            (Some(impairment), reason) if reason.len() <= REASON_LEN_MAX => {
-                PeerMessage::Impaired { impairment, reason }
+        IMPAIRED => {
+            match (Impairment::from_code(input.take()?), input.take()?, take_reason(input)?) {
+                (Some(impairment), version, reason) if reason.len() <= REASON_LEN_MAX => {
+                    PeerMessage::Impaired { impairment, version, reason }
+                }
+                _ => return Err(input.invalid("invalid impairment")),
             }
-            _ => return Err(input.invalid("invalid impairment")),
-        },
+        }
         BACKLOG => PeerMessage::Backlog(Backlog {
             rate: Some(input.take()?).filter(|rate| *rate != u64::MAX),
             has_waiting_writers: input.take()?,
@@ -479,7 +484,11 @@ mod tests {
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
             PeerMessage::Congested,
-            PeerMessage::Impaired { impairment: Impairment::NoMachine, reason: "none".into() },
+            PeerMessage::Impaired {
+                impairment: Impairment::NoMachine,
+                version: 6,
+                reason: "none".into(),
+            },
             PeerMessage::Backlog(Backlog { rate: Some(1 << 24), has_waiting_writers: false }),
             PeerMessage::Backlog(Backlog { rate: None, has_waiting_writers: true }),
             PeerMessage::WriteRate(1 << 23),

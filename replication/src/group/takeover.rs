@@ -9,11 +9,11 @@
 //!    watches the progress of each round, and reports a *stall* itself.
 //! 2. The member abandons a stalled round, and logs other requests without the executor.
 //! 3. An impaired node tells all members so, for as long as the impairment lasts.
-//! 4. An impaired leader transfers its leadership to a voter that is less impaired. It refuses
-//!    commands meanwhile, and their proposers send them to the next leader.
+//! 4. An impaired leader transfers its leadership to a voter that is less impaired, or as much but
+//!    with a newer program. It refuses commands meanwhile, and their proposers try the next leader.
 //! 5. If there is no such voter, it stays, and the commands that it cannot run fail.
 //!
-//! Each transfer in step 4 goes to a less impaired node, and no other rule returns the leadership
+//! Each transfer in step 4 goes to a strictly better node, and no other rule returns the leadership
 //! to a preferred leader that is impaired. The leadership therefore does not go round in circles.
 //!
 //! # Slow commands
@@ -24,13 +24,14 @@
 //! ```text
 //! stall limit = 60 s                                       for a repeated command,
 //!                                                          or if no node could take over
-//!             = 2 * longest earlier pause, from 5 to 60 s  otherwise
+//!             = 2 * longest recent pause, from 5 to 60 s   otherwise
 //! ```
 //!
 //! For example, a command that computes for 8 s stalls the first leader after 5 s. It is repeated on
 //! the second one, and completes there. Both have then seen a pause of 8 s and wait 16 s, so the next
 //! such command causes no transfer.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -49,6 +50,12 @@ const STALL_US_MAX: u64 = 60_000_000;
 
 /// A round stalls after this many stall limits even if it makes progress, as an endless loop can.
 const RUN_STALLS_MAX: u64 = 12;
+
+/// A pause of a command raises the stall limit for this long.
+const PAUSE_MEMORY_US: u64 = 3_600_000_000;
+
+/// If two ticks are further apart than this, the whole process has stood still.
+const TICK_GAP_US_MAX: u64 = 1_000_000;
 
 /// A reported impairment is forgotten after this time, because its cause may have gone. If it has
 /// not, the next command finds it again.
@@ -86,6 +93,10 @@ impl Impairment {
     }
 }
 
+/// Orders nodes from the best to the worst leader: by their impairment, and then by the version of
+/// their program.
+type Rank = Option<(Impairment, Reverse<u32>)>;
+
 /// The state that an executor shares with its member, which decides whether another node takes over.
 #[derive(Debug, Default)]
 pub struct ExecutorHealth {
@@ -99,6 +110,8 @@ struct Records {
     /// The most severe impairment that the executor has reported.
     reported: Option<Record>,
     is_stalled: bool,
+    /// The version of this node's program.
+    version: u32,
     /// Whether this node leads, and has found nobody to take over for its present impairment.
     has_no_successor: bool,
     peers: BTreeMap<NodeId, Record>,
@@ -107,6 +120,7 @@ struct Records {
 #[derive(Clone, Debug)]
 struct Record {
     impairment: Impairment,
+    version: u32,
     reason: String,
     /// When it is forgotten. The executor has no clock, so the next tick sets this for its reports.
     until_us: Option<u64>,
@@ -120,8 +134,9 @@ impl Records {
         self.reported.as_ref().map(|record| (record.impairment, record.reason.as_str()))
     }
 
-    fn of_peer(&self, node: NodeId) -> Option<Impairment> {
-        self.peers.get(&node).map(|record| record.impairment)
+    fn rank_of(&self, peer: ReplicaId) -> Rank {
+        let record = self.peers.get(&NodeId::hosting(peer))?;
+        Some(rank(record.impairment, record.version))
     }
 
     fn expire(&mut self, now_us: u64) {
@@ -129,6 +144,11 @@ impl Records {
             .take_if(|record| *record.until_us.get_or_insert(now_us + IMPAIRMENT_US) <= now_us);
         self.peers.retain(|_, record| record.until_us > Some(now_us));
     }
+}
+
+fn rank(impairment: Impairment, version: u32) -> (Impairment, Reverse<u32>) {
+    // A newer program helps only against being outdated.
+    (impairment, Reverse(if impairment == Impairment::Outdated { version } else { 0 }))
 }
 
 impl ExecutorHealth {
@@ -158,14 +178,18 @@ impl ExecutorHealth {
             let end =
                 (0..=REASON_LEN_MAX.min(reason.len())).rfind(|at| reason.is_char_boundary(*at));
             let reason = reason[..end.unwrap_or(0)].to_owned();
-            records.reported = Some(Record { impairment, reason, until_us: None });
+            let version = records.version;
+            records.reported = Some(Record { impairment, version, reason, until_us: None });
         }
         !records.has_no_successor
     }
 
     /// Forgets the reported impairment, because the program has provided new code for commands.
-    pub fn reset(&self) {
-        lock(&self.records).reported = None;
+    /// A higher `version` can run more of them.
+    pub fn reset(&self, version: u32) {
+        let mut records = lock(&self.records);
+        records.reported = None;
+        records.version = version;
     }
 
     /// Returns the nodes that are known to be impaired, each with the reason. `own` is this node.
@@ -183,8 +207,10 @@ pub(super) struct Takeover {
     election_us: u64,
     /// The last sign of progress of the running round.
     last_progress: Option<Progress>,
-    /// The longest time without progress that has ended, up to [`STALL_US_MAX`].
+    last_tick_us: u64,
+    /// The longest recent time without progress, up to [`STALL_US_MAX`], and when that has ended.
     longest_pause_us: u64,
+    longest_pause_at_us: u64,
     announced: Option<(Impairment, u64)>,
     /// When this node became the leader, while it leads.
     leads_since_us: Option<u64>,
@@ -209,7 +235,9 @@ impl Takeover {
             health,
             election_us,
             last_progress: None,
+            last_tick_us: 0,
             longest_pause_us: 0,
+            longest_pause_at_us: 0,
             announced: None,
             leads_since_us: None,
             transfer: None,
@@ -225,18 +253,26 @@ impl Takeover {
     pub(super) fn role_changed(&mut self, role: Role, now_us: u64) {
         self.leads_since_us = (role == Role::Leader).then_some(now_us);
         self.transfer = None;
-        lock(&self.health.records).has_no_successor = false;
+
+        let mut records = lock(&self.health.records);
+        records.has_no_successor = false;
+
+        // A command can arrive before the next tick. It would make all later writes of the term queue
+        // for an executor that is hung.
+        let must_refuse = records.is_stalled && !canary!("group/hung-executor-triggered");
+        self.refusal = must_refuse.then_some(Refusal::NoLeader);
     }
 
     /// Takes a peer's announcement.
     pub(super) fn receive(
         &self,
         from: NodeId,
-        impairment: Impairment,
+        (impairment, version): (Impairment, u32),
         reason: String,
         now_us: u64,
     ) {
-        let record = Record { impairment, reason, until_us: Some(now_us + ANNOUNCEMENT_US) };
+        let record =
+            Record { impairment, version, reason, until_us: Some(now_us + ANNOUNCEMENT_US) };
         lock(&self.health.records).peers.insert(from, record);
     }
 
@@ -266,22 +302,12 @@ impl Takeover {
         now_us: u64,
         has_successor: impl FnOnce(&Self) -> bool,
     ) -> bool {
-        let count = self.health.progress.load(Ordering::Relaxed);
-        let serial = round.map(|round| round.serial);
-        let has_moved = |last: &mut Progress| (Some(last.serial), last.count) != (serial, count);
-        if let Some(last) = self.last_progress.take_if(has_moved) {
-            // A longer pause was a hang that has ended by chance, and says nothing about commands.
-            let pause_us = now_us.saturating_sub(last.at_us);
-            if pause_us <= STALL_US_MAX && !canary!("group/slow-commands-not-learned") {
-                self.longest_pause_us = self.longest_pause_us.max(pause_us);
-            }
-        }
+        self.follow_progress(round.map(|round| round.serial), now_us);
+        let Some(RunningRound { since_us, is_abandoned, .. }) = round else { return false };
 
-        let Some(RunningRound { serial, since_us, is_abandoned }) = round else { return false };
-        let last = *self.last_progress.get_or_insert(Progress { serial, count, at_us: now_us });
-        let exceeds = |limit_us: u64| {
-            now_us >= last.at_us + limit_us || now_us >= since_us + RUN_STALLS_MAX * limit_us
-        };
+        let pause_us = self.pause_us(now_us);
+        let exceeds =
+            |limit_us: u64| pause_us >= limit_us || now_us >= since_us + RUN_STALLS_MAX * limit_us;
         if is_abandoned || !exceeds((2 * self.longest_pause_us).clamp(STALL_US_MIN, STALL_US_MAX)) {
             return false;
         }
@@ -289,6 +315,43 @@ impl Takeover {
         let is_repetition = self.health.is_repetition.load(Ordering::Relaxed)
             && !canary!("group/repeated-command-hurried");
         exceeds(STALL_US_MAX) || !is_repetition && has_successor(self)
+    }
+
+    /// Returns whether the running round may be hung, even if it has not reached its limit.
+    pub(super) fn is_suspect(&self, now_us: u64) -> bool {
+        self.pause_us(now_us) >= STALL_US_MIN
+    }
+
+    /// Returns for how long the running round has made no progress.
+    fn pause_us(&self, now_us: u64) -> u64 {
+        self.last_progress.map_or(0, |last| now_us.saturating_sub(last.at_us))
+    }
+
+    /// Notes whether the round `serial` has made progress, and learns from the pauses that end.
+    fn follow_progress(&mut self, serial: Option<u64>, now_us: u64) {
+        // A command is not to blame for the time in which its virtual machine was paused.
+        let gap_us = now_us.saturating_sub(std::mem::replace(&mut self.last_tick_us, now_us));
+        if let Some(last) = self.last_progress.as_mut().filter(|_| gap_us > TICK_GAP_US_MAX) {
+            last.at_us += gap_us;
+        }
+        if now_us >= self.longest_pause_at_us + PAUSE_MEMORY_US {
+            self.longest_pause_us = 0;
+        }
+
+        let count = self.health.progress.load(Ordering::Relaxed);
+        if self.last_progress.is_some_and(|last| (Some(last.serial), last.count) == (serial, count))
+        {
+            return;
+        }
+
+        // A pause beyond the highest limit was a hang that has ended by chance.
+        let pause_us = self.pause_us(now_us);
+        let is_longest = (self.longest_pause_us..=STALL_US_MAX).contains(&pause_us);
+        if is_longest && !canary!("group/slow-commands-not-learned") {
+            self.longest_pause_us = pause_us;
+            self.longest_pause_at_us = now_us;
+        }
+        self.last_progress = serial.map(|serial| Progress { serial, count, at_us: now_us });
     }
 
     /// Returns whether a node could take over if the executor of this one stalled. A node that no
@@ -333,7 +396,7 @@ impl Takeover {
         let (impairment, reason) = records.own()?;
 
         // The announcement precedes the transfer, so that the successor does not hand back.
-        self.announce(impairment, reason, status, now_us, effects);
+        self.announce((impairment, records.version), reason, status, now_us, effects);
         let leads_since_us = self.leads_since_us?;
 
         let has_failed = |(_, since_us): &mut (ReplicaId, u64)| {
@@ -348,10 +411,7 @@ impl Takeover {
         let best = self
             .candidates(&records, impairment, status, is_wanted)
             .filter(|peer| peer.is_active || is_new)
-            .max_by_key(|peer| {
-                let impairment = records.of_peer(NodeId::hosting(peer.id));
-                (peer.is_active, std::cmp::Reverse(impairment), peer.matched)
-            });
+            .max_by_key(|peer| (peer.is_active, Reverse(records.rank_of(peer.id)), peer.matched));
 
         records.has_no_successor = best.is_none();
         self.refusal = match best {
@@ -382,7 +442,7 @@ impl Takeover {
                     || self.passed_over.contains_key(&peer.id))
         };
         let is_better = move |peer: &PeerStatus| {
-            records.of_peer(NodeId::hosting(peer.id)) < Some(impairment)
+            records.rank_of(peer.id) < Some(rank(impairment, records.version))
                 || canary!("group/impaired-node-takes-over")
         };
         status.peers.iter().filter(move |peer| may_lead(peer) && is_better(peer))
@@ -390,7 +450,7 @@ impl Takeover {
 
     fn announce(
         &mut self,
-        impairment: Impairment,
+        (impairment, version): (Impairment, u32),
         reason: &str,
         status: &Status,
         now_us: u64,
@@ -406,7 +466,7 @@ impl Takeover {
 
         let members = status.membership.members.iter().map(|member| NodeId::hosting(member.id));
         for node in members.filter(|node| *node != NodeId::hosting(status.id)) {
-            let message = PeerMessage::Impaired { impairment, reason: reason.to_owned() };
+            let message = PeerMessage::Impaired { impairment, version, reason: reason.to_owned() };
             effects.messages.push((node, message));
         }
     }

@@ -175,8 +175,10 @@ impl MachineSlot {
         Ok(())
     }
 
-    pub(crate) fn is_registered(&self) -> bool {
-        lock(&self.apply).is_some()
+    /// Calls `act` if there is no machine, and lets none be registered meanwhile.
+    pub(crate) fn if_vacant<T>(&self, act: impl FnOnce() -> T) -> Option<T> {
+        let slot = lock(&self.apply);
+        slot.is_none().then(act)
     }
 
     /// Returns the bound that keeps the time of commands from running backwards.

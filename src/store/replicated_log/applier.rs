@@ -50,6 +50,9 @@ use crate::store::mutation::{INTERNAL_KEYSPACE, lock};
 const STATE_MAGIC: [u8; 4] = *b"SLE2";
 const STATE_MAGIC_V1: [u8; 4] = *b"SLE1";
 
+/// The time of commands in a log that so far has only the entries of earlier versions.
+const UNTIMED: u64 = 0;
+
 /// A longer reply to a command counts as data, which a full disk refuses.
 const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
 
@@ -125,6 +128,10 @@ pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request)
 pub(crate) struct RequestApplier {
     state: Arc<ApplierState>,
     /// The latest time in the entry of a command, in milliseconds since the Unix epoch.
+    ///
+    /// It decides transactions, so it must be equal on all replicas, including those that have
+    /// applied some entries with a program that lacked it. It is therefore [`UNTIMED`] until the first
+    /// `OPEN_SESSION`, which no such program has applied.
     command_time_ms: u64,
 }
 
@@ -137,7 +144,7 @@ impl RequestApplier {
             machine: Arc::default(),
             health: Arc::default(),
         };
-        Self { state: Arc::new(state), command_time_ms: 0 }
+        Self { state: Arc::new(state), command_time_ms: UNTIMED }
     }
 
     pub(crate) fn shared(&self) -> Arc<ApplierState> {
@@ -145,9 +152,9 @@ impl RequestApplier {
     }
 
     /// Keeps the store's clock from going below a time that a command has seen on any leader.
-    fn note_command_time(&mut self, time_ms: u64) {
-        if time_ms > self.command_time_ms && !canary!("library/clock-follows-new-leader") {
-            self.command_time_ms = time_ms;
+    fn set_command_time(&mut self, time_ms: u64) {
+        self.command_time_ms = time_ms;
+        if !canary!("library/clock-follows-new-leader") {
             self.state.machine.time_floor().raise(time_ms);
         }
     }
@@ -155,8 +162,13 @@ impl RequestApplier {
     /// Handles one attempt of a request, and returns the encoded reply.
     fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
         let (request, owner, body) = decode_request(entry.command)?;
-        if matches!(body, Body::Result { .. }) {
-            self.note_command_time(entry.header.time_ms);
+
+        // A new leader's clock may be behind. A key that a command has found expired must not come
+        // back to life for a transaction that is logged later.
+        let time_ms = entry.header.time_ms.max(self.command_time_ms);
+        let is_later = self.command_time_ms != UNTIMED && time_ms > self.command_time_ms;
+        if is_later && matches!(body, Body::Result { .. }) {
+            self.set_command_time(time_ms);
         }
 
         let reply = |outcome, detail| Reply { outcome, index: entry.index, detail }.encode();
@@ -193,7 +205,7 @@ impl RequestApplier {
             return skip(changes, reply);
         }
 
-        let (outcome, detail) = self.execute(body, entry.header.time_ms, changes)?;
+        let (outcome, detail) = self.execute(body, time_ms, changes)?;
         let reply = reply(outcome, detail);
 
         // The reply is stored atomically with the writes, so no crash or snapshot can separate
@@ -323,6 +335,7 @@ impl group::Application for RequestApplier {
                 lock(&self.state.replies).open_session(entry.index, changes)
             }
             OPEN_SESSION if is_own_log() => {
+                self.command_time_ms = self.command_time_ms.max(UNTIMED + 1);
                 upkeep::open_session(&mut lock(&self.state.replies), entry, changes)
             }
             UPKEEP if is_own_log() => {
@@ -354,8 +367,8 @@ impl group::Application for RequestApplier {
 
         let mut input = Input(state);
         match input.array() {
-            Ok(STATE_MAGIC) => self.note_command_time(input.u64()?),
-            Ok(STATE_MAGIC_V1) => {}
+            Ok(STATE_MAGIC) => self.set_command_time(input.u64()?),
+            Ok(STATE_MAGIC_V1) => self.command_time_ms = UNTIMED,
             _ => return Err(malformed("another program or version wrote this directory".into())),
         }
         lock(&self.state.replies).restore(input.0).map(drop)
@@ -363,14 +376,14 @@ impl group::Application for RequestApplier {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use strandline_disk::SimulatedDisk;
     use strandline_engine::{Durability, EngineOptions, EntryHeader, Index};
     use strandline_replication::group::{
         Completion, GroupMachine, LogId, NodeId, Shared, Tag, Waiter,
     };
 
-    use super::super::format::request_prefix;
+    use super::super::format::{opening_entry, request_prefix};
     use super::super::proof::{limit, prove};
     use super::super::session::{Session, Setback};
     use super::*;
@@ -382,30 +395,37 @@ mod tests {
     const NOW_MS: u64 = 1000;
 
     /// One replica's log and applier, without the replication around them.
-    struct Log {
-        db: engine::Engine,
+    pub(in super::super) struct Log {
+        pub db: engine::Engine,
+        pub applier: Arc<ApplierState>,
         shared: Arc<Shared>,
     }
 
     impl Log {
-        fn open(disk: &Arc<SimulatedDisk>) -> Self {
+        pub(in super::super) fn open(disk: &Arc<SimulatedDisk>) -> Self {
             let shared = Arc::<Shared>::default();
-            let machine = GroupMachine::new(Box::new(RequestApplier::new()), shared.clone());
+            let machine = RequestApplier::new();
+            let applier = machine.shared();
+            let machine = GroupMachine::new(Box::new(machine), shared.clone());
             let options = EngineOptions { background: false, ..EngineOptions::default() };
             let db =
                 engine::Engine::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
             let db = db.unwrap();
             db.create_keyspace(INTERNAL_KEYSPACE).unwrap();
-            Self { db, shared }
+            Self { db, applier, shared }
+        }
+
+        pub(in super::super) fn propose(&self, entries: &[&[u8]], waiter: Waiter) {
+            let first = LogId { index: Index(self.db.applied().0 + 1), term: 0 };
+            self.shared.register(first, entries.len() as u64, waiter);
+            self.db.wait(self.db.append(entries, Durability::Disk).unwrap()).unwrap();
         }
 
         fn append(&self, entries: &[&[u8]]) -> Completion {
             let sink = Arc::<Mutex<Vec<Completion>>>::default();
             let waiter =
                 Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink: sink.clone() };
-            let first = LogId { index: Index(self.db.applied().0 + 1), term: 0 };
-            self.shared.register(first, entries.len() as u64, waiter);
-            self.db.wait(self.db.append(entries, Durability::Disk).unwrap()).unwrap();
+            self.propose(entries, waiter);
             sink.lock().unwrap().remove(0)
         }
 
@@ -454,7 +474,7 @@ mod tests {
     }
 
     /// Returns the key and the value of each paragraph of the golden file.
-    fn golden() -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn golden(text: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
         let pair = |paragraph: &str| {
             let (mut key, mut value) = (Vec::new(), Vec::new());
             for line in paragraph.lines().skip(1) {
@@ -466,21 +486,23 @@ mod tests {
             }
             (key, value)
         };
-        let text = include_str!("../../../tests/testdata/format/v1/library-state.txt");
         text.split("\n\n").skip(1).map(pair).collect()
     }
 
     #[test]
     fn the_saved_state_and_the_internal_rows_match_the_golden_file() {
         let log = Log::open(&SimulatedDisk::new(1));
-        let session = log.session();
+        let mut opening = opening_entry(NodeId(9), 7);
+        EntryHeader::stamp_time(&mut opening, 600).unwrap();
+        let session = log.append(&[&opening]).last.index.0;
         let proof = log.prove(Bounds::default());
         log.put((session, 1), b"", "");
         assert_eq!(log.put((session, 2), &proof, "").outcome, Outcome::Conflict);
-        log.put((session, 3), b"", "");
+        log.send((session, 3), &Body::Result { outcome: Outcome::Done, detail: b"", batch: b"" });
         log.db.flush().unwrap();
 
-        let mut golden = golden();
+        let mut golden =
+            golden(include_str!("../../../tests/testdata/format/v2/library-state.txt"));
         let (_, state) = golden.remove(0);
         assert_eq!(log.db.machine_state()[..], [&b"SLG3"[..], &state].concat());
         let view = log.db.view();
@@ -490,6 +512,18 @@ mod tests {
         let mut restored = RequestApplier::new();
         group::Application::restore(&mut restored, &state).unwrap();
         assert_eq!(group::Application::state(&restored), state);
+    }
+
+    #[test]
+    fn a_saved_state_of_version_1_is_read() {
+        let (_, old) =
+            golden(include_str!("../../../tests/testdata/format/v1/library-state.txt")).remove(0);
+        let mut restored = RequestApplier::new();
+        group::Application::restore(&mut restored, &old).unwrap();
+        assert_eq!(
+            group::Application::state(&restored),
+            [&b"SLE2"[..], &[0; 8], &old[4..]].concat()
+        );
     }
 
     #[test]
@@ -600,6 +634,28 @@ mod tests {
             let session = log.session();
             let proof = limit(log.prove(Bounds::default()), Deadline(deadline));
             assert_eq!(log.put((session, 1), &proof, "").outcome, expected);
+        }
+    }
+
+    /// The transaction's entry has the earlier time of a new leader. A log of an earlier version is
+    /// replayed by that version's rule.
+    #[test]
+    fn a_deadline_has_passed_once_a_command_has_seen_a_later_time() {
+        for (is_timed, expected) in [(true, Outcome::Conflict), (false, Outcome::Done)] {
+            let log = Log::open(&SimulatedDisk::new(1));
+            let session = log.session();
+            if is_timed {
+                log.append(&[&opening_entry(NodeId(1), 7)]);
+            }
+
+            let header = EntryHeader { time_ms: NOW_MS + 5, ..EntryHeader::of_kind(REQUEST) };
+            let mut command = request_prefix(header, Request { session, number: 1 }, 7);
+            Body::Result { outcome: Outcome::Done, detail: b"", batch: b"" }
+                .encode_into(&mut command);
+            log.append(&[&command]);
+
+            let proof = limit(log.prove(Bounds::default()), Deadline(NOW_MS + 1));
+            assert_eq!(log.put((session, 2), &proof, "").outcome, expected);
         }
     }
 

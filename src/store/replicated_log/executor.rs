@@ -182,12 +182,10 @@ impl CommandExecutor {
             progress: Some(Arc::clone(health.progress())),
         };
         let Some(run) = machine.run(command, context) else {
-            let has_successor = health.report(Impairment::NoMachine, "no machine is registered");
-
-            // A machine may have been registered just now, after which this report would stay.
-            if machine.is_registered() {
-                health.reset();
-            }
+            // A store that is closing has a machine, and hands over anyway. The report is made under
+            // the slot's lock, so that it cannot follow the reset of a new registration.
+            let report = || health.report(Impairment::NoMachine, "no machine is registered");
+            let has_successor = machine.if_vacant(report).unwrap_or(false);
             return log(if has_successor { Outcome::Early } else { Outcome::NoMachine }, &[], &[]);
         };
         round.time_ms += run.took_ms;

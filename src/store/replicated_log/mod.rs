@@ -26,6 +26,8 @@ pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
 pub(crate) mod session;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 
 use std::sync::{Arc, Mutex};

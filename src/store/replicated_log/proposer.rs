@@ -48,7 +48,7 @@ use super::upkeep::Schedule;
 use crate::keys::layout::Layout;
 use crate::store::mutation::waiting::{self, block_on};
 use crate::store::mutation::{Action, Write, lock};
-use crate::{CommandError, Error, Position, Result};
+use crate::{CommandError, Error, Leadership, Position, Result};
 
 /// An attempt takes further writes only while it stays below this many bytes.
 const ATTEMPT_SIZE: usize = 4 << 20;
@@ -112,6 +112,8 @@ struct State {
     /// The number of jobs at the front that are proposed one at a time. They have failed together,
     /// and this finds out which of them succeed alone.
     singles: usize,
+    /// The leadership that this node knew when an attempt was last lost.
+    last_loss: Option<Leadership>,
     is_stopped: bool,
 }
 
@@ -186,6 +188,7 @@ impl Proposer {
             last_index: Index(0),
             last_reply: waiting::now(),
             singles: 0,
+            last_loss: None,
             is_stopped: false,
         };
         let queue =
@@ -452,6 +455,7 @@ impl Proposer {
             self.host.explain(refusal)
         };
 
+        let leadership = self.host.leadership().ok();
         let mut state = lock(&self.queue.state);
 
         // Only a repetition in the same session can tell whether an uncertain request has taken
@@ -462,7 +466,7 @@ impl Proposer {
             return self.give_up(state, &error);
         }
 
-        state.note_lost_leader();
+        state.note_lost_leader(&setback, leadership);
         state.session.resume();
         if is_lasting && state.singles == 0 && state.jobs.len() > 1 {
             // A full disk still accepts deletions, which must not fail with the other writes.
@@ -506,10 +510,17 @@ impl State {
     }
 
     /// Counts a lost leader against the writes that it had, before they are proposed again.
-    fn note_lost_leader(&mut self) {
+    fn note_lost_leader(&mut self, setback: &Setback, leadership: Option<Leadership>) {
         let lost = self.session.lost();
+        if lost == 0 {
+            return;
+        }
+
+        // A second unknown outcome under the same leader is the fault of the network.
+        let is_same_leader = std::mem::replace(&mut self.last_loss, leadership) == leadership
+            && *setback == Setback::Failed(Failure::Unknown);
         for job in self.jobs.range_mut(..lost) {
-            job.lost_leaders += 1;
+            job.lost_leaders += u32::from(job.lost_leaders == 0 || !is_same_leader);
             if matches!(job.write.action, Action::Command(_)) {
                 self.singles = self.singles.max(lost);
             }

@@ -135,6 +135,7 @@ fn sweep(replies: &mut ReplyCache, entry: &Entry<'_>, changes: &mut Changes<'_>)
         match now_ms.checked_sub(row.u64()?) {
             None => {}
             Some(..SWEEP_INTERVAL_MS) => return Ok(()),
+            Some(_) if canary!("library/idle-session-kept") => {}
             Some(_) => {
                 let idle = replies.sessions_unused_since(last_index).take(SWEPT_SESSIONS_MAX);
                 for session in idle.collect::<Vec<_>>() {

@@ -109,10 +109,12 @@ impl ExecutorThread {
         })?);
 
         let signal = wake.clone();
-        let woken = worker.clone();
+        let woken = Arc::downgrade(&worker);
         execution.set_waker(move || {
             let _ = signal.try_send(());
-            woken.wake();
+            if let Some(worker) = woken.upgrade() {
+                worker.wake();
+            }
         });
         Ok(Self { execution, wake, is_closed, worker })
     }
@@ -125,9 +127,8 @@ impl ExecutorThread {
         let _ = self.wake.try_send(());
 
         // The result of the round is dropped in any case, so a hung one can be left behind. Dropping
-        // the worker would wait for it.
+        // the worker cancels it without waiting.
         if self.execution.health().is_some() && !self.wait_for_round() {
-            std::mem::forget(Arc::clone(&self.worker));
             return Ok(());
         }
 
@@ -136,10 +137,13 @@ impl ExecutorThread {
         self.worker.stop()
     }
 
-    /// Returns false if a round is still running after `CLOSE_WAIT`.
+    /// Returns false if a round has stalled, or is still running after `CLOSE_WAIT`.
     fn wait_for_round(&self) -> bool {
         let deadline = clock::Instant::now() + CLOSE_WAIT;
-        while self.execution.is_running() && clock::Instant::now() < deadline {
+        while self.execution.is_running()
+            && !self.execution.is_stalled()
+            && clock::Instant::now() < deadline
+        {
             thread::sleep(CLOSE_POLL);
         }
         !self.execution.is_running()

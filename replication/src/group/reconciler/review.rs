@@ -63,6 +63,8 @@ pub(in crate::group) struct Reconciler {
     advice: LeaderAdvice,
     /// The nodes that cannot run commands, and would only hand the leadership back.
     impaired: BTreeSet<NodeId>,
+    /// Whether this leader is running a slow command.
+    is_busy: bool,
 }
 
 /// The state that belongs to one term as leader.
@@ -94,11 +96,16 @@ impl Reconciler {
             resigned: None,
             advice: LeaderAdvice::default(),
             impaired: BTreeSet::new(),
+            is_busy: false,
         }
     }
 
     pub(in crate::group) fn group(&self) -> GroupId {
         self.group
+    }
+
+    pub(in crate::group) fn set_busy(&mut self, is_busy: bool) {
+        self.is_busy = is_busy;
     }
 
     pub(in crate::group) fn set_impaired(&mut self, nodes: BTreeSet<NodeId>) {
@@ -348,7 +355,7 @@ impl Reconciler {
         let timeouts = if is_new { *early_transfers } else { PREFERENCE_TIMEOUTS << *transfers };
         let is_due =
             self.ticks - *since >= timeouts * self.election_ticks && self.manual_transfer.is_none();
-        if !is_due || !is_map_current {
+        if !is_due || !is_map_current || self.is_busy {
             return None;
         }
 

@@ -14,8 +14,8 @@ use strandline_engine::{Changes, ENTRY_HEADER_LEN, Engine, Entry, Result, View};
 use strandline_replication::Body;
 use strandline_replication::cluster::{MapChange, Mode};
 use strandline_replication::group::{
-    Application, Executor, ExecutorHealth, Failure, Impairment, Input, NodeId, Now, PeerMessage,
-    Progress, Refusal, ReplyBuffer, Round, Work,
+    AdminCommand, Application, Executor, ExecutorHealth, Failure, Impairment, Input, NodeId, Now,
+    PeerMessage, Progress, Refusal, ReplyBuffer, Round, Work,
 };
 
 use super::command;
@@ -232,15 +232,42 @@ pub fn run_slow_commands() {
     assert_eq!(cluster.send(2, "!slow"), None);
     assert_eq!(cluster.outcome(6 * SECOND), refused(Refusal::Stalled));
 
-    // Node 1 stays blocked, so that it does not get the leadership back as the preferred leader.
-    let term = cluster.term();
-    for key in ["!slow again", "!slow too"] {
-        assert_eq!(cluster.send(2, key), None);
-        assert_eq!(cluster.outcome(8 * SECOND), None, "{key}");
-        cluster.resume(cluster.leader());
-        assert_eq!(cluster.outcome(10), done(key));
-    }
-    assert_eq!(cluster.term(), term);
+    // The preferred leader becomes available while its successor runs the command again.
+    let successor = cluster.leader();
+    assert_eq!(cluster.send(2, "!slow again"), None);
+    assert_eq!(cluster.outcome(2 * SECOND), None);
+    cluster.resume(1);
+    assert_eq!(cluster.outcome(6 * SECOND), None);
+    cluster.resume(successor);
+    assert_eq!(cluster.outcome(10), done("!slow again"));
+
+    cluster.groups.until("node 1 leads again", |groups| groups.leader() == Some(1));
+    cluster.outcome(SECOND);
+    assert_eq!(cluster.send(2, "!slow too"), None);
+    assert_eq!(cluster.outcome(8 * SECOND), None);
+    cluster.resume(1);
+    assert_eq!(cluster.outcome(10), done("!slow too"));
+}
+
+/// A command hangs both nodes, and the first is then elected again.
+pub fn elect_a_hung_node() {
+    let mut cluster = Cluster::start(2);
+    assert_eq!(cluster.send(2, "!slow"), None);
+    assert_eq!(cluster.outcome(6 * SECOND), refused(Refusal::Stalled));
+    assert_eq!(cluster.send(2, "!slow again"), None);
+    assert_eq!(cluster.outcome(6 * SECOND), None);
+
+    // The second leader has not reached its limit, but its command counts as stalled. The next
+    // command reaches the new leader before its first tick.
+    let command = AdminCommand::Transfer(NodeId(1));
+    cluster.groups.step(2, Input::Admin { token: 1, command });
+    cluster.groups.deliver_all();
+    assert_eq!((cluster.leader(), cluster.outcome(0)), (1, refused(Refusal::Stalled)));
+    cluster.groups.propose(1, &[b"!next"]);
+    assert_eq!(cluster.outcome(0), refused(Refusal::NoLeader));
+
+    cluster.outcome(SECOND);
+    assert_eq!(cluster.send(1, "plain"), done("plain"));
 }
 
 pub fn loop_for_ever() {
@@ -253,15 +280,16 @@ pub fn loop_for_ever() {
     }
 }
 
-/// The leadership ends up at the least impaired node, and stays there.
+/// The leadership ends up at the least impaired node with the newest program, and stays there.
 pub fn impair_all_nodes() {
     let mut cluster = Cluster::start(3);
     let term = cluster.term();
     for (id, impairment) in
-        [(1, Impairment::NoMachine), (2, Impairment::NoMachine), (3, Impairment::Outdated)]
+        [(1, Impairment::NoMachine), (2, Impairment::Outdated), (3, Impairment::Outdated)]
     {
         cluster.impair(id, impairment);
     }
+    cluster.programs[&3].health.reset(1);
 
     let replies: Vec<_> = (0..20).map(|_| cluster.send(2, "!new")).collect();
     assert_eq!((&replies[0], &replies[19]), (&done("postponed"), &done("failed")));

@@ -15,6 +15,11 @@ fn a_hung_leader_without_a_successor_still_takes_plain_writes() {
 }
 
 #[test]
+fn a_hung_node_that_is_elected_again_takes_plain_writes() {
+    takeover::elect_a_hung_node();
+}
+
+#[test]
 fn slow_commands_complete_after_one_transfer() {
     takeover::run_slow_commands();
 }
