@@ -188,9 +188,13 @@ impl Db {
         let store = Arc::clone(self.store());
         let writer = self.store().writer()?;
         writer.check_writable()?;
-        writer
-            .machine()
-            .register(Box::new(move |command, context| run(&machine, &store, command, context)))?;
+        writer.machine().register(Box::new(move |command, context| {
+            #[cfg(feature = "simulation")]
+            if store.replica().is_some_and(|replica| replica.host().discards_run()) {
+                run(&machine, &store, command, context.clone());
+            }
+            run(&machine, &store, command, context)
+        }))?;
 
         // This node may have been passed over as the leader for its earlier machine, or for none.
         #[cfg(feature = "replicated")]
@@ -314,6 +318,10 @@ fn run<M: Machine>(
     }
 
     let (result, obstacle) = conclude(tx, reply);
+    #[cfg(feature = "simulation")]
+    if let (Some(replica), Some(Obstacle::Outdated(error))) = (store.replica(), &obstacle) {
+        replica.host().observe_outdated(error);
+    }
     Some(Run { result, obstacle, took_ms: store.now_ms().saturating_sub(began_ms) })
 }
 

@@ -112,8 +112,13 @@ impl Group {
     }
 
     /// Returns a snapshot with every write that was acknowledged more than `max_age` ago. Repeated
-    /// calls normally need no round trip, unlike [`Db::snapshot`].
+    /// calls normally need no round trip, unlike [`Db::snapshot`]. It may lack any later write, even
+    /// one of this `Db`.
     pub fn stale_snapshot(&self, max_age: Duration) -> Result<Snapshot> {
+        if let Some(view) = self.replica()?.host().earlier_view(max_age) {
+            return Ok(Snapshot::new(Arc::clone(&self.0), Ok(view)));
+        }
+
         self.replica()?.catch_up(max_age)?;
         Ok(Snapshot::new(Arc::clone(&self.0), Ok(Arc::new(self.0.engine()?.view()))))
     }

@@ -279,10 +279,12 @@ impl Writer {
     }
 
     fn shared(&self) -> RwLockReadGuard<'_, ()> {
+        waiting::yield_to_holder(&self.order);
         self.order.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn exclusive(&self) -> RwLockWriteGuard<'_, ()> {
+        waiting::yield_to_holder(&self.order);
         self.order.write().unwrap_or_else(PoisonError::into_inner)
     }
 

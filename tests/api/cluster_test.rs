@@ -3,10 +3,16 @@
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
-use std::time::Duration;
+use std::marker::PhantomData;
+use std::panic::{RefUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use strandline::replicated::NodeOptions;
-use strandline::testing::{Client, cluster_test, crash_test};
+use strandline::testing::{Client, ClusterTest, Report, cluster_test, crash_test};
 use strandline::{Db, Error, Keyspace, Machine, Result, Transaction};
 
 /// Gives each order the next number. It stores a random receipt, so it is not deterministic.
@@ -63,7 +69,7 @@ fn an_order_book_keeps_the_orders_of_commands_and_transactions() {
         Ok(())
     };
 
-    let acknowledged = cluster_test(OrderBook::open, place, |db, placed| {
+    let report = cluster_test(OrderBook::open, place, |db, placed| {
         let orders = OrderBook::open(db)?.0;
         let snapshot = db.snapshot();
         for (number, price, receipt) in placed {
@@ -76,7 +82,7 @@ fn an_order_book_keeps_the_orders_of_commands_and_transactions() {
         assert!(feed.next_timeout(Duration::MAX)?.is_some());
         Ok(())
     });
-    assert!(acknowledged > 500, "{acknowledged}");
+    assert!(report.acknowledged > 500, "{report}");
 }
 
 fn test_blocking(client: fn(&Client<OrderBook>) -> Result<()>) {
@@ -111,4 +117,335 @@ fn a_client_that_never_succeeds_fails_the_test_with_its_error() {
 #[should_panic(expected = "has no successful call")]
 fn a_client_that_waits_for_ever_fails_the_test() {
     test_blocking(|client| client.db().leadership().last().unwrap().map(drop));
+}
+
+/// The mistakes of a [`Locks`] service and its clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    None,
+    Retry,
+    StateInMemory,
+    EffectInApply,
+    StaleRead,
+    NoTokenCheck,
+    /// The same, with a deadline that the machine keeps itself.
+    NoTokenCheckOfOwnDeadline,
+    CallersClock,
+    NoTermCheck,
+    SchedulerGivesUp,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Step {
+    Acquire { now: SystemTime },
+    Read,
+    Store { token: u64, value: u64 },
+    Release { token: u64 },
+    Add { id: u64 },
+    Tick { term: u64 },
+}
+
+/// A lease that protects one value, and some unrelated commands. The versions differ only in type.
+struct Locks<const V: u32> {
+    bug: Bug,
+    /// The token and the deadline.
+    lease: Keyspace<u8, (u64, SystemTime)>,
+    numbers: Keyspace<String, u64>,
+    cached_token: AtomicU64,
+    mails: Mails,
+}
+
+/// The effects that `apply` has had outside of the store.
+type Mails = Arc<Mutex<Vec<u64>>>;
+
+const LEASE: Duration = Duration::from_millis(100);
+
+impl<const V: u32> Machine for Locks<V> {
+    const VERSION: u32 = V;
+    type Command = Step;
+    type Reply = Option<u64>;
+    type Error = Error;
+
+    fn apply(&self, tx: &mut Transaction, step: Step) -> Result<Option<u64>> {
+        let number = |tx: &Transaction, name: &str| -> Result<u64> {
+            Ok(tx.get(&self.numbers, name)?.unwrap_or(0))
+        };
+        let stored = tx.get(&self.lease, 0)?;
+        let holder = stored.filter(|(_, end)| *end > tx.now()).map(|(token, _)| token);
+        let checks_token = !matches!(self.bug, Bug::NoTokenCheck | Bug::NoTokenCheckOfOwnDeadline);
+
+        match step {
+            Step::Acquire { now } if holder.is_none() => {
+                let cached = self.cached_token.load(Ordering::Relaxed);
+                let uses_cache = self.bug == Bug::StateInMemory && cached > 0;
+                let token = 1 + if uses_cache { cached } else { number(tx, "token")? };
+                self.cached_token.store(token, Ordering::Relaxed);
+                tx.put(&self.numbers, "token", token)?;
+
+                let start = if self.bug == Bug::CallersClock { now } else { tx.now() };
+                let end = start + LEASE;
+                assert!(end > tx.now(), "a lease has ended before it began");
+                let is_own = self.bug == Bug::NoTokenCheckOfOwnDeadline;
+                let ttl = if is_own { Duration::from_secs(1 << 20) } else { LEASE };
+                tx.put_with_ttl(&self.lease, 0, (token, end), ttl).map(|()| Some(token))
+            }
+            Step::Read => number(tx, "value").map(Some),
+            Step::Store { token, value } if !checks_token || holder == Some(token) => {
+                tx.put(&self.numbers, "value", value).map(|()| Some(value))
+            }
+            Step::Release { token } if holder == Some(token) => {
+                tx.delete(&self.lease, 0).map(|()| Some(0))
+            }
+            Step::Add { id } => {
+                if self.bug == Bug::EffectInApply {
+                    self.mails.lock().unwrap().push(id);
+                }
+                let key = format!("add {id}");
+                tx.put(&self.numbers, &key, number(tx, &key)? + 1).map(|()| Some(0))
+            }
+            Step::Tick { term } if self.bug == Bug::NoTermCheck || tx.term() == Some(term) => {
+                assert!(term >= number(tx, "term")?, "a deposed scheduler has acted");
+                tx.put(&self.numbers, "term", term).map(|()| Some(term))
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Notes {
+    last_id: u64,
+    tokens: BTreeSet<u64>,
+    stored: BTreeSet<u64>,
+}
+
+fn add<const V: u32>(client: &Client<Locks<V>, Notes>, bug: Bug) -> Result<()> {
+    let id = client.notes(|notes| {
+        notes.last_id += 1;
+        notes.last_id
+    });
+    loop {
+        match client.machine().execute(&Step::Add { id }) {
+            Err(Error::Unknown) if bug == Bug::Retry => {}
+            outcome => return outcome.map(drop),
+        }
+    }
+}
+
+fn increment<const V: u32>(client: &Client<Locks<V>, Notes>, bug: Bug) -> Result<()> {
+    let locks = client.machine();
+    let Some(token) = locks.execute(&Step::Acquire { now: client.now() })? else { return Ok(()) };
+    assert!(client.notes(|notes| notes.tokens.insert(token)), "a token was given twice");
+
+    let value = if bug == Bug::StaleRead {
+        let numbers = client.db().typed_keyspace::<String, u64>("numbers")?;
+        let snapshot = client.db().group().unwrap().stale_snapshot(Duration::from_secs(1))?;
+        snapshot.get(&numbers, "value")?
+    } else {
+        locks.execute(&Step::Read)?
+    };
+
+    let value = value.unwrap_or(0) + 1;
+    if locks.execute(&Step::Store { token, value })?.is_some() {
+        assert!(client.notes(|notes| notes.stored.insert(value)), "an update was lost");
+    }
+    locks.execute(&Step::Release { token }).map(drop)
+}
+
+fn schedule<const V: u32>(client: &Client<Locks<V>, Notes>, bug: Bug) -> Result<()> {
+    let mut feed = client.db().leadership();
+    let mut leadership = feed.next().unwrap()?;
+    loop {
+        if leadership.is_leader {
+            let ticked = client.machine().execute(&Step::Tick { term: leadership.term });
+            if bug == Bug::SchedulerGivesUp {
+                ticked?;
+            }
+        }
+        leadership = feed.next_timeout(Duration::from_millis(50))?.unwrap_or(leadership);
+    }
+}
+
+fn opener<const V: u32>(bug: Bug, mails: Mails) -> impl Fn(&Db) -> Result<Locks<V>> {
+    move |db| {
+        Ok(Locks {
+            bug,
+            lease: db.expiring_keyspace("lease")?,
+            numbers: db.typed_keyspace("numbers")?,
+            cached_token: AtomicU64::new(0),
+            mails: Arc::clone(&mails),
+        })
+    }
+}
+
+fn work<const V: u32>(client: &Client<Locks<V>, Notes>, bug: Bug) -> Result<()> {
+    if client.random(2) == 0 { add(client, bug) } else { increment(client, bug) }
+}
+
+fn check_locks(db: &Db, mails: &Mails) -> Result<()> {
+    let mails = std::mem::take(&mut *mails.lock().unwrap());
+    assert_eq!(mails.len(), BTreeSet::from_iter(&mails).len(), "a mail was sent twice");
+
+    for pair in db.typed_keyspace::<String, u64>("numbers")?.iter() {
+        let (key, count) = pair?;
+        assert!(!key.starts_with("add") || count == 1, "an addition was made twice");
+    }
+    Ok(())
+}
+
+fn first_version(bug: Bug, mails: &Mails) -> ClusterTest<Locks<0>, Notes, Error> {
+    ClusterTest::new(opener(bug, Arc::clone(mails)), async move |client| work(client, bug))
+        .task(async move |client| schedule(client, bug))
+}
+
+fn test_locks(bug: Bug) -> Report {
+    let mails = Mails::default();
+    first_version(bug, &mails).run(move |db, _| check_locks(db, &mails))
+}
+
+/// Runs a test twice. It must fail for the `reason`, and with the same history.
+fn assert_found(reason: &str, test: impl Fn() -> Report + RefUnwindSafe) {
+    let fail = || *catch_unwind(&test).expect_err(reason).downcast::<String>().unwrap();
+    let failure = fail();
+    assert!(failure.contains(reason), "{failure}");
+    assert_eq!(fail(), failure);
+}
+
+#[test]
+fn a_retry_after_an_unknown_outcome_is_found() {
+    assert_found("an addition was made twice", || test_locks(Bug::Retry));
+}
+
+#[test]
+fn state_in_memory_is_found() {
+    assert_found("a token was given twice", || test_locks(Bug::StateInMemory));
+}
+
+#[test]
+fn an_effect_outside_of_the_transaction_is_found() {
+    assert_found("a mail was sent twice", || test_locks(Bug::EffectInApply));
+}
+
+#[test]
+fn a_write_that_rests_on_a_stale_read_is_found() {
+    assert_found("an update was lost", || test_locks(Bug::StaleRead));
+}
+
+#[test]
+fn a_missing_check_of_a_token_is_found() {
+    assert_found("an update was lost", || test_locks(Bug::NoTokenCheck));
+}
+
+#[test]
+fn a_missing_check_of_a_token_is_found_if_the_machine_keeps_the_deadline() {
+    assert_found("an update was lost", || test_locks(Bug::NoTokenCheckOfOwnDeadline));
+}
+
+#[test]
+fn a_deadline_by_the_clock_of_the_caller_is_found() {
+    assert_found("a lease has ended before it began", || test_locks(Bug::CallersClock));
+}
+
+#[test]
+fn a_scheduler_without_a_check_of_its_term_is_found() {
+    assert_found("a deposed scheduler has acted", || test_locks(Bug::NoTermCheck));
+}
+
+#[test]
+fn a_scheduler_that_stops_at_a_timeout_is_found() {
+    assert_found("a task has ended with an error", || test_locks(Bug::SchedulerGivesUp));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_correct_lock_service_passes_an_upgrade_and_meets_each_fault_often() {
+    let bug = Bug::None;
+    let mails = Mails::default();
+    let report = first_version(bug, &mails)
+        .upgrade(opener::<1>(bug, Arc::clone(&mails)), async move |client| work(client, bug))
+        .task(async move |client| schedule(client, bug))
+        .run(move |db, _| check_locks(db, &mails));
+
+    let counts = [
+        report.unknown,
+        report.repeated_runs,
+        report.deposed_writes,
+        report.kills,
+        report.power_cuts,
+        report.partitions,
+        report.pauses,
+        report.stalls,
+        report.clock_jumps,
+        report.upgrades,
+        report.downgrades,
+        report.mixed_runs,
+    ];
+    assert!(counts.iter().all(|count| *count >= 20) && report.replacements >= 5, "{report}");
+}
+
+/// Replies with a default `R` to each `C`.
+struct Echo<C, R>(PhantomData<fn(C) -> R>);
+
+impl<C, R> Machine for Echo<C, R>
+where
+    C: Serialize + DeserializeOwned + 'static,
+    R: Serialize + DeserializeOwned + Default + 'static,
+{
+    type Command = C;
+    type Reply = R;
+    type Error = Error;
+
+    fn apply(&self, _: &mut Transaction, _: C) -> Result<R> {
+        Ok(R::default())
+    }
+}
+
+impl<C, R> Echo<C, R> {
+    fn open(_: &Db) -> Result<Self> {
+        Ok(Self(PhantomData))
+    }
+}
+
+async fn send_default<M: Machine<Command: Default>>(client: &Client<M>) -> Result<(), M::Error> {
+    client.machine().execute(&M::Command::default()).map(drop)
+}
+
+#[test]
+fn a_version_that_cannot_decode_older_commands_is_found() {
+    assert_found("although no node has had a newer one", || {
+        let old = ClusterTest::new(Echo::<u64, ()>::open, send_default);
+        old.upgrade(Echo::<String, ()>::open, send_default).run(|_, ()| Ok(()))
+    });
+}
+
+#[test]
+fn a_reply_that_another_version_cannot_decode_is_found() {
+    assert_found("cannot decode the reply", || {
+        let old = ClusterTest::new(Echo::<(), u64>::open, send_default);
+        old.upgrade(Echo::<(), String>::open, send_default).run(|_, ()| Ok(()))
+    });
+}
+
+#[test]
+fn a_version_that_cannot_start_after_a_newer_one_is_found() {
+    let open_old = |db: &Db| match db.get("format")? {
+        None => Echo::<(), ()>::open(db),
+        Some(_) => Err(Error::InvalidArgument("the format is too new".into())),
+    };
+    let open_new = |db: &Db| db.put("format", "2").and_then(|_| Echo::<(), ()>::open(db));
+
+    assert_found("keeps failing without a fault", || {
+        let old = ClusterTest::new(open_old, send_default);
+        old.upgrade(open_new, send_default).run(|_, ()| Ok(()))
+    });
+}
+
+#[test]
+#[should_panic(expected = "contain the real time")]
+fn a_program_that_reads_the_real_clock_is_found() {
+    cluster_test(
+        Echo::<SystemTime, ()>::open,
+        async |client| client.machine().execute(&SystemTime::now()),
+        |_, ()| Ok(()),
+    );
 }

@@ -11,10 +11,12 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use strandline::testing::{self, Program, Speculation};
+use strandline::testing::{self, ClusterTest, Speculation};
 use strandline::{CommandError, Db, Error, Machine, Result, Transaction, Value};
 use strandline_engine::{Batch, KeyspaceId, Read};
 use strandline_simulation::scheduler::{Scheduler, join_all};
+use strandline_simulation::world::RunResult;
+use strandline_simulation::world::swarm::Swarm;
 use strandline_simulation::world::violation::{CheckResult, ensure};
 
 const ACCOUNT_PREFIX: &[u8] = b"account/";
@@ -28,7 +30,7 @@ type Client = testing::Client<Bank>;
 /// The positions of two accounts, and what is added to each.
 type Transfer = [(usize, i64); 2];
 
-pub(crate) struct Bank(Db);
+struct Bank(Db);
 
 impl Machine for Bank {
     type Command = Transfer;
@@ -45,53 +47,50 @@ impl Machine for Bank {
     }
 }
 
-pub(crate) struct Library;
+/// Runs one seed.
+pub(crate) fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
+    ClusterTest::new(open, act).simulate(check, check_replica, swarm, is_traced)
+}
 
-impl Program for Library {
-    type Machine = Bank;
-    type Notes = ();
-    type Error = Error;
+fn open(db: &Db) -> Result<Bank> {
+    // Some nodes are elected before they have a machine.
+    let scheduler = Scheduler::current().expect("the program is simulated");
+    if scheduler.random(4) == 0 {
+        let delay = Duration::from_millis(scheduler.random(600));
+        scheduler.block_on(Duration::MAX, scheduler.sleep(delay));
+    }
+    Ok(Bank(db.clone()))
+}
 
-    fn open(&self, db: &Db) -> Result<Bank> {
-        // Some nodes are elected before they have a machine.
-        let scheduler = Scheduler::current().expect("the program is simulated");
-        if scheduler.random(4) == 0 {
-            let delay = Duration::from_millis(scheduler.random(600));
-            scheduler.block_on(Duration::MAX, scheduler.sleep(delay));
+async fn act(client: &Client) -> Result<()> {
+    let db = client.db();
+    let transfer = choose_transfer(client);
+    let result = match client.random(100) {
+        0..30 => client.machine().execute_async(&transfer).await.map(drop),
+        30..35 => client.machine().execute(&transfer).map(drop),
+        35..42 => {
+            let own = db.clone();
+            db.transact_async(move |tx| make_transfer(&own, tx, transfer)).await.map(drop)
         }
-        Ok(Bank(db.clone()))
-    }
+        42..52 => set_balances(db, transfer).await,
+        52..57 => db.keyspace("scratch").and_then(|scratch| db.drop_keyspace(&scratch)),
+        _ => speculate(client).await,
+    };
+    result.inspect_err(assert_expected)
+}
 
-    async fn act(&self, client: &Client) -> Result<()> {
-        let db = client.db();
-        let transfer = choose_transfer(client);
-        let result = match client.random(100) {
-            0..30 => client.machine().execute_async(&transfer).await.map(drop),
-            30..35 => client.machine().execute(&transfer).map(drop),
-            35..42 => {
-                let own = db.clone();
-                db.transact_async(move |tx| make_transfer(&own, tx, transfer)).await.map(drop)
-            }
-            42..52 => set_balances(db, transfer).await,
-            52..57 => db.keyspace("scratch").and_then(|scratch| db.drop_keyspace(&scratch)),
-            _ => speculate(client).await,
-        };
-        result.inspect_err(assert_expected)
-    }
+fn check(db: &Db, (): &()) -> Result<()> {
+    let balances = db.prefix(ACCOUNT_PREFIX).map(|pair| Ok(balance(Some(pair?.1))));
+    assert_eq!(balances.sum::<Result<i64>>()?, 0);
+    Ok(())
+}
 
-    fn check(&self, db: &Db, (): &()) -> Result<()> {
-        let balances = db.prefix(ACCOUNT_PREFIX).map(|pair| Ok(balance(Some(pair?.1))));
-        assert_eq!(balances.sum::<Result<i64>>()?, 0);
-        Ok(())
-    }
-
-    fn check_replica(state: &dyn Read) -> CheckResult {
-        let read = |account| state.get(KeyspaceId::DEFAULT, account).expect("the disks are intact");
-        let balances = ACCOUNTS.map(read).map(balance);
-        let is_even = balances.iter().sum::<i64>() == 0;
-        ensure!(is_even, Transactions, "the balances {balances:?} do not add up to 0");
-        Ok(())
-    }
+fn check_replica(state: &dyn Read) -> CheckResult {
+    let read = |account| state.get(KeyspaceId::DEFAULT, account).expect("the disks are intact");
+    let balances = ACCOUNTS.map(read).map(balance);
+    let is_even = balances.iter().sum::<i64>() == 0;
+    ensure!(is_even, Transactions, "the balances {balances:?} do not add up to 0");
+    Ok(())
 }
 
 fn assert_expected(error: &Error) {

@@ -115,6 +115,7 @@ impl Obstacle {
 }
 
 /// The place in the log at which a command runs.
+#[derive(Clone)]
 pub(crate) struct Context {
     /// The state after all earlier writes, committed or not.
     pub state: Layered,

@@ -6,7 +6,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
@@ -102,6 +102,18 @@ pub(crate) fn park_timeout(timeout: Duration) {
         return sleep(Duration::from_millis(2));
     }
     std::thread::park_timeout(timeout);
+}
+
+/// In a cluster test, waits until nobody holds `lock`. Only one simulated thread runs at a time, so
+/// one that blocked on the lock would keep its holder from continuing.
+#[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
+pub(crate) fn yield_to_holder(lock: &RwLock<()>) {
+    #[cfg(feature = "simulation")]
+    while Scheduler::current().is_some()
+        && matches!(lock.try_write(), Err(std::sync::TryLockError::WouldBlock))
+    {
+        sleep(Duration::from_millis(2));
+    }
 }
 
 /// Runs `future` on this thread until it finishes or `timeout` passes.

@@ -4,6 +4,7 @@
 //! feeds to wait for commits and elections.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine as engine;
@@ -34,6 +35,12 @@ pub(crate) trait Host: Send + Sync {
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>>;
 
+    /// Returns a state that has those writes but may lack later ones, if the host keeps any. A
+    /// simulated replica seldom lags, so its snapshots would otherwise never be stale.
+    fn earlier_view(&self, _max_age: Duration) -> Option<Arc<engine::View>> {
+        None
+    }
+
     /// Completes when more entries may have been applied.
     fn progress(&self) -> Wait<'_>;
     /// Completes when the leader may have changed.
@@ -60,6 +67,17 @@ pub(crate) trait Host: Send + Sync {
     /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
     #[cfg(feature = "simulation")]
     fn observe_run(&self, _command: &[u8], _detail: Vec<u8>, _proof: Vec<u8>) {}
+
+    /// Shows a cluster test why this version of the program cannot run a command.
+    #[cfg(feature = "simulation")]
+    fn observe_outdated(&self, _error: &Error) {}
+
+    /// Returns whether a cluster test wants the next run of a command to be discarded and repeated,
+    /// as happens when the log refuses its result.
+    #[cfg(feature = "simulation")]
+    fn discards_run(&self) -> bool {
+        false
+    }
 }
 
 pub(crate) struct RealHost {

@@ -10,10 +10,14 @@
 //! A machine need not be deterministic, so its commands cannot be repeated as a check. Instead each
 //! *run*, which is one execution of a command on a leader, leaves a *proof*: hashes of what it has
 //! read. The proof must hold in the state to which the run's result is applied.
+//!
+//! The audit also finds the mistakes of a program that need no knowledge of its purpose: a panic, the
+//! use of the real clock, and versions that cannot read each other's data.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use serde::de::DeserializeOwned;
 use strandline_engine as engine;
@@ -22,10 +26,12 @@ use strandline_engine::{
 };
 use strandline_replication::group::{Application, Executor, ReplyBuffer};
 use strandline_simulation::world::stats::Stats;
-use strandline_simulation::world::violation::{CheckResult, Violation, ensure};
+use strandline_simulation::world::time::Time;
+use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 use super::history::History;
-use super::program::CLIENTS_PER_NODE;
+use super::program::{CLIENTS_PER_NODE, Run};
+use super::report::Report;
 use crate::store::mutation::command::Failure;
 use crate::store::mutation::lock;
 use crate::store::replicated_log::applier::RequestApplier;
@@ -41,6 +47,23 @@ pub(super) struct ProcessId {
     pub node: u64,
     /// Counts the starts of the node.
     pub lifetime: u64,
+}
+
+/// Decodes and shows the values of one version of the machine.
+#[derive(Clone, Copy)]
+pub(super) struct Types {
+    command: Show,
+    reply: Show,
+    error: Show,
+}
+
+/// Returns the text of an encoded value, or the reason why it cannot be decoded.
+type Show = fn(&[u8]) -> Result<String, String>;
+
+impl Types {
+    pub(super) fn of<M: Machine<Command: Debug, Reply: Debug>>() -> Self {
+        Self { command: show::<M::Command>, reply: show::<M::Reply>, error: show::<M::Error> }
+    }
 }
 
 /// A write or a command that has been proposed.
@@ -61,12 +84,15 @@ type RunKey = (u64, Vec<u8>, Vec<u8>);
 pub(super) struct Audit {
     pub history: History,
     pub stats: Stats,
-    /// The processes that have recovered the state on their own disk. Any state that they restore
-    /// later is a Raft snapshot.
-    pub started: Vec<ProcessId>,
-    show_command: fn(&[u8]) -> String,
-    show_reply: fn(&[u8]) -> String,
-    show_error: fn(&[u8]) -> String,
+    /// The counts that `stats` has no place for.
+    pub report: Report,
+    /// The processes that have recovered the state on their own disk, with the version of their
+    /// program. Any state that they restore later is a Raft snapshot.
+    started: BTreeMap<ProcessId, (usize, Types)>,
+    /// For each encoded command, how many more times it has been sent than it has run.
+    runs_due: BTreeMap<Vec<u8>, u64>,
+    /// When each request was first applied, in the order of the log.
+    applied_at: Vec<(Time, Index)>,
     /// The position of a write is its id.
     writes: Vec<Proposed>,
     ids: BTreeMap<(ProcessId, u64), usize>,
@@ -81,11 +107,55 @@ pub(super) struct Audit {
     violation: Option<Violation>,
 }
 
-fn show<T: DeserializeOwned + Debug>(bytes: &[u8]) -> String {
+fn show<T: DeserializeOwned + Debug>(bytes: &[u8]) -> Result<String, String> {
     match crate::keys::typed::value::decode::<T>(bytes) {
-        Ok(value) => format!("{value:?}").chars().take(SHOWN_LEN_MAX).collect(),
-        Err(error) => format!("<{error}>"),
+        Ok(value) => Ok(format!("{value:?}").chars().take(SHOWN_LEN_MAX).collect()),
+        Err(error) => Err(format!("<{error}>")),
     }
+}
+
+fn shown(show: Show, bytes: &[u8]) -> String {
+    show(bytes).unwrap_or_else(|reason| reason)
+}
+
+/// Returns whether `bytes` have a MessagePack integer that is the real time or a deadline soon after
+/// it, in seconds or a smaller unit. The simulated clocks show a day in 2025, and never match.
+///
+/// Seconds and nanoseconds fill most of their integer, so they get a shorter span. A random number
+/// then matches with a probability of less than 1 in 100 million.
+fn has_real_time(bytes: &[u8]) -> bool {
+    const UINT_32: u8 = 0xce;
+    const UINT_64: u8 = 0xcf;
+
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let is_near = |time: Duration, ahead_s: u64| {
+        (now.saturating_sub(Duration::from_secs(5))..now + Duration::from_secs(ahead_s))
+            .contains(&time)
+    };
+    let number = |at: usize, len: usize| {
+        let digits = bytes.get(at + 1..at + 1 + len).unwrap_or_default();
+        digits.iter().fold(0, |number, digit| number << 8 | u64::from(*digit))
+    };
+
+    bytes.iter().enumerate().any(|(at, marker)| match *marker {
+        UINT_32 => is_near(Duration::from_secs(number(at, 4)), 32),
+        UINT_64 => {
+            is_near(Duration::from_millis(number(at, 8)), 3600)
+                || is_near(Duration::from_micros(number(at, 8)), 3600)
+                || is_near(Duration::from_nanos(number(at, 8)), 32)
+        }
+        _ => false,
+    })
+}
+
+fn check_clock(name: &str, bytes: &[u8]) -> CheckResult {
+    ensure!(
+        !has_real_time(bytes),
+        Determinism,
+        "{name}, its reply or its writes contain the real time, which the test cannot disturb or \
+         replay; use `Transaction::now` in a command, and `Client::now` elsewhere"
+    );
+    Ok(())
 }
 
 fn id_in(header: &EntryHeader) -> usize {
@@ -93,14 +163,14 @@ fn id_in(header: &EntryHeader) -> usize {
 }
 
 impl Audit {
-    pub(super) fn new<M: Machine<Command: Debug, Reply: Debug>>(history: History) -> Self {
+    pub(super) fn new(history: History) -> Self {
         Self {
             history,
             stats: Stats::default(),
-            started: Vec::new(),
-            show_command: show::<M::Command>,
-            show_reply: show::<M::Reply>,
-            show_error: show::<M::Error>,
+            report: Report::default(),
+            started: BTreeMap::new(),
+            runs_due: BTreeMap::new(),
+            applied_at: Vec::new(),
             writes: Vec::new(),
             ids: BTreeMap::new(),
             proofs: BTreeMap::new(),
@@ -121,7 +191,38 @@ impl Audit {
         self.entries.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
-    fn keep(&mut self, checked: CheckResult) {
+    /// Returns the last request that may have been acknowledged more than `age` ago.
+    pub(super) fn last_index_before(&self, age: Duration) -> Index {
+        let now = self.history.now();
+        let is_old = |(time, _): &(Time, Index)| Duration::from_micros(now.since(*time)) >= age;
+        let old = &self.applied_at[..self.applied_at.partition_point(is_old)];
+        old.last().map_or(Index(0), |(_, index)| *index)
+    }
+
+    pub(super) fn record_start(&mut self, process: ProcessId, version: usize, types: Types) {
+        self.started.insert(process, (version, types));
+    }
+
+    fn types(&self, process: ProcessId) -> Types {
+        self.started[&process].1
+    }
+
+    /// Takes the error with which a machine has failed to read a command or a stored value.
+    pub(super) fn record_outdated(&mut self, process: ProcessId, error: &Error) {
+        let version = self.started[&process].0;
+        let text = format!("version {} on node {} cannot run a command", version + 1, process.node);
+
+        // An older version gives way to a newer one. The newest has nobody to give way to.
+        if self.started.values().any(|(other, _)| *other > version) {
+            self.report.outdated_runs += 1;
+            self.history.push(format!("{text}: {error}"), true);
+        } else {
+            let reason = format!("{text}, although no node has had a newer one: {error}");
+            self.keep(Err(Violation::new(Checker::Invariant, reason)));
+        }
+    }
+
+    pub(super) fn keep(&mut self, checked: CheckResult) {
         self.violation = self.violation.take().or(checked.err());
     }
 
@@ -133,12 +234,16 @@ impl Audit {
         let id = *self.ids.entry((process, sequence)).or_insert(self.writes.len());
         if id == self.writes.len() {
             let (name, command) = match body {
-                Body::Command { bytes, .. } => ((self.show_command)(bytes), Some(bytes.to_vec())),
+                Body::Command { bytes, .. } => {
+                    *self.runs_due.entry(bytes.to_vec()).or_default() += 1;
+                    (shown(self.types(process).command, bytes), Some(bytes.to_vec()))
+                }
                 Body::Write { proof: [], .. } => (format!("write {id}"), None),
                 Body::Write { .. } => (format!("transaction {id}"), None),
                 Body::Keyspace(_) => (format!("keyspace change {id}"), None),
                 Body::Claim { .. } | Body::Result { .. } => (format!("claim {id}"), None),
             };
+            self.keep(check_clock(&name, entry.command));
             self.writes.push(Proposed {
                 process,
                 sequence,
@@ -163,6 +268,11 @@ impl Audit {
         proof: Vec<u8>,
     ) {
         self.stats.executed += 1;
+        match self.runs_due.get_mut(command) {
+            Some(due @ 1..) => *due -= 1,
+            _ => self.report.repeated_runs += 1,
+        }
+
         self.proofs.entry((term, command.to_vec(), detail)).or_default().push(proof);
     }
 
@@ -191,16 +301,29 @@ impl Audit {
         self.history.push(line, is_unknown || *left > 0);
         *left = if is_unknown { CLIENTS_PER_NODE } else { left.saturating_sub(1) };
 
-        self.keep(write.check_outcome(outcome));
+        self.keep(write.check_outcome(outcome).and_then(|()| self.check_reply(write, outcome)));
+    }
+
+    /// Fails if the caller of a command that has taken effect cannot decode its reply.
+    fn check_reply(&self, write: &Proposed, outcome: &Result<Reply>) -> CheckResult {
+        if let (Some(_), Ok(Reply { outcome: Outcome::Done, detail, .. })) =
+            (&write.command, outcome)
+            && let Err(reason) = (self.types(write.process).reply)(detail)
+        {
+            let Proposed { name, process: ProcessId { node, .. }, .. } = write;
+            let reason = format!("node {node} cannot decode the reply to {name}: {reason}");
+            return Err(Violation::new(Checker::Replies, reason));
+        }
+        Ok(())
     }
 
     fn describe(&self, write: &Proposed, outcome: &Result<Reply>) -> String {
         match outcome {
             Ok(Reply { outcome: Outcome::Done, detail, .. }) if write.command.is_some() => {
-                (self.show_reply)(detail)
+                shown(self.types(write.process).reply, detail)
             }
             Ok(Reply { outcome: Outcome::Failed, detail, .. }) => match decode_failure(detail) {
-                Failure::OfProgram(error) => (self.show_error)(&error),
+                Failure::OfProgram(error) => shown(self.types(write.process).error, &error),
                 Failure::OfStore(error) => error.to_string(),
             },
             Ok(reply) => format!("{:?}", reply.outcome),
@@ -256,6 +379,9 @@ impl Audit {
             ensure!(first == (id, reply), Agreement, "two replicas differ at entry {index}");
             return Ok(());
         }
+
+        self.applied_at.push((self.history.now(), index));
+        check_clock(&self.writes[id].name, entry.command)?;
 
         // This entry decides nothing: it is a retry that got the cached reply, or was not executed.
         if reply.index != index || !reply.outcome.is_final() {
@@ -319,8 +445,7 @@ impl Proposed {
 pub(super) struct AuditedApplier {
     pub process: ProcessId,
     pub applier: RequestApplier,
-    pub audit: Arc<Mutex<Audit>>,
-    pub check_state: fn(&dyn Read) -> CheckResult,
+    pub run: Arc<Run>,
 }
 
 impl Application for AuditedApplier {
@@ -347,7 +472,7 @@ impl Application for AuditedApplier {
         };
 
         // Later replicas only have to agree with the first.
-        let mut audit = lock(&self.audit);
+        let mut audit = lock(&self.run.audit);
         let is_serializable = audit.entries.contains_key(&entry.index)
             || audit.is_serializable(entry, &body, changes)?;
 
@@ -357,7 +482,7 @@ impl Application for AuditedApplier {
 
         let reply = Reply::decode_all(&bytes[start..])?.pop().expect("a request has a reply");
         let checked = audit.record_entry(entry, reply, is_serializable);
-        audit.keep(checked.and_then(|()| (self.check_state)(changes)));
+        audit.keep(checked.and_then(|()| (self.run.program.check_replica)(changes)));
         Ok(())
     }
 
@@ -366,8 +491,8 @@ impl Application for AuditedApplier {
     }
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
-        let mut audit = lock(&self.audit);
-        if audit.started.contains(&self.process) {
+        let mut audit = lock(&self.run.audit);
+        if audit.started.contains_key(&self.process) {
             audit.stats.snapshots += 1;
             audit.history.push(format!("node {} installs a snapshot", self.process.node), true);
         }

@@ -34,6 +34,10 @@ impl History {
         Self { scheduler, is_printed, lines: Vec::new() }
     }
 
+    pub(super) fn now(&self) -> Time {
+        self.scheduler.time()
+    }
+
     pub(super) fn push(&mut self, text: String, is_notable: bool) {
         let line = Line { time: self.scheduler.time(), text, is_notable };
         if self.is_printed {

@@ -4,18 +4,24 @@
 //! here, and the event loop in `scenario` takes them. In return, the loop stores the replica's
 //! leader and commit index here. Proposals and outcomes are also reported to the `Audit`, which
 //! checks them.
+//!
+//! During the faults, the host takes the liberties that the store's documentation allows: it serves
+//! the oldest snapshot that is recent enough, and has some commands run twice.
 
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use event_listener::Event;
 use strandline_engine as engine;
-use strandline_engine::Index;
+use strandline_engine::{Index, View};
 use strandline_replication::group::{NodeId, Proposal, Refusal, Waiter};
-use strandline_simulation::scheduler::Scheduler;
+use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::Clock;
 
-use super::audit::{Audit, ProcessId};
+use super::audit::ProcessId;
+use super::program::Run;
 use crate::store::mutation::lock;
 use crate::store::replicated_log::format::Reply;
 use crate::store::replicated_log::host::{Host, RealHost, Wait};
@@ -23,6 +29,12 @@ use crate::{Error, Leadership, Result};
 
 /// The pause before a read that met an election is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// The most earlier states that are kept for stale snapshots.
+const VIEWS_MAX: usize = 256;
+
+/// During the faults, one run of a command in this many is discarded.
+const DISCARDS_ONE_IN: u64 = 10;
 
 pub(super) type Reader = async_channel::Sender<Result<(), Refusal>>;
 
@@ -34,14 +46,21 @@ pub(super) enum Request {
 pub(super) struct SimulatedHost {
     process: ProcessId,
     db: engine::Engine,
-    clock: Clock,
+    /// The node's clock, and on a follower the offset of the leader's wall clock from its steady one.
+    clock: Mutex<(Clock, Option<i64>)>,
     timeout: Duration,
-    scheduler: Scheduler,
-    audit: Arc<Mutex<Audit>>,
+    run: Arc<Run>,
+    discards_runs: bool,
+    /// The recent states, oldest first, or `None` if snapshots are never stale.
+    views: Option<Mutex<VecDeque<Arc<View>>>>,
+    /// The number of reads and writes that have failed.
+    failures: AtomicU64,
     requests: Mutex<Vec<Request>>,
     /// The last entry that is applied, and the last one that is committed in the log.
     indexes: Mutex<(Index, Index)>,
+    /// The leader as the replica knows it, and as the program has been told.
     leadership: Mutex<Leadership>,
+    announced: Mutex<Leadership>,
     progress: Event,
     role_change: Event,
 }
@@ -52,18 +71,23 @@ impl SimulatedHost {
         db: engine::Engine,
         clock: Clock,
         timeout: Duration,
-        audit: Arc<Mutex<Audit>>,
+        run: Arc<Run>,
+        swarm: &Swarm,
     ) -> Self {
+        let unknown = Leadership { is_leader: false, leader: None, term: 0 };
         Self {
             process,
             indexes: Mutex::new((db.applied(), db.applied())),
             db,
-            clock,
+            clock: Mutex::new((clock, None)),
             timeout,
-            scheduler: Scheduler::current().expect("the event loop has entered its scheduler"),
-            audit,
+            run,
+            discards_runs: swarm.has(FaultClass::StaleLeader),
+            views: swarm.has(FaultClass::StaleReads).then(Mutex::default),
+            failures: AtomicU64::new(0),
             requests: Mutex::default(),
-            leadership: Mutex::new(Leadership { is_leader: false, leader: None, term: 0 }),
+            leadership: Mutex::new(unknown),
+            announced: Mutex::new(unknown),
             progress: Event::new(),
             role_change: Event::new(),
         }
@@ -76,15 +100,48 @@ impl SimulatedHost {
     pub(super) fn set_committed(&self, committed: Index) {
         let mut indexes = lock(&self.indexes);
         let new = (self.db.applied(), committed.max(indexes.1));
-        if std::mem::replace(&mut *indexes, new) != new {
-            self.progress.notify(usize::MAX);
+        if std::mem::replace(&mut *indexes, new) == new {
+            return;
         }
+
+        self.progress.notify(usize::MAX);
+        if let Some(views) = &self.views {
+            let mut views = lock(views);
+            if views.len() == VIEWS_MAX {
+                views.pop_front();
+            }
+            views.push_back(Arc::new(self.db.view()));
+        }
+    }
+
+    pub(super) fn set_clock(&self, clock: Clock, leader_offset_ms: Option<i64>) {
+        *lock(&self.clock) = (clock, leader_offset_ms);
+    }
+
+    /// Reads the node's own wall clock.
+    pub(super) fn wall_ms(&self) -> u64 {
+        lock(&self.clock).0.wall_ms(self.run.scheduler.time())
+    }
+
+    pub(super) fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_leader(&self, leader: Option<NodeId>, term: u64) {
         let is_leader = leader == Some(self.id());
         *lock(&self.leadership) = Leadership { is_leader, leader: leader.map(|id| id.0), term };
+    }
+
+    /// Tells the program of the leader that was last set.
+    pub(super) fn announce_leader(&self) {
+        *lock(&self.announced) = *lock(&self.leadership);
         self.role_change.notify(usize::MAX);
+    }
+
+    /// Returns the term in which the program believes that its node leads.
+    pub(super) fn believed_term(&self) -> Option<u64> {
+        let announced = lock(&self.announced);
+        announced.is_leader.then_some(announced.term)
     }
 
     async fn confirm_read(&self) {
@@ -94,7 +151,7 @@ impl SimulatedHost {
             if result.recv().await == Ok(Ok(())) {
                 return;
             }
-            self.scheduler.sleep(RETRY_PAUSE).await;
+            self.run.scheduler.sleep(RETRY_PAUSE).await;
         }
     }
 }
@@ -114,12 +171,17 @@ impl Host for SimulatedHost {
     }
 
     fn now_ms(&self) -> u64 {
-        self.clock.wall_ms(self.scheduler.time())
+        let (clock, leader_offset_ms) = &*lock(&self.clock);
+        let now = self.run.scheduler.time();
+        match leader_offset_ms {
+            Some(offset_ms) => (clock.steady_us(now) / 1000).saturating_add_signed(*offset_ms),
+            None => clock.wall_ms(now),
+        }
     }
 
     fn submit(&self, first: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {
         for (sequence, entry) in (first..).zip(&mut entries) {
-            lock(&self.audit).mark(self.process, sequence, entry);
+            lock(&self.run.audit).mark(self.process, sequence, entry);
         }
         lock(&self.requests).push(Request::Propose(Proposal { entries, waiter }));
     }
@@ -128,9 +190,33 @@ impl Host for SimulatedHost {
 
     fn catch_up(&self, _: Duration) -> Wait<'_, Result<()>> {
         Box::pin(async {
-            let confirmed = self.scheduler.timeout(self.timeout, self.confirm_read()).await;
+            let confirmed = self.run.scheduler.timeout(self.timeout, self.confirm_read()).await;
+            self.failures.fetch_add(u64::from(confirmed.is_none()), Ordering::Relaxed);
             confirmed.ok_or_else(|| self.explain(Refusal::NoQuorum))
         })
+    }
+
+    fn earlier_view(&self, max_age: Duration) -> Option<Arc<View>> {
+        let mut views = lock(self.views.as_ref().filter(|_| self.run.has_faults())?);
+        let mut audit = lock(&self.run.audit);
+        let required = audit.last_index_before(max_age);
+        while views.front()?.index() < required {
+            views.pop_front();
+        }
+
+        // A replica never goes back, so a state is forgotten once a later one has been served.
+        if self.run.scheduler.random(4) == 0 {
+            let skipped = self.run.scheduler.random(views.len() as u64) as usize;
+            views.drain(..skipped);
+        }
+
+        let view = Arc::clone(views.front()?);
+        if view.index() < audit.last_index() {
+            let text = format!("node {} reads a stale snapshot", self.process.node);
+            audit.history.push(text, true);
+            audit.report.stale_reads += 1;
+        }
+        Some(view)
     }
 
     fn progress(&self) -> Wait<'_> {
@@ -146,7 +232,7 @@ impl Host for SimulatedHost {
     }
 
     fn leadership(&self) -> Result<Leadership> {
-        Ok(*lock(&self.leadership))
+        Ok(*lock(&self.announced))
     }
 
     fn since_delayed(&self, _waited: Duration) -> Option<Duration> {
@@ -170,11 +256,22 @@ impl Host for SimulatedHost {
     }
 
     fn observe_outcome(&self, sequence: u64, outcome: &Result<Reply>) {
-        lock(&self.audit).record_outcome(self.process, sequence, outcome);
+        self.failures.fetch_add(u64::from(outcome.is_err()), Ordering::Relaxed);
+        lock(&self.run.audit).record_outcome(self.process, sequence, outcome);
+    }
+
+    fn discards_run(&self) -> bool {
+        self.discards_runs
+            && self.run.has_faults()
+            && self.run.scheduler.random(DISCARDS_ONE_IN) == 0
+    }
+
+    fn observe_outdated(&self, error: &Error) {
+        lock(&self.run.audit).record_outdated(self.process, error);
     }
 
     fn observe_run(&self, command: &[u8], detail: Vec<u8>, proof: Vec<u8>) {
         let term = lock(&self.leadership).term;
-        lock(&self.audit).record_run(term, command, detail, proof);
+        lock(&self.run.audit).record_run(term, command, detail, proof);
     }
 }

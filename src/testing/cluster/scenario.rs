@@ -4,39 +4,34 @@
 //! The driver of `strandline_simulation` owns the replicas, disks and network, which together are
 //! the *world*, and calls this module through `Scenario`. This module adds a store and the
 //! program's threads to each node. The *swarm* is the faults and the cluster shape that the seed
-//! has chosen.
-//!
-//! Crashes and partitions are mostly aimed at the leader. Besides, proposals are held up on their
-//! way to the replica and their outcomes are lost, so that a short run has many unknown outcomes.
+//! has chosen. `faults` and `operator` decide what happens to the nodes.
 
 use std::collections::BTreeMap;
 use std::fmt::{Arguments, Display};
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_disk::Disk;
-use strandline_disk::simulated::Fault;
 use strandline_engine::{Range, Read, View};
-use strandline_replication::group::{
-    Completion, Effects, Failure, Input, NodeId, Proposal, Waiter,
-};
+use strandline_replication::group::{Effects, Input, NodeId};
 use strandline_replication::{self as replication, Outcome, ReplicaId, Role};
 use strandline_simulation::driver::node::DIR;
 use strandline_simulation::driver::{self, Launch, ProcessEvent, SETTLES_WITHIN, Scenario};
 use strandline_simulation::hash::Hash;
 use strandline_simulation::scheduler::{Scheduler, Thread};
 use strandline_simulation::world::RunResult;
-use strandline_simulation::world::network::LinkFaults;
-use strandline_simulation::world::swarm::{FaultClass, Swarm};
-use strandline_simulation::world::time::{MILLISECOND, Time};
+use strandline_simulation::world::swarm::Swarm;
+use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 use super::audit::{Audit, AuditedApplier, ProcessId};
+use super::faults::{self, Ambush, DELAY_MAX, Fault};
 use super::history::History;
 use super::host::{Reader, Request, SimulatedHost};
-use super::program::{Program, Progress, Run, serve};
+use super::operator::{self, Operator, Work};
+use super::program::{CLIENTS_PER_NODE, Duty, Instance, Program, Run};
+use super::report::Report;
 use crate::error::panic_message;
 use crate::store::Store;
 use crate::store::mutation::lock;
@@ -44,10 +39,10 @@ use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::applier::{ApplierState, RequestApplier};
 use crate::store::replicated_log::proposer::Proposer;
 use crate::store::writer::Log;
-use crate::testing::{Stop, catch};
+use crate::testing::Stop;
 use crate::{Db, Options};
 
-const NODES: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
+pub(super) const FOUNDERS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
 /// By this time the first leader has been elected.
 const FAULTS_BEGIN: Time = Time(300 * MILLISECOND);
@@ -55,177 +50,238 @@ const FAULTS_BEGIN: Time = Time(300 * MILLISECOND);
 /// The request timeouts of processes, in milliseconds. Only the last outlasts most elections.
 const TIMEOUTS_MS: [u64; 3] = [60, 120, 400];
 
-/// No proposal or message is held up for longer than this.
-const DELAY_MAX: u64 = 410 * MILLISECOND;
+/// The time that the tasks get for the work that the last clients have left them.
+const TASKS_FINISH_WITHIN: u64 = SECOND;
 
 /// A thread that has woken itself continues after this many microseconds.
 const YIELD_TIME: u64 = 200;
 
-type World<P> = driver::World<Cluster<P>>;
+pub(super) type World = driver::World<Cluster>;
 
-/// Runs one seed. Returns its result and a summary of its events, which it prints if `is_printed`.
-pub fn simulate<P: Program>(
-    program: Arc<P>,
-    swarm: &Swarm,
-    is_printed: bool,
-) -> (RunResult, String) {
+/// The result of one seed.
+pub(super) struct Simulated {
+    pub result: RunResult,
+    pub report: Report,
+    /// A summary of the events.
+    pub history: String,
+}
+
+/// Runs one seed, and prints its events if `is_printed`.
+pub(super) fn simulate(program: Arc<Program>, swarm: &Swarm, is_printed: bool) -> Simulated {
     let scheduler = Scheduler::new(swarm.stream("program"));
     let _entered = scheduler.enter();
-    let history = History::new(scheduler.clone(), is_printed);
-    let audit = Arc::new(Mutex::new(Audit::new::<P::Machine>(history)));
-    let run = Arc::new(Run { scheduler, notes: Mutex::default(), has_faults: true.into() });
+    let audit = Audit::new(History::new(scheduler.clone(), is_printed));
+    let run = Arc::new(Run::new(program, scheduler, audit));
 
-    let cluster = Cluster { program, run, audit: Arc::clone(&audit), alarm: Time(0) };
+    let cluster = Cluster {
+        run: Arc::clone(&run),
+        operator: Operator::default(),
+        ambush: None,
+        alarm: Time(0),
+        led_term: 0,
+        runs: 0,
+    };
     let mut result = driver::run(cluster, swarm, false);
 
-    let audit = lock(&audit);
+    let audit = lock(&run.audit);
     result.stats.add(&audit.stats);
-    (result, audit.history.summary())
+    let stats = &result.stats;
+    let report = Report {
+        seeds: 1,
+        acknowledged: stats.acknowledged,
+        unknown: stats.unknown,
+        elections: stats.elections,
+        kills: stats.kills,
+        power_cuts: stats.power_cuts,
+        partitions: stats.partitions,
+        snapshots: stats.snapshots,
+        ..audit.report.clone()
+    };
+    Simulated { result, report, history: audit.history.summary() }
 }
 
-struct Cluster<P: Program> {
-    program: Arc<P>,
-    run: Arc<Run<P::Notes>>,
-    audit: Arc<Mutex<Audit>>,
-    /// The time of the last [`Event::Alarm`] that was scheduled.
+pub(super) struct Cluster {
+    pub run: Arc<Run>,
+    pub operator: Operator,
+    pub ambush: Option<Ambush>,
+    /// The time of the last [`Event::Alarm`] that was scheduled for a timer.
     alarm: Time,
+    /// The highest term that has had a leader.
+    led_term: u64,
+    /// The number of runs of commands after the last step.
+    runs: u64,
 }
 
-enum Event {
+pub(super) enum Event {
     /// A request reaches the replica.
     Input(ReplicaId, Box<Input>),
-    /// The proposer is told that the outcome of an attempt is unknown.
-    ReportUnknown(Waiter),
+    /// The program of a deposed leader learns who leads.
+    LateNews(ReplicaId),
     /// A thread may be able to continue.
     Alarm,
-    Fault,
+    Fault(Fault),
+    Work(Work),
 }
 
 /// The state of a process beside its replica.
-struct Process {
+pub(super) struct Process {
     id: ProcessId,
     applier: Arc<ApplierState>,
     /// `None` until the replica has been opened.
-    store: Option<(Db, Arc<SimulatedHost>)>,
-    threads: Vec<Thread>,
+    instance: Option<Instance>,
+    workers: Vec<Worker>,
     readers: BTreeMap<u64, Reader>,
-    progress: Arc<Mutex<Progress>>,
+    /// Whether changes of the leader are kept from the program until [`Event::LateNews`].
+    awaits_news: bool,
+}
+
+/// A thread of a process.
+struct Worker {
+    duty: Duty,
+    thread: Thread,
+    /// The end of its pause or stall.
+    held_until: Time,
+}
+
+impl Worker {
+    fn can_run(&self, now: Time) -> bool {
+        self.held_until <= now && self.thread.is_woken()
+    }
 }
 
 impl Process {
-    fn engine(&self) -> &Db {
-        &self.store.as_ref().expect("the process has started").0
+    fn instance(&self) -> &Instance {
+        self.instance.as_ref().expect("the process has started")
     }
 
     fn host(&self) -> &SimulatedHost {
-        &self.store.as_ref().expect("the process has started").1
+        &self.instance().host
+    }
+
+    fn add_thread(&mut self, duty: Duty, thread: Thread) {
+        self.workers.push(Worker { duty, thread, held_until: Time(0) });
+    }
+
+    /// Keeps all threads from running before `end`.
+    pub(super) fn hold_until(&mut self, end: Time) {
+        for worker in &mut self.workers {
+            worker.held_until = worker.held_until.max(end);
+        }
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         // The program's destructors still run, and must not reach the store of a dead process.
-        if let Some((db, _)) = &self.store {
-            let _ = db.store().lifecycle().close();
+        if let Some(instance) = &self.instance {
+            let _ = instance.db.store().lifecycle().close();
         }
     }
 }
 
-impl<P: Program> Scenario for Cluster<P> {
+impl Scenario for Cluster {
     type Event = Event;
     type Address = ReplicaId;
     type Program = Process;
 
     const NAME: &str = "cluster";
 
-    fn run(world: &mut World<P>) -> CheckResult {
-        for node in NODES {
+    fn run(world: &mut World) -> CheckResult {
+        for node in FOUNDERS {
             world.add_node(node, 0);
         }
-        Self::run_until(world, FAULTS_BEGIN)?;
+        run_until(world, FAULTS_BEGIN)?;
 
-        world.network.link_faults = LinkFaults::mild(&world.swarm);
-        world.queue.after(world.random.below(200 * MILLISECOND), Event::Fault);
-        Self::run_until(world, FAULTS_BEGIN.after(world.swarm.shape.fault_phase))?;
+        faults::begin(world);
+        operator::begin(world);
+        run_for(world, world.swarm.shape.fault_phase)?;
 
-        Self::note(world, "the faults end");
-        world.end_faults();
-        world.state.run.has_faults.store(false, Ordering::Relaxed);
-        let is_quiet_at = world.queue.now().after(DELAY_MAX);
-        Self::run_until(world, is_quiet_at)?;
-        Self::wait_for(world, Self::check_settled)?;
+        faults::end(world);
+        run_for(world, DELAY_MAX)?;
+        wait_for(world, check_clients)?;
+        finish_tasks(world)?;
+        wait_for(world, check_settled)?;
 
-        Self::compare_replicas(world)?;
-        Self::check_program(world)
+        compare_replicas(world)?;
+        check_program(world)
     }
 
-    fn handle(world: &mut World<P>, event: Event) -> CheckResult {
+    fn handle(world: &mut World, event: Event) -> CheckResult {
         match event {
             Event::Input(node, input) => world.step(node, *input)?,
-            Event::ReportUnknown(waiter) => waiter.fail(Failure::Unknown),
-            Event::Fault if world.has_faults => Self::strike(world),
-            Event::Fault | Event::Alarm => {}
+            Event::LateNews(node) => {
+                let process = process(world, node);
+                process.awaits_news = false;
+                process.host().announce_leader();
+            }
+            Event::Alarm => {}
+            Event::Fault(fault) => faults::inject(world, fault),
+            Event::Work(work) => operator::perform(world, work),
         }
         Ok(())
     }
 
     fn launch(
-        world: &mut World<P>,
+        world: &mut World,
         node: ReplicaId,
         _: &Arc<dyn Disk>,
         options: &mut replication::Options,
     ) -> Launch<Process> {
+        // A node that joins later learns the members from the leader.
         world.adapt_to_short_run(node, options);
+        options.members.retain(|member| FOUNDERS.contains(&member.id) && FOUNDERS.contains(&node));
+
         let applier = RequestApplier::new();
         let process = Process {
             id: ProcessId { node: node.0, lifetime: world.nodes[&node].lifetime },
             applier: applier.shared(),
-            store: None,
-            threads: Vec::new(),
+            instance: None,
+            workers: Vec::new(),
             readers: BTreeMap::new(),
-            progress: Arc::default(),
+            awaits_news: false,
         };
 
-        let audit = Arc::clone(&world.state.audit);
-        let applier =
-            AuditedApplier { process: process.id, applier, audit, check_state: P::check_replica };
-        Ok(Some((Box::new(applier), process)))
+        let run = Arc::clone(&world.state.run);
+        Ok(Some((Box::new(AuditedApplier { process: process.id, applier, run }), process)))
     }
 
-    fn started(world: &mut World<P>, id: ReplicaId) -> CheckResult {
+    fn started(world: &mut World, id: ReplicaId) -> CheckResult {
         if world.nodes[&id].lifetime > 1 {
-            Self::note(world, format_args!("node {id} restarts"));
+            note(world, format_args!("node {id} restarts"));
         }
-        let (db, host, proposer) = Self::open_store(world, id);
+        let (db, host, proposer) = open_store(world, id);
 
-        let program = Arc::clone(&world.state.program);
         let run = Arc::clone(&world.state.run);
         let scheduler = run.scheduler.clone();
-        let process = Self::process(world, id);
-        let progress = Arc::clone(&process.progress);
+        let version = world.state.operator.version_of(id);
+        let process = process(world, id);
+        lock(&run.audit).record_start(process.id, version, run.program.versions[version].types);
 
-        process.store = Some((db.clone(), host));
-        process.threads.push(scheduler.spawn(move || proposer.run()));
-        process.threads.push(scheduler.spawn(move || {
-            run.scheduler.block_on(Duration::MAX, serve(&*program, &run, id.0, db, &progress));
-        }));
+        let instance = Instance { run, version, db, host, progress: Arc::default() };
+        process.instance = Some(instance.clone());
+        process.add_thread(Duty::Proposer, scheduler.spawn(move || proposer.run()));
+        process.add_thread(Duty::Client, scheduler.spawn(move || instance.serve()));
         Ok(())
     }
 
-    fn struck(world: &mut World<P>, description: Arguments<'_>) {
-        Self::note(world, description);
+    fn struck(world: &mut World, description: Arguments<'_>) {
+        note(world, description);
     }
 
-    fn applied(world: &mut World<P>, id: ReplicaId) -> CheckResult {
+    fn applied(world: &mut World, id: ReplicaId) -> CheckResult {
+        // The executor runs after this step, and its commands read the time.
+        world.state.run.scheduler.advance(world.queue.now());
+        share_clock(world, id);
+
         if let Some(process) = world.process(id) {
             process.program.host().set_committed(process.group.shared().published());
         }
-        lock(&world.state.audit).verdict()
+        lock(&world.state.run.audit).verdict()
     }
 
-    fn stepped(world: &mut World<P>, id: ReplicaId, effects: &Effects) -> CheckResult {
+    fn stepped(world: &mut World, id: ReplicaId, effects: &Effects) -> CheckResult {
         for (token, result) in &effects.results {
-            if let Some(reader) = Self::process(world, id).readers.remove(token) {
+            if let Some(reader) = process(world, id).readers.remove(token) {
                 // The reader may have timed out.
                 let _ = reader.try_send(result.clone());
             }
@@ -233,204 +289,286 @@ impl<P: Program> Scenario for Cluster<P> {
 
         for outcome in &effects.outcomes {
             if let Outcome::RoleChanged { role, term, leader } = outcome {
-                Self::process(world, id).host().set_leader(leader.map(NodeId::hosting), term.0);
+                change_leader(world, id, leader.map(NodeId::hosting), term.0);
                 if *role == Role::Leader {
-                    Self::note(world, format_args!("node {id} leads in term {}", term.0));
+                    world.state.led_term = world.state.led_term.max(term.0);
+                    note(world, format_args!("node {id} leads in term {}", term.0));
                 }
+            }
+        }
+
+        // The step that follows the runs of commands is the one that appends their results.
+        let runs = lock(&world.state.run.audit).stats.executed;
+        let new_runs = runs - std::mem::replace(&mut world.state.runs, runs);
+        if new_runs > 0 {
+            faults::on_run(world, id);
+            if world.state.operator.has_mixed_versions() {
+                report(world, |report| report.mixed_runs += new_runs);
             }
         }
         Ok(())
     }
 }
 
-impl<P: Program> Cluster<P> {
-    fn process(world: &mut World<P>, id: ReplicaId) -> &mut Process {
-        &mut world.process_mut(id).expect("the node runs").program
+pub(super) fn process(world: &mut World, id: ReplicaId) -> &mut Process {
+    &mut world.process_mut(id).expect("the node runs").program
+}
+
+/// Returns the nodes that have not left the cluster.
+pub(super) fn members(world: &World) -> Vec<ReplicaId> {
+    world.ids().into_iter().filter(|id| !world.nodes[id].is_lost).collect()
+}
+
+/// Returns the node that leads in the highest term.
+pub(super) fn leader(world: &World) -> Option<ReplicaId> {
+    let term_led = |id: ReplicaId| {
+        let process = world.process(id).filter(|process| process.group.is_leader())?;
+        Some((process.group.replica().hard_state().term, id))
+    };
+    world.ids().into_iter().filter_map(term_led).max().map(|(_, id)| id)
+}
+
+/// Adds an event to the history.
+pub(super) fn note(world: &World, text: impl Display) {
+    world.state.run.scheduler.advance(world.queue.now());
+    lock(&world.state.run.audit).history.push(text.to_string(), true);
+}
+
+pub(super) fn report(world: &World, count: impl FnOnce(&mut Report)) {
+    count(&mut lock(&world.state.run.audit).report);
+}
+
+/// Passes an input to the current process of a node, once that is not paused or busy.
+pub(super) fn deliver(world: &mut World, id: ReplicaId, delay: u64, input: Input) {
+    world.schedule_in(id, delay, ProcessEvent::Scenario(Event::Input(id, input.into())));
+}
+
+/// Shows the program of a node the present setting of its clocks.
+pub(super) fn share_clock(world: &World, id: ReplicaId) {
+    if let Some(process) = world.process(id) {
+        let clock = world.nodes[&id].clock.clone();
+        process.program.host().set_clock(clock, process.group.clock_offset_ms());
+    }
+}
+
+fn change_leader(world: &mut World, id: ReplicaId, leader: Option<NodeId>, term: u64) {
+    let own = process(world, id);
+    own.host().set_leader(leader, term);
+    if own.awaits_news {
+        return;
     }
 
-    fn note(world: &World<P>, text: impl Display) {
-        world.state.run.scheduler.advance(world.queue.now());
-        lock(&world.state.audit).history.push(text.to_string(), true);
+    let is_deposed = own.host().believed_term().is_some();
+    if is_deposed && let Some(delay) = faults::delay_of_news(world) {
+        process(world, id).awaits_news = true;
+        world.schedule_in(id, delay, ProcessEvent::Scenario(Event::LateNews(id)));
+
+        let ms = delay / MILLISECOND;
+        note(world, format_args!("node {id} no longer leads, and learns that {ms} ms late"));
+    } else {
+        process(world, id).host().announce_leader();
+    }
+}
+
+fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<Proposer>) {
+    let timeout = Duration::from_millis(world.pick(&TIMEOUTS_MS));
+    let node = &world.nodes[&id];
+    let process = world.process(id).expect("the node runs");
+    let host = Arc::new(SimulatedHost::new(
+        process.program.id,
+        process.engine().clone(),
+        node.clock.clone(),
+        timeout,
+        Arc::clone(&world.state.run),
+        &world.swarm,
+    ));
+    host.set_leader(None, process.group.replica().status().term.0);
+    host.announce_leader();
+
+    let proposer = Proposer::new(host.clone(), timeout);
+    let log = ReplicatedLog::new(Arc::clone(&proposer), Arc::clone(&process.program.applier));
+    let mut options = Options::default();
+    options.engine.background = false;
+
+    let engine = process.engine().clone();
+    let store =
+        Store::new(engine, Log::Replicated(log), node.disk.mount(), Path::new(DIR), &options);
+    (Db::of(Arc::new(store.expect("it starts no threads"))), host, proposer)
+}
+
+fn run_for(world: &mut World, duration: u64) -> CheckResult {
+    run_until(world, world.queue.now().after(duration))
+}
+
+/// Handles events, and after each one lets the threads run that it has woken.
+fn run_until(world: &mut World, end: Time) -> CheckResult {
+    while world.queue.now() < end {
+        world.run_event()?;
+        let now = world.queue.now();
+        world.state.run.scheduler.advance(now);
+
+        let mut next = None;
+        for id in (1..=world.swarm.shape.replicas).map(ReplicaId) {
+            if can_run(world, id) {
+                run_threads(world, id)?;
+                next = next.or(can_run(world, id).then(|| now.after(YIELD_TIME)));
+            }
+        }
+
+        if let Some(next) = next.or_else(|| world.state.run.scheduler.next_timer())
+            && (next < world.state.alarm || world.state.alarm <= now)
+        {
+            world.state.alarm = next;
+            world.queue.at(next, Event::Alarm);
+        }
+    }
+    Ok(())
+}
+
+fn can_run(world: &World, id: ReplicaId) -> bool {
+    let Some(process) = world.process(id) else { return false };
+    process.program.workers.iter().any(|worker| worker.can_run(world.queue.now()))
+}
+
+/// Lets each thread of a node that can continue do so, unless it stalls.
+fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
+    let now = world.queue.now();
+    for position in 0..process(world, id).workers.len() {
+        let worker = &process(world, id).workers[position];
+        if !worker.can_run(now) {
+            continue;
+        }
+        if worker.duty != Duty::Proposer
+            && let Some(duration) = faults::stall(world, id)
+        {
+            process(world, id).workers[position].held_until = now.after(duration);
+            world.queue.after(duration, Event::Alarm);
+            continue;
+        }
+
+        process(world, id).workers[position].thread.run().map_err(|panic| {
+            let reason = format!("the program failed on node {id}: {}", panic_message(&*panic));
+            Violation::new(Checker::Panic, reason)
+        })?;
     }
 
-    fn open_store(world: &mut World<P>, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<Proposer>) {
-        let timeout = Duration::from_millis(world.pick(&TIMEOUTS_MS));
-        let node = &world.nodes[&id];
-        let process = world.process(id).expect("the node runs");
-        let host = Arc::new(SimulatedHost::new(
-            process.program.id,
-            process.engine().clone(),
-            node.clock.clone(),
-            timeout,
-            Arc::clone(&world.state.audit),
-        ));
-        host.set_leader(None, process.group.replica().status().term.0);
-        lock(&world.state.audit).started.push(process.program.id);
-
-        let proposer = Proposer::new(host.clone(), timeout);
-        let log = ReplicatedLog::new(Arc::clone(&proposer), Arc::clone(&process.program.applier));
-        let mut options = Options::default();
-        options.engine.background = false;
-
-        let engine = process.engine().clone();
-        let store =
-            Store::new(engine, Log::Replicated(log), node.disk.mount(), Path::new(DIR), &options);
-        (Db::of(Arc::new(store.expect("it starts no threads"))), host, proposer)
+    let own = process(world, id);
+    let spawned = std::mem::take(&mut lock(&own.instance().progress).spawned);
+    for (duty, thread) in spawned {
+        own.add_thread(duty, thread);
     }
 
-    /// Handles events, and after each one lets the threads run that it has woken.
-    fn run_until(world: &mut World<P>, end: Time) -> CheckResult {
-        while world.queue.now() < end {
-            world.run_event()?;
-            let now = world.queue.now();
-            world.state.run.scheduler.advance(now);
+    lock(&world.state.run.audit).verdict()?;
+    pass_requests(world, id);
+    Ok(())
+}
 
-            let mut next = None;
-            for id in NODES {
-                if Self::run_threads(world, id)? {
-                    next = Some(now.after(YIELD_TIME));
+/// Sends the proposals and reads of a node's threads on their way to its replica.
+fn pass_requests(world: &mut World, id: ReplicaId) {
+    for request in process(world, id).host().take_requests() {
+        match request {
+            Request::Propose(mut proposal) => {
+                let believed_term = process(world, id).host().believed_term();
+                if believed_term.is_some_and(|term| term < world.state.led_term) {
+                    report(world, |report| report.deposed_writes += 1);
                 }
+
+                let delay = faults::on_proposal(world, id, &mut proposal);
+                deliver(world, id, delay, Input::Propose(vec![proposal]));
             }
-
-            if let Some(next) = next.or_else(|| world.state.run.scheduler.next_timer())
-                && (next < world.state.alarm || world.state.alarm <= now)
-            {
-                world.state.alarm = next;
-                world.queue.at(next, Event::Alarm);
+            Request::Read(reader) => {
+                let token = world.next_serial();
+                process(world, id).readers.insert(token, reader);
+                deliver(world, id, 0, Input::Read { token });
             }
         }
-        Ok(())
+    }
+}
+
+/// Runs until `check` passes, or returns its violation if that takes too long.
+fn wait_for(world: &mut World, check: impl Fn(&World) -> CheckResult) -> CheckResult {
+    let deadline = world.queue.now().after(SETTLES_WITHIN / 2);
+    while check(world).is_err() && world.queue.now() < deadline {
+        run_for(world, world.swarm.shape.tick)?;
+    }
+    check(world)
+}
+
+fn check_clients(world: &World) -> CheckResult {
+    let members = members(world);
+    ensure!(world.running() == members, Liveness, "a node does not restart");
+    ensure!(members.len() == FOUNDERS.len(), Liveness, "the replacement of a node does not end");
+
+    for id in members {
+        let process = &world.process(id).expect("the node runs").program;
+        let progress = lock(&process.instance().progress);
+        let error = progress.last_error.as_deref().unwrap_or("none");
+        ensure!(
+            progress.finished_clients == CLIENTS_PER_NODE,
+            Liveness,
+            "a client of node {id} has no successful call after the faults; the last error: {error}"
+        );
+    }
+    Ok(())
+}
+
+/// Lets the tasks do their remaining work, and then kills them, so that the check sees a store and
+/// notes that no longer change.
+fn finish_tasks(world: &mut World) -> CheckResult {
+    if !world.state.run.program.versions.last().is_some_and(|newest| newest.has_tasks()) {
+        return Ok(());
+    }
+    run_for(world, TASKS_FINISH_WITHIN)?;
+
+    note(world, "the tasks are stopped");
+    for id in world.running() {
+        process(world, id).workers.retain(|worker| worker.duty != Duty::Task);
     }
 
-    /// Returns whether a thread of the node wants to run again.
-    fn run_threads(world: &mut World<P>, id: ReplicaId) -> CheckResult<bool> {
-        let is_woken = |process: &Process| process.threads.iter().any(Thread::is_woken);
-        if !world.process(id).is_some_and(|process| is_woken(&process.program)) {
-            return Ok(false);
-        }
+    // Their last writes may still be on their way.
+    run_for(world, 100 * MILLISECOND)
+}
 
-        for thread in &mut Self::process(world, id).threads {
-            thread.run().map_err(|panic| {
-                let reason = format!("the program failed on node {id}: {}", panic_message(&*panic));
-                Violation::new(Checker::Panic, reason)
-            })?;
-        }
-        lock(&world.state.audit).verdict()?;
+/// Returns what `read` finds on each running replica.
+fn on_replicas<T>(world: &World, read: impl Fn(&strandline_engine::Engine) -> T) -> Vec<T> {
+    let processes = world.nodes.values().filter_map(|node| node.process.as_ref());
+    processes.map(|process| read(process.engine())).collect()
+}
 
-        for request in Self::process(world, id).host().take_requests() {
-            let (delay, input) = match request {
-                Request::Propose(mut proposal) => {
-                    (Self::disturb(world, id, &mut proposal), Input::Propose(vec![proposal]))
-                }
-                Request::Read(reader) => {
-                    let token = world.next_serial();
-                    Self::process(world, id).readers.insert(token, reader);
-                    (0, Input::Read { token })
-                }
-            };
-            world.schedule_in(id, delay, ProcessEvent::Scenario(Event::Input(id, input.into())));
-        }
-        Ok(is_woken(Self::process(world, id)))
-    }
+fn check_settled(world: &World) -> CheckResult {
+    let applied = on_replicas(world, |engine| engine.applied());
+    ensure!(applied == [applied[0]; 3], Liveness, "the replicas stay at {applied:?}");
 
-    /// Injects the faults of one proposal, and returns its delay.
-    fn disturb(world: &mut World<P>, id: ReplicaId, proposal: &mut Proposal) -> u64 {
-        if !world.has_faults || !world.swarm.has(FaultClass::LostReplies) {
-            return 0;
-        }
+    let last = lock(&world.state.run.audit).last_index();
+    ensure!(applied[0] >= last, Durability, "the replicas have lost entry {last}");
+    Ok(())
+}
 
-        let waiter = &mut proposal.waiter;
+fn compare_replicas(world: &World) -> CheckResult {
+    let hashes = on_replicas(world, |engine| hash(&engine.view()));
+    ensure!(hashes == [hashes[0]; 3], Agreement, "the replicas end with different data");
+    Ok(())
+}
 
-        // Of all proposals, 2% are delayed and 2% lose their reply. For 6%, the proposer is told
-        // that the outcome is unknown, although the proposal continues.
-        match world.random.below(100) {
-            0..2 => return world.random.below(DELAY_MAX),
-            2..4 => waiter.sink = Arc::<Mutex<Vec<Completion>>>::default(),
-            4..10 => {
-                let copy = Waiter { replies: Vec::new(), sink: waiter.sink.clone(), ..*waiter };
-                world.schedule_in(id, 0, ProcessEvent::Scenario(Event::ReportUnknown(copy)));
-            }
-            _ => {}
-        }
-        0
-    }
+/// Calls the program's check on one of the equal replicas.
+fn check_program(world: &mut World) -> CheckResult {
+    let unfinished = Violation::new(Checker::Liveness, "the check does not return");
+    let verdict = Arc::new(Mutex::new(None));
 
-    /// Injects a fault, and schedules the next one. The chances are per mille.
-    fn strike(world: &mut World<P>) {
-        world.queue.after(100 * MILLISECOND + world.random.below(800 * MILLISECOND), Event::Fault);
-        if world.swarm.has(FaultClass::Blackouts) && world.random.chance(150) {
-            for id in world.running() {
-                world.crash(id, Fault::PowerCut);
-            }
-            return;
-        }
+    let result = Arc::clone(&verdict);
+    let process = process(world, world.running()[0]);
+    let Instance { run, db, .. } = process.instance().clone();
+    let thread = run.scheduler.clone().spawn(move || {
+        let checked = (run.program.check)(&db, &lock(&run.notes));
+        *lock(&result) = Some(checked);
+    });
+    process.add_thread(Duty::Check, thread);
 
-        let leads = |id: &ReplicaId| world.process(*id).is_some_and(|one| one.group.is_leader());
-        let leader = NODES.into_iter().find(leads);
-        let any = world.pick(&NODES);
-        let id = leader.filter(|_| world.random.chance(700)).unwrap_or(any);
-        world.strike_at(id);
-    }
-
-    /// Runs until `check` passes, or returns its violation if that takes too long.
-    fn wait_for(world: &mut World<P>, check: impl Fn(&World<P>) -> CheckResult) -> CheckResult {
-        let deadline = world.queue.now().after(SETTLES_WITHIN / 2);
-        while check(world).is_err() && world.queue.now() < deadline {
-            Self::run_until(world, world.queue.now().after(world.swarm.shape.tick))?;
-        }
-        check(world)
-    }
-
-    fn check_settled(world: &World<P>) -> CheckResult {
-        ensure!(world.running() == NODES, Liveness, "a node does not restart");
-        let processes = NODES.map(|id| (id, world.process(id).expect("the node runs")));
-
-        for (id, process) in processes {
-            let progress = lock(&process.program.progress);
-            let error = progress.last_error.as_deref().unwrap_or("none");
-            ensure!(
-                progress.has_finished,
-                Liveness,
-                "a client of node {id} has no successful call after the faults; the last error: {error}"
-            );
-        }
-
-        let applied = processes.map(|(_, process)| process.engine().applied());
-        ensure!(applied == [applied[0]; 3], Liveness, "the replicas stay at {applied:?}");
-
-        let last = lock(&world.state.audit).last_index();
-        ensure!(applied[0] >= last, Durability, "the replicas have lost entry {last}");
-        Ok(())
-    }
-
-    fn compare_replicas(world: &World<P>) -> CheckResult {
-        let hashes =
-            NODES.map(|id| hash(&world.process(id).expect("the node runs").engine().view()));
-        ensure!(hashes == [hashes[0]; 3], Agreement, "the replicas end with different data");
-        Ok(())
-    }
-
-    /// Calls the program's check on one of the equal replicas.
-    fn check_program(world: &mut World<P>) -> CheckResult {
-        let unfinished = Violation::new(Checker::Liveness, "the check does not return");
-        let verdict = Arc::new(Mutex::new(None));
-
-        let result = Arc::clone(&verdict);
-        let program = Arc::clone(&world.state.program);
-        let notes = std::mem::take(&mut *lock(&world.state.run.notes));
-        let db = Self::process(world, NODES[0]).engine().clone();
-        let thread = world.state.run.scheduler.spawn(move || {
-            let checked = catch(|| program.check(&db, &notes));
-            *lock(&result) = Some(checked);
-        });
-        Self::process(world, NODES[0]).threads.push(thread);
-
-        Self::wait_for(world, |_| lock(&verdict).as_ref().map(drop).ok_or(unfinished.clone()))?;
-        let checked = lock(&verdict).take().expect("the check has returned");
-        checked.map_err(|(Stop::Error(reason) | Stop::Panic(reason))| {
-            Violation::new(Checker::Invariant, format!("the check failed: {reason}"))
-        })
-    }
+    wait_for(world, |_| lock(&verdict).as_ref().map(drop).ok_or(unfinished.clone()))?;
+    let checked = lock(&verdict).take().expect("the check has returned");
+    checked.map_err(|(Stop::Error(reason) | Stop::Panic(reason))| {
+        Violation::new(Checker::Invariant, format!("the check failed: {reason}"))
+    })
 }
 
 fn hash(view: &View) -> Hash {

@@ -1,0 +1,251 @@
+//! Chooses the faults of a cluster test, and aims them at the moments in which they do harm.
+//!
+//! A run lasts for only a few seconds, so faults at random times would seldom meet a call. Most
+//! therefore hit the leader, and an *ambush* waits for the next command or proposal. Each fault
+//! belongs to a class, which the profile of the run enables:
+//!
+//! | class | faults |
+//! |---|---|
+//! | `Kills`, `PowerCuts`, `Blackouts`, `Partitions` | crashes and partitions |
+//! | `LostReplies` | a proposal is held up on its way to the replica, or its outcome is lost |
+//! | `Pauses` | a whole process stops for a while, or only one client or task does |
+//! | `ClockJumps` | one wall clock jumps, and later all agree again |
+//! | `Transfers` | the leader hands over, and may get the leadership back at once |
+//! | `StaleLeader` | ambushes; a deposed leader's program learns of it late; `host` discards runs |
+//! | `StaleReads` | `host` serves old snapshots |
+//!
+//! Times are in microseconds, and `chance(n)` means `n` in 1,000.
+
+use std::sync::{Arc, Mutex};
+
+use strandline_disk::simulated::Fault as Crash;
+use strandline_replication::ReplicaId;
+use strandline_replication::group::{
+    AdminCommand, Completion, Failure, Input, NodeId, Proposal, Waiter,
+};
+use strandline_simulation::driver::{DriverEvent, ProcessEvent};
+use strandline_simulation::world::network::LinkFaults;
+use strandline_simulation::world::swarm::FaultClass;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
+
+use super::scenario::{Event, World, deliver, leader, members, note, process, report, share_clock};
+
+/// No proposal, message or thread is held up for longer than this.
+pub(super) const DELAY_MAX: u64 = 410 * MILLISECOND;
+
+/// The limits of a clock's jump. The longer ones outlast the leases of a real program.
+const JUMPS_MAX: [u64; 4] = [100 * MILLISECOND, 500 * MILLISECOND, 5 * SECOND, 60 * SECOND];
+
+pub(super) enum Fault {
+    /// A crash or a partition.
+    Strike,
+    /// A pause, a transfer or an ambush.
+    Interrupt,
+    /// The leadership returns to a node that has handed it over.
+    TransferTo(ReplicaId),
+    JumpClock,
+    AlignClocks,
+    /// The proposer is told that the outcome of an attempt is unknown.
+    ReportUnknown(Waiter),
+}
+
+/// A fault that waits for its moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ambush {
+    /// The leader is cut off once it has run a command, so the next leader runs that again.
+    AfterRun,
+    /// A node crashes while it waits for a write, and so between two steps of a client.
+    InCall,
+}
+
+pub(super) fn begin(world: &mut World) {
+    world.network.link_faults = LinkFaults::mild(&world.swarm);
+    schedule(world, 0, 200, Fault::Strike);
+    if world.swarm.has(FaultClass::StaleLeader) {
+        schedule(world, 0, 300, Fault::Interrupt);
+    }
+    if world.swarm.has(FaultClass::ClockJumps) {
+        schedule(world, 0, 400, Fault::JumpClock);
+    }
+}
+
+pub(super) fn end(world: &mut World) {
+    note(world, "the faults end");
+    world.end_faults();
+    world.state.run.end_faults();
+    world.state.ambush = None;
+    align_clocks(world);
+}
+
+/// Returns a time from `least_ms` to `most_ms`, in microseconds.
+fn between(world: &mut World, least_ms: u64, most_ms: u64) -> u64 {
+    least_ms * MILLISECOND + world.random.below((most_ms - least_ms) * MILLISECOND)
+}
+
+fn schedule(world: &mut World, least_ms: u64, most_ms: u64, fault: Fault) {
+    let delay = between(world, least_ms, most_ms);
+    world.queue.after(delay, Event::Fault(fault));
+}
+
+fn happens(world: &mut World, class: FaultClass, chance: u32) -> bool {
+    world.has_faults && world.swarm.has(class) && world.random.chance(chance)
+}
+
+pub(super) fn inject(world: &mut World, fault: Fault) {
+    match fault {
+        Fault::ReportUnknown(waiter) => waiter.fail(Failure::Unknown),
+        _ if !world.has_faults => {}
+        Fault::Strike => strike(world),
+        Fault::Interrupt => interrupt(world),
+        Fault::TransferTo(id) => hand_over(world, AdminCommand::Transfer(NodeId::hosting(id))),
+        Fault::JumpClock => jump_clock(world),
+        Fault::AlignClocks => {
+            schedule(world, 50, 500, Fault::JumpClock);
+            align_clocks(world);
+        }
+    }
+}
+
+/// Returns the leader with the given chance, and otherwise any node.
+fn target(world: &mut World, chance: u32) -> ReplicaId {
+    let any = world.pick(&members(world));
+    leader(world).filter(|_| world.random.chance(chance)).unwrap_or(any)
+}
+
+fn strike(world: &mut World) {
+    schedule(world, 100, 900, Fault::Strike);
+    if happens(world, FaultClass::Blackouts, 150) {
+        for id in world.running() {
+            world.crash(id, Crash::PowerCut);
+        }
+        return;
+    }
+
+    let id = target(world, 700);
+    world.strike_at(id);
+}
+
+fn interrupt(world: &mut World) {
+    schedule(world, 100, 500, Fault::Interrupt);
+    match world.random.below(100) {
+        0..20 => world.state.ambush = Some(Ambush::AfterRun),
+        20..40 => world.state.ambush = Some(Ambush::InCall),
+        40..60 if world.swarm.has(FaultClass::Pauses) => pause(world),
+        60.. if world.swarm.has(FaultClass::Transfers) => {
+            // A node that leads again still has whatever it has cached in its earlier term.
+            if let Some(id) = leader(world).filter(|_| world.random.chance(600)) {
+                schedule(world, 10, 150, Fault::TransferTo(id));
+            }
+            hand_over(world, AdminCommand::StepDown);
+        }
+        _ => {}
+    }
+}
+
+pub(super) fn hand_over(world: &mut World, command: AdminCommand) {
+    if let Some(id) = leader(world) {
+        let token = world.next_serial();
+        deliver(world, id, 0, Input::Admin { token, command });
+    }
+}
+
+fn pause(world: &mut World) {
+    let id = target(world, 600);
+    if !world.nodes[&id].is_up() {
+        return;
+    }
+
+    let duration = between(world, 50, 400);
+    let end = world.queue.now().after(duration);
+    let node = world.node(id);
+    node.ready_at = node.ready_at.max(end);
+    process(world, id).hold_until(end);
+    world.queue.at(end, Event::Alarm);
+
+    report(world, |report| report.pauses += 1);
+    note(world, format_args!("node {id} pauses for {} ms", duration / MILLISECOND));
+}
+
+/// Returns for how long a client or a task that could continue is held up, if it is.
+pub(super) fn stall(world: &mut World, id: ReplicaId) -> Option<u64> {
+    if !happens(world, FaultClass::Pauses, 25) {
+        return None;
+    }
+
+    let duration = between(world, 5, 400);
+    report(world, |report| report.stalls += 1);
+    note(world, format_args!("a thread of node {id} stalls for {} ms", duration / MILLISECOND));
+    Some(duration)
+}
+
+/// Returns for how long the program of a deposed leader is not told so, if the news is late.
+pub(super) fn delay_of_news(world: &mut World) -> Option<u64> {
+    happens(world, FaultClass::StaleLeader, 600).then(|| between(world, 20, 300))
+}
+
+fn jump_clock(world: &mut World) {
+    schedule(world, 100, 600, Fault::AlignClocks);
+    let id = target(world, 500);
+    let limit = world.pick(&JUMPS_MAX);
+    let ms = between(world, 10, limit / MILLISECOND) / MILLISECOND;
+    let by_ms = if world.random.chance(500) { ms as i64 } else { -(ms as i64) };
+
+    world.node(id).clock.jump(by_ms);
+    share_clock(world, id);
+    report(world, |report| report.clock_jumps += 1);
+    note(world, format_args!("the clock of node {id} jumps by {by_ms:+} ms"));
+}
+
+/// Sets all clocks to the latest. The time of commands never runs backwards, so it would stay ahead
+/// of all clocks if the clock that is ahead were set back instead.
+fn align_clocks(world: &mut World) {
+    let now = world.queue.now();
+    let times: Vec<_> = world.nodes.values().map(|node| node.clock.wall_ms(now)).collect();
+    let latest = *times.iter().max().expect("there are nodes");
+
+    for (id, time) in world.ids().into_iter().zip(&times) {
+        world.node(id).clock.jump((latest - time) as i64);
+        share_clock(world, id);
+    }
+    if times.iter().any(|time| *time != latest) {
+        note(world, "all clocks jump to the latest");
+    }
+}
+
+/// Called when the leader has run a command, before it sends the result.
+pub(super) fn on_run(world: &mut World, id: ReplicaId) {
+    if world.state.ambush.take_if(|ambush| *ambush == Ambush::AfterRun).is_some() {
+        let duration = between(world, 150, 400);
+        let cut = world.network.cut_off(&[id], &world.ids());
+        world.queue.after(duration, DriverEvent::Heal(cut));
+
+        let ms = duration / MILLISECOND;
+        note(world, format_args!("node {id} runs a command, and is cut off for {ms} ms"));
+    }
+}
+
+/// Injects the faults of one proposal, and returns its delay.
+pub(super) fn on_proposal(world: &mut World, id: ReplicaId, proposal: &mut Proposal) -> u64 {
+    if world.state.ambush.take_if(|ambush| *ambush == Ambush::InCall).is_some() {
+        let delay = between(world, 0, 4);
+        world.queue.after(delay, DriverEvent::Crash(id));
+    }
+    if !world.has_faults || !world.swarm.has(FaultClass::LostReplies) {
+        return 0;
+    }
+
+    // Of all proposals, 2% are delayed and 2% lose their reply. For 6%, the proposer is told that
+    // the outcome is unknown, although the proposal continues.
+    let waiter = &mut proposal.waiter;
+    match world.random.below(100) {
+        0..2 => return world.random.below(DELAY_MAX),
+        2..4 => waiter.sink = Arc::<Mutex<Vec<Completion>>>::default(),
+        4..10 => {
+            let copy = Waiter { replies: Vec::new(), sink: waiter.sink.clone(), ..*waiter };
+            let event = Event::Fault(Fault::ReportUnknown(copy));
+            world.schedule_in(id, 0, ProcessEvent::Scenario(event));
+        }
+        _ => {}
+    }
+    0
+}
