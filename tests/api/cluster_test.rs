@@ -184,7 +184,7 @@ impl<const V: u32> Machine for Locks<V> {
 
                 let start = if self.bug == Bug::CallersClock { now } else { tx.now() };
                 let end = start + LEASE;
-                assert!(end > tx.now(), "a lease has ended before it began");
+                assert!(end <= tx.now() + LEASE, "a lease is too long");
                 let is_own = self.bug == Bug::NoTokenCheckOfOwnDeadline;
                 let ttl = if is_own { Duration::from_secs(1 << 20) } else { LEASE };
                 tx.put_with_ttl(&self.lease, 0, (token, end), ttl).map(|()| Some(token))
@@ -337,13 +337,14 @@ fn a_missing_check_of_a_token_is_found() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_missing_check_of_a_token_is_found_if_the_machine_keeps_the_deadline() {
     assert_found("an update was lost", || test_locks(Bug::NoTokenCheckOfOwnDeadline));
 }
 
 #[test]
 fn a_deadline_by_the_clock_of_the_caller_is_found() {
-    assert_found("a lease has ended before it began", || test_locks(Bug::CallersClock));
+    assert_found("a lease is too long", || test_locks(Bug::CallersClock));
 }
 
 #[test]

@@ -11,8 +11,8 @@
 //! *run*, which is one execution of a command on a leader, leaves a *proof*: hashes of what it has
 //! read. The proof must hold in the state to which the run's result is applied.
 //!
-//! The audit also finds the mistakes of a program that need no knowledge of its purpose: a panic, the
-//! use of the real clock, and versions that cannot read each other's data.
+//! The audit also finds the mistakes of a program that need no knowledge of its purpose: a panic,
+//! the use of the real clock, and versions that cannot read each other's data.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -118,8 +118,9 @@ fn shown(show: Show, bytes: &[u8]) -> String {
     show(bytes).unwrap_or_else(|reason| reason)
 }
 
-/// Returns whether `bytes` have a MessagePack integer that is the real time or a deadline soon after
-/// it, in seconds or a smaller unit. The simulated clocks show a day in 2025, and never match.
+/// Returns whether `bytes` have a MessagePack integer that is the real time or a deadline soon
+/// after it, in seconds or a smaller unit. The simulated clocks show a day in 2025, and never
+/// match.
 ///
 /// Seconds and nanoseconds fill most of their integer, so they get a shorter span. A random number
 /// then matches with a probability of less than 1 in 100 million.

@@ -168,11 +168,13 @@ fn pause(world: &mut World) {
 
 /// Returns for how long a client or a task that could continue is held up, if it is.
 pub(super) fn stall(world: &mut World, id: ReplicaId) -> Option<u64> {
-    if !happens(world, FaultClass::Pauses, 25) {
+    // A run without random crashes has the time for more stalls.
+    let chance = if world.swarm.has(FaultClass::Kills) { 25 } else { 90 };
+    if !happens(world, FaultClass::Pauses, chance) {
         return None;
     }
 
-    let duration = between(world, 5, 400);
+    let duration = between(world, 20, 400);
     report(world, |report| report.stalls += 1);
     note(world, format_args!("a thread of node {id} stalls for {} ms", duration / MILLISECOND));
     Some(duration)

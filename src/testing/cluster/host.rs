@@ -46,7 +46,8 @@ pub(super) enum Request {
 pub(super) struct SimulatedHost {
     process: ProcessId,
     db: engine::Engine,
-    /// The node's clock, and on a follower the offset of the leader's wall clock from its steady one.
+    /// The node's clock, and on a follower the offset of the leader's wall clock from its steady
+    /// one.
     clock: Mutex<(Clock, Option<i64>)>,
     timeout: Duration,
     run: Arc<Run>,

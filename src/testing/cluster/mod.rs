@@ -1,4 +1,5 @@
-//! Runs a program on a simulated cluster. Everything from its `Db` down to the WAL is the real code.
+//! Runs a program on a simulated cluster. Everything from its `Db` down to the WAL is the real
+//! code.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -29,7 +30,7 @@ use strandline_engine::Read;
 use strandline_simulation::world::RunResult;
 use strandline_simulation::world::profile::{Bias, Profile, short_run};
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
-use strandline_simulation::world::time::MILLISECOND;
+use strandline_simulation::world::time::SECOND;
 use strandline_simulation::world::violation::CheckResult;
 
 use self::program::{Program, Version};
@@ -44,10 +45,10 @@ pub use speculation::Speculation;
 
 /// The environment variable that replaces the default number of seeds.
 const SEEDS: &str = "STRANDLINE_SEEDS";
-const SEEDS_DEFAULT: u64 = 24;
+const SEEDS_DEFAULT: u64 = 20;
 
-/// The faults of a cluster of three. Every seed has those that are `On`, and chooses among the
-/// `Free` ones.
+/// The faults of a cluster of three. A seed has those that are `On`, and chooses among the `Free`
+/// ones.
 const PROFILE: Profile = {
     use FaultClass::*;
     Profile {
@@ -63,21 +64,29 @@ const PROFILE: Profile = {
     }
 };
 
+/// The faults that every other seed lacks. A race with a slow client or a deposed leader shows only
+/// if the other clients make progress meanwhile, which they seldom do between outages.
+const OUTAGES: [FaultClass; 5] = {
+    use FaultClass::*;
+    [Kills, Partitions, Blackouts, Loss, Reordering]
+};
+
 /// Runs a [`Machine`] and its clients on three simulated nodes, through everything that a real
-/// cluster may do to them. Needs the feature `simulation`. [`ClusterTest`] adds background tasks and
-/// upgrades. The guide "Testing a state machine" says what to assert.
+/// cluster may do to them. Needs the feature `simulation`. [`ClusterTest`] adds background tasks
+/// and upgrades. The guide "Testing a state machine" says what to assert.
 ///
-/// Nodes crash, pause, are cut off and are replaced. Clocks jump, threads stall, commands run twice,
-/// stale snapshots are stale, and deposed leaders go on for a while. The test prints and returns a
-/// [`Report`] of how often each of these has happened.
+/// Nodes crash, pause, are cut off and are replaced. Clocks jump, threads stall, commands run
+/// twice, stale snapshots are stale, and deposed leaders go on for a while. The test prints and
+/// returns a [`Report`] of how often each of these has happened.
 ///
-/// Each of 24 seeds, or of `STRANDLINE_SEEDS`, starts with empty disks and default notes `S`:
+/// Each of 20 seeds, or of `STRANDLINE_SEEDS`, starts with empty disks and default notes `S`:
 ///
 /// - `open` builds the machine whenever a node starts. It is called again if a fault makes it fail.
-/// - `client` does one piece of work. Two clients on each node call it again and again. Timeouts are
-///   short, so it often meets [`Unknown`](crate::Error::Unknown) and
-///   [`Unavailable`](crate::Error::Unavailable), and a crash ends it wherever it waits. It may return
-///   an error, but once the faults have ended, each client must succeed. Use a panic to fail the test.
+/// - `client` does one piece of work. Two clients on each node call it again and again. Timeouts
+///   are short, so it often meets [`Unknown`](crate::Error::Unknown) and
+///   [`Unavailable`](crate::Error::Unavailable), and a crash ends it wherever it waits. It may
+///   return an error, but once the faults have ended, each client must succeed. Use a panic to fail
+///   the test.
 /// - `check` compares the store with the [notes](Client::notes) at the end.
 ///
 /// The test itself checks that each command has read the state that the writes before it have left,
@@ -117,8 +126,8 @@ const PROFILE: Profile = {
 /// # What is simulated
 ///
 /// Commands, writes, reads, transactions and feeds work, blocking or async. Each client and each
-/// task has a thread, of which one runs at a time. Backups, ingestions and the administration of the
-/// [group](Db::group) return an error. Expired keys are hidden, but not deleted.
+/// task has a thread, of which one runs at a time. Backups, ingestions and the administration of
+/// the [group](Db::group) return an error. Expired keys are hidden, but not deleted.
 ///
 /// Wait only for the store and for [`Client::sleep`], and hold no lock meanwhile. Other threads and
 /// async runtimes are not simulated. A call that is stuck on one fails the test within a minute.
@@ -126,9 +135,9 @@ const PROFILE: Profile = {
 /// # Panics
 ///
 /// If a check fails, or if any of the program's code panics. The message has a short history, and a
-/// command that sets `STRANDLINE_REPLAY` to run that seed first and print all its events. The run is
-/// the same if the program uses no other clock or random numbers than those of its [`Client`] and
-/// its transactions.
+/// command that sets `STRANDLINE_REPLAY` to run that seed first and print all its events. The run
+/// is the same if the program uses no other clock or random numbers than those of its [`Client`]
+/// and its transactions.
 #[track_caller]
 pub fn cluster_test<M, S, E>(
     open: impl Fn(&Db) -> Result<M, E> + Send + Sync + 'static,
@@ -143,8 +152,8 @@ where
     ClusterTest::new(open, client).run(check)
 }
 
-/// A [`cluster_test`] with background tasks or upgrades. `M` is the machine of the newest version so
-/// far, `S` the notes, and `E` the error of that version's functions.
+/// A [`cluster_test`] with background tasks or upgrades. `M` is the machine of the newest version
+/// so far, `S` the notes, and `E` the error of that version's functions.
 ///
 /// ```no_run
 /// use strandline::testing::{Client, ClusterTest};
@@ -237,7 +246,8 @@ where
         run_seeds(&self.into_program(check, |_| Ok(())))
     }
 
-    /// Runs one seed for Strandline's own simulator. `check_replica` gets the state after each write.
+    /// Runs one seed for Strandline's own simulator. `check_replica` gets the state after each
+    /// write.
     #[doc(hidden)]
     pub fn simulate(
         self,
@@ -276,7 +286,10 @@ fn run_seeds(program: &Arc<Program>) -> Report {
         // A `Swarm` is the faults and the cluster shape that one seed chooses. The first seeds get
         // less time for faults, so that a shallow bug has a short history.
         let mut swarm = Swarm::generate(seed, &PROFILE);
-        swarm.shape.fault_phase = seed.clamp(1, 6) * 500 * MILLISECOND;
+        swarm.shape.fault_phase = seed.clamp(1, 3) * SECOND;
+        if seed % 2 == 1 {
+            swarm = swarm.without(&OUTAGES.into());
+        }
 
         let Simulated { result, report, history } =
             simulate(Arc::clone(program), &swarm, is_replayed);

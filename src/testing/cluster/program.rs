@@ -1,8 +1,8 @@
 //! The program under a cluster test, and the threads that run it in each simulated process.
 //!
 //! `scenario` calls `serve` whenever a node starts. That registers the program's machine, and gives
-//! each client and each task a thread. The clients are called until each has succeeded after the end
-//! of the faults. A *run* is the simulation of one seed.
+//! each client and each task a thread. The clients are called until each has succeeded after the
+//! end of the faults. A *run* is the simulation of one seed.
 //!
 //! The versions of a program have different types, so a `Program` hides all types behind `Any`.
 
@@ -106,8 +106,8 @@ fn routine<M: Machine, S, E: Debug>(
     })
 }
 
-/// The access of a client or a task to its node in a [`cluster_test`](super::cluster_test), which has
-/// an example.
+/// The access of a client or a task to its node in a [`cluster_test`](super::cluster_test), which
+/// has an example.
 pub struct Client<M, S = ()> {
     instance: Instance,
     machine: MachineHandle<M>,
@@ -145,15 +145,15 @@ impl<M, S> Client<M, S> {
         self.instance.run.scheduler.random(bound)
     }
 
-    /// Reads the node's wall clock, in place of [`SystemTime::now`]. It jumps forward and back by up
-    /// to a minute, and then differs from the clocks of the other nodes and from
+    /// Reads the node's wall clock, in place of [`SystemTime::now`]. It jumps forward and back by
+    /// up to a minute, and then differs from the clocks of the other nodes and from
     /// [`Transaction::now`](crate::Transaction::now).
     pub fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.instance.host.wall_ms())
     }
 
-    /// Waits in simulated time, whatever the wall clock does. The faults last for up to three seconds
-    /// of it.
+    /// Waits in simulated time, whatever the wall clock does. The faults last for up to three
+    /// seconds of it.
     pub async fn sleep(&self, duration: Duration) {
         self.instance.run.scheduler.sleep(duration).await;
     }

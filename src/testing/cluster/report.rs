@@ -4,8 +4,9 @@ use std::fmt;
 
 macro_rules! report {
     ($($field:ident $label:literal,)*) => {
-        /// How often each thing has happened in all seeds of a [`cluster_test`](super::cluster_test).
-        /// It prints as a table. A count of 0 means that the test has not covered that case.
+        /// How often each thing has happened in all seeds of a
+        /// [`cluster_test`](super::cluster_test). It prints as a table. A count of 0 means that the
+        /// test has not covered that case.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         #[non_exhaustive]
         pub struct Report {
