@@ -1212,6 +1212,11 @@ impl GroupMember {
             PeerMessage::Busy => self.note_busy(),
             PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
             PeerMessage::Congested => {}
+            PeerMessage::Recovered => {
+                if let Some(takeover) = &self.takeover {
+                    takeover.forget(from);
+                }
+            }
             PeerMessage::Impaired { impairment, version, reason } => {
                 if let Some(takeover) = &self.takeover {
                     takeover.receive(from, (impairment, version), reason, self.now.steady_us);

@@ -27,6 +27,7 @@ const BACKLOG: u8 = 11;
 const WRITE_RATE: u8 = 12;
 const CONGESTED: u8 = 13;
 const IMPAIRED: u8 = 14;
+const RECOVERED: u8 = 15;
 
 /// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
@@ -100,6 +101,8 @@ pub enum PeerMessage {
         /// A description for the status, of up to 512 bytes.
         reason: String,
     },
+    /// The sender is no longer impaired.
+    Recovered,
     /// Tells the leader that a follower cannot keep up, or that its writers are being throttled.
     Backlog(Backlog),
     /// The bytes per second to which the leader limits the writers of each node.
@@ -189,6 +192,7 @@ impl PeerMessage {
             | Self::Busy
             | Self::Congested
             | Self::Impaired { .. }
+            | Self::Recovered
             | Self::Backlog(_)
             | Self::WriteRate(_) => true,
             _ => false,
@@ -250,6 +254,7 @@ impl PeerMessage {
             Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
             Self::Busy => begin(BUSY, &[]),
             Self::Congested => begin(CONGESTED, &[]),
+            Self::Recovered => begin(RECOVERED, &[]),
             Self::Impaired { impairment, version, reason } => {
                 begin(IMPAIRED, &[]);
                 out.push(*impairment as u8);
@@ -433,6 +438,7 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         TIME => PeerMessage::Time(input.take()?),
         BUSY => PeerMessage::Busy,
         CONGESTED => PeerMessage::Congested,
+        RECOVERED => PeerMessage::Recovered,
         IMPAIRED => {
             match (Impairment::from_code(input.take()?), input.take()?, take_reason(input)?) {
                 (Some(impairment), version, reason) if reason.len() <= REASON_LEN_MAX => {
@@ -484,6 +490,7 @@ mod tests {
             PeerMessage::Time(1 << 41),
             PeerMessage::Busy,
             PeerMessage::Congested,
+            PeerMessage::Recovered,
             PeerMessage::Impaired {
                 impairment: Impairment::NoMachine,
                 version: 6,

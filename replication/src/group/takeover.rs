@@ -8,7 +8,8 @@
 //! 1. The executor reports an impairment when it meets one. A hung executor cannot, so `Takeover`
 //!    watches the progress of each round, and reports a *stall* itself.
 //! 2. The member abandons a stalled round, and logs other requests without the executor.
-//! 3. An impaired node tells all members so, for as long as the impairment lasts.
+//! 3. An impaired node tells all members so, for as long as the impairment lasts, and once when it
+//!    has ended.
 //! 4. An impaired leader transfers its leadership to a voter that is less impaired, or as much but
 //!    with a newer program. It refuses commands meanwhile, and their proposers try the next leader.
 //! 5. If there is no such voter, it stays, and the commands that it cannot run fail.
@@ -276,7 +277,7 @@ impl Takeover {
         lock(&self.health.records).peers.insert(from, record);
     }
 
-    /// Forgets the impairment of a peer whose process has probably ended.
+    /// Forgets the impairment of a peer that has recovered, or whose process has probably ended.
     pub(super) fn forget(&self, node: NodeId) {
         lock(&self.health.records).peers.remove(&node);
     }
@@ -366,8 +367,8 @@ impl Takeover {
         status.role != Role::Leader || candidates.any(|peer| peer.is_active)
     }
 
-    /// Updates the records at each tick, and returns whether this node is impaired. If so, the member
-    /// must call [`give_way`](Self::give_way).
+    /// Updates the records at each tick, and returns whether this node is impaired or has just
+    /// recovered. If so, the member must call [`give_way`](Self::give_way).
     pub(super) fn tick(&mut self, is_stalled: bool, now_us: u64) -> bool {
         let mut records = lock(&self.health.records);
         records.is_stalled = is_stalled;
@@ -379,7 +380,7 @@ impl Takeover {
         if !is_impaired {
             self.transfer = None;
         }
-        is_impaired
+        is_impaired || self.announced.is_some()
     }
 
     /// Announces this node's impairment, and returns the replica to which it must now transfer its
@@ -393,7 +394,12 @@ impl Takeover {
     ) -> Option<ReplicaId> {
         let health = Arc::clone(&self.health);
         let mut records = lock(&health.records);
-        let (impairment, reason) = records.own()?;
+        let Some((impairment, reason)) = records.own() else {
+            // A leader that still took this node for impaired would fail commands needlessly.
+            self.announced = None;
+            tell_members(status, &PeerMessage::Recovered, effects);
+            return None;
+        };
 
         // The announcement precedes the transfer, so that the successor does not hand back.
         self.announce((impairment, records.version), reason, status, now_us, effects);
@@ -463,11 +469,14 @@ impl Takeover {
             return;
         }
         self.announced = Some((impairment, now_us));
+        let message = PeerMessage::Impaired { impairment, version, reason: reason.to_owned() };
+        tell_members(status, &message, effects);
+    }
+}
 
-        let members = status.membership.members.iter().map(|member| NodeId::hosting(member.id));
-        for node in members.filter(|node| *node != NodeId::hosting(status.id)) {
-            let message = PeerMessage::Impaired { impairment, version, reason: reason.to_owned() };
-            effects.messages.push((node, message));
-        }
+fn tell_members(status: &Status, message: &PeerMessage, effects: &mut Effects) {
+    let members = status.membership.members.iter().map(|member| NodeId::hosting(member.id));
+    for node in members.filter(|node| *node != NodeId::hosting(status.id)) {
+        effects.messages.push((node, message.clone()));
     }
 }

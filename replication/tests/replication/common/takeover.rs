@@ -205,7 +205,7 @@ pub fn hang_the_preferred_leader(sender: u64) {
     assert_eq!(cluster.term(), term, "the leadership returns to a hung node");
 
     cluster.resume(1);
-    cluster.outcome(2 * SECOND);
+    cluster.outcome(3);
     assert!((1..=3).all(|id| cluster.impaired(id).is_empty() && !cluster.groups.has(id, b"!slow")));
     cluster.groups.until("node 1 leads again", |groups| groups.leader() == Some(1));
 }
