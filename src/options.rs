@@ -152,8 +152,9 @@ impl Options {
     /// Makes the store one replica of a [replicated store](crate::replicated). Needs the feature
     /// `replicated`.
     ///
-    /// The store keeps the last 128 replies to each process, to answer retries. They stay until
-    /// 4,096 later processes have written.
+    /// Each replica keeps the latest replies to every node, to answer retries. They take a few MiB
+    /// for each node at most. They are removed when the node closes the store or writes after a
+    /// restart, or once it has not written for two hours while others have.
     #[cfg(feature = "replicated")]
     pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
         self.node = Some(node);

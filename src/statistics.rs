@@ -32,7 +32,9 @@ pub struct Statistics {
     /// had interrupted a write, but the last acknowledged writes look the same if they are corrupt.
     pub has_suspect_tail: bool,
     /// The largest step back of the clock by which keys expire. Keys that had expired within that
-    /// span, and were not deleted yet, were visible again.
+    /// span, and were not deleted yet, were visible again. A store that runs commands does not follow
+    /// such a step. For it, this is also the span by which [its time](crate::Transaction::now) is
+    /// ahead of the clock, if that is a second or more.
     ///
     /// In a replicated store, this includes the difference between the clocks of two nodes. A
     /// follower only estimates its leader's clock, so small values are normal there.

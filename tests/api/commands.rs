@@ -324,85 +324,127 @@ fn lead(nodes: &[Db], position: usize) {
     });
 }
 
-/// Waits until `db` lists the first node as impaired, and returns the reason.
-fn impairment_of_first(db: &Db) -> String {
+/// Waits until `db` lists a node as impaired, and returns the reason.
+fn impairment_of(db: &Db, node: u64) -> String {
     wait_for(|| {
         let impaired = db.group().unwrap().status().unwrap().impaired;
-        impaired.into_iter().find_map(|(id, reason)| (id == 1).then_some(reason))
+        impaired.into_iter().find_map(|(id, reason)| (id == node).then_some(reason))
     })
 }
 
-/// The versions of a machine that keeps a sum. `NewSum` has removed a field and added a command.
-mod versions {
+/// A machine that keeps a sum, in the first version of the guide's recipe for upgrades.
+mod old {
     use super::*;
 
     #[derive(Serialize, Deserialize)]
-    pub(super) enum OldOp {
-        Add { step: u64, memo: String },
+    pub(super) enum Op {
+        Add { step: u64, memo: Option<String> },
     }
 
-    #[derive(Serialize, Deserialize)]
-    pub(super) enum NewOp {
-        Add { step: u64 },
-        Double,
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Total {
+        sum: u64,
+        memo: Option<String>,
     }
 
-    pub(super) struct OldSum(pub Keyspace<u8, u64>);
-    pub(super) struct NewSum(pub Keyspace<u8, u64>);
+    pub(super) struct Sum(Keyspace<u8, Total>);
 
-    impl Machine for OldSum {
-        type Command = OldOp;
+    pub(super) fn register(db: &Db) -> MachineHandle<Sum> {
+        db.register(Sum(db.typed_keyspace("sum").unwrap())).unwrap()
+    }
+
+    impl Machine for Sum {
+        type Command = Op;
         type Reply = u64;
         type Error = Error;
 
-        fn apply(
-            &self,
-            tx: &mut Transaction,
-            OldOp::Add { step, .. }: OldOp,
-        ) -> Result<u64, Error> {
-            NewSum(self.0.clone()).apply(tx, NewOp::Add { step })
+        fn apply(&self, tx: &mut Transaction, Op::Add { step, memo }: Op) -> Result<u64, Error> {
+            let sum = tx.get(&self.0, 0)?.unwrap_or_default().sum + step;
+            tx.put(&self.0, 0, Total { sum, memo }).map(|()| sum)
         }
     }
+}
 
-    impl Machine for NewSum {
-        type Command = NewOp;
+/// The second version adds a command and a field, removes a field, and renames a field and a type.
+mod new {
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum Op {
+        Add {
+            #[serde(rename = "step")]
+            amount: u64,
+        },
+        Double,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Tally {
+        #[serde(rename = "sum")]
+        value: u64,
+        #[serde(rename = "memo", default, skip_serializing)]
+        _memo: Option<String>,
+        doublings: Option<u64>,
+    }
+
+    pub(super) struct Sum(Keyspace<u8, Tally>);
+
+    pub(super) fn register(db: &Db) -> MachineHandle<Sum> {
+        let db = db.with_type_name::<Tally>("Total").unwrap();
+        db.register(Sum(db.typed_keyspace("sum").unwrap())).unwrap()
+    }
+
+    impl Machine for Sum {
+        type Command = Op;
         type Reply = u64;
         type Error = Error;
         const VERSION: u32 = 1;
 
-        fn apply(&self, tx: &mut Transaction, op: NewOp) -> Result<u64, Error> {
-            let before = tx.get(&self.0, 0)?.unwrap_or(0);
-            let sum = match op {
-                NewOp::Add { step } => before + step,
-                NewOp::Double => 2 * before,
-            };
-            tx.put(&self.0, 0, sum).map(|()| sum)
+        fn apply(&self, tx: &mut Transaction, op: Op) -> Result<u64, Error> {
+            let mut tally = tx.get(&self.0, 0)?.unwrap_or_default();
+            match op {
+                Op::Add { amount } => tally.value += amount,
+                Op::Double => {
+                    tally.value *= 2;
+                    *tally.doublings.get_or_insert(0) += 1;
+                }
+            }
+            tx.put(&self.0, 0, &tally).map(|()| tally.value)
         }
     }
 }
 
 #[test]
-fn leaders_without_a_machine_or_with_an_old_one_give_way() {
-    use versions::{NewOp, NewSum, OldOp, OldSum};
-
+fn the_recipe_for_upgrades_works_whichever_version_leads() {
     let cluster = Cluster::new(3);
     let nodes = three_nodes(&cluster);
-    let old = nodes[1].register(OldSum(nodes[1].typed_keyspace("sum").unwrap())).unwrap();
-    let new = nodes[2].register(NewSum(nodes[2].typed_keyspace("sum").unwrap())).unwrap();
-    let add = OldOp::Add { step: 5, memo: "removed in version 1".into() };
+    let impairment = |id| impairment_of(&nodes[2], id);
+    let add = old::Op::Add { step: 5, memo: Some("removed in version 1".into()) };
 
+    // The first leader has no machine at all.
+    let old = old::register(&nodes[1]);
     assert_eq!(old.execute(&add).unwrap(), 5);
-    assert!(impairment_of_first(&nodes[1]).contains("no machine"));
-    assert_eq!(new.execute(&NewOp::Double).unwrap(), 10);
+    assert!(impairment(1).contains("no machine"));
 
-    // The new leader runs the older command itself, and so is not impaired.
-    assert_eq!(old.execute(&add).unwrap(), 15);
-    let status = nodes[2].group().unwrap().status().unwrap();
-    assert!(status.impaired.iter().all(|(id, _)| *id != 3), "{status:?}");
+    // Each version runs the other's commands on the other's values.
+    let new = new::register(&nodes[2]);
+    wait_for(|| (nodes[1].group().unwrap().status().unwrap().impaired.len() == 1).then_some(()));
+    assert_eq!(new.execute(&new::Op::Add { amount: 1 }).unwrap(), 6);
+    lead(&nodes, 2);
+    assert_eq!(old.execute(&add).unwrap(), 11);
+    lead(&nodes, 1);
+    assert_eq!(old.execute(&add).unwrap(), 16);
 
-    let _first = nodes[0].register(NewSum(nodes[0].typed_keyspace("sum").unwrap())).unwrap();
-    let status = nodes[0].group().unwrap().status().unwrap();
-    assert!(status.impaired.iter().all(|(id, _)| *id != 1), "{status:?}");
+    // The old leader gives way for a new command.
+    assert_eq!(new.execute(&new::Op::Double).unwrap(), 32);
+    assert!(impairment(2).contains("Double"));
+
+    // After a new registration it may lead again, and gives way for a new field.
+    drop(old);
+    let old = old::register(&nodes[1]);
+    lead(&nodes, 1);
+    assert_eq!(old.execute(&add).unwrap(), 37);
+    wait_for(|| impairment(2).contains("`doublings`").then_some(()));
 }
 
 #[test]
@@ -410,11 +452,17 @@ fn leaders_without_a_machine_or_with_an_old_one_give_way() {
 fn a_command_that_meets_a_corrupt_table_runs_on_another_node() {
     let cluster = Cluster::new(3);
     let [first, second, third] = three_nodes(&cluster);
-    let ballast = first.keyspace("ballast").unwrap();
-    for key in 0..20 {
-        ballast.put([key], [key; 4000]).unwrap();
-    }
+    let add_ballast = |name| {
+        let mut batch = first.batch();
+        let ballast = first.keyspace(name).unwrap();
+        for key in 0..200 {
+            batch.put(&ballast, [key], crate::damage::noise(500 + usize::from(key))).unwrap();
+        }
+        batch.commit().unwrap();
+    };
+    add_ballast("before");
     Counter::open(&first).counts.put(0, 41).unwrap();
+    add_ballast("after");
     first.compact_range(..).unwrap();
 
     // The restart empties the cache. The ballast keeps the count out of the blocks that opening the
@@ -431,7 +479,7 @@ fn a_command_that_meets_a_corrupt_table_runs_on_another_node() {
         file.write_all_at(&vec![0xff; file.metadata().unwrap().len() as usize], 0).unwrap();
     }
     assert_eq!(counters[1].execute(&Op::Add).unwrap().0, 42);
-    assert!(impairment_of_first(&nodes[1]).contains("storage"));
+    assert!(impairment_of(&nodes[1], 1).contains("storage"));
 }
 
 /// The command is sent by the leader itself, whose later writes are ordered behind it.
@@ -448,7 +496,7 @@ fn a_hung_command_moves_to_the_next_leader_and_does_not_keep_its_node_from_closi
     let (reply, put) = block_on(zip(first.execute_async(&hang), nodes[0].put_async("key", "")));
     assert_eq!(reply.unwrap().0, 1);
     put.unwrap();
-    assert!(impairment_of_first(&nodes[2]).contains("progress"));
+    assert!(impairment_of(&nodes[2], 1).contains("progress"));
 
     let [hung, other, _third] = nodes;
     hung.close().unwrap();

@@ -13,7 +13,7 @@ use strandline_engine::{self as engine, Commit, Engine, EngineOptions, KeyspaceI
 
 const BLOCK_LEN: usize = 4096;
 
-fn noise(len: usize) -> Vec<u8> {
+pub(crate) fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     Random::new(len as u64).fill(&mut bytes);
     bytes
