@@ -135,7 +135,7 @@ pub enum Error {
     /// up. The store itself is not affected.
     #[cfg(feature = "backup")]
     #[error(transparent)]
-    Backup(Arc<crate::backup::Error>),
+    Backup(Arc<strandline_backup::Error>),
 }
 
 impl Error {

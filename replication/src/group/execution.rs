@@ -476,7 +476,7 @@ struct Pipeline {
     installed_serial: u64,
     running: Option<RunningRound>,
     /// A duplicate of the waiter of the proposal that is being executed, if the executor can stall.
-    /// Whoever takes it completes the proposal.
+    /// The thread that takes it completes the proposal.
     running_waiter: Option<Waiter>,
     held: VecDeque<Held>,
     /// The bytes of all rounds that have run and are not released.

@@ -638,5 +638,6 @@ fn encode_into(entry: &mut Vec<u8>, write: &Write, lost_leaders: u32) {
         Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
         Action::Entry(enclosed) => enclosed.clone(),
     };
+
     Body::Keyspace(&enclosed[ENTRY_HEADER_LEN..]).encode_into(entry);
 }

@@ -12,7 +12,7 @@ use strandline_toolkit::error::Result;
 use super::process::{self, ServerProcess, clean_command};
 use super::{Network, Sandbox};
 
-/// What the processes of some servers have in common.
+/// The program, the logs and the settings that the processes of some servers share.
 pub struct Launcher {
     program: fn() -> Result<PathBuf>,
     log_dir: PathBuf,
