@@ -90,6 +90,8 @@ shared=(-p strandline-shared-build)
 release=(
     --locked --release --target-dir target/ci/canaries -p strandline-cli -p strandline-simulator
     -p strandline-models --features strandline-cli/canary,strandline-simulator/canary
+    # The profile splits this crate for an idle machine, as it does those of a debug build.
+    --config profile.release.package.strandline-server.codegen-units=1
 )
 binary=${BINARY:-$PWD/target/ci/canaries/release/strandline}
 simulator=target/ci/canaries/release/strandline-simulator
