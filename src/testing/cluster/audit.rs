@@ -14,7 +14,7 @@
 //! The audit also finds the mistakes of a program that need no knowledge of its purpose: a panic,
 //! the use of the real clock, and versions that cannot read each other's data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -76,6 +76,8 @@ struct Proposed {
     decision: Option<Reply>,
     /// The error that its caller has got in place of a reply.
     error: Option<Error>,
+    /// Whether its caller has got any outcome.
+    is_answered: bool,
 }
 
 /// The term, the command and the reply of a run.
@@ -89,6 +91,10 @@ pub(super) struct Audit {
     /// The processes that have recovered the state on their own disk, with the version of their
     /// program. Any state that they restore later is a Raft snapshot.
     started: BTreeMap<ProcessId, (usize, Types)>,
+    ended: BTreeSet<ProcessId>,
+    /// The writes that have taken effect, whose callers have died without an outcome, and which the
+    /// history does not show yet.
+    orphans: Vec<usize>,
     /// For each encoded command, how many more times it has been sent than it has run.
     runs_due: BTreeMap<Vec<u8>, u64>,
     /// When each request was first applied, in the order of the log.
@@ -170,6 +176,8 @@ impl Audit {
             stats: Stats::default(),
             report: Report::default(),
             started: BTreeMap::new(),
+            ended: BTreeSet::new(),
+            orphans: Vec::new(),
             runs_due: BTreeMap::new(),
             applied_at: Vec::new(),
             writes: Vec::new(),
@@ -202,6 +210,28 @@ impl Audit {
 
     pub(super) fn record_start(&mut self, process: ProcessId, version: usize, types: Types) {
         self.started.insert(process, (version, types));
+    }
+
+    pub(super) fn record_end(&mut self, process: ProcessId) {
+        self.ended.insert(process);
+        for (id, write) in self.writes.iter().enumerate() {
+            if write.process == process && !write.is_answered && write.has_taken_effect() {
+                self.orphans.push(id);
+            }
+        }
+    }
+
+    /// Adds the orphans to the history. `record_end` does not, because all processes also end
+    /// after a failure, which must stay the last event.
+    pub(super) fn show_orphans(&mut self) {
+        while let Some(id) = self.orphans.pop() {
+            let write = &self.writes[id];
+            let reply = write.decision.clone().expect("it has taken effect");
+            let reply = self.describe(write, &Ok(reply));
+            let Proposed { name, process: ProcessId { node, .. }, .. } = write;
+            let line = format!("node {node}: {name} -> {reply}, but its caller has died");
+            self.history.push(line, true);
+        }
     }
 
     fn types(&self, process: ProcessId) -> Types {
@@ -252,6 +282,7 @@ impl Audit {
                 command,
                 decision: None,
                 error: None,
+                is_answered: false,
             });
         } else {
             self.stats.retries += 1;
@@ -287,6 +318,7 @@ impl Audit {
         // A write can time out before it is proposed.
         let Some(&id) = self.ids.get(&(process, sequence)) else { return };
         self.writes[id].error = outcome.as_ref().err().cloned();
+        self.writes[id].is_answered = true;
         match outcome {
             Ok(Reply { outcome: Outcome::Done, .. }) => self.stats.acknowledged += 1,
             Err(Error::Unknown) => self.stats.unknown += 1,
@@ -298,8 +330,12 @@ impl Audit {
         let is_unknown = matches!(outcome, Err(Error::Unknown));
         let line =
             format!("node {}: {} -> {}", process.node, write.name, self.describe(write, outcome));
+
+        // An error of the machine itself is an ordinary answer.
+        let is_own_error = matches!(outcome, Ok(Reply { outcome: Outcome::Failed, detail, .. })
+            if matches!(decode_failure(detail), Failure::OfProgram(_)));
         let left = self.follow_ups.entry(process).or_default();
-        self.history.push(line, is_unknown || *left > 0);
+        self.history.push(line, is_unknown || *left > 0 && !is_own_error);
         *left = if is_unknown { CLIENTS_PER_NODE } else { left.saturating_sub(1) };
 
         self.keep(write.check_outcome(outcome).and_then(|()| self.check_reply(write, outcome)));
@@ -389,7 +425,8 @@ impl Audit {
             return Ok(());
         }
 
-        let Proposed { process, sequence, name, decision, error, .. } = &mut self.writes[id];
+        let Proposed { process, sequence, name, decision, error, is_answered, .. } =
+            &mut self.writes[id];
         let is_first = decision.replace(reply.clone()).is_none();
         ensure!(is_first, ExactlyOnce, "{name} is executed again at entry {index}");
 
@@ -409,9 +446,14 @@ impl Audit {
             ensure!(!matches!(failure, CommandError::Panicked(_)), Panic, "{name}: {failure}");
         }
 
+        if reply.outcome == Outcome::Done && !*is_answered && self.ended.contains(process) {
+            self.orphans.push(id);
+        }
+
         let Some(error) = error.clone().filter(|_| reply.outcome == Outcome::Done) else {
             return Ok(());
         };
+        self.report.late_effects += 1;
         self.history.push(format!("node {}: {name} takes effect after all", process.node), true);
         self.writes[id].check_outcome(&Err(error))
     }

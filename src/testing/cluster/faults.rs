@@ -8,10 +8,11 @@
 //! |---|---|
 //! | `Kills`, `PowerCuts`, `Blackouts`, `Partitions` | crashes and partitions |
 //! | `LostReplies` | a proposal is held up on its way to the replica, or its outcome is lost |
-//! | `Pauses` | a whole process stops for a while, or only one client or task does |
+//! | `Pauses` | a process stops for a while, or one thread does, as between a read and a write |
 //! | `ClockJumps` | one wall clock jumps, and later all agree again |
 //! | `Transfers` | the leader hands over, and may get the leadership back at once |
 //! | `StaleLeader` | ambushes; a deposed leader's program learns of it late; `host` discards runs |
+//! | `StaleLeader` | also, a write is refused, or gets `Unknown` and arrives later |
 //! | `StaleReads` | `host` serves old snapshots |
 //!
 //! Times are in microseconds, and `chance(n)` means `n` in 1,000.
@@ -28,7 +29,11 @@ use strandline_simulation::world::network::LinkFaults;
 use strandline_simulation::world::swarm::FaultClass;
 use strandline_simulation::world::time::{MILLISECOND, SECOND};
 
-use super::scenario::{Event, World, deliver, leader, members, note, process, report, share_clock};
+use super::host::INJECTED_REFUSAL;
+use super::program::Duty;
+use super::scenario::{
+    Event, FAULTS_BEGIN, World, deliver, leader, members, note, process, report, share_clock,
+};
 
 /// No proposal, message or thread is held up for longer than this.
 pub(super) const DELAY_MAX: u64 = 410 * MILLISECOND;
@@ -56,6 +61,14 @@ pub(super) enum Ambush {
     AfterRun,
     /// A node crashes while it waits for a write, and so between two steps of a client.
     InCall,
+}
+
+/// The thread that has made a request.
+#[derive(Clone, Copy)]
+pub(super) struct Caller {
+    pub duty: Duty,
+    /// Whether its previous request was a read.
+    pub has_read: bool,
 }
 
 pub(super) fn begin(world: &mut World) {
@@ -167,9 +180,13 @@ fn pause(world: &mut World) {
 }
 
 /// Returns for how long a client or a task that could continue is held up, if it is.
-pub(super) fn stall(world: &mut World, id: ReplicaId) -> Option<u64> {
+pub(super) fn stall(world: &mut World, id: ReplicaId, has_read: bool) -> Option<u64> {
     // A run without random crashes has the time for more stalls.
     let chance = if world.swarm.has(FaultClass::Kills) { 25 } else { 90 };
+
+    // A thread that waits for a read has not seen the data yet, so a stall seldom does harm there.
+    // `stall_after_read` takes its place.
+    let chance = if has_read { chance / 4 } else { chance };
     if !happens(world, FaultClass::Pauses, chance) {
         return None;
     }
@@ -226,8 +243,70 @@ pub(super) fn on_run(world: &mut World, id: ReplicaId) {
     }
 }
 
-/// Injects the faults of one proposal, and returns its delay.
-pub(super) fn on_proposal(world: &mut World, id: ReplicaId, proposal: &mut Proposal) -> u64 {
+/// Sends a proposal to its replica, unless a fault refuses it.
+pub(super) fn propose(world: &mut World, id: ReplicaId, caller: Caller, mut proposal: Proposal) {
+    let is_task = caller.duty == Duty::Task;
+    let is_retry = std::mem::take(&mut process(world, id).refuses_retry) && world.has_faults;
+    if is_retry || is_refused(world, is_task) {
+        return proposal.waiter.fail(Failure::Refused(INJECTED_REFUSAL));
+    }
+
+    let is_stalled =
+        caller.has_read && happens(world, FaultClass::Pauses, if is_task { 350 } else { 100 });
+    let delay = if is_stalled {
+        stall_after_read(world, id)
+    } else if happens(world, FaultClass::StaleLeader, 100) {
+        give_up_early(world, id, &mut proposal)
+    } else {
+        disturb(world, id, &mut proposal)
+    };
+    deliver(world, id, delay, Input::Propose(vec![proposal]));
+}
+
+/// Tasks write less often than clients, so a larger share of their writes is refused.
+fn is_refused(world: &mut World, is_task: bool) -> bool {
+    // The next leader often does the work that a task has dropped, which hides the bug. A failure
+    // near the end of the faults is seldom followed by an election.
+    let end = FAULTS_BEGIN.after(world.swarm.shape.fault_phase);
+    let is_near_end = world.queue.now().after(500 * MILLISECOND) >= end;
+    let task_chance = if is_near_end { 600 } else { 100 };
+    happens(world, FaultClass::StaleLeader, if is_task { task_chance } else { 20 })
+}
+
+/// Returns the delay of a write whose thread stalls after the read on which it may rest.
+///
+/// A thread does not wait between the two, so its proposal is held up in its place. The later
+/// writes of its node wait behind that, while reads and the other nodes go on.
+fn stall_after_read(world: &mut World, id: ReplicaId) -> u64 {
+    let duration = between(world, 20, 200);
+    let end = world.queue.now().after(duration);
+    process(world, id).host().suspend_timeouts_until(end);
+
+    let ms = duration / MILLISECOND;
+    report(world, |report| report.stalls += 1);
+    note(
+        world,
+        format_args!("a thread of node {id} stalls for {ms} ms between a read and a write"),
+    );
+    duration
+}
+
+/// Makes the caller get `Unknown` without a timeout, and returns the delay of its proposal.
+///
+/// The proposer gives up once an attempt has an unknown outcome and its retry is refused, which
+/// takes 10 ms. The proposal usually arrives after the caller has had the time to read. If a later
+/// write of the node has overtaken it, the replicas reject it.
+fn give_up_early(world: &mut World, id: ReplicaId, proposal: &mut Proposal) -> u64 {
+    let waiter = &mut proposal.waiter;
+    let sink = std::mem::replace(&mut waiter.sink, Arc::<Mutex<Vec<Completion>>>::default());
+    Waiter { replies: Vec::new(), sink, ..*waiter }.fail(Failure::Unknown);
+
+    process(world, id).refuses_retry = true;
+    between(world, 0, 50)
+}
+
+/// Injects the other faults of one proposal, and returns its delay.
+fn disturb(world: &mut World, id: ReplicaId, proposal: &mut Proposal) -> u64 {
     if world.state.ambush.take_if(|ambush| *ambush == Ambush::InCall).is_some() {
         let delay = between(world, 0, 4);
         world.queue.after(delay, DriverEvent::Crash(id));

@@ -18,7 +18,7 @@ use strandline_engine as engine;
 use strandline_engine::{Index, View};
 use strandline_replication::group::{NodeId, Proposal, Refusal, Waiter};
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
-use strandline_simulation::world::time::Clock;
+use strandline_simulation::world::time::{Clock, Time};
 
 use super::audit::ProcessId;
 use super::program::Run;
@@ -36,6 +36,10 @@ const VIEWS_MAX: usize = 256;
 /// During the faults, one run of a command in this many is discarded.
 const DISCARDS_ONE_IN: u64 = 10;
 
+/// The refusal that a fault injects. The proposer does not retry after it, and a simulated replica
+/// has no cause for it. The program sees it as the lack of a majority.
+pub(super) const INJECTED_REFUSAL: Refusal = Refusal::ExecutorStalled;
+
 pub(super) type Reader = async_channel::Sender<Result<(), Refusal>>;
 
 pub(super) enum Request {
@@ -50,6 +54,8 @@ pub(super) struct SimulatedHost {
     /// one.
     clock: Mutex<(Clock, Option<i64>)>,
     timeout: Duration,
+    /// The end of the last stall of a write. Timeouts count from then.
+    stalled_until: Mutex<Option<Time>>,
     run: Arc<Run>,
     discards_runs: bool,
     /// The recent states, oldest first, or `None` if snapshots are never stale.
@@ -82,6 +88,7 @@ impl SimulatedHost {
             db,
             clock: Mutex::new((clock, None)),
             timeout,
+            stalled_until: Mutex::default(),
             run,
             discards_runs: swarm.has(FaultClass::StaleLeader),
             views: swarm.has(FaultClass::StaleReads).then(Mutex::default),
@@ -96,6 +103,11 @@ impl SimulatedHost {
 
     pub(super) fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut lock(&self.requests))
+    }
+
+    pub(super) fn suspend_timeouts_until(&self, end: Time) {
+        let mut stalled_until = lock(&self.stalled_until);
+        *stalled_until = stalled_until.max(Some(end));
     }
 
     pub(super) fn set_committed(&self, committed: Index) {
@@ -157,7 +169,7 @@ impl SimulatedHost {
     }
 }
 
-/// A simulated replica is never slow or removed, and its process ends when it stops.
+/// A simulated replica is never removed, and its process ends when it stops.
 impl Host for SimulatedHost {
     fn real(&self) -> Option<&RealHost> {
         None
@@ -237,7 +249,8 @@ impl Host for SimulatedHost {
     }
 
     fn since_delayed(&self, _waited: Duration) -> Option<Duration> {
-        None
+        let end = (*lock(&self.stalled_until))?;
+        Some(Duration::from_micros(self.run.scheduler.time().0.saturating_sub(end.0)))
     }
 
     fn has_stopped(&self) -> bool {
@@ -253,6 +266,7 @@ impl Host for SimulatedHost {
     }
 
     fn explain(&self, refusal: Refusal) -> Error {
+        let refusal = if refusal == INJECTED_REFUSAL { Refusal::NoQuorum } else { refusal };
         strandline_node::Error::from(refusal).into()
     }
 

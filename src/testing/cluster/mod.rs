@@ -30,7 +30,7 @@ use strandline_engine::Read;
 use strandline_simulation::world::RunResult;
 use strandline_simulation::world::profile::{Bias, Profile, short_run};
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
-use strandline_simulation::world::time::SECOND;
+use strandline_simulation::world::time::{MILLISECOND, SECOND};
 use strandline_simulation::world::violation::CheckResult;
 
 use self::program::{Program, Version};
@@ -46,6 +46,9 @@ pub use speculation::Speculation;
 /// The environment variable that replaces the default number of seeds.
 const SEEDS: &str = "STRANDLINE_SEEDS";
 const SEEDS_DEFAULT: u64 = 20;
+
+/// The longest time for which the faults of a seed last. It determines how long a test takes.
+const FAULT_PHASE_MAX: u64 = 2600 * MILLISECOND;
 
 /// The faults of a cluster of three. A seed has those that are `On`, and chooses among the `Free`
 /// ones.
@@ -286,7 +289,7 @@ fn run_seeds(program: &Arc<Program>) -> Report {
         // A `Swarm` is the faults and the cluster shape that one seed chooses. The first seeds get
         // less time for faults, so that a shallow bug has a short history.
         let mut swarm = Swarm::generate(seed, &PROFILE);
-        swarm.shape.fault_phase = seed.clamp(1, 3) * SECOND;
+        swarm.shape.fault_phase = (seed.clamp(1, 3) * SECOND).min(FAULT_PHASE_MAX);
         if seed % 2 == 1 {
             swarm = swarm.without(&OUTAGES.into());
         }

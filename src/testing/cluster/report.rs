@@ -35,6 +35,7 @@ report! {
     failed_calls "calls of a client that returned an error",
     acknowledged "writes and commands that were acknowledged",
     unknown "writes and commands with an unknown outcome",
+    late_effects "writes and commands that took effect after their caller had got `Unknown`",
     repeated_runs "runs of a command that had run before",
     stale_reads "stale snapshots that lacked a committed write",
     elections "elections",

@@ -26,7 +26,7 @@ use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 use super::audit::{Audit, AuditedApplier, ProcessId};
-use super::faults::{self, Ambush, DELAY_MAX, Fault};
+use super::faults::{self, Ambush, Caller, DELAY_MAX, Fault};
 use super::history::History;
 use super::host::{Reader, Request, SimulatedHost};
 use super::operator::{self, Operator, Work};
@@ -45,7 +45,7 @@ use crate::{Db, Options};
 pub(super) const FOUNDERS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
 /// By this time the first leader has been elected.
-const FAULTS_BEGIN: Time = Time(300 * MILLISECOND);
+pub(super) const FAULTS_BEGIN: Time = Time(300 * MILLISECOND);
 
 /// The request timeouts of processes, in milliseconds. Only the last outlasts most elections.
 const TIMEOUTS_MS: [u64; 3] = [60, 120, 400];
@@ -133,6 +133,8 @@ pub(super) struct Process {
     readers: BTreeMap<u64, Reader>,
     /// Whether changes of the leader are kept from the program until [`Event::LateNews`].
     awaits_news: bool,
+    /// Whether the next proposal is refused, so that the proposer gives up an uncertain write.
+    pub refuses_retry: bool,
 }
 
 /// A thread of a process.
@@ -141,6 +143,8 @@ struct Worker {
     thread: Thread,
     /// The end of its pause or stall.
     held_until: Time,
+    /// Whether its last request was a read.
+    has_read: bool,
 }
 
 impl Worker {
@@ -154,12 +158,24 @@ impl Process {
         self.instance.as_ref().expect("the process has started")
     }
 
-    fn host(&self) -> &SimulatedHost {
+    pub(super) fn host(&self) -> &SimulatedHost {
         &self.instance().host
     }
 
     fn add_thread(&mut self, duty: Duty, thread: Thread) {
-        self.workers.push(Worker { duty, thread, held_until: Time(0) });
+        self.workers.push(Worker { duty, thread, held_until: Time(0), has_read: false });
+    }
+
+    /// Takes the requests of the thread that has just run.
+    fn take_requests(&mut self, position: usize) -> Vec<(Caller, Request)> {
+        let requests = self.host().take_requests();
+        let worker = &mut self.workers[position];
+        let with_caller = |request| {
+            let caller = Caller { duty: worker.duty, has_read: worker.has_read };
+            worker.has_read = matches!(request, Request::Read(_));
+            (caller, request)
+        };
+        requests.into_iter().map(with_caller).collect()
     }
 
     /// Keeps all threads from running before `end`.
@@ -175,6 +191,7 @@ impl Drop for Process {
         // The program's destructors still run, and must not reach the store of a dead process.
         if let Some(instance) = &self.instance {
             let _ = instance.db.store().lifecycle().close();
+            lock(&instance.run.audit).record_end(self.id);
         }
     }
 }
@@ -239,6 +256,7 @@ impl Scenario for Cluster {
             workers: Vec::new(),
             readers: BTreeMap::new(),
             awaits_news: false,
+            refuses_retry: false,
         };
 
         let run = Arc::clone(&world.state.run);
@@ -406,6 +424,7 @@ fn run_until(world: &mut World, end: Time) -> CheckResult {
         world.run_event()?;
         let now = world.queue.now();
         world.state.run.scheduler.advance(now);
+        lock(&world.state.run.audit).show_orphans();
 
         let mut next = None;
         for id in (1..=world.swarm.shape.replicas).map(ReplicaId) {
@@ -433,13 +452,16 @@ fn can_run(world: &World, id: ReplicaId) -> bool {
 /// Lets each thread of a node that can continue do so, unless it stalls.
 fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
     let now = world.queue.now();
+    let mut requests = Vec::new();
     for position in 0..process(world, id).workers.len() {
         let worker = &process(world, id).workers[position];
         if !worker.can_run(now) {
             continue;
         }
+
+        let has_read = worker.has_read;
         if worker.duty != Duty::Proposer
-            && let Some(duration) = faults::stall(world, id)
+            && let Some(duration) = faults::stall(world, id, has_read)
         {
             process(world, id).workers[position].held_until = now.after(duration);
             world.queue.after(duration, Event::Alarm);
@@ -450,6 +472,7 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
             let reason = format!("the program failed on node {id}: {}", panic_message(&*panic));
             Violation::new(Checker::Panic, reason)
         })?;
+        requests.append(&mut process(world, id).take_requests(position));
     }
 
     let own = process(world, id);
@@ -459,22 +482,21 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
     }
 
     lock(&world.state.run.audit).verdict()?;
-    pass_requests(world, id);
+    pass_requests(world, id, requests);
     Ok(())
 }
 
 /// Sends the proposals and reads of a node's threads on their way to its replica.
-fn pass_requests(world: &mut World, id: ReplicaId) {
-    for request in process(world, id).host().take_requests() {
+fn pass_requests(world: &mut World, id: ReplicaId, requests: Vec<(Caller, Request)>) {
+    for (caller, request) in requests {
         match request {
-            Request::Propose(mut proposal) => {
+            Request::Propose(proposal) => {
                 let believed_term = process(world, id).host().believed_term();
                 if believed_term.is_some_and(|term| term < world.state.led_term) {
                     report(world, |report| report.deposed_writes += 1);
                 }
 
-                let delay = faults::on_proposal(world, id, &mut proposal);
-                deliver(world, id, delay, Input::Propose(vec![proposal]));
+                faults::propose(world, id, caller, proposal);
             }
             Request::Read(reader) => {
                 let token = world.next_serial();
