@@ -298,7 +298,8 @@ fn stall_after_read(world: &mut World, id: ReplicaId) -> u64 {
 /// write of the node has overtaken it, the replicas reject it.
 fn give_up_early(world: &mut World, id: ReplicaId, proposal: &mut Proposal) -> u64 {
     let waiter = &mut proposal.waiter;
-    let sink = std::mem::take(&mut waiter.sink);
+    let unread = Arc::<Mutex<Vec<Completion>>>::default();
+    let sink = std::mem::replace(&mut waiter.sink, unread);
     Waiter { replies: Vec::new(), sink, ..*waiter }.fail(Failure::Unknown);
 
     process(world, id).refuses_retry = true;
