@@ -92,6 +92,8 @@ release=(
     -p strandline-models --features strandline-cli/canary,strandline-simulator/canary
     # The profile splits this crate for an idle machine, as it does those of a debug build.
     --config profile.release.package.strandline-server.codegen-units=1
+    # Only the process tests use this client and its parser, and they are not part of this build.
+    --config profile.release.package.redis.opt-level=0 --config profile.release.package.combine.opt-level=0
 )
 binary=${BINARY:-$PWD/target/ci/canaries/release/strandline}
 simulator=target/ci/canaries/release/strandline-simulator
