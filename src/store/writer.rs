@@ -71,9 +71,7 @@ use crate::store::mutation::command::{Command, Context, Effect, MachineSlot, Pen
 use crate::store::mutation::history::{Footprint, History, ReadSet, Watch};
 use crate::store::mutation::ingestion_space::IngestionSpace;
 use crate::store::mutation::turns::{Claim, PlaceId, TURN_MIN, Turns};
-#[cfg(feature = "replicated")]
-use crate::store::mutation::waiting;
-use crate::store::mutation::waiting::PeriodicSync;
+use crate::store::mutation::waiting::{self, PeriodicSync};
 use crate::store::mutation::{Action, OnConflict, Reads, Write, command_of, lock};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::{ReplicatedLog, proposer::Ticket};
