@@ -6,7 +6,7 @@
 //!
 //! 1. The [`scheduler`] chooses a task. It takes turns between tables, which the [`picker`] or
 //!    [`purge`] selects, and value files, which [`rewrite`] selects.
-//! 2. The task [claims its levels](claims) and its key range, so that several compactions can run
+//! 2. The task [claims its levels](range_locks) and its key range, so that several compactions can run
 //!    at once without interfering.
 //! 3. The [planner](plan) divides the task by key range into [`parts`], which run on several
 //!    threads.
@@ -41,7 +41,7 @@ use crate::table::{Table, TableId};
 use crate::{Index, Options, Result};
 
 pub(crate) mod backpressure;
-pub(crate) mod claims;
+pub(crate) mod range_locks;
 pub(crate) mod dead_bytes;
 pub(crate) mod flush;
 pub(crate) mod merge;
@@ -56,7 +56,7 @@ pub(crate) mod scheduler;
 pub(crate) mod sorter;
 pub(crate) mod speed;
 
-use claims::Claim;
+use range_locks::Claim;
 use merge::Merge;
 use parts::Parts;
 use picker::{Inputs, Method};

@@ -30,7 +30,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::claims::Claims;
+use super::range_locks::Claims;
 use crate::manifest::LEVELS;
 use crate::manifest::version::{Shape, overlapping, split_into_runs};
 use crate::table::{TableId, TableMeta};

@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use super::claims::Claims;
+use super::range_locks::Claims;
 use super::picker::{Inputs, Method, Task, rewrite};
 use crate::Options;
 use crate::manifest::VALUES;

@@ -9,7 +9,7 @@
 //! `picker` (merges of levels), `purge` (tables with keys that range tombstones hide) and `rewrite`
 //! (value files with garbage). `Claims` refuses those that overlap a running compaction.
 
-use super::claims::Claims;
+use super::range_locks::Claims;
 use super::dead_bytes::DeadBytes;
 use super::picker::{self, Inputs, Load, ManualCompaction, Method, Task};
 use crate::Options;

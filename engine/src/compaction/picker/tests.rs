@@ -16,7 +16,7 @@
 
 use super::*;
 use crate::KeyspaceId;
-use crate::compaction::claims::Claim;
+use crate::compaction::range_locks::Claim;
 use crate::compaction::speed::{SIZE_RATIO_MAX, SIZE_RATIO_MIN};
 use crate::types::key::full_key;
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 use strandline_disk::canary;
 
 use super::{SLICE_LEN, Worked};
-use crate::compaction::claims::{Claim, Claims};
+use crate::compaction::range_locks::{Claim, Claims};
 use crate::compaction::merge::Merge;
 use crate::compaction::picker::{ManualCompaction, Task};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
