@@ -72,7 +72,7 @@ pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use ids::{ReplicaId, Term};
 pub use raft::consensus::CommitGate;
-pub use raft::driver_interface::applier::{Applied, ApplyTask};
+pub use raft::driver_interface::apply_tracker::{Applied, ApplyTask};
 pub use raft::driver_interface::event::{Event, Outcome, Output};
 pub use raft::driver_interface::refusal::Refusal;
 pub use raft::driver_interface::status::{

@@ -8,7 +8,7 @@ use strandline_engine::{Engine, Index};
 
 use crate::raft::applied_state::terms::RUNS_MAX;
 use crate::raft::consensus::{Consensus, Pipeline};
-use crate::raft::driver_interface::applier::Applier;
+use crate::raft::driver_interface::apply_tracker::Applier;
 use crate::raft::message::{Body, History, Message, SnapshotBody, TermStart};
 use crate::raft::storage::hard_state::HardStateFile;
 use crate::raft::storage::log::Log;

@@ -19,7 +19,7 @@ use strandline_wal::{Recovery, Tail, Wal};
 use crate::ids::{DirectoryId, NodeId};
 use crate::raft::applied_state::machine::{ReplicatedMachine, Shared};
 use crate::raft::core::Core;
-use crate::raft::driver_interface::applier::Applier;
+use crate::raft::driver_interface::apply_tracker::Applier;
 use crate::raft::recovery::history::HistoryGuard;
 use crate::raft::recovery::state::check_opened;
 use crate::raft::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};

@@ -10,7 +10,7 @@ use strandline_disk::canary;
 use strandline_engine::Index;
 
 use crate::raft::core::Core;
-use crate::raft::driver_interface::applier::TaskResult;
+use crate::raft::driver_interface::apply_tracker::TaskResult;
 use crate::raft::membership::MembershipEntry;
 use crate::{HardState, Member, MembershipChange, Refusal, ReplicaId, Result, Term};
 
