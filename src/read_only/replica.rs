@@ -13,7 +13,7 @@ use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::replication_state_len;
 
-use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::format::INTERNAL;
 use crate::{Error, Options, Result};
 

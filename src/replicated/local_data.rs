@@ -16,7 +16,7 @@ use strandline_node::backup::{Layout, prepare_founder, replaying};
 
 use crate::store::is_of_node;
 use crate::store::mutation::INTERNAL_KEYSPACE;
-use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::format::INTERNAL;
 use crate::{Db, Error, Result};
 

@@ -15,7 +15,7 @@ use super::{ModeChange, NodeOptions};
 use crate::store::mutation::lock;
 use crate::store::mutation::waiting::block_on;
 use crate::store::replicated_log::ReplicatedLog;
-use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::host::RealHost;
 use crate::store::replicated_log::preparation::PreparationService;
 use crate::store::replicated_log::proposer::Proposer;

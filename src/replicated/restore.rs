@@ -11,7 +11,7 @@ use strandline_node::backup::{Layout, replaying};
 use crate::backup::{
     Archive, Backup, Error, Point, Progress, REPLICATED, Restored, Result, Target,
 };
-use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::handler::RequestApplier;
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
 /// directory as one founder of a new cluster, whose other founders are empty. `target` must have a

@@ -6,7 +6,7 @@
 //!
 //! From the first command of a term on, all requests pass through here before they are logged. A
 //! *round* handles the requests of one proposal. Every request stays one log entry, so it keeps its
-//! own position, and the [applier](super::applier) still decides its outcome.
+//! own position, and the [applier](super::handler) still decides its outcome.
 //!
 //! A command must read exactly the state that the applier will have at its entry, although the
 //! earlier entries are not committed yet. The executor therefore *predicts* their outcomes. It runs
@@ -34,7 +34,7 @@ use strandline_replication::group::{
     Executor, ExecutorHealth, Impairment, Progress, ReplyBuffer, ReplyCache, Work,
 };
 
-use super::applier::{ApplierState, is_early};
+use super::handler::{ApplierState, is_early};
 use super::format::{
     Body, FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, UPKEEP, body_of, decode_request,
     encode_failure, malformed, request_prefix,

@@ -17,7 +17,7 @@
 //! `format` encodes requests and replies. `upkeep` removes the stored replies that are no longer
 //! needed. `preparation` prepares the replicas for an ingestion.
 
-pub(crate) mod applier;
+pub(crate) mod handler;
 mod executor;
 pub(crate) mod format;
 pub(crate) mod host;
@@ -41,7 +41,7 @@ use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
-use self::applier::ApplierState;
+use self::handler::ApplierState;
 use self::format::{
     Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
     skipped_key,

@@ -3,7 +3,7 @@
 //!
 //! 1. The first proposal opens the session. The index of its entry is the session's id.
 //! 2. Requests get consecutive numbers, and are proposed in *attempts*, of which several can be in
-//!    flight. The [applier](super::applier) refuses a request that arrives before its predecessor,
+//!    flight. The [applier](super::handler) refuses a request that arrives before its predecessor,
 //!    so no order of delivery can change the order of execution.
 //! 3. After a [`Setback`], the session waits for all attempts in flight, and then starts again from
 //!    the first unfinished request. Each request keeps its number, so the applier recognizes one

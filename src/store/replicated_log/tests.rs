@@ -10,7 +10,7 @@ use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
 
-use super::applier::tests::Log;
+use super::handler::tests::Log;
 use super::format::{Body, INTERNAL, Outcome, body_of, decode_request, request_prefix};
 use super::host::{Host, RealHost, Wait};
 use super::proposer::{Proposer, Ticket};

@@ -34,7 +34,7 @@ use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
 use crate::store::mutation::command::Failure;
 use crate::store::mutation::lock;
-use crate::store::replicated_log::applier::RequestApplier;
+use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
 use crate::store::replicated_log::proof::Proof;
 use crate::{CommandError, Error, Machine, Result};

@@ -36,7 +36,7 @@ use crate::error::panic_message;
 use crate::store::Store;
 use crate::store::mutation::lock;
 use crate::store::replicated_log::ReplicatedLog;
-use crate::store::replicated_log::applier::{ApplierState, RequestApplier};
+use crate::store::replicated_log::handler::{ApplierState, RequestApplier};
 use crate::store::replicated_log::proposer::Proposer;
 use crate::store::writer::Log;
 use crate::testing::Stop;
