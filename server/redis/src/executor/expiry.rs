@@ -96,7 +96,7 @@ impl Backlog {
         match self {
             Self::Expiry => OPCODE_SWEEP,
             Self::Flushes => OPCODE_RECLAIM_KEYS,
-            Self::DepartedSlots => crate::slots::step::OPCODE,
+            Self::DepartedSlots => crate::slots::change::OPCODE,
             Self::Collections => OPCODE_RECLAIM_ELEMENTS,
             Self::Receipts => OPCODE_EXPIRE_RECEIPTS,
         }

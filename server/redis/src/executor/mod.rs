@@ -208,7 +208,7 @@ impl<'a> Request<'a> {
                 Budget::stopped_by(&shared.kill_switch).holding_at_most(len_max())
             }
             // A relocation copies whole collections.
-            crate::slots::step::OPCODE => Budget::default().holding_at_most(len_max()),
+            crate::slots::change::OPCODE => Budget::default().holding_at_most(len_max()),
             _ => Budget::default(),
         }
     }
@@ -700,7 +700,7 @@ impl RedisExecutor {
                 self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
-                        crate::slots::step::OPCODE => slots::step(apply, args, reply),
+                        crate::slots::change::OPCODE => slots::step(apply, args, reply),
                         expiry::OPCODE_SWEEP => {
                             expiry::sweep(apply, args).map(|count| swept = count)
                         }

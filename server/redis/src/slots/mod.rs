@@ -33,7 +33,7 @@ mod prefixes;
 pub(crate) mod rows;
 mod shard;
 mod shared;
-pub(crate) mod step;
+pub(crate) mod change;
 mod usage;
 
 pub(crate) use capture::{Capture, RowKey};
@@ -44,7 +44,7 @@ pub use prefixes::{HeldRule, Obstacle, Placement, may_match, slot_by_rule, sprea
 pub(crate) use shard::Clearing;
 pub use shard::Shard;
 pub use shared::SharedSlots;
-pub use step::{Answer, PieceId, Step};
+pub use change::{Answer, PieceId, Step};
 pub use usage::Usage;
 pub(crate) use usage::{UsageChange, UsageTable};
 

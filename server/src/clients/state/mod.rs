@@ -2,13 +2,13 @@
 //! commands of subscriptions and `MONITOR` are in `pubsub`, and the others are here. The
 //! [connection](crate::connection) does the waiting and the delivery.
 
-mod claim;
+mod ticket_guard;
 pub(crate) mod feeds;
 mod invalidations;
 pub(crate) mod tracking;
 pub(crate) mod transaction;
 
-pub(crate) use claim::TicketClaim;
+pub(crate) use ticket_guard::TicketClaim;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
