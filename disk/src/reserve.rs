@@ -29,7 +29,7 @@
 //! ```text
 //! working space  = min(volume / 8, 1 GiB)
 //! required       = min(working space, 1 MiB + stored + unflushed) + unflushed
-//! ballast target = min(working space, 1 MiB + max(largest flush, min(largest step, stored / 4)))
+//! ballast target = min(working space, 1 MiB + max(largest flush, min(largest part, stored / 4)))
 //! spare          = free space + length of the ballast
 //! surplus        = spare - required
 //! ```
@@ -98,7 +98,7 @@ pub struct Usage {
     /// The size of its largest memtable.
     pub largest_flush: u64,
     /// The most that a compaction writes before it frees any of its inputs.
-    pub largest_step: u64,
+    pub largest_part: u64,
 }
 
 /// Reports the usage of one store. It must not write to the disk.
@@ -143,7 +143,7 @@ struct ReserveState {
 impl Usage {
     /// The size that the ballast should have, within the `working` space.
     fn ballast_target(self, working: u64) -> u64 {
-        let compaction = self.largest_step.min(self.stored / STORED_DIVISOR);
+        let compaction = self.largest_part.min(self.stored / STORED_DIVISOR);
         working.min(BALLAST_MIN + self.largest_flush.max(compaction))
     }
 }
@@ -157,7 +157,7 @@ impl ReserveState {
             // Space for one flush is enough, and not for the sum of all. Each flush lets its store
             // trim the log, which makes room for the next flush.
             largest_flush: all.largest_flush.max(one.largest_flush),
-            largest_step: all.largest_step.max(one.largest_step),
+            largest_part: all.largest_part.max(one.largest_part),
         })
     }
 

@@ -15,10 +15,10 @@ type Simulation = fn(u64) -> Result<u64, String>;
 /// Each canary's name, its budget of seeds, and the simulation that must find it.
 const CANARIES: &[(&str, u64, Simulation)] = &[
     ("engine/compactions-overlap", 20, common::compactions::run),
-    ("engine/concurrent-garbage-lost", 20, common::compactions::run_in_steps),
-    ("engine/parts-installed-out-of-order", 20, common::compactions::run_in_steps),
-    ("engine/continuing-input-not-trimmed", 20, common::compactions::run_in_steps),
-    ("engine/flush-installed-in-part", 20, common::compactions::run_in_steps),
+    ("engine/concurrent-garbage-lost", 20, common::compactions::run_in_parts),
+    ("engine/parts-installed-out-of-order", 20, common::compactions::run_in_parts),
+    ("engine/continuing-input-not-trimmed", 20, common::compactions::run_in_parts),
+    ("engine/flush-installed-in-part", 20, common::compactions::run_in_parts),
     ("engine/writers-not-throttled", 1, |seed| common::sustained::run(seed).map(|_| 0)),
     ("disk/reserve-spent-on-growth", 20, common::full_disk::run),
     ("disk/reserve-not-held", 20, common::full_disk::run),

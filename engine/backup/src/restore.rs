@@ -115,13 +115,13 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Claims `dir`, which must be missing, empty or left by an unfinished restore.
+    /// Takes over `dir`, which must be missing, empty or left by an unfinished restore.
     ///
     /// # Errors
     ///
     /// [`Error::NotEmpty`], or an error of the disk.
     pub fn begin(disk: Arc<dyn Disk>, dir: &Path) -> Result<Restore> {
-        let claim = || {
+        let take_over = || {
             disk.create_dir_all(dir)?;
             let names = disk.list(dir)?;
             if !names.iter().any(|name| name == RESTORING_FILE)
@@ -136,7 +136,7 @@ impl Restore {
             remove_files(&*disk, &GroupId::parent_dir(dir))?;
             Ok(lock)
         };
-        let _lock = claim().map_err(|error| explain(dir, error))?;
+        let _lock = take_over().map_err(|error| explain(dir, error))?;
         Ok(Restore { disk, dir: dir.into(), is_finished: false, _lock })
     }
 

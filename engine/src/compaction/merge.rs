@@ -1,17 +1,17 @@
 //! One part of a compaction: it merges a key range of the inputs, and describes the manifest edit
 //! that puts the result in their place.
 //!
-//! That edit is one *step* of the compaction. It adds the output, and removes the inputs that end
-//! within the key range. An input that continues beyond the range is *trimmed*: the manifest raises
-//! its smallest key to the end of the range, and its file stays unchanged.
+//! That edit adds the output, and removes the inputs that end within the key range. An input that
+//! continues beyond the range is *trimmed*: the manifest raises its smallest key to the end of the
+//! range, and its file stays unchanged.
 //!
-//! Every cell is thus in exactly one table before and after each step, and a compaction that stops
-//! between two steps leaves a valid tree (invariant E10b). This assumes that the steps are
+//! Every cell is thus in exactly one table before and after each edit, and a compaction that stops
+//! between two edits leaves a valid tree (invariant E10b). This assumes that the parts are
 //! installed in key order, because only the start of a table can be trimmed.
 //!
 //! `plan.rs` chooses the key range and the inputs, which are the part's `Share`.
 //! `tree/work/compactions.rs` calls `step` until the part is done, and then installs its edit. One
-//! call of that method is only a short slice of work, and not a step in the sense above.
+//! call of that method is only a short slice of work.
 //!
 //! With the pseudo-level `VALUES` as its output, the merge is a *rewrite* of value files, which
 //! keeps only the large values that a table still points to.
@@ -241,14 +241,14 @@ impl Merge {
         let written = edit.tables();
         self.record_garbage(&mut edit, values);
 
-        // The inputs keep their cells from `end` on, and earlier steps have written those before
+        // The inputs keep their cells from `end` on, and earlier parts have written those before
         // `start`. Output outside that range would put a cell into two tables.
         let is_within = |table: &TableMeta| {
             self.start <= table.smallest && self.end.as_ref().is_none_or(|end| table.largest < *end)
         };
         assert!(written.iter().all(is_within), "a part writes only its own key range");
 
-        // The metadata comes from the manifest, because an earlier step may have trimmed the same
+        // The metadata comes from the manifest, because an earlier part may have trimmed the same
         // table since this part was planned.
         let current = |level: u8, id: TableId| contents.levels[usize::from(level)][&id].clone();
         for (level, id) in self.moved {
@@ -263,7 +263,7 @@ impl Merge {
 
             let meta = current(level, table.meta().id);
             let smallest = self.end.clone().expect("nothing continues after the last part");
-            assert!(meta.smallest <= smallest, "the steps of a compaction ascend by key");
+            assert!(meta.smallest <= smallest, "the parts of a compaction ascend by key");
             assert!(smallest <= meta.largest, "a trimmed table keeps its last key");
             let pointed = meta.pointed.saturating_sub(pointed);
             edit.removed.push((level, meta.id));

@@ -6,8 +6,8 @@
 //!
 //! 1. The [`scheduler`] chooses a task. It takes turns between tables, which the [`picker`] or
 //!    [`purge`] selects, and value files, which [`rewrite`] selects.
-//! 2. The task [claims its levels](range_locks) and its key range, so that several compactions can run
-//!    at once without interfering.
+//! 2. The task [locks its levels](range_locks) and its key range, so that several compactions can
+//!    run at once without interfering.
 //! 3. The [planner](plan) divides the task by key range into [`parts`], which run on several
 //!    threads.
 //! 4. Each part [merges](merge) its range of the inputs, and drops the cells that no reader can see
@@ -16,7 +16,7 @@
 //!    output. A compaction of any size therefore needs only the space of a few tables, and may fail
 //!    or crash at any point.
 //!
-//! A [`flush`] claims nothing. It adds newer tables to level 0 that point to no existing value
+//! A [`flush`] locks nothing. It adds newer tables to level 0 that point to no existing value
 //! file, so it does not affect a running compaction. [`backpressure`] slows writers down to the
 //! [`speed`] of all this work.
 //!
@@ -41,7 +41,6 @@ use crate::table::{Table, TableId};
 use crate::{Index, Options, Result};
 
 pub(crate) mod backpressure;
-pub(crate) mod range_locks;
 pub(crate) mod dead_bytes;
 pub(crate) mod flush;
 pub(crate) mod merge;
@@ -51,16 +50,17 @@ pub(crate) mod parts;
 pub(crate) mod picker;
 pub(crate) mod plan;
 pub(crate) mod purge;
+pub(crate) mod range_locks;
 pub(crate) mod rewrite;
 pub(crate) mod scheduler;
 pub(crate) mod sorter;
 pub(crate) mod speed;
 
-use range_locks::Claim;
 use merge::Merge;
 use parts::Parts;
 use picker::{Inputs, Method};
 use plan::{Plan, Run, Share, Sizes};
+use range_locks::RangeLock;
 
 /// A slice ends when it has processed a budget of bytes. Each cell counts as this many bytes in
 /// addition to its key and value, which keeps slices short when cells are tiny.
@@ -87,7 +87,7 @@ pub(crate) struct Progress {
 
 /// A running compaction.
 pub(crate) struct Compaction {
-    pub claim: Arc<Claim>,
+    pub range_lock: Arc<RangeLock>,
     /// The output level.
     pub to: u8,
     /// The flushed index when the compaction began. It knows all range tombstones up to that index.
@@ -121,7 +121,7 @@ impl Compaction {
     pub(crate) fn new(
         version: &Version,
         inputs: &Inputs,
-        claim: Claim,
+        range_lock: RangeLock,
         options: &Options,
         workers: usize,
         keys_max: u64,
@@ -145,7 +145,7 @@ impl Compaction {
         };
 
         Compaction {
-            claim: Arc::new(claim),
+            range_lock: Arc::new(range_lock),
             to: inputs.to,
             purged: version.flushed,
             input_bytes,

@@ -1,8 +1,8 @@
 //! Chooses the next tables to compact. This is a pure function of the table metadata of each level
-//! (the *shape*), the load and the claims of running compactions.
+//! (the *shape*), the load and the range locks of running compactions.
 //!
-//! `scheduler.rs` calls it when a thread looks for work. A *claim* is the key range and the levels
-//! that a running compaction uses, and no new task may overlap one.
+//! `scheduler.rs` calls it when a thread looks for work. A *range lock* covers the key range and
+//! the levels that a running compaction uses, and no new task may overlap one.
 //!
 //! Levels have no fixed sizes. They are filled from the bottom (level 11) up, and each is a sorted
 //! run that is newer than those below it. The rules are:
@@ -21,8 +21,8 @@
 //!    small, so rule 2 alone would never do that.
 //!
 //! This resembles RocksDB's universal compaction. A merge of whole levels does not need their space
-//! a second time, because it [frees its inputs in steps](super::merge), as ScyllaDB's incremental
-//! compaction does. It also [skips](super::plan) the tables that overlap nothing.
+//! a second time, because it [frees its inputs part by part](super::merge), as ScyllaDB's
+//! incremental compaction does. It also [skips](super::plan) the tables that overlap nothing.
 //!
 //! Sizes in these rules are *weights*: the bytes of a table plus those of the large values that it
 //! points to ([`TableMeta::weight`]).
@@ -30,7 +30,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::range_locks::Claims;
+use super::range_locks::RangeLocks;
 use crate::manifest::LEVELS;
 use crate::manifest::version::{Shape, overlapping, split_into_runs};
 use crate::table::{TableId, TableMeta};
@@ -49,7 +49,7 @@ const RUNS_MAX: usize = 6;
 /// bytes of all inputs <= 4 * max(bytes of level 0, table_size)
 /// ```
 ///
-/// For example, 100 MiB in level 0 may be merged with up to 300 MiB below it. Level 0 is claimed
+/// For example, 100 MiB in level 0 may be merged with up to 300 MiB below it. Level 0 is locked
 /// until the merge ends, so later flushes would pile up behind a longer one.
 const LEVEL_0_MERGE_FACTOR: u64 = 4;
 
@@ -97,7 +97,7 @@ pub(crate) enum Task {
 }
 
 impl Task {
-    /// Whether this merges tables below level 0 only, which may keep them claimed for a long time.
+    /// Whether this merges tables below level 0 only, which may keep them locked for a long time.
     pub(crate) fn merges_lower_levels(&self) -> bool {
         let Task::Merge(Inputs { tables, .. }) = self else { return false };
         tables.iter().all(|(level, _)| (1..LEVELS).contains(&usize::from(*level)))
@@ -138,35 +138,39 @@ pub(crate) struct Load {
     pub is_mostly_read: bool,
 }
 
-/// Returns the most urgent task that `claims` admit, if there is one.
+/// Returns the most urgent task that `range_locks` admit, if there is one.
 pub(crate) fn pick(
     shape: &Shape<'_>,
     load: Load,
     options: &Options,
-    claims: &mut Claims,
+    range_locks: &mut RangeLocks,
 ) -> Option<Task> {
     let level_0 = || {
-        let task = pick_level_0(shape, load, options, claims);
-        claims.admit_urgent(shape, task).or_else(|| bypass_corrupt_level_0(shape, claims))
+        let task = pick_level_0(shape, load, options, range_locks);
+        range_locks.admit_urgent(shape, task).or_else(|| bypass_corrupt_level_0(shape, range_locks))
     };
     let by_size = |levels: Range<usize>| {
         let first = levels.start.max(1);
         let last = due_level(shape, first..levels.end, load.size_ratio)?;
-        claims.admit_urgent(shape, merge_within_space(shape, first..last + 1, load))
+        range_locks.admit_urgent(shape, merge_within_space(shape, first..last + 1, load))
     };
 
     // Closing a gap (moving a level down into empty ones) reads nothing, and must come first. Under
-    // load, level 0 is always due. If it came first, its merges would keep level 1 claimed, so
+    // load, level 0 is always due. If it came first, its merges would keep level 1 locked, so
     // level 1 could never move down, and each merge would rewrite that ever growing level.
-    let urgent = close_gap(shape, claims)
-        .and_then(|task| claims.admit_urgent(shape, task))
+    let urgent = close_gap(shape, range_locks)
+        .and_then(|task| range_locks.admit_urgent(shape, task))
         .or_else(|| is_level_0_due(&shape[0], options).then(level_0).flatten())
-        .or_else(|| claims.admit_urgent(shape, pick_full_merge(shape, load, options, claims)?))
-        .or_else(|| free_spans(shape, claims).into_iter().find_map(by_size));
+        .or_else(|| {
+            range_locks.admit_urgent(shape, pick_full_merge(shape, load, options, range_locks)?)
+        })
+        .or_else(|| free_spans(shape, range_locks).into_iter().find_map(by_size));
 
     urgent
-        .or_else(|| claims.admit(shape, around_corruption(shape, load.size_ratio, claims)))
-        .or_else(|| claims.admit(shape, pick_deletions(shape, DELETIONS_DIVISOR, claims)))
+        .or_else(|| {
+            range_locks.admit(shape, around_corruption(shape, load.size_ratio, range_locks))
+        })
+        .or_else(|| range_locks.admit(shape, pick_deletions(shape, DELETIONS_DIVISOR, range_locks)))
 }
 
 /// Returns whether level 0 has enough runs, or the tables of enough flushes, to be merged.
@@ -179,13 +183,18 @@ fn is_level_0_due(level_0: &[&TableMeta], options: &Options) -> bool {
 
 /// Returns the task that merges level 0. It includes further levels if they are due to be merged
 /// and the merge is short (see `LEVEL_0_MERGE_FACTOR`).
-fn pick_level_0(shape: &Shape<'_>, load: Load, options: &Options, claims: &Claims) -> Task {
-    let spans = free_spans(shape, claims);
+fn pick_level_0(
+    shape: &Shape<'_>,
+    load: Load,
+    options: &Options,
+    range_locks: &RangeLocks,
+) -> Task {
+    let spans = free_spans(shape, range_locks);
     let adjacent = spans.first().filter(|levels| levels.start == 0 && !load.is_short_of_space);
     let last = adjacent.and_then(|levels| due_level(shape, levels.clone(), load.size_ratio));
     match last {
         Some(last) if is_short_merge(shape, last, options) => merge_levels(shape, 0..last + 1),
-        _ => push_level_0(shape, claims),
+        _ => push_level_0(shape, range_locks),
     }
 }
 
@@ -196,36 +205,38 @@ fn is_short_merge(shape: &Shape<'_>, last: usize, options: &Options) -> bool {
 }
 
 /// Returns the task that merges level 0 into a new level, or into level 1 if all are in use.
-fn push_level_0(shape: &Shape<'_>, claims: &Claims) -> Task {
-    merge_levels(shape, 0..free_level(shape, claims).unwrap_or(1) + 1)
+fn push_level_0(shape: &Shape<'_>, range_locks: &RangeLocks) -> Task {
+    merge_levels(shape, 0..free_level(shape, range_locks).unwrap_or(1) + 1)
 }
 
-/// Returns the deepest level that is empty and unclaimed, like all levels between level 0 and it.
+/// Returns the deepest level that is empty and unlocked, like all levels between level 0 and it.
 /// Returns `None` if level 1 is in use.
-fn free_level(shape: &Shape<'_>, claims: &Claims) -> Option<usize> {
-    let is_free = |level: &usize| shape[*level].is_empty() && !claims.is_claimed(number(*level));
+fn free_level(shape: &Shape<'_>, range_locks: &RangeLocks) -> Option<usize> {
+    let is_free =
+        |level: &usize| shape[*level].is_empty() && !range_locks.is_locked(number(*level));
     (1..LEVELS).take_while(is_free).last()
 }
 
 /// If a corrupt table keeps level 0 from being merged, returns a task that moves the oldest run of
 /// level 0 to an empty level without reading it.
-fn bypass_corrupt_level_0(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
-    if !shape[0].iter().any(|table| claims.is_corrupt(table.id)) {
+fn bypass_corrupt_level_0(shape: &Shape<'_>, range_locks: &RangeLocks) -> Option<Task> {
+    if !shape[0].iter().any(|table| range_locks.is_corrupt(table.id)) {
         return None;
     }
 
     let oldest = split_into_runs(&shape[0]).pop()?;
     let tables = shape[0][oldest].iter().map(|table| (0, table.id)).collect();
-    claims.admit_urgent(shape, Task::Move { tables, to: number(free_level(shape, claims)?) })
+    range_locks
+        .admit_urgent(shape, Task::Move { tables, to: number(free_level(shape, range_locks)?) })
 }
 
-/// Returns the ranges of adjacent levels that are unclaimed and have no corrupt table, from the
+/// Returns the ranges of adjacent levels that are unlocked and have no corrupt table, from the
 /// top.
-fn free_spans(shape: &Shape<'_>, claims: &Claims) -> Vec<Range<usize>> {
+fn free_spans(shape: &Shape<'_>, range_locks: &RangeLocks) -> Vec<Range<usize>> {
     let mut spans: Vec<Range<usize>> = Vec::new();
     for (level, tables) in shape.iter().enumerate() {
-        let has_corrupt = tables.iter().any(|table| claims.is_corrupt(table.id));
-        if has_corrupt || claims.is_claimed(number(level)) {
+        let has_corrupt = tables.iter().any(|table| range_locks.is_corrupt(table.id));
+        if has_corrupt || range_locks.is_locked(number(level)) {
             continue;
         }
         match spans.last_mut() {
@@ -286,11 +297,11 @@ fn merge_levels(shape: &Shape<'_>, levels: Range<usize>) -> Task {
 
 /// Finds the deepest level that has empty levels directly below it, and moves its tables down into
 /// the last of those. This frees levels at the top for the merges of level 0.
-fn close_gap(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
-    let is_claimed = |level: usize| claims.is_claimed(number(level));
-    let is_free = |level: &usize| shape[*level].is_empty() && !is_claimed(*level);
+fn close_gap(shape: &Shape<'_>, range_locks: &RangeLocks) -> Option<Task> {
+    let is_locked = |level: usize| range_locks.is_locked(number(level));
+    let is_free = |level: &usize| shape[*level].is_empty() && !is_locked(*level);
 
-    (1..LAST).rev().filter(|from| !shape[*from].is_empty() && !is_claimed(*from)).find_map(|from| {
+    (1..LAST).rev().filter(|from| !shape[*from].is_empty() && !is_locked(*from)).find_map(|from| {
         let to = (from + 1..LEVELS).take_while(is_free).last()?;
         Some(Task::Move { tables: ids(from, &shape[from]).collect(), to: number(to) })
     })
@@ -302,7 +313,7 @@ fn pick_full_merge(
     shape: &Shape<'_>,
     load: Load,
     options: &Options,
-    claims: &Claims,
+    range_locks: &RangeLocks,
 ) -> Option<Task> {
     let tables = || shape.iter().flatten();
     let cells: u64 = tables().map(|table| table.cells).sum();
@@ -324,7 +335,7 @@ fn pick_full_merge(
         return None;
     }
 
-    let levels = free_spans(shape, claims).pop().filter(|levels| levels.end == LEVELS)?;
+    let levels = free_spans(shape, range_locks).pop().filter(|levels| levels.end == LEVELS)?;
     let has_level_0 = levels.start == 0 && !shape[0].is_empty();
     if has_level_0 && is_short_merge(shape, LAST, options) && !load.is_short_of_space {
         return Some(merge_levels(shape, levels));
@@ -338,13 +349,13 @@ fn pick_full_merge(
     if included > 0 && included >= newer(0..LAST) / 4 * 3 {
         return Some(merge_within_space(shape, sorted, load));
     }
-    has_level_0.then(|| push_level_0(shape, claims))
+    has_level_0.then(|| push_level_0(shape, range_locks))
 }
 
 /// Returns tasks that push single tables down, where a corrupt table keeps whole levels from being
 /// merged.
-fn around_corruption(shape: &Shape<'_>, size_ratio: u64, claims: &Claims) -> Vec<Task> {
-    let is_corrupt = |table: &&TableMeta| claims.is_corrupt(table.id);
+fn around_corruption(shape: &Shape<'_>, size_ratio: u64, range_locks: &RangeLocks) -> Vec<Task> {
+    let is_corrupt = |table: &&TableMeta| range_locks.is_corrupt(table.id);
     let mut tasks = Vec::new();
     for level in 1..LAST {
         let [own, below] = [&shape[level], &shape[level + 1]];
@@ -358,7 +369,7 @@ fn around_corruption(shape: &Shape<'_>, size_ratio: u64, claims: &Claims) -> Vec
                 && !overlapping(below, &table.smallest, &table.largest).iter().any(is_corrupt)
         };
         let tables = own.iter().filter(is_clear).take(ALTERNATIVES_MAX);
-        tasks.extend(tables.map(|table| push_down(shape, level, table, claims)));
+        tasks.extend(tables.map(|table| push_down(shape, level, table, range_locks)));
     }
     tasks
 }
@@ -381,7 +392,7 @@ pub(crate) fn pick_manual(
     shape: &Shape<'_>,
     manual: &ManualCompaction,
     options: &Options,
-    claims: &Claims,
+    range_locks: &RangeLocks,
 ) -> Option<Task> {
     // A table is wanted if it has data of the range from before the request. In the last level it
     // is finished once it has been written after the request, with all earlier range deletions
@@ -393,7 +404,7 @@ pub(crate) fn pick_manual(
     };
     let (first, _) = find_table(shape, LEVELS, is_wanted)?;
     if first == 0 && !is_short_merge(shape, LAST, options) {
-        return Some(push_level_0(shape, claims));
+        return Some(push_level_0(shape, range_locks));
     }
 
     // A table that moves down must be merged with all tables that it overlaps on its way, or it
@@ -429,9 +440,9 @@ pub(super) fn rewrite(level: u8, table: &TableMeta) -> Task {
 
 /// Returns the task that moves or merges a table into the next level. For a table in level 0, the
 /// task merges that level as a whole, because a table must not leave it before the older ones.
-fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, claims: &Claims) -> Task {
+fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, range_locks: &RangeLocks) -> Task {
     if level == 0 {
-        return push_level_0(shape, claims);
+        return push_level_0(shape, range_locks);
     }
 
     let below = overlapping(&shape[level + 1], &table.smallest, &table.largest);
@@ -445,7 +456,11 @@ fn push_down(shape: &Shape<'_>, level: usize, table: &TableMeta, claims: &Claims
 
 /// Applies rule 4. It picks the uppermost table for which `its tombstones >= live cells in the
 /// overlapping tables below / divisor`. Level 0 counts as one table.
-pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, claims: &Claims) -> Option<Task> {
+pub(crate) fn pick_deletions(
+    shape: &Shape<'_>,
+    divisor: u64,
+    range_locks: &RangeLocks,
+) -> Option<Task> {
     let live = |table: &&TableMeta| table.cells.saturating_sub(table.tombstones);
     let below = |level: usize, smallest: &[u8], largest: &[u8]| -> u64 {
         let below = shape[level + 1..].iter();
@@ -458,7 +473,7 @@ pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, claims: &Claims) -
         let tombstones = shape[0].iter().map(|table| table.tombstones).sum();
         let beside: u64 = shape[0].iter().map(live).sum();
         if is_worth(tombstones, below(0, smallest, largest) + beside) {
-            return Some(push_level_0(shape, claims));
+            return Some(push_level_0(shape, range_locks));
         }
     }
     (1..LEVELS - 1).find_map(|level| {
@@ -466,7 +481,7 @@ pub(crate) fn pick_deletions(shape: &Shape<'_>, divisor: u64, claims: &Claims) -
             is_worth(table.tombstones, below(level, &table.smallest, &table.largest))
         };
         let table = shape[level].iter().find(deletes)?;
-        Some(push_down(shape, level, table, claims))
+        Some(push_down(shape, level, table, range_locks))
     })
 }
 
@@ -477,7 +492,7 @@ pub(crate) fn pick_dead_bytes(
     shape: &Shape<'_>,
     dead_bytes: impl Fn(usize, TableId) -> u64,
     options: &Options,
-    claims: &Claims,
+    range_locks: &RangeLocks,
 ) -> Option<Task> {
     let cost = |level: usize, table: &TableMeta| -> u64 {
         let below = shape[level + 1..].iter();
@@ -490,13 +505,16 @@ pub(crate) fn pick_dead_bytes(
         // Small amounts wait for a regular compaction.
         dead > options.table_size / 8 && dead > cost(level, table) / DEAD_BYTES_DIVISOR
     })
-    .map(|(level, table)| push_down(shape, level, table, claims))
+    .map(|(level, table)| push_down(shape, level, table, range_locks))
 }
 
 /// Picks a table that is at least a quarter tombstones and overlaps no older table, so that its
 /// tombstones delete nothing. Such a table remains when the deleted data is removed in another way.
 /// No other rule might ever compact it.
-pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, claims: &Claims) -> Option<Task> {
+pub(crate) fn pick_needless_tombstones(
+    shape: &Shape<'_>,
+    range_locks: &RangeLocks,
+) -> Option<Task> {
     find_table(shape, LEVELS, |level, table| {
         let overlaps = |other: &&TableMeta| {
             other.index_max < table.index_min
@@ -510,7 +528,7 @@ pub(crate) fn pick_needless_tombstones(shape: &Shape<'_>, claims: &Claims) -> Op
                 .all(|below| overlapping(below, &table.smallest, &table.largest).is_empty())
     })
     .map(|(level, table)| match number(level) {
-        0 => push_level_0(shape, claims),
+        0 => push_level_0(shape, range_locks),
         level => rewrite(level, table),
     })
 }

@@ -16,8 +16,8 @@
 
 use std::sync::Arc;
 
-use super::range_locks::Claims;
 use super::picker::{Inputs, Method, Task, rewrite};
+use super::range_locks::RangeLocks;
 use crate::Options;
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
@@ -41,9 +41,9 @@ const TABLE_BYTES_PER_BYTE: u64 = 256;
 ///
 /// A table with pointers must normally be read, to count the values that they point to as garbage.
 /// It is removed unread only together with the value files that hold all those values.
-pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> {
+pub(crate) fn remove_hidden(version: &Version, range_locks: &RangeLocks) -> Option<Task> {
     let (pointing, plain): (Vec<_>, Vec<_>) =
-        hidden_tables(version, claims).partition(|(_, table)| table.pointed > 0);
+        hidden_tables(version, range_locks).partition(|(_, table)| table.pointed > 0);
     let ids = |tables: &[(u8, &TableMeta)]| {
         tables.iter().map(|(level, table)| (*level, table.id)).collect()
     };
@@ -58,7 +58,7 @@ pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> 
     // to a value file outside the range of indexes that they span.
     let others = tables(version).map(|(_, table)| table.meta());
     let stays = |table: &TableMeta| {
-        claims.is_input(table.id) || !is_hidden(&version.range_tombstones, table)
+        range_locks.is_input(table.id) || !is_hidden(&version.range_tombstones, table)
     };
     let others = others.filter(|table| table.pointed > 0 && stays(table));
     let spanned = others.map(|table| (table.index_min, table.index_max));
@@ -81,7 +81,11 @@ pub(crate) fn remove_hidden(version: &Version, claims: &Claims) -> Option<Task> 
 }
 
 /// Merges a batch of hidden tables. This writes nothing, but counts their pointers as garbage.
-pub(crate) fn count_hidden(version: &Version, options: &Options, claims: &Claims) -> Option<Task> {
+pub(crate) fn count_hidden(
+    version: &Version,
+    options: &Options,
+    range_locks: &RangeLocks,
+) -> Option<Task> {
     let mut left = options.table_size.saturating_mul(HIDDEN_FULL_TABLES_MAX);
     let fits = |(_, table): &(u8, &TableMeta)| {
         let has_room = left > 0;
@@ -89,7 +93,7 @@ pub(crate) fn count_hidden(version: &Version, options: &Options, claims: &Claims
         has_room
     };
 
-    let tables = hidden_tables(version, claims).take(HIDDEN_INPUTS_MAX).take_while(fits);
+    let tables = hidden_tables(version, range_locks).take(HIDDEN_INPUTS_MAX).take_while(fits);
     let tables: Vec<_> = tables.map(|(level, table)| (level, table.id)).collect();
     Some(Task::Merge(Inputs { to: tables.first()?.0, tables, method: Method::Discard }))
 }
@@ -168,11 +172,11 @@ fn tables(version: &Version) -> impl Iterator<Item = (u8, &Arc<Table>)> {
 /// Iterates over the hidden tables, except for those that a running compaction will drop.
 fn hidden_tables<'a>(
     version: &'a Version,
-    claims: &Claims,
+    range_locks: &RangeLocks,
 ) -> impl Iterator<Item = (u8, &'a TableMeta)> {
     let tables = tables(version).map(|(level, table)| (level, table.meta()));
     tables.filter(|(_, table)| {
-        is_hidden(&version.range_tombstones, table) && !claims.is_input(table.id)
+        is_hidden(&version.range_tombstones, table) && !range_locks.is_input(table.id)
     })
 }
 

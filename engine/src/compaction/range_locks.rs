@@ -1,16 +1,16 @@
 //! Keeps concurrent compactions apart.
 //!
-//! A compaction *claims* the key range of its inputs, in every level from its first input to its
-//! output. A claim works like a range lock: two compactions may run together only if their claims
-//! do not overlap. Then they share no input, their outputs do not overlap, and neither moves older
-//! versions below the other's tombstones (invariant E10a).
+//! A compaction holds a *range lock* on the key range of its inputs, in every level from its first
+//! input to its output. Two compactions may run together only if their range locks do not overlap.
+//! Then they share no input, their outputs do not overlap, and neither moves older versions below
+//! the other's tombstones (invariant E10a).
 //!
 //! Level 0 and the value files are ordered by log index instead of by key, so each of them is
-//! claimed as a whole. A task that only removes tables without visible data changes no order, so it
-//! claims just those tables, and no key range.
+//! locked as a whole. A task that only removes tables without visible data changes no order, so it
+//! locks just those tables, and no key range.
 //!
-//! For each choice of a task, the tree collects the claims of the running compactions in `Claims`.
-//! The scheduler and the picker then offer their candidates to `admit`.
+//! For each choice of a task, the tree collects the range locks of the running compactions in
+//! `RangeLocks`. The scheduler and the picker then offer their candidates to `admit`.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -25,7 +25,7 @@ use crate::table::TableId;
 
 /// The part of the tree that one task changes.
 #[derive(Clone, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct RangeLock {
     levels: RangeInclusive<u8>,
     /// The smallest and the largest key of the inputs. Both are empty for value files.
     keys: (Vec<u8>, Vec<u8>),
@@ -33,9 +33,9 @@ pub(crate) struct Claim {
     is_removal: bool,
 }
 
-impl Claim {
-    /// Returns the claim of a task that was picked from `shape`.
-    pub(crate) fn of(task: &Task, shape: &Shape<'_>) -> Claim {
+impl RangeLock {
+    /// Returns the range lock of a task that was picked from `shape`.
+    pub(crate) fn of(task: &Task, shape: &Shape<'_>) -> RangeLock {
         let (tables, to) = match task {
             Task::Remove(tables) => (tables, None),
             Task::Move { tables, to } => (tables, Some(*to)),
@@ -52,7 +52,7 @@ impl Claim {
         let largest = tables.map(|table| &table.largest).max();
         let keys = (smallest.cloned().unwrap_or_default(), largest.cloned().unwrap_or_default());
 
-        Claim { levels, keys, inputs, is_removal: to.is_none() }
+        RangeLock { levels, keys, inputs, is_removal: to.is_none() }
     }
 
     /// Whether the task changes only value files.
@@ -65,13 +65,13 @@ impl Claim {
         &self.inputs
     }
 
-    fn overlaps(&self, other: &Claim) -> bool {
+    fn overlaps(&self, other: &RangeLock) -> bool {
         // The injected bug overlooks that compactions of adjacent levels share one level.
         if canary!("engine/compactions-overlap") && self.levels != other.levels {
             return false;
         }
 
-        // The levels that both claims include are `first..=last`. Value files count as a level
+        // The levels that both range locks include are `first..=last`. Value files count as a level
         // after all others, so `last == VALUES` means that both tasks change them.
         let first = *self.levels.start().max(other.levels.start());
         let last = *self.levels.end().min(other.levels.end());
@@ -85,19 +85,19 @@ impl Claim {
     }
 }
 
-/// The claims that the next task must respect. Tasks are offered in order of urgency.
+/// The range locks that the next task must respect. Tasks are offered in order of urgency.
 #[derive(Default)]
-pub(crate) struct Claims {
-    running: Vec<Arc<Claim>>,
-    /// The claims of more urgent tasks that overlap a running one and so have to wait. Less urgent
-    /// tasks must not overlap these either, or they could starve the urgent ones.
-    waiting: Vec<Claim>,
+pub(crate) struct RangeLocks {
+    running: Vec<Arc<RangeLock>>,
+    /// The range locks of more urgent tasks that overlap a running one and so have to wait. Less
+    /// urgent tasks must not overlap these either, or they could starve the urgent ones.
+    waiting: Vec<RangeLock>,
     /// The tables that no merge may read, because they are corrupt.
     corrupt: Vec<TableId>,
 }
 
-impl Claims {
-    pub(crate) fn new(running: Vec<Arc<Claim>>) -> Self {
+impl RangeLocks {
+    pub(crate) fn new(running: Vec<Arc<RangeLock>>) -> Self {
         Self { running, ..Self::default() }
     }
 
@@ -109,20 +109,20 @@ impl Claims {
 
     /// Returns whether a running compaction reads this table.
     pub(crate) fn is_input(&self, table: TableId) -> bool {
-        self.running.iter().any(|claim| claim.inputs.contains(&table))
+        self.running.iter().any(|range_lock| range_lock.inputs.contains(&table))
     }
 
-    /// Returns whether a running compaction has claimed any part of this level.
-    pub(crate) fn is_claimed(&self, level: u8) -> bool {
-        self.running.iter().any(|claim| claim.levels.contains(&level))
+    /// Returns whether a running compaction has locked any part of this level.
+    pub(crate) fn is_locked(&self, level: u8) -> bool {
+        self.running.iter().any(|range_lock| range_lock.levels.contains(&level))
     }
 
     pub(crate) fn is_corrupt(&self, table: TableId) -> bool {
         self.corrupt.contains(&table)
     }
 
-    /// Returns the first of the `alternatives` that may start now. If none may, the claim of the
-    /// first is recorded as waiting, and later calls admit no task that overlaps it.
+    /// Returns the first of the `alternatives` that may start now. If none may, the range lock of
+    /// the first is recorded as waiting, and later calls admit no task that overlaps it.
     pub(crate) fn admit(
         &mut self,
         shape: &Shape<'_>,
@@ -134,23 +134,23 @@ impl Claims {
                 continue;
             }
 
-            let claim = Claim::of(&task, shape);
+            let range_lock = RangeLock::of(&task, shape);
             let mut others = self.running.iter().map(Arc::as_ref).chain(&self.waiting);
-            if !others.any(|other| claim.overlaps(other)) {
+            if !others.any(|other| range_lock.overlaps(other)) {
                 return Some(task);
             }
-            first.get_or_insert(claim);
+            first.get_or_insert(range_lock);
         }
 
         self.waiting.extend(first);
         None
     }
 
-    /// Like [`admit`](Claims::admit), but ignores the waiting tasks. Those may be waiting for a
+    /// Like [`admit`](RangeLocks::admit), but ignores the waiting tasks. Those may be waiting for a
     /// merge of the whole store, and writers would be stopped long before that ends.
     pub(crate) fn admit_urgent(&self, shape: &Shape<'_>, task: Task) -> Option<Task> {
-        let claim = Claim::of(&task, shape);
-        let is_free = !self.running.iter().any(|other| claim.overlaps(other));
+        let range_lock = RangeLock::of(&task, shape);
+        let is_free = !self.running.iter().any(|other| range_lock.overlaps(other));
         (is_free && !self.reads_corrupt_table(&task)).then_some(task)
     }
 

@@ -2,7 +2,6 @@
 //!
 //! `scheduler.rs` calls it in turn with the picker of tables. A value file holds the large values
 //! of one range of log indexes, and its *garbage* is the values that no table points to any more.
-//! In this file, a `run` is a series of adjacent value files.
 //!
 //! A rewrite is a [compaction](crate::compaction) that merges adjacent value files into one and
 //! keeps the values that tables point to. The files must be adjacent so that the output has its own
@@ -31,31 +30,31 @@ pub(crate) fn pick(
     garbage_percent_max: u32,
     live_max: u64,
 ) -> Option<Range<usize>> {
-    let fits = |run: &[Usage]| {
-        run.len() <= INPUTS_MAX && Usage::sum(run.iter().copied()).live() <= live_max
+    let fits = |series: &[Usage]| {
+        series.len() <= INPUTS_MAX && Usage::sum(series.iter().copied()).live() <= live_max
     };
 
     let is_over = |usage: &Usage| per_million(usage) > 10_000 * garbage_percent_max;
     if is_over(&Usage::sum(files.iter().copied())) {
         let worst = (0..files.len()).max_by_key(|at| per_million(&files[*at]))?;
-        let takes = |run: Range<usize>| {
-            files.get(run).is_some_and(|run| fits(run) && run.iter().all(is_over))
+        let takes = |series: Range<usize>| {
+            files.get(series).is_some_and(|series| fits(series) && series.iter().all(is_over))
         };
-        let mut run = worst..worst + 1;
-        while run.start > 0 && takes(run.start - 1..run.end) {
-            run.start -= 1;
+        let mut series = worst..worst + 1;
+        while series.start > 0 && takes(series.start - 1..series.end) {
+            series.start -= 1;
         }
-        while takes(run.start..run.end + 1) {
-            run.end += 1;
+        while takes(series.start..series.end + 1) {
+            series.end += 1;
         }
-        return Some(run);
+        return Some(series);
     }
 
     // Rule 2: from the oldest possible start, take the longest series of similar files that fits.
     (0..files.len()).find_map(|start| {
-        let runs = (start + SMALL_FILES_MIN..=files.len()).map(|end| start..end);
-        let runs = runs.take_while(|run| fits(&files[run.clone()]));
-        runs.filter(|run| is_even(&files[run.clone()])).last()
+        let candidates = (start + SMALL_FILES_MIN..=files.len()).map(|end| start..end);
+        let candidates = candidates.take_while(|series| fits(&files[series.clone()]));
+        candidates.filter(|series| is_even(&files[series.clone()])).last()
     })
 }
 
@@ -65,11 +64,11 @@ fn per_million(usage: &Usage) -> u32 {
     u32::try_from(share).unwrap_or(u32::MAX)
 }
 
-/// Returns whether no file holds more than half of the live bytes of `run`. Each rewrite then at
+/// Returns whether no file holds more than half of the live bytes of `series`. Each rewrite then at
 /// least doubles the size of the file that a value is in, which bounds write amplification.
-fn is_even(run: &[Usage]) -> bool {
-    let live = Usage::sum(run.iter().copied()).live();
-    run.iter().all(|file| file.live() <= live / 2)
+fn is_even(series: &[Usage]) -> bool {
+    let live = Usage::sum(series.iter().copied()).live();
+    series.iter().all(|file| file.live() <= live / 2)
 }
 
 #[cfg(test)]
@@ -111,10 +110,10 @@ mod tests {
             let (mut files, mut rewritten) = (Vec::new(), 0);
             for _ in 0..2000 {
                 files.push(Usage { bytes: len, garbage: 0 });
-                while let Some(run) = pick(&files, 50, 1000) {
-                    let joined = Usage::sum(files[run.clone()].iter().copied());
+                while let Some(series) = pick(&files, 50, 1000) {
+                    let joined = Usage::sum(files[series.clone()].iter().copied());
                     rewritten += joined.bytes;
-                    files.splice(run, [joined]);
+                    files.splice(series, [joined]);
                 }
             }
             let (bytes, count) = (2000 * len, u64::try_from(files.len()).unwrap());

@@ -7,11 +7,11 @@
 //! `tree/work/compactions.rs` calls `Scheduler::pick` when a thread looks for work. Files without
 //! visible data are removed first, because that writes no table. The other candidates come from
 //! `picker` (merges of levels), `purge` (tables with keys that range tombstones hide) and `rewrite`
-//! (value files with garbage). `Claims` refuses those that overlap a running compaction.
+//! (value files with garbage). `RangeLocks` refuses those that overlap a running compaction.
 
-use super::range_locks::Claims;
 use super::dead_bytes::DeadBytes;
 use super::picker::{self, Inputs, Load, ManualCompaction, Method, Task};
+use super::range_locks::RangeLocks;
 use crate::Options;
 use crate::compaction::{purge, rewrite};
 use crate::manifest::VALUES;
@@ -37,17 +37,17 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Returns the next task for `version` that `claims` admit, if there is one.
+    /// Returns the next task for `version` that `range_locks` admit, if there is one.
     pub(crate) fn pick(
         &mut self,
         version: &Version,
         load: Load,
         options: &Options,
-        mut claims: Claims,
+        mut range_locks: RangeLocks,
     ) -> Option<Task> {
         let shape = &version.shape();
-        let removal = claims.admit(shape, purge::remove_hidden(version, &claims));
-        if let Some(removal) = removal.or_else(|| claims.admit(shape, dead_values(version))) {
+        let removal = range_locks.admit(shape, purge::remove_hidden(version, &range_locks));
+        if let Some(removal) = removal.or_else(|| range_locks.admit(shape, dead_values(version))) {
             return Some(removal);
         }
 
@@ -56,31 +56,31 @@ impl Scheduler {
         // exception: the merge of level 0 would fail until purging has made room.
         let is_disk_full = self.is_disk_full;
         let purges_first = is_disk_full || version.level_0_runs().len() < options.level_0_trigger;
-        let early_purge = |claims: &Claims| {
-            purge::count_hidden(version, options, claims)
+        let early_purge = |range_locks: &RangeLocks| {
+            purge::count_hidden(version, options, range_locks)
                 .or_else(|| is_disk_full.then(|| purge::rewrite_partly_hidden(version, options))?)
                 .or_else(|| purge::rewrite_for_memory(version, options))
         };
         let dead_bytes = |level, id| self.dead_bytes.get(level, id);
-        let optional = |claims: &Claims| {
+        let optional = |range_locks: &RangeLocks| {
             purge::rewrite_partly_hidden(version, options)
-                .or_else(|| picker::pick_dead_bytes(shape, dead_bytes, options, claims))
-                .or_else(|| picker::pick_needless_tombstones(shape, claims))
+                .or_else(|| picker::pick_dead_bytes(shape, dead_bytes, options, range_locks))
+                .or_else(|| picker::pick_needless_tombstones(shape, range_locks))
         };
-        let tables = |claims: &mut Claims| {
-            claims
-                .admit(shape, purges_first.then(|| early_purge(claims)).flatten())
-                .or_else(|| picker::pick(shape, load, options, claims))
-                .or_else(|| claims.admit(shape, optional(claims)))
+        let tables = |range_locks: &mut RangeLocks| {
+            range_locks
+                .admit(shape, purges_first.then(|| early_purge(range_locks)).flatten())
+                .or_else(|| picker::pick(shape, load, options, range_locks))
+                .or_else(|| range_locks.admit(shape, optional(range_locks)))
         };
-        let mut values = |claims: &mut Claims| {
+        let mut values = |range_locks: &mut RangeLocks| {
             let is_disk_full = std::mem::take(&mut self.is_disk_full);
-            claims.admit(shape, rewrite_values(version, options, is_disk_full))
+            range_locks.admit(shape, rewrite_values(version, options, is_disk_full))
         };
         let task = if self.is_values_turn {
-            values(&mut claims).or_else(|| tables(&mut claims))
+            values(&mut range_locks).or_else(|| tables(&mut range_locks))
         } else {
-            tables(&mut claims).or_else(|| values(&mut claims))
+            tables(&mut range_locks).or_else(|| values(&mut range_locks))
         };
 
         // A task that only edits the manifest does not use up a turn.
@@ -90,19 +90,19 @@ impl Scheduler {
         if task.is_some() || !self.is_short_of_space {
             return task;
         }
-        claims.admit(shape, pick_for_space(version, options, &claims))
+        range_locks.admit(shape, pick_for_space(version, options, &range_locks))
     }
 }
 
 /// Returns a task that frees only a little space for the bytes that it writes. Such tasks run only
 /// while disk space is scarce.
-fn pick_for_space(version: &Version, options: &Options, claims: &Claims) -> Option<Task> {
+fn pick_for_space(version: &Version, options: &Options, range_locks: &RangeLocks) -> Option<Task> {
     let eager = Options { garbage_percent_max: SCARCE_GARBAGE_PERCENT, ..options.clone() };
     let divisor = u64::from(100 / SCARCE_GARBAGE_PERCENT);
     // `true` keeps the rewrite as small as on a full disk.
     rewrite_values(version, &eager, true)
         .or_else(|| purge::rewrite_if_hidden(version, divisor, options))
-        .or_else(|| picker::pick_deletions(&version.shape(), divisor, claims))
+        .or_else(|| picker::pick_deletions(&version.shape(), divisor, range_locks))
 }
 
 /// Returns the next task of a manual compaction, which ends by collecting garbage in value files.
@@ -110,11 +110,11 @@ pub(crate) fn pick_manual(
     version: &Version,
     manual: &ManualCompaction,
     options: &Options,
-    claims: &Claims,
+    range_locks: &RangeLocks,
 ) -> Option<Task> {
     let wanted = Options { garbage_percent_max: manual.garbage_percent_max, ..options.clone() };
-    purge::remove_hidden(version, claims)
-        .or_else(|| picker::pick_manual(&version.shape(), manual, options, claims))
+    purge::remove_hidden(version, range_locks)
+        .or_else(|| picker::pick_manual(&version.shape(), manual, options, range_locks))
         .or_else(|| dead_values(version))
         .or_else(|| rewrite_values(version, &wanted, false))
         .or_else(|| {

@@ -32,9 +32,9 @@ const ENTRY_GROWTH_MIN: usize = 128;
 /// From this size on, an entry may need WAL segments that are larger than the smallest reserve.
 const LARGE_ENTRY_LEN: usize = 128 << 10;
 
-/// One step of a compaction needs the space of this many tables: one for its output, and in each of
+/// One part of a compaction needs the space of this many tables: one for its output, and in each of
 /// two levels one input that is partly merged and so cannot be removed yet.
-const STEP_TABLES: u64 = 3;
+const PART_TABLES: u64 = 3;
 
 /// Gives `disk` a reserve of space for the store directory `dir`, which all its groups share.
 pub fn with_reserve(disk: Arc<dyn Disk>, dir: &Path) -> Arc<dyn Disk> {
@@ -120,7 +120,7 @@ impl Tree {
             stored: state.version.bytes.into_iter().chain(values).sum(),
             unflushed: memtables().sum(),
             largest_flush: memtables().max().unwrap_or(0),
-            largest_step: STEP_TABLES * self.options.table_size,
+            largest_part: PART_TABLES * self.options.table_size,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The manifest: a log of edits to the set of files that make up the tree, like RocksDB's MANIFEST.
 //!
 //! A manifest file starts with a *base*, which describes the whole state, and continues with
-//! appended edits. See `docs/format/manifest.md`. Each flush, and each step of a compaction, makes
+//! appended edits. See `docs/format/manifest.md`. Each flush, and each part of a compaction, makes
 //! one edit, in this order (invariant E7):
 //!
 //! 1. Sync the new files and their directory.

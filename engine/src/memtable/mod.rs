@@ -463,8 +463,8 @@ const RUN_LEN_MAX: usize = 256;
 /// It does return cells that are too new for the reader. Skipping them here could take it far
 /// beyond the end of the range that the reader wants.
 ///
-/// It holds no lock between calls. Instead it copies a *run*, which here means some consecutive
-/// cells, and fetches the next run when that one is exhausted.
+/// It holds no lock between calls. Instead it copies a few consecutive cells, and fetches the next
+/// ones when those are exhausted.
 pub(crate) struct MemtableCursor {
     memtable: Arc<Memtable>,
     reader: Visibility,

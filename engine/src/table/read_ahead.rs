@@ -2,20 +2,21 @@
 //!
 //! Tables are opened without the kernel's read-ahead, so that a point read fetches only its block.
 //! Once a reader has loaded a few neighbouring blocks in one direction, the blocks that follow are
-//! prefetched in the background. The distance doubles with the length of the run, so a short scan
-//! wastes little and a long one keeps the disk busy.
+//! prefetched in the background. The distance doubles with the number of sequential loads, so a
+//! short scan wastes little and a long one keeps the disk busy.
 //!
-//! A *run* is such a series of loads, and each load after its first is a *step*. `Table` calls
-//! `advise` whenever a block is not in the cache, and starts the prefetch.
+//! `Table` calls `advise` whenever a block is not in the cache, and starts the prefetch.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
-/// The largest step between two blocks of one run. Skipped blocks may have been in the cache.
-const STEP_MAX: usize = 2;
+/// The largest stride between two sequential loads, in blocks. Skipped blocks may have been in
+/// the cache.
+const STRIDE_MAX: usize = 2;
 
-/// The run length from which the distance stops growing. Twice as many blocks are prefetched.
-const RUN_MAX: usize = 64;
+/// The length of a series of sequential loads from which the prefetch stops growing. Twice as many
+/// blocks are prefetched.
+const SERIES_LEN_MAX: usize = 64;
 
 /// The most bytes that are prefetched at once, which limits the distance for large blocks.
 const PREFETCH_LEN_MAX: u64 = 4 << 20;
@@ -25,8 +26,8 @@ const PREFETCH_LEN_MAX: u64 = 4 << 20;
 pub(super) struct ReadAhead {
     /// The number of the block that was loaded last.
     last: AtomicUsize,
-    /// The number of steps in the current run, which is negative if they go backward.
-    run: AtomicIsize,
+    /// The number of sequential loads after the first, which is negative if they go backward.
+    series: AtomicIsize,
 }
 
 impl ReadAhead {
@@ -34,31 +35,31 @@ impl ReadAhead {
     /// range of the file to prefetch, if any.
     pub(super) fn advise(&self, number: usize, stored: Range<u64>) -> Option<Range<u64>> {
         let last = self.last.swap(number, Ordering::Relaxed);
-        let run = self.run.load(Ordering::Relaxed);
-        let run = match number.abs_diff(last) {
+        let series = self.series.load(Ordering::Relaxed);
+        let series = match number.abs_diff(last) {
             0 => return None,
-            1..=STEP_MAX if number > last => run.max(0) + 1,
-            1..=STEP_MAX => run.min(0) - 1,
+            1..=STRIDE_MAX if number > last => series.max(0) + 1,
+            1..=STRIDE_MAX => series.min(0) - 1,
             _ => 0,
         };
-        self.run.store(run, Ordering::Relaxed);
+        self.series.store(series, Ordering::Relaxed);
 
-        // Prefetches happen after 2, 4, 8, ... steps, and then every `steps_max` steps. Each covers
+        // Prefetches happen after 2, 4, 8, ... loads, and then every `loads_max` loads. Each covers
         // twice the distance to the next, so the reader does not run out of prefetched blocks.
         let block_len = stored.end - stored.start;
-        let steps_max = (PREFETCH_LEN_MAX / 2 / block_len.max(1)).clamp(1, RUN_MAX as u64);
-        let steps = run.unsigned_abs() as u64;
-        let is_due = if steps < steps_max {
-            steps.is_power_of_two()
+        let loads_max = (PREFETCH_LEN_MAX / 2 / block_len.max(1)).clamp(1, SERIES_LEN_MAX as u64);
+        let loads = series.unsigned_abs() as u64;
+        let is_due = if loads < loads_max {
+            loads.is_power_of_two()
         } else {
-            steps.is_multiple_of(steps_max)
+            loads.is_multiple_of(loads_max)
         };
-        if steps < 2 || !is_due {
+        if loads < 2 || !is_due {
             return None;
         }
 
-        let len = 2 * steps.min(steps_max) * block_len;
-        Some(if run > 0 {
+        let len = 2 * loads.min(loads_max) * block_len;
+        Some(if series > 0 {
             stored.start..stored.start + len
         } else {
             stored.end.saturating_sub(len)..stored.end

@@ -7,8 +7,7 @@
 //! scans can seek past them too. When a scan meets keys that a range tombstone hides, the cursors
 //! of all tables that are older than the tombstone seek to its end.
 //!
-//! Every scan of a `View` is a `Visible`. In this file, a *run* is a series of consecutive deleted
-//! keys, and not a sorted run of tables.
+//! Every scan of a `View` is a `Visible`.
 
 use std::ops::Deref;
 
@@ -52,10 +51,10 @@ pub(crate) struct Visible<S, C> {
     /// The full key that was examined last.
     key: Vec<u8>,
     /// The number of consecutive deleted keys just before the cursor.
-    run_len: usize,
+    deleted_count: usize,
     /// The bound at which the unrecorded part of that run begins: its inclusive start in a forward
     /// scan, and its exclusive end in a backward one.
-    run_from: Vec<u8>,
+    deleted_from: Vec<u8>,
     /// The number of deleted keys that may still be skipped.
     skips_left: usize,
     has_started: bool,
@@ -81,8 +80,8 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             direction: range.direction,
             range: full_range,
             key: Vec::new(),
-            run_len: 0,
-            run_from: Vec::new(),
+            deleted_count: 0,
+            deleted_from: Vec::new(),
             skips_left: usize::MAX,
             has_started: false,
             has_ended: false,
@@ -153,7 +152,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             };
             match resolve(&self.state, &self.key, newest)? {
                 Some(value) => {
-                    self.run_len = 0;
+                    self.deleted_count = 0;
                     self.start_run_after_key();
                     return Ok(Some(Step::Found(self.key[KEYSPACE_LEN..].to_vec(), value)));
                 }
@@ -165,18 +164,18 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
 
     /// Moves to the first cell beyond `bound` in the scan's direction, and starts a new run there.
     fn seek_to(&mut self, bound: Vec<u8>) -> Result<()> {
-        self.run_len = 0;
-        self.run_from = bound;
+        self.deleted_count = 0;
+        self.deleted_from = bound;
         match self.direction {
-            Direction::Forward => self.cursor.seek(&self.run_from, Index::NEWEST),
-            Direction::Backward => self.cursor.seek_before(&self.run_from, Index::NEWEST),
+            Direction::Forward => self.cursor.seek(&self.deleted_from, Index::NEWEST),
+            Direction::Backward => self.cursor.seek_before(&self.deleted_from, Index::NEWEST),
         }
     }
 
     fn start_run_after_key(&mut self) {
-        self.run_from.clone_from(&self.key);
+        self.deleted_from.clone_from(&self.key);
         if self.direction == Direction::Forward {
-            self.run_from.push(0);
+            self.deleted_from.push(0);
         }
     }
 
@@ -232,22 +231,22 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
     /// Accounts for `self.key` having no visible value, and seeks past keys known to have none.
     fn skip_deleted_key(&mut self) -> Result<()> {
         self.skips_left -= 1;
-        self.run_len += 1;
+        self.deleted_count += 1;
 
-        if self.run_len.is_multiple_of(LOOKUP_AFTER)
+        if self.deleted_count.is_multiple_of(LOOKUP_AFTER)
             && let Some(tombstone) = self.state.range_tombstone(&self.key)
         {
             self.cursor.skip_hidden(tombstone, self.direction)?;
         }
 
-        let should_record = self.run_len.is_multiple_of(RECORD_EVERY);
-        if self.run_len != LOOKUP_AFTER && !should_record {
+        let should_record = self.deleted_count.is_multiple_of(RECORD_EVERY);
+        if self.deleted_count != LOOKUP_AFTER && !should_record {
             return Ok(());
         }
         let skip_to = self.state.dead_ranges.skip(&self.key, self.at, self.direction);
         // A short run that leads into a dead range is recorded too, so that the two can merge.
         if should_record || skip_to.is_some() {
-            let from = std::mem::take(&mut self.run_from);
+            let from = std::mem::take(&mut self.deleted_from);
             let run = match self.direction {
                 Direction::Forward => FullRange { start: from, end: successor(&self.key) },
                 Direction::Backward => FullRange { start: self.key.clone(), end: from },

@@ -1,9 +1,9 @@
 //! Workloads that keep several compactions of one tree, and several parts of each, in progress.
 //!
-//! A *part* is a key range of a compaction, and a *step* is the manifest edit that installs a
-//! finished part. Each call of `compact_work` does one short *slice* of work, on the parts in turn,
-//! so one thread can interleave them. `integration/simulation.rs` expects these workloads to pass,
-//! and `canaries.rs` expects them to detect injected bugs.
+//! A *part* is a key range of a compaction, which a manifest edit installs when it is finished.
+//! Each call of `compact_work` does one short *slice* of work, on the parts in turn, so one thread
+//! can interleave them. `integration/simulation.rs` expects these workloads to pass, and
+//! `canaries.rs` expects them to detect injected bugs.
 
 use std::path::Path;
 
@@ -72,8 +72,8 @@ fn write_with(
 
 /// Runs flushes and compactions whose parts take several slices, and so end in any order. Between
 /// two slices the power may fail or the disk may fill up. Returns the number of those faults that
-/// met a compaction between two of its steps.
-pub(crate) fn run_in_steps(seed: u64) -> std::result::Result<u64, String> {
+/// met a compaction between two of its parts.
+pub(crate) fn run_in_parts(seed: u64) -> std::result::Result<u64, String> {
     let options = Options { table_size: 1 << 20, level_0_trigger: 2, ..Options::default() };
     let text = |error: strandline_engine::Error| error.to_string();
     let disk = SimulatedDisk::new(seed);
@@ -97,7 +97,7 @@ pub(crate) fn run_in_steps(seed: u64) -> std::result::Result<u64, String> {
             tree.compact_work().map_err(text)?;
         }
         let after = tree.stats();
-        let is_between_steps = after.compactions == before.compactions
+        let is_between_parts = after.compactions == before.compactions
             && after.compaction_written_bytes > before.compaction_written_bytes;
 
         match random.below(4) {
@@ -112,7 +112,7 @@ pub(crate) fn run_in_steps(seed: u64) -> std::result::Result<u64, String> {
             }
             _ => continue,
         }
-        interrupted += u64::from(is_between_steps);
+        interrupted += u64::from(is_between_parts);
         check(&tree, &expected, round)?;
     }
 

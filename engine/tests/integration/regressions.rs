@@ -81,7 +81,7 @@ fn deleted_data_is_reclaimed() {
     // Delete all keys, and then three out of four.
     for is_kept in [|_| false, |number: u32| number.is_multiple_of(4)] {
         let mut options = options();
-        // Fill several levels, with more overlap than one step of a compaction takes.
+        // Fill several levels, with more overlap than one part of a compaction takes.
         options.engine.table_size = 4 << 10;
         let engine = open(&SimulatedDisk::new(1), &options).unwrap();
         let settled_size = || {

@@ -22,14 +22,14 @@ fn concurrent_compactions_keep_the_data_and_the_garbage_totals() {
 }
 
 #[test]
-fn a_fault_between_two_steps_of_a_compaction_loses_nothing() {
+fn a_fault_between_two_parts_of_a_compaction_loses_nothing() {
     let first = number("STRANDLINE_SEED", 1);
     let run = |seed| {
-        compactions::run_in_steps(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"))
+        compactions::run_in_parts(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"))
     };
     let count = number("STRANDLINE_SEEDS", 100).div_ceil(50).max(4);
     let interrupted: u64 = (first..first + count).map(run).sum();
-    assert!(interrupted > 0, "no fault met a compaction between two steps");
+    assert!(interrupted > 0, "no fault met a compaction between two parts");
 }
 
 #[test]

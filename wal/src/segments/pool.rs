@@ -1,6 +1,6 @@
 //! The preallocated segments, ready to become the active one.
 //!
-//! Space is claimed here, ahead of need and away from the commit path. An append is accepted only
+//! Space is allocated here, ahead of need and away from the commit path. An append is accepted only
 //! if the pool already has the segments for it, so a full disk refuses an append and never fails
 //! one that was accepted. One further segment, the *reserve*, is kept for rewriting groups after a
 //! failed write.

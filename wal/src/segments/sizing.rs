@@ -6,13 +6,13 @@
 //! | event | new size |
 //! |---|---|
 //! | two segments' worth is written within [`WINDOW`] | four times the current size, up to [`BUSY_SIZE_MAX`] |
-//! | an append does not fit | the smallest step that fits it |
-//! | another [`FILES_PER_STEP`] sealed segments accumulate | at least the next step, up to [`LONG_LOG_SIZE_MAX`] |
+//! | an append does not fit | the smallest size that fits it |
+//! | another [`FILES_PER_SIZE`] sealed segments accumulate | at least the next size, up to [`LONG_LOG_SIZE_MAX`] |
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
 //! | a segment takes more than a sixteenth of the spare disk space | the largest that takes half as much |
 //!
-//! The *steps* are the possible sizes. Each is four times the previous one, and the largest is the
-//! configured maximum. By default they are 256 KiB, 1 MiB, 4 MiB, 16 MiB, 64 MiB and 144 MiB.
+//! Each possible size is four times the previous one, and the largest is the configured maximum. By
+//! default they are 256 KiB, 1 MiB, 4 MiB, 16 MiB, 64 MiB and 144 MiB.
 //!
 //! The `SegmentPool` reports the writes and the time, and carries out a resize whenever `target`
 //! differs from `size`. See `docs/internals/decisions/storage.md`.
@@ -25,7 +25,7 @@ use crate::format::segment::segment_capacity;
 /// The ratio between consecutive sizes.
 const GROWTH: u64 = 4;
 /// The largest size that a high write rate leads to. Starting a segment every 16 MiB costs little,
-/// whereas each further step would make a busy log fill its six or so extra segments with zeros
+/// whereas each larger size would make a busy log fill its six or so extra segments with zeros
 /// again.
 const BUSY_SIZE_MAX: u64 = 16 << 20;
 /// The largest size that a high number of sealed segments leads to. Only an append that does not
@@ -41,7 +41,7 @@ const IDLE_DIVISOR: u64 = 16;
 const SHRINK_AFTER: Duration = Duration::from_secs(10);
 /// Every sealed segment holds a file descriptor. A log that grows slowly and is rarely trimmed
 /// moves to the next size after this many files.
-const FILES_PER_STEP: usize = 8;
+const FILES_PER_SIZE: usize = 8;
 /// How long the size stays as it is after the disk has refused a resize.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Segments grow only up to `spare disk space / SPARE_DIVISOR`, and shrink once they are twice as
@@ -139,15 +139,15 @@ impl SegmentSizer {
     }
 
     /// The smallest size allowed for a log with this many sealed segments:
-    /// `min * GROWTH^(sealed / FILES_PER_STEP)`, up to `LONG_LOG_SIZE_MAX`. By default that is 256
+    /// `min * GROWTH^(sealed / FILES_PER_SIZE)`, up to `LONG_LOG_SIZE_MAX`. By default that is 256
     /// KiB for up to 7 segments, and 1 MiB for 8 to 15.
     pub(super) fn floor(&self, sealed: usize) -> u64 {
-        let steps = self.steps(self.min).take_while(|size| *size <= LONG_LOG_SIZE_MAX);
-        steps.take(sealed / FILES_PER_STEP + 1).last().unwrap_or(self.min)
+        let sizes = self.sizes(self.min).take_while(|size| *size <= LONG_LOG_SIZE_MAX);
+        sizes.take(sealed / FILES_PER_SIZE + 1).last().unwrap_or(self.min)
     }
 
     /// The sizes from `from` up to the maximum.
-    fn steps(&self, from: u64) -> impl Iterator<Item = u64> + use<> {
+    fn sizes(&self, from: u64) -> impl Iterator<Item = u64> + use<> {
         let max = self.max;
         std::iter::successors(Some(from), move |&size| {
             let limit = if size < LONG_LOG_SIZE_MAX { max.min(LONG_LOG_SIZE_MAX) } else { max };
@@ -178,7 +178,7 @@ impl SegmentSizer {
         let limit = self.spare / SPARE_DIVISOR;
         if self.target > limit {
             let is_too_large = self.size / 2 > limit && !self.is_promised;
-            let fitting = self.steps(self.min).take_while(|size| *size <= limit).last();
+            let fitting = self.sizes(self.min).take_while(|size| *size <= limit).last();
             self.target =
                 if is_too_large { fitting.unwrap_or(self.min) } else { self.target.min(self.size) };
         }
@@ -187,7 +187,7 @@ impl SegmentSizer {
     /// The first size, from the current one on, whose segments hold `len` bytes of records.
     pub(super) fn size_for(&self, len: u64) -> u64 {
         let fits = |size: &u64| segment_capacity(*size) >= len + BLOCK_LEN;
-        self.steps(self.size).find(fits).unwrap_or(self.max)
+        self.sizes(self.size).find(fits).unwrap_or(self.max)
     }
 
     /// Starts a resize if one segment cannot hold `len` bytes of records and a larger size exists.

@@ -2,7 +2,7 @@
 //! HTML page.
 //!
 //! There are two tables. The first has a row for each load at each durability level. The second has
-//! a row for each *step*, which is one kind of work with one number of threads.
+//! a row for each step of the scaling test, which is one kind of work with one number of threads.
 
 use indicatif::HumanCount;
 use strandline_toolkit::report::{count, duration};

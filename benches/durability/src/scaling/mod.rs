@@ -1,9 +1,9 @@
 //! How throughput grows with threads, and which stage limits it.
 //!
-//! Each kind of [`Work`] runs with 1, 2, 4, ... threads on one store. One such measurement is a
-//! *step*. It records where the time of its threads went and what the whole process used, from
-//! which [`limit`] names the bottleneck. Every step of writes starts with an empty store and writes
-//! new keys in random order, so a longer step includes more flushes and compactions.
+//! Each kind of [`Work`] runs with 1, 2, 4, ... threads on one store. Each step of that series
+//! records where the time of its threads went and what the whole process used, from which [`limit`]
+//! names the bottleneck. Every step of writes starts with an empty store and writes new keys in
+//! random order, so a longer step includes more flushes and compactions.
 
 mod limit;
 

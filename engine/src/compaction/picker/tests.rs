@@ -16,7 +16,7 @@
 
 use super::*;
 use crate::KeyspaceId;
-use crate::compaction::range_locks::Claim;
+use crate::compaction::range_locks::RangeLock;
 use crate::compaction::speed::{SIZE_RATIO_MAX, SIZE_RATIO_MIN};
 use crate::types::key::full_key;
 
@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 #[derive(Default)]
 struct Levels {
     tables: [Vec<TableMeta>; LEVELS],
-    running: Vec<std::sync::Arc<Claim>>,
+    running: Vec<std::sync::Arc<RangeLock>>,
 }
 
 impl Levels {
@@ -40,8 +40,8 @@ impl Levels {
             ["table", table, settings @ ..] => self.add(table, settings),
             ["running", first, last] => {
                 let task = merge_levels(&self.shape(), parse_level(first)..parse_level(last) + 1);
-                let claim = Claim::of(&task, &self.shape());
-                self.running.push(claim.into());
+                let range_lock = RangeLock::of(&task, &self.shape());
+                self.running.push(range_lock.into());
             }
             ["pick", "idle", settings @ ..] => return self.pick(SIZE_RATIO_MAX, settings),
             ["pick", "busy", settings @ ..] => return self.pick(SIZE_RATIO_MIN, settings),
@@ -96,7 +96,7 @@ impl Levels {
         }
 
         let options = Options { level_0_trigger: 2, table_size: MIB, ..Options::default() };
-        match pick(&self.shape(), load, &options, &mut Claims::new(self.running.clone())) {
+        match pick(&self.shape(), load, &options, &mut RangeLocks::new(self.running.clone())) {
             None => "nothing".into(),
             Some(Task::Move { tables, to }) => format!("move to L{to}{}", self.draw(&tables)),
             Some(Task::Merge(Inputs { tables, to, method: Method::Overlapping })) => {

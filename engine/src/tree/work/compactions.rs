@@ -2,8 +2,8 @@
 //!
 //! The background jobs call this module, and `compaction/` has the logic. A *part* is a key range
 //! of a compaction that one thread works on, a *slice* of a few milliseconds at a time. A finished
-//! part is *installed* by a manifest edit of its own, which is one *step*. A compaction's *claim*
-//! is the key range and the levels that no other may use meanwhile.
+//! part is *installed* by a manifest edit of its own. A compaction's *range lock* covers the key
+//! range and the levels that no other may use meanwhile.
 //!
 //! Each call of `compact_in` does the first of these that is possible:
 //!
@@ -23,9 +23,9 @@ use std::time::Duration;
 use strandline_disk::canary;
 
 use super::{SLICE_LEN, Worked};
-use crate::compaction::range_locks::{Claim, Claims};
 use crate::compaction::merge::Merge;
 use crate::compaction::picker::{ManualCompaction, Task};
+use crate::compaction::range_locks::{RangeLock, RangeLocks};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
 use crate::compaction::{Compaction, Taken};
 use crate::manifest::edit::Edit;
@@ -62,7 +62,8 @@ const COMPACTION_LOCK: &str = "no earlier compaction panicked";
 pub(crate) struct Compactions {
     /// Shared by the slices that are running, and taken exclusively to suspend them.
     pub(in crate::tree) gate: RwLock<()>,
-    /// Locked to start a compaction and to install a part, so the claims always match the version.
+    /// Locked to start a compaction and to install a part, so the range locks always match the
+    /// version.
     picking: Mutex<Picking>,
     /// Changed only under `picking`. Slices need only this lock, which is never held for long.
     running: Mutex<Vec<Arc<Compaction>>>,
@@ -132,8 +133,8 @@ impl Compactions {
         self.gate.write().expect(COMPACTION_LOCK)
     }
 
-    fn claims(&self) -> Claims {
-        Claims::new(self.running().iter().map(|job| Arc::clone(&job.claim)).collect())
+    fn range_locks(&self) -> RangeLocks {
+        RangeLocks::new(self.running().iter().map(|job| Arc::clone(&job.range_lock)).collect())
     }
 
     /// Removes the output that is not installed, in a tree that is closing.
@@ -172,11 +173,12 @@ impl Tree {
             }
 
             let picking = self.compactions.picking();
-            let claims = self.compactions.claims();
+            let range_locks = self.compactions.range_locks();
             // Normally this also waits for the running compactions to end. Under backpressure it
             // does not, because one is then always running.
             let is_done = (self.compactions.running().is_empty() || self.pressure().0 > 0)
-                && pick_manual(&self.state().version, manual, &self.options, &claims).is_none();
+                && pick_manual(&self.state().version, manual, &self.options, &range_locks)
+                    .is_none();
             if is_done {
                 return Ok(());
             }
@@ -352,9 +354,10 @@ impl Tree {
             let has_garbage = !edit.usage.is_empty();
             let number = self.install(edit, &tables, |state| state.version.number)?;
 
-            // Picking examines all tables, so it is skipped after a step where possible. A step
-            // releases no claim, and can make a new task due only by adding garbage to value files.
-            // Without such garbage, the finding that nothing is due also holds for the new version.
+            // Picking examines all tables, so it is skipped after a part where possible. Installing
+            // a part releases no range lock, and can make a new task due only by adding garbage to
+            // value files. Without such garbage, the finding that nothing is due also holds for the
+            // new version.
             if let Some(idle_at) = &mut picking.idle_at
                 && idle_at.version + 1 == number
                 && !has_garbage
@@ -371,8 +374,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Ends the claim of `job`, which may let another task start, and removes the output that is
-    /// not installed. Returns false if it had ended before.
+    /// Releases the range lock of `job`, which may let another task start, and removes the output
+    /// that is not installed. Returns false if it had ended before.
     fn end_compaction(&self, picking: &mut Picking, job: &Arc<Compaction>) -> bool {
         job.abandon();
         picking.idle_at = None;
@@ -398,7 +401,7 @@ impl Tree {
 
         // A rewrite of value files also reads the tables that point to them. If one of those is
         // corrupt, avoiding the inputs still keeps the job from being repeated.
-        let inputs = job.claim.inputs().iter().copied();
+        let inputs = job.range_lock.inputs().iter().copied();
         let is_known =
             |id: &TableId| self.cache.corruption_log.find(|known| known == *id).is_some();
         let mut corrupt: Vec<_> = inputs.clone().filter(is_known).collect();
@@ -479,18 +482,18 @@ impl Tree {
             }
         }
 
-        // Regular compactions could starve a manual one, by always holding a claim that it needs.
-        // While a manual one waits, no merge below level 0 therefore starts. Other regular tasks
-        // start only if writers are being slowed down.
+        // Regular compactions could starve a manual one, by always holding a range lock that it
+        // needs. While a manual one waits, no merge below level 0 therefore starts. Other regular
+        // tasks start only if writers are being slowed down.
         let is_manual_running =
             running.iter().any(|job| std::ptr::eq(Arc::as_ptr(job), picking.manual_job.as_ptr()));
         let is_manual_waiting = picking.manual > 0 && !is_manual_running;
         let is_regular_turn = !is_manual_waiting || self.pressure().0 > 0;
 
         if let (Some(manual), false) = (manual, is_manual_running) {
-            let mut claims = self.compactions.claims();
-            let next = pick_manual(version, manual, &self.options, &claims);
-            if let Some(task) = claims.admit(&version.shape(), next) {
+            let mut range_locks = self.compactions.range_locks();
+            let next = pick_manual(version, manual, &self.options, &range_locks);
+            if let Some(task) = range_locks.admit(&version.shape(), next) {
                 picking.manual_job = self.start(picking, version, task)?;
                 return Ok(Worked::Done);
             }
@@ -500,15 +503,15 @@ impl Tree {
             return Ok(Worked::Idle);
         }
         let corrupt = picking.corrupt.keys().copied().collect();
-        let claims = self.compactions.claims().avoiding(corrupt);
-        match picking.scheduler.pick(version, load, &self.options, claims) {
+        let range_locks = self.compactions.range_locks().avoiding(corrupt);
+        match picking.scheduler.pick(version, load, &self.options, range_locks) {
             Some(task) if is_manual_waiting && task.merges_lower_levels() => Ok(Worked::Idle),
             Some(task) => self.start(picking, version, task).map(|_| Worked::Done),
             None => {
                 // With nothing else to do, look for tables that overwrite large values. A running
                 // rewrite of value files does not prevent this. It takes long, and the garbage that
                 // arises meanwhile would go unnoticed.
-                let are_tables_idle = running.iter().all(|job| job.claim.is_of_values());
+                let are_tables_idle = running.iter().all(|job| job.range_lock.is_of_values());
                 if are_tables_idle && picking.scheduler.dead_bytes.estimate_next(version) {
                     return Ok(Worked::Done);
                 }
@@ -526,10 +529,10 @@ impl Tree {
         task: Task,
     ) -> Result<Weak<Compaction>> {
         self.manifest().check()?;
-        let claim = Claim::of(&task, &version.shape());
+        let range_lock = RangeLock::of(&task, &version.shape());
         if !canary!("engine/compactions-overlap") {
-            let claims = self.compactions.claims();
-            let is_shared = claim.inputs().iter().any(|id| claims.is_input(*id));
+            let range_locks = self.compactions.range_locks();
+            let is_shared = range_lock.inputs().iter().any(|id| range_locks.is_input(*id));
             assert!(!is_shared, "no table is an input of two tasks");
         }
 
@@ -539,8 +542,14 @@ impl Tree {
             Task::Move { tables, to } => self.move_down(tables, to),
             Task::Merge(inputs) => {
                 let keys_max = self.table_keys_max();
-                let job =
-                    Compaction::new(version, &inputs, claim, &self.options, self.workers, keys_max);
+                let job = Compaction::new(
+                    version,
+                    &inputs,
+                    range_lock,
+                    &self.options,
+                    self.workers,
+                    keys_max,
+                );
                 let job = Arc::new(job);
                 started = Arc::downgrade(&job);
                 self.compactions.running.lock().expect(LIST_LOCK).push(job);
