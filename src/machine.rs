@@ -18,7 +18,7 @@ use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
 use crate::keys::typed::value;
 use crate::store::Store;
-use crate::store::mutation::command::{Command, Context, Effect, Failure, Obstacle, Run};
+use crate::store::mutation::command::{Command, CommandResult, Context, Effect, Failure, Obstacle};
 use crate::store::mutation::{Action, Write};
 #[cfg(feature = "simulation")]
 use crate::store::replicated_log::format::encode_failure;
@@ -199,7 +199,7 @@ impl Db {
         // This node may have been passed over as the leader for its earlier machine, or for none.
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.replica() {
-            replica.applier().health.reset(M::VERSION);
+            replica.handler().health.reset(M::VERSION);
         }
 
         let registration = Arc::new(Registration(Arc::clone(self.store())));
@@ -292,7 +292,7 @@ fn run<M: Machine>(
     store: &Arc<Store>,
     command: &[u8],
     context: Context,
-) -> Option<Run> {
+) -> Option<CommandResult> {
     store.lifecycle().check().ok()?;
     let began_ms = store.now_ms();
     let is_older = context.sender_version < M::VERSION;
@@ -322,7 +322,7 @@ fn run<M: Machine>(
     if let (Some(replica), Some(Obstacle::Outdated(error))) = (store.replica(), &obstacle) {
         replica.host().observe_outdated(error);
     }
-    Some(Run { result, obstacle, took_ms: store.now_ms().saturating_sub(began_ms) })
+    Some(CommandResult { result, obstacle, took_ms: store.now_ms().saturating_sub(began_ms) })
 }
 
 /// Calls the machine, and returns its encoded reply.

@@ -389,7 +389,7 @@ fn commit_staged(
 ) -> Result<Position> {
     let writer = db.store().writer()?;
 
-    // A committed entry cannot be refused, so the space is claimed and the tables are written
+    // A committed entry cannot be refused, so the space is reserved and the tables are written
     // before it is proposed.
     writer.ingestion_space().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]

@@ -1,7 +1,7 @@
 //! Recovers a replica's data without its Raft group, for `Options::stale_replica`.
 //!
 //! This lets a program read the data of a lone survivor. The log holds requests and not plain
-//! batches, so it is replayed through the replicated store's state machine, `RequestApplier`. The
+//! batches, so it is replayed through the replicated store's state machine, `RequestHandler`. The
 //! caller passes a disk that keeps all changes in memory.
 
 use std::path::Path;
@@ -13,8 +13,8 @@ use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::replication_state_len;
 
-use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::format::INTERNAL;
+use crate::store::replicated_log::handler::RequestHandler;
 use crate::{Error, Options, Result};
 
 /// Applies the whole log, because only a majority knows how much of it is committed.
@@ -30,7 +30,7 @@ pub(super) fn recover(
     engine::Engine::refuse_incomplete_restore(&*disk, path)?;
 
     let machine =
-        WithoutMembers(GroupMachine::new(Box::new(RequestApplier::new()), Arc::default()));
+        WithoutMembers(GroupMachine::new(Box::new(RequestHandler::new()), Arc::default()));
     let engine = engine::Engine::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
     engine.check_running()?;
 

@@ -93,7 +93,7 @@ impl Group {
         let addresses = nodes.map(|(id, node)| (id.0, node.peer_address.clone())).collect();
 
         let peers = raft.peers.iter();
-        let impaired = self.replica()?.applier().health.impaired(host.id());
+        let impaired = self.replica()?.handler().health.impaired(host.id());
         Ok(Status {
             id: host.group().id().0,
             node: host.node().id().0,

@@ -16,8 +16,8 @@ use strandline_node::backup::{Layout, prepare_founder, replaying};
 
 use crate::store::is_of_node;
 use crate::store::mutation::INTERNAL_KEYSPACE;
-use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::format::INTERNAL;
+use crate::store::replicated_log::handler::RequestHandler;
 use crate::{Db, Error, Result};
 
 /// Adds the local store in `dir` to a node's options, if there is one with data.
@@ -79,5 +79,5 @@ fn convert(dir: &Path) -> Result<()> {
     Db::open(dir)?.close()?;
     let engine = open()?;
     prepare_founder(&engine, dir)?;
-    Ok(engine.close_with_machine_state(replaying(Box::new(RequestApplier::new())).state())?)
+    Ok(engine.close_with_machine_state(replaying(Box::new(RequestHandler::new())).state())?)
 }

@@ -15,7 +15,7 @@ use super::{ModeChange, NodeOptions};
 use crate::store::mutation::lock;
 use crate::store::mutation::waiting::block_on;
 use crate::store::replicated_log::ReplicatedLog;
-use crate::store::replicated_log::handler::RequestApplier;
+use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::host::RealHost;
 use crate::store::replicated_log::preparation::PreparationService;
 use crate::store::replicated_log::proposer::Proposer;
@@ -153,15 +153,15 @@ impl Node {
         check_options(options)?;
         let node = self.member()?;
         let stores = &self.0.stores;
-        let applier = RequestApplier::new();
-        let shared = applier.shared();
+        let handler = RequestHandler::new();
+        let shared = handler.shared();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
 
         let group_options = self.0.options.of_group(options);
         let timeout = group_options.request_timeout;
         let group = match name {
-            DEFAULT_DATABASE => node.group(group_options, applier),
-            _ => node.named_group(name, group_options, applier),
+            DEFAULT_DATABASE => node.group(group_options, handler),
+            _ => node.named_group(name, group_options, handler),
         }?;
         let id = group.id();
         let engine = group.engine().clone();

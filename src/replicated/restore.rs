@@ -11,7 +11,7 @@ use strandline_node::backup::{Layout, replaying};
 use crate::backup::{
     Archive, Backup, Error, Point, Progress, REPLICATED, Restored, Result, Target,
 };
-use crate::store::replicated_log::handler::RequestApplier;
+use crate::store::replicated_log::handler::RequestHandler;
 
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
 /// directory as one founder of a new cluster, whose other founders are empty. `target` must have a
@@ -43,7 +43,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
             if backup.program() != REPLICATED {
                 return Err(backup.of_another_program(REPLICATED));
             }
-            Ok(Some(replaying(Box::new(RequestApplier::new()))))
+            Ok(Some(replaying(Box::new(RequestHandler::new()))))
         };
         restored.push(restore.group(
             archive,

@@ -6,7 +6,7 @@
 //! ```text
 //! blocking call -----------------+            +--> local: the engine's WAL, and the journal
 //!                                +--> writer -+
-//! async call --> queue --> job --+            +--> replicated: proposer --> Raft --> applier
+//! async call --> queue --> job --+            +--> replicated: proposer --> Raft --> handler
 //! ```
 //!
 //! | module | purpose |

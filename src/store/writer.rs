@@ -164,7 +164,7 @@ impl Writer {
         let (turns, machine) = match &log {
             #[cfg(feature = "replicated")]
             Log::Replicated(replica) => {
-                (Arc::clone(&replica.applier().turns), Arc::clone(&replica.applier().machine))
+                (Arc::clone(&replica.handler().turns), Arc::clone(&replica.handler().machine))
             }
             _ => (Arc::new(Turns::new()), Arc::default()),
         };

@@ -4,7 +4,7 @@
 //! *workload* writes to a store on a simulated disk. The *check* reopens the store after the fault,
 //! and verifies it.
 //!
-//! A *run* of the workload has one fault at one I/O operation. A *case* is a run and one
+//! Each run of the workload has one fault at one I/O operation. A *case* is a run and one
 //! [`Outcome`] of it, and is checked on its own copy of the disk. The runs are ordered by their
 //! operation and the outcomes from the simplest, so the first case that fails is also the shortest.
 

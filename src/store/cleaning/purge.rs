@@ -11,8 +11,8 @@
 //! | has the row's deadline, which has passed | delete the key |
 //! | has the row's deadline, which is in the future | write a new index row at exactly that deadline |
 //!
-//! A *step* handles a bounded number of rows. It is a transaction, so a key that is renewed
-//! meanwhile survives. In a replicated store only the leader does this, by its own clock.
+//! Each call of `step` handles a bounded number of rows. It is a transaction, so a key that is
+//! renewed meanwhile survives. In a replicated store only the leader does this, by its own clock.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

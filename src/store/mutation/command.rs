@@ -133,8 +133,8 @@ pub(crate) struct Effect {
     pub reply: Vec<u8>,
 }
 
-/// One call of a machine.
-pub(crate) struct Run {
+/// The result of running one command on a machine.
+pub(crate) struct CommandResult {
     pub result: Result<Effect, Failure>,
     /// Set if the command has failed because of this node.
     pub obstacle: Option<Obstacle>,
@@ -142,7 +142,7 @@ pub(crate) struct Run {
 }
 
 /// Runs an encoded command, or returns `None` if the store is closing. It does not panic.
-type Apply = Box<dyn Fn(&[u8], Context) -> Option<Run> + Send + Sync>;
+type Apply = Box<dyn Fn(&[u8], Context) -> Option<CommandResult> + Send + Sync>;
 
 thread_local! {
     /// The slot whose machine this thread is running.
@@ -202,7 +202,7 @@ impl MachineSlot {
     }
 
     /// Runs a command, if there is a machine to do it.
-    pub(crate) fn run(&self, command: &[u8], context: Context) -> Option<Run> {
+    pub(crate) fn run(&self, command: &[u8], context: Context) -> Option<CommandResult> {
         let apply = lock(&self.apply).clone()?;
         let outer = RUNNING.replace(self);
         let run = apply(command, context);

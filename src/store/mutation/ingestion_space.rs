@@ -5,11 +5,11 @@
 //! without space for those tables would have to stop. The ingestion therefore proceeds in this
 //! order:
 //!
-//! 1. It *claims* the space, which keeps other ingestions from counting on the same bytes.
+//! 1. It reserves the space, which keeps other ingestions from counting on the same bytes.
 //! 2. It writes the tables.
 //! 3. It proposes the entry that adds them to the store.
 //!
-//! A claim ends when its staging keyspace has been ingested or dropped.
+//! A reservation ends when its staging keyspace has been ingested or dropped.
 //!
 //! `bulk::ingest` takes these steps at its commit. It reaches the other replicas through
 //! `replicated_log::preparation`.
@@ -72,8 +72,8 @@ impl Staged {
     }
 }
 
-/// A replica's answer to a claim: the bytes that are available for the ingestion, and the index
-/// that the replica had applied when it measured them.
+/// A replica's answer to a request for space: the bytes that are available for the ingestion, and
+/// the index that the replica had applied when it measured them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub available: u64,
@@ -83,23 +83,24 @@ pub(crate) struct Offer {
 /// The disk space that one store has promised to unfinished ingestions.
 pub(crate) struct IngestionSpace {
     engine: engine::Engine,
-    /// The claimed bytes, by staging keyspace.
-    claims: Mutex<BTreeMap<KeyspaceId, u64>>,
+    /// The reserved bytes, by staging keyspace.
+    reservations: Mutex<BTreeMap<KeyspaceId, u64>>,
 }
 
 impl IngestionSpace {
     pub(crate) fn new(engine: engine::Engine) -> Self {
-        Self { engine, claims: Mutex::default() }
+        Self { engine, reservations: Mutex::default() }
     }
 
-    /// Claims `len` bytes if they are available, and returns how many were.
-    pub(crate) fn claim(&self, staging: KeyspaceId, len: u64) -> Offer {
+    /// Reserves `len` bytes if they are available, and returns how many were.
+    pub(crate) fn reserve(&self, staging: KeyspaceId, len: u64) -> Offer {
         let engine = &self.engine;
-        let mut claims = lock(&self.claims);
+        let mut reservations = lock(&self.reservations);
 
-        // Forget the claims of keyspaces that were dropped. A keyspace without a name has not been
-        // created yet, because this replica lags, so its claim stays.
-        claims.retain(|id, _| engine.keyspace_name(*id).is_none() || engine.has_keyspace(*id));
+        // Forget the reservations of keyspaces that were dropped. A keyspace without a name has not
+        // been created yet, because this replica lags, so its reservation stays.
+        reservations
+            .retain(|id, _| engine.keyspace_name(*id).is_none() || engine.has_keyspace(*id));
 
         // The index is read before the space is measured. A batch that is applied in between is
         // then counted twice by `Staged::shortage`, instead of not at all.
@@ -109,9 +110,9 @@ impl IngestionSpace {
             if reserve.is_full() { 0 } else { reserve.surplus() }
         });
 
-        let available = claims.values().copied().fold(surplus, u64::saturating_sub);
+        let available = reservations.values().copied().fold(surplus, u64::saturating_sub);
         if len <= available {
-            claims.insert(staging, len);
+            reservations.insert(staging, len);
         }
         Offer { available, applied }
     }
@@ -129,9 +130,9 @@ impl IngestionSpace {
         Ok(())
     }
 
-    /// Claims the space for an ingestion of this process, or fails.
+    /// Reserves the space for an ingestion of this process, or fails.
     pub(crate) fn require(&self, staging: KeyspaceId, staged: &Staged) -> Result<()> {
-        let offer = self.claim(staging, staged.tables_len());
+        let offer = self.reserve(staging, staged.tables_len());
         match self.engine.reserve().filter(|_| staged.shortage(offer) > 0) {
             Some(reserve) => Err(engine::Error::DiskFull { dir: reserve.dir().into() }.into()),
             None => Ok(()),
@@ -156,7 +157,7 @@ mod tests {
         let [first, second] = ["first", "second"].map(|name| db.create_keyspace(name).unwrap());
 
         let space = IngestionSpace::new(db.clone());
-        let fits = |staging| space.claim(staging, LEN).available >= LEN;
+        let fits = |staging| space.reserve(staging, LEN).available >= LEN;
         assert!(fits(first) && !fits(second));
         db.drop_keyspace(first).unwrap();
         assert!(fits(second));

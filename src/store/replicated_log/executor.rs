@@ -1,17 +1,17 @@
 //! Runs the commands of a program's machine on the leader, and replaces each by its result.
 //!
 //! The Raft group calls this through the trait `Executor`. Each request has a number within its
-//! sender's *session*, by which the applier skips repeated requests and those that arrive too
-//! early.
+//! sender's *session*, by which the request handler skips repeated requests and those that arrive
+//! too early.
 //!
 //! From the first command of a term on, all requests pass through here before they are logged. A
 //! *round* handles the requests of one proposal. Every request stays one log entry, so it keeps its
-//! own position, and the [applier](super::handler) still decides its outcome.
+//! own position, and the [request handler](super::handler) still decides its outcome.
 //!
-//! A command must read exactly the state that the applier will have at its entry, although the
-//! earlier entries are not committed yet. The executor therefore *predicts* their outcomes. It runs
-//! the applier's checks in advance, on a copy of the sessions, and adds the writes that pass to an
-//! overlay of pending writes.
+//! A command must read exactly the state that the request handler will have at its entry, although
+//! the earlier entries are not committed yet. The executor therefore *predicts* their outcomes. It
+//! runs the request handler's checks in advance, on a copy of the sessions, and adds the writes
+//! that pass to an overlay of pending writes.
 //!
 //! Some entries are not predicted: the opening and the upkeep of a session, a change of keyspaces,
 //! and a large batch. After one of those:
@@ -19,7 +19,7 @@
 //! 1. The remaining commands of the round are *postponed*. Each is logged with the outcome `Early`,
 //!    which does not use up its number, and its sender proposes it again.
 //! 2. The next round waits until all earlier entries are applied.
-//! 3. That round starts from the applier's state, and predicts again.
+//! 3. That round starts from the request handler's state, and predicts again.
 //!
 //! A command is postponed too if this node is *impaired*: it has no machine, its machine is too old,
 //! or its storage has failed. The group then transfers the leadership, and the sender's next attempt
@@ -34,11 +34,11 @@ use strandline_replication::group::{
     Executor, ExecutorHealth, Impairment, Progress, ReplyBuffer, ReplyCache, Work,
 };
 
-use super::handler::{ApplierState, is_early};
 use super::format::{
     Body, FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, UPKEEP, body_of, decode_request,
     encode_failure, malformed, request_prefix,
 };
+use super::handler::{HandlerState, is_early};
 use crate::keys::overlay::Layered;
 use crate::store::mutation::command::{Context, Effect, Obstacle, PendingWrites};
 use crate::store::mutation::lock;
@@ -65,7 +65,7 @@ const BRIEF_LEN_MAX: usize = 4 << 10;
 const NOT_LOGGED: Index = Index(0);
 
 pub(super) struct CommandExecutor {
-    applier: Arc<ApplierState>,
+    handler: Arc<HandlerState>,
     /// The sessions after all pending requests, or `None` if one of those was not predicted.
     sessions: Option<ReplyCache>,
     pending: PendingWrites,
@@ -90,9 +90,9 @@ struct Round {
 }
 
 impl CommandExecutor {
-    pub(super) fn new(applier: Arc<ApplierState>) -> Self {
+    pub(super) fn new(handler: Arc<HandlerState>) -> Self {
         Self {
-            applier,
+            handler,
             sessions: None,
             pending: PendingWrites::default(),
             term: 0,
@@ -113,21 +113,21 @@ impl CommandExecutor {
             kind => return Err(malformed(format!("a request has the unknown kind {}", kind.0))),
         }
 
-        // A request is due if the applier will execute it: it is neither a repetition nor ahead of
-        // its predecessor. Without predicted sessions, no request is known to be due.
+        // A request is due if the request handler will execute it: it is neither a repetition nor
+        // ahead of its predecessor. Without predicted sessions, no request is known to be due.
         let (request, owner, body) = decode_request(command)?;
         let is_due = self.sessions.as_ref().is_some_and(|sessions| {
             let is_new = sessions.is_new(request) || canary!("library/repeated-request-followed");
             is_new && !is_early(sessions, header.kind, request)
         });
 
-        // If the applier is certain to skip a request, its body need not be logged. That holds for
-        // one that is known not to be due, and for one that follows a postponed command.
+        // If the request handler is certain to skip a request, its body need not be logged. That
+        // holds for one that is known not to be due, and for one that follows a postponed command.
         let is_skipped = !is_due && (self.sessions.is_some() || round.has_postponed);
         let mut entry = request_prefix(header, request, owner);
         let uses_number = match body {
             Body::Command { version, is_repetition, bytes } => {
-                self.applier.health.begin_command(is_repetition);
+                self.handler.health.begin_command(is_repetition);
                 let has_run = self.run(version, bytes, is_due, round, &mut entry).is_final();
                 round.has_postponed |= !has_run;
                 has_run
@@ -173,7 +173,7 @@ impl CommandExecutor {
         }
 
         assert!(self.sessions.is_some(), "a command runs only if all earlier outcomes are known");
-        let ApplierState { machine, health, .. } = &*self.applier;
+        let HandlerState { machine, health, .. } = &*self.handler;
         let context = Context {
             state: self.state(round),
             now_ms: round.time_ms,
@@ -210,7 +210,7 @@ impl CommandExecutor {
         }
     }
 
-    /// Anticipates the effect of a request that the applier will execute.
+    /// Anticipates the effect of a request that the request handler will execute.
     fn predict(&mut self, body: &Body<'_>, round: &Round) {
         match body {
             Body::Write { .. } if canary!("library/command-misses-pending-writes") => {}
@@ -229,7 +229,7 @@ impl CommandExecutor {
 
         let state = self.state(round);
         let verdict =
-            self.applier.validate(proof, batch, round.time_ms, &state, Some(&state.overlay));
+            self.handler.validate(proof, batch, round.time_ms, &state, Some(&state.overlay));
         drop(state);
 
         match verdict {
@@ -238,7 +238,7 @@ impl CommandExecutor {
                 self.pending.push(self.serial, batch);
             }
             Ok(_) => {}
-            // The applier meets the same error, and has the means to deal with it.
+            // The request handler meets the same error, and has the means to deal with it.
             Err(_) => self.stop_predicting(),
         }
     }
@@ -259,7 +259,7 @@ impl Executor for CommandExecutor {
     }
 
     fn health(&self) -> Option<Arc<ExecutorHealth>> {
-        Some(Arc::clone(&self.applier.health))
+        Some(Arc::clone(&self.handler.health))
     }
 
     fn restart(&mut self, _: Option<u64>) {
@@ -273,10 +273,10 @@ impl Executor for CommandExecutor {
 
     fn begin_round(&mut self, db: &Engine, serial: u64, _: u64) -> engine::Result<View> {
         // Without predicted sessions, `held_len_max` has made this round wait until all earlier
-        // ones were applied. The applier's sessions are therefore current.
+        // ones were applied. The request handler's sessions are therefore current.
         if self.sessions.is_none() {
             assert_eq!(self.pending.len(), 0, "predictions start from the applied state alone");
-            self.sessions = Some(lock(&self.applier.replies).clone());
+            self.sessions = Some(lock(&self.handler.replies).clone());
         }
 
         self.serial = serial;
@@ -291,21 +291,22 @@ impl Executor for CommandExecutor {
         _: ReplyBuffer<'_>,
     ) -> engine::Result<Progress> {
         let view = Arc::new(self.view.take().expect("a round has one proposal"));
-        let time_ms = self.applier.machine.time_floor().lift(work.time_ms);
+        let time_ms = self.handler.machine.time_floor().lift(work.time_ms);
         let mut round = Round { view, began_ms: time_ms, time_ms, len: 0, has_postponed: false };
 
         let mut entries = Vec::with_capacity(work.requests.len());
         for request in work.requests {
             let mut entry = self.entry_for(request, &mut round)?;
 
-            // The applier must judge a transaction's deadline by the same time as the executor.
+            // The request handler must judge a transaction's deadline by the same time as the
+            // executor.
             EntryHeader::stamp_time(&mut entry, round.time_ms).expect("the header was decoded");
             round.len += entry.len();
             entries.push(entry);
         }
 
         // The next round can run before this one is applied, and must not have an earlier time.
-        self.applier.machine.time_floor().raise(round.time_ms);
+        self.handler.machine.time_floor().raise(round.time_ms);
         Ok(Progress { executed: entries.len(), has_written: true, load: None, entries })
     }
 

@@ -1,8 +1,8 @@
 //! The log entries, replies and internal rows of a replicated store. See `docs/format/library.md`.
 //!
 //! Each write is logged as a *request*, numbered within its process's *session* so that a retry is
-//! executed only once. The proposer encodes requests, and every replica's applier decodes them and
-//! answers with a `Reply`.
+//! executed only once. The proposer encodes requests, and every replica's request handler decodes
+//! them and answers with a `Reply`.
 //!
 //! After the entry's header, a request has its session (8 bytes), its number (8), its owner (4) and
 //! a `Body`, which starts with a tag (1). Numbers are little-endian.
@@ -35,9 +35,10 @@ pub(crate) const SESSION_END: u64 = u64::MAX;
 /// The keyspace of the cached replies and of the rows below. It is the first that a group creates.
 pub(crate) const INTERNAL: KeyspaceId = KeyspaceId(1);
 
-/// The change feed must skip the requests that had no effect. The applier stores the index of each
-/// in the internal row number `index % SKIPPED_SLOTS`. Reusing these slots bounds their space. It
-/// affects only a feed that is at least this many entries behind, which then gets `ChangesTrimmed`.
+/// The change feed must skip the requests that had no effect. The request handler stores the index
+/// of each in the internal row number `index % SKIPPED_SLOTS`. Reusing these slots bounds their
+/// space. It affects only a feed that is at least this many entries behind, which then gets
+/// `ChangesTrimmed`.
 pub(crate) const SKIPPED_SLOTS: u64 = 1 << 20;
 
 /// The key of the internal row with the index and the time of the last sweep of idle sessions.

@@ -18,8 +18,8 @@
 //! the program does can make the replicas differ.
 //!
 //! The log also holds the attempts that were refused or repeated, but the change feed must report
-//! only those that had an effect. The applier therefore stores the index of each *skipped* entry in
-//! an internal row.
+//! only those that had an effect. The request handler therefore stores the index of each *skipped*
+//! entry in an internal row.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -56,19 +56,19 @@ const UNTIMED: u64 = 0;
 /// A longer reply to a command counts as data, which a full disk refuses.
 const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
 
-/// The state of an applier that the store and the [executor](super::executor) use too.
-pub(crate) struct ApplierState {
+/// The state of a request handler that the store and the [executor](super::executor) use too.
+pub(crate) struct HandlerState {
     pub(super) replies: Mutex<ReplyCache>,
     pub(super) recent: Mutex<RecentWrites>,
-    /// The store's wait queue, to which the applier adds the claims in the log. It has no influence
-    /// on the outcome of any entry.
+    /// The store's wait queue, to which the request handler adds the claims in the log. It has no
+    /// influence on the outcome of any entry.
     pub turns: Arc<Turns>,
     pub machine: Arc<MachineSlot>,
     /// Knows which nodes cannot run commands.
     pub health: Arc<ExecutorHealth>,
 }
 
-impl ApplierState {
+impl HandlerState {
     /// Decides whether a batch may be applied to `state`, in an entry with the time `time_ms`.
     /// `pending` has the writes in `state` that this replica may not have applied yet.
     pub(super) fn validate(
@@ -125,8 +125,8 @@ pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request)
 }
 
 /// Applies the log of a replicated store's group.
-pub(crate) struct RequestApplier {
-    state: Arc<ApplierState>,
+pub(crate) struct RequestHandler {
+    state: Arc<HandlerState>,
     /// The latest time in the entry of a command, in milliseconds since the Unix epoch.
     ///
     /// It decides transactions, so it must be equal on all replicas, including those that have
@@ -135,9 +135,9 @@ pub(crate) struct RequestApplier {
     command_time_ms: u64,
 }
 
-impl RequestApplier {
+impl RequestHandler {
     pub(crate) fn new() -> Self {
-        let state = ApplierState {
+        let state = HandlerState {
             replies: ReplyCache::new(INTERNAL).keeping_long_replies().into(),
             recent: Mutex::default(),
             turns: Arc::new(Turns::new()),
@@ -147,7 +147,7 @@ impl RequestApplier {
         Self { state: Arc::new(state), command_time_ms: UNTIMED }
     }
 
-    pub(crate) fn shared(&self) -> Arc<ApplierState> {
+    pub(crate) fn shared(&self) -> Arc<HandlerState> {
         Arc::clone(&self.state)
     }
 
@@ -299,7 +299,7 @@ type Verdict = (Outcome, Vec<u8>);
 
 const DONE: Verdict = (Outcome::Done, Vec::new());
 
-impl group::Application for RequestApplier {
+impl group::Application for RequestHandler {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         &[(INTERNAL_KEYSPACE, INTERNAL)]
     }
@@ -394,25 +394,25 @@ pub(super) mod tests {
 
     const NOW_MS: u64 = 1000;
 
-    /// One replica's log and applier, without the replication around them.
+    /// One replica's log and request handler, without the replication around them.
     pub(in super::super) struct Log {
         pub db: engine::Engine,
-        pub applier: Arc<ApplierState>,
+        pub handler: Arc<HandlerState>,
         shared: Arc<Shared>,
     }
 
     impl Log {
         pub(in super::super) fn open(disk: &Arc<SimulatedDisk>) -> Self {
             let shared = Arc::<Shared>::default();
-            let machine = RequestApplier::new();
-            let applier = machine.shared();
+            let machine = RequestHandler::new();
+            let handler = machine.shared();
             let machine = GroupMachine::new(Box::new(machine), shared.clone());
             let options = EngineOptions { background: false, ..EngineOptions::default() };
             let db =
                 engine::Engine::open_with(disk.mount(), "/db".as_ref(), options, Box::new(machine));
             let db = db.unwrap();
             db.create_keyspace(INTERNAL_KEYSPACE).unwrap();
-            Self { db, applier, shared }
+            Self { db, handler, shared }
         }
 
         pub(in super::super) fn propose(&self, entries: &[&[u8]], waiter: Waiter) {
@@ -509,7 +509,7 @@ pub(super) mod tests {
         let rows = view.range(INTERNAL, engine::Range::all()).map(Result::unwrap);
         assert_eq!(rows.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>(), golden);
 
-        let mut restored = RequestApplier::new();
+        let mut restored = RequestHandler::new();
         group::Application::restore(&mut restored, &state).unwrap();
         assert_eq!(group::Application::state(&restored), state);
     }
@@ -518,7 +518,7 @@ pub(super) mod tests {
     fn a_saved_state_of_version_1_is_read() {
         let (_, old) =
             golden(include_str!("../../../tests/testdata/format/v1/library-state.txt")).remove(0);
-        let mut restored = RequestApplier::new();
+        let mut restored = RequestHandler::new();
         group::Application::restore(&mut restored, &old).unwrap();
         assert_eq!(
             group::Application::state(&restored),

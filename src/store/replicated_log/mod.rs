@@ -9,17 +9,17 @@
 //! 2. The `host`, which is the local Raft node, forwards it to the leader.
 //! 3. If it is a command of the program's state machine, the leader's `executor` runs it, and logs
 //!    its writes and its reply instead.
-//! 4. Once the entry is committed, the `applier` of every replica decides its outcome. A
-//!    transaction carries a `proof` of its reads, which the applier checks with the help of the
-//!    `recent` writes.
+//! 4. Once the entry is committed, the `handler` of every replica decides its outcome. A
+//!    transaction carries a `proof` of its reads, which the request handler checks with the help of
+//!    the `recent` writes.
 //! 5. The reply returns to the proposer, which wakes the writer.
 //!
 //! `format` encodes requests and replies. `upkeep` removes the stored replies that are no longer
 //! needed. `preparation` prepares the replicas for an ingestion.
 
-pub(crate) mod handler;
 mod executor;
 pub(crate) mod format;
+pub(crate) mod handler;
 pub(crate) mod host;
 pub(crate) mod preparation;
 pub(crate) mod proof;
@@ -41,11 +41,11 @@ use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
 
-use self::handler::ApplierState;
 use self::format::{
     Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
     skipped_key,
 };
+use self::handler::HandlerState;
 use self::host::{Host, RealHost};
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
@@ -58,19 +58,19 @@ use crate::{Error, Position, Result, StorageError};
 /// This node's replica of a store. Dropping it closes the replica.
 pub(crate) struct ReplicatedLog {
     proposer: Arc<Proposer>,
-    applier: Arc<ApplierState>,
+    handler: Arc<HandlerState>,
     /// The proposer's thread. It is `None` once the replica is closed, and in a cluster test.
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl ReplicatedLog {
     /// The caller must [run](Proposer::run) the proposer.
-    pub(crate) fn new(proposer: Arc<Proposer>, applier: Arc<ApplierState>) -> Self {
-        Self { proposer, applier, thread: Mutex::default() }
+    pub(crate) fn new(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Self {
+        Self { proposer, handler, thread: Mutex::default() }
     }
 
-    pub(crate) fn start(proposer: Arc<Proposer>, applier: Arc<ApplierState>) -> Result<Self> {
-        let log = Self::new(Arc::clone(&proposer), applier);
+    pub(crate) fn start(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Result<Self> {
+        let log = Self::new(Arc::clone(&proposer), handler);
         let thread = std::thread::Builder::new().name("strandline-propose".into());
         let thread = thread.spawn(move || proposer.run()).map_err(node::Error::System)?;
         *lock(&log.thread) = Some(thread);
@@ -108,22 +108,22 @@ impl ReplicatedLog {
         self.proposer.push(write, then)
     }
 
-    pub(crate) fn applier(&self) -> &ApplierState {
-        &self.applier
+    pub(crate) fn handler(&self) -> &HandlerState {
+        &self.handler
     }
 
     /// Returns whether the replicas would apply `write` if they had this state.
     pub(crate) fn is_valid(&self, write: &Write, state: &Layered) -> bool {
         let Some(reads) = &write.reads else { return true };
         let Ok(proof) = Proof::decode(&reads.proof) else { return false };
-        self.applier.holds(&proof, state, Some(&state.overlay)).unwrap_or(false)
+        self.handler.holds(&proof, state, Some(&state.overlay)).unwrap_or(false)
     }
 
     /// Returns whether this node has already applied a write to what `proof` has read. Refusing the
     /// transaction here saves a round trip.
     pub(crate) fn is_outdated(&self, proof: &[u8]) -> Result<bool> {
         let proof = Proof::decode(proof)?;
-        let written = lock(&self.applier.recent).written(&proof);
+        let written = lock(&self.handler.recent).written(&proof);
         Ok(written.is_some_and(|written| proof.is_outdated(&written)))
     }
 
@@ -192,7 +192,8 @@ impl ReplicatedLog {
             return Ok(None);
         }
 
-        // The applier stores the index of each request without effect in a ring of internal rows.
+        // The request handler stores the index of each request without effect in a ring of internal
+        // rows.
         let slot = self.host().engine().get(INTERNAL, &skipped_key(entry.index))?;
         let skipped =
             slot.and_then(|slot| slot.first_chunk().copied()).map_or(0, u64::from_le_bytes);

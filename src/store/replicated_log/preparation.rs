@@ -6,7 +6,7 @@
 //!
 //! The ingesting node makes two kinds of request to each replica that holds data:
 //!
-//! 1. It claims the [disk space](crate::store::mutation::ingestion_space) for the tables. If a
+//! 1. It reserves the [disk space](crate::store::mutation::ingestion_space) for the tables. If a
 //!    replica lacks that, the ingestion fails.
 //! 2. It asks the replica to write the tables, and polls until that is done. Applying the entry
 //!    then delays no other write.
@@ -52,7 +52,7 @@ struct Shortage {
     len: u64,
 }
 
-/// Answers the claims for all stores of a node.
+/// Answers the requests for space for all stores of a node.
 #[derive(Default)]
 pub(crate) struct PreparationService {
     spaces: Mutex<BTreeMap<GroupId, Weak<IngestionSpace>>>,
@@ -81,7 +81,7 @@ impl PreparationService {
 
     /// Starts to write the tables of an ingestion if it can, and returns whether that has ended.
     fn poll_preparation(&self, request: &[u8]) -> Result<bool> {
-        let (group, staging, last) = decode_claim(request)?;
+        let (group, staging, last) = decode_reservation(request)?;
         let space = self.space(group)?;
 
         let mut threads = lock(&self.preparing);
@@ -110,8 +110,8 @@ impl PreparationService {
     }
 
     fn answer(&self, request: &[u8]) -> Result<Vec<u8>> {
-        let (group, staging, len) = decode_claim(request)?;
-        Ok(encode_offer(self.space(group)?.claim(staging, len)))
+        let (group, staging, len) = decode_reservation(request)?;
+        Ok(encode_offer(self.space(group)?.reserve(staging, len)))
     }
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> 
     host.group().catch_up(Duration::ZERO)?;
     pending.push(own);
 
-    let request = encode_claim(host.group().id(), staging, staged.last().0);
+    let request = encode_reservation(host.group().id(), staging, staged.last().0);
     let is_pending = |node: &NodeId| {
         let response = host.node().request(*node, service::PREPARATION, request.clone());
         matches!(block_on(Duration::MAX, response), Some(Ok(bytes)) if bytes == NOT_DONE)
@@ -144,10 +144,10 @@ pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> 
     }
 }
 
-/// Claims the space on the other replicas, and returns those that have answered.
+/// Reserves the space on the other replicas, and returns those that have answered.
 fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<Vec<NodeId>> {
     let mut answered = Vec::new();
-    let request = encode_claim(host.group().id(), staging, staged.tables_len());
+    let request = encode_reservation(host.group().id(), staging, staged.tables_len());
     let status = host.group().status().cluster.expect("the group is replicated").replica;
     for member in status.membership.members.iter() {
         let node = NodeId::hosting(member.id);
@@ -168,11 +168,11 @@ fn require(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> Result<Vec<
 }
 
 /// A request for a preparation has the same layout, with the last staged index in place of `len`.
-fn encode_claim(group: GroupId, staging: KeyspaceId, len: u64) -> Vec<u8> {
+fn encode_reservation(group: GroupId, staging: KeyspaceId, len: u64) -> Vec<u8> {
     [&group.0.to_le_bytes()[..], &staging.0.to_le_bytes(), &len.to_le_bytes()].concat()
 }
 
-fn decode_claim(bytes: &[u8]) -> engine::Result<(GroupId, KeyspaceId, u64)> {
+fn decode_reservation(bytes: &[u8]) -> engine::Result<(GroupId, KeyspaceId, u64)> {
     let mut input = Input(bytes);
     Ok((GroupId(input.u64()?), KeyspaceId(input.u32()?), input.u64()?))
 }
@@ -191,10 +191,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_and_offers_have_a_fixed_encoding() {
+    fn reservations_and_offers_have_a_fixed_encoding() {
         let bytes = b"\x01\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\0\0\0\0\0";
-        assert_eq!(encode_claim(GroupId(1), KeyspaceId(2), 3), bytes);
-        assert_eq!(decode_claim(bytes).unwrap(), (GroupId(1), KeyspaceId(2), 3));
+        assert_eq!(encode_reservation(GroupId(1), KeyspaceId(2), 3), bytes);
+        assert_eq!(decode_reservation(bytes).unwrap(), (GroupId(1), KeyspaceId(2), 3));
 
         let bytes = b"\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0";
         let offer = Offer { available: 4, applied: Index(5) };

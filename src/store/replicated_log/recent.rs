@@ -1,9 +1,9 @@
 //! The keys that the latest entries have written, whichever node has proposed them.
 //!
-//! Each replica's applier records them, to validate transactions faster. A transaction carries a
-//! *proof*: the index of its snapshot, and the ranges that it has read, in *parts* with a hash
-//! each. If no later entry has written to a part, its hash must still be the same, and the replica
-//! need not compute it. That keeps a long scan from delaying the writes behind it.
+//! Each replica's request handler records them, to validate transactions faster. A transaction
+//! carries a *proof*: the index of its snapshot, and the ranges that it has read, in *parts* with a
+//! hash each. If no later entry has written to a part, its hash must still be the same, and the
+//! replica need not compute it. That keeps a long scan from delaying the writes behind it.
 //!
 //! This is only an optimisation. A replica that has just restarted knows no recent writes, computes
 //! all hashes, and reaches the same decision.

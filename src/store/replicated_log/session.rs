@@ -3,15 +3,15 @@
 //!
 //! 1. The first proposal opens the session. The index of its entry is the session's id.
 //! 2. Requests get consecutive numbers, and are proposed in *attempts*, of which several can be in
-//!    flight. The [applier](super::handler) refuses a request that arrives before its predecessor,
-//!    so no order of delivery can change the order of execution.
+//!    flight. The [request handler](super::handler) refuses a request that arrives before its
+//!    predecessor, so no order of delivery can change the order of execution.
 //! 3. After a [`Setback`], the session waits for all attempts in flight, and then starts again from
-//!    the first unfinished request. Each request keeps its number, so the applier recognizes one
-//!    that it has already executed, and returns the cached reply.
-//! 4. If requests are given up, their proposals may still be on their way. The applier accepts only
-//!    numbers within `SESSION_WINDOW` of the highest one that it has seen. The session therefore
-//!    skips `2 * SESSION_WINDOW` numbers. Once a later request has been executed, all abandoned
-//!    ones are too old to be accepted.
+//!    the first unfinished request. Each request keeps its number, so the request handler
+//!    recognizes one that it has already executed, and returns the cached reply.
+//! 4. If requests are given up, their proposals may still be on their way. The request handler
+//!    accepts only numbers within `SESSION_WINDOW` of the highest one that it has seen. The session
+//!    therefore skips `2 * SESSION_WINDOW` numbers. Once a later request has been executed, all
+//!    abandoned ones are too old to be accepted.
 //!
 //! This module does no I/O. The [proposer](super::proposer) drives it, and keeps the unfinished
 //! requests. Both identify those by their *positions*, where 0 is the oldest.

@@ -1,5 +1,6 @@
-//! Runs a proposer against a real applier, to test abandoned commands, stored replies and the time
-//! of commands. Each rule has a canary, which is a deliberate bug that its test must notice.
+//! Runs a proposer against a real request handler, to test abandoned commands, stored replies and
+//! the time of commands. Each rule has a canary, which is a deliberate bug that its test must
+//! notice.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,8 +11,8 @@ use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
 
-use super::handler::tests::Log;
 use super::format::{Body, INTERNAL, Outcome, body_of, decode_request, request_prefix};
+use super::handler::tests::Log;
 use super::host::{Host, RealHost, Wait};
 use super::proposer::{Proposer, Ticket};
 use crate::store::mutation::command::{self, Command};
@@ -222,7 +223,7 @@ fn the_time_of_a_command_outlives_its_leader_and_a_restart() {
         }
         disk.power_cut();
 
-        let floor = |log: &Log| log.applier.machine.time_floor().lift(0);
+        let floor = |log: &Log| log.handler.machine.time_floor().lift(0);
         assert!(floor(&group.log) >= HOUR_MS && floor(&Log::open(&disk)) >= HOUR_MS);
     }
 }

@@ -12,10 +12,10 @@
 //! A replica thus stores a few MiB for each node: less than 1 MiB that rule 1 has not released, and
 //! the replies to the proposals in flight, each of which the executor ends after 4 MiB.
 //!
-//! The [`Schedule`] decides when a process sends an upkeep entry, and the applier calls the other
-//! functions. They depend only on the entry, the table of sessions and the rows that they have
-//! written themselves, so all replicas agree. Closing a session too early is safe: a retry then gets
-//! `Expired`, and is not executed again.
+//! The [`Schedule`] decides when a process sends an upkeep entry, and the request handler calls the
+//! other functions. They depend only on the entry, the table of sessions and the rows that they
+//! have written themselves, so all replicas agree. Closing a session too early is safe: a retry
+//! then gets `Expired`, and is not executed again.
 
 use std::time::{Duration, Instant};
 

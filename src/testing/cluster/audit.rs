@@ -1,6 +1,6 @@
 //! Compares what the callers in a cluster test are told with what the replicas apply.
 //!
-//! The simulated host reports each proposal and each outcome, and `AuditedApplier` each applied
+//! The simulated host reports each proposal and each outcome, and `AuditedHandler` each applied
 //! entry. A write must be executed at most once, in the order of its process, and alike on all
 //! replicas.
 //!
@@ -8,8 +8,8 @@
 //! entry's header that only the Redis server uses.
 //!
 //! A machine need not be deterministic, so its commands cannot be repeated as a check. Instead each
-//! *run*, which is one execution of a command on a leader, leaves a *proof*: hashes of what it has
-//! read. The proof must hold in the state to which the run's result is applied.
+//! execution of a command on a leader leaves a *proof*: hashes of what it has read. The proof must
+//! hold in the state to which its result is applied.
 //!
 //! The audit also finds the mistakes of a program that need no knowledge of its purpose: a panic,
 //! the use of the real clock, and versions that cannot read each other's data.
@@ -34,8 +34,8 @@ use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
 use crate::store::mutation::command::Failure;
 use crate::store::mutation::lock;
-use crate::store::replicated_log::handler::RequestApplier;
 use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
+use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::proof::Proof;
 use crate::{CommandError, Error, Machine, Result};
 
@@ -80,7 +80,7 @@ struct Proposed {
     is_answered: bool,
 }
 
-/// The term, the command and the reply of a run.
+/// The term, the command and the reply of one execution.
 type RunKey = (u64, Vec<u8>, Vec<u8>);
 
 pub(super) struct Audit {
@@ -484,24 +484,24 @@ impl Proposed {
     }
 }
 
-/// Runs the store's applier, and audits the result of each entry.
-pub(super) struct AuditedApplier {
+/// Runs the store's request handler, and audits the result of each entry.
+pub(super) struct AuditedHandler {
     pub process: ProcessId,
-    pub applier: RequestApplier,
+    pub handler: RequestHandler,
     pub run: Arc<Run>,
 }
 
-impl Application for AuditedApplier {
+impl Application for AuditedHandler {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
-        self.applier.keyspaces()
+        self.handler.keyspaces()
     }
 
     fn growth_check(&self) -> GrowthCheck {
-        self.applier.growth_check()
+        self.handler.growth_check()
     }
 
     fn executor(&self) -> Option<Box<dyn Executor>> {
-        self.applier.executor()
+        self.handler.executor()
     }
 
     fn apply(
@@ -511,7 +511,7 @@ impl Application for AuditedApplier {
         reply: ReplyBuffer<'_>,
     ) -> engine::Result<()> {
         let Some(body) = body_of(entry) else {
-            return self.applier.apply(entry, changes, reply);
+            return self.handler.apply(entry, changes, reply);
         };
 
         // Later replicas only have to agree with the first.
@@ -521,7 +521,7 @@ impl Application for AuditedApplier {
 
         let ReplyBuffer { bytes, format } = reply;
         let start = bytes.len();
-        self.applier.apply(entry, changes, ReplyBuffer { bytes, format })?;
+        self.handler.apply(entry, changes, ReplyBuffer { bytes, format })?;
 
         let reply = Reply::decode_all(&bytes[start..])?.pop().expect("a request has a reply");
         let checked = audit.record_entry(entry, reply, is_serializable);
@@ -530,7 +530,7 @@ impl Application for AuditedApplier {
     }
 
     fn state(&self) -> Vec<u8> {
-        self.applier.state()
+        self.handler.state()
     }
 
     fn restore(&mut self, state: &[u8]) -> engine::Result<()> {
@@ -539,6 +539,6 @@ impl Application for AuditedApplier {
             audit.stats.snapshots += 1;
             audit.history.push(format!("node {} installs a snapshot", self.process.node), true);
         }
-        self.applier.restore(state)
+        self.handler.restore(state)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! `scenario` calls `serve` whenever a node starts. That registers the program's machine, and gives
 //! each client and each task a thread. The clients are called until each has succeeded after the
-//! end of the faults. A *run* is the simulation of one seed.
+//! end of the faults. Each run simulates one seed.
 //!
 //! The versions of a program have different types, so a `Program` hides all types behind `Any`.
 

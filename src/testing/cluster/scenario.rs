@@ -25,7 +25,7 @@ use strandline_simulation::world::swarm::Swarm;
 use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
-use super::audit::{Audit, AuditedApplier, ProcessId};
+use super::audit::{Audit, AuditedHandler, ProcessId};
 use super::faults::{self, Ambush, Caller, DELAY_MAX, Fault};
 use super::history::History;
 use super::host::{Reader, Request, SimulatedHost};
@@ -36,7 +36,7 @@ use crate::error::panic_message;
 use crate::store::Store;
 use crate::store::mutation::lock;
 use crate::store::replicated_log::ReplicatedLog;
-use crate::store::replicated_log::handler::{ApplierState, RequestApplier};
+use crate::store::replicated_log::handler::{HandlerState, RequestHandler};
 use crate::store::replicated_log::proposer::Proposer;
 use crate::store::writer::Log;
 use crate::testing::Stop;
@@ -126,7 +126,7 @@ pub(super) enum Event {
 /// The state of a process beside its replica.
 pub(super) struct Process {
     id: ProcessId,
-    applier: Arc<ApplierState>,
+    handler: Arc<HandlerState>,
     /// `None` until the replica has been opened.
     instance: Option<Instance>,
     workers: Vec<Worker>,
@@ -248,10 +248,10 @@ impl Scenario for Cluster {
         world.adapt_to_short_run(node, options);
         options.members.retain(|member| FOUNDERS.contains(&member.id) && FOUNDERS.contains(&node));
 
-        let applier = RequestApplier::new();
+        let handler = RequestHandler::new();
         let process = Process {
             id: ProcessId { node: node.0, lifetime: world.nodes[&node].lifetime },
-            applier: applier.shared(),
+            handler: handler.shared(),
             instance: None,
             workers: Vec::new(),
             readers: BTreeMap::new(),
@@ -260,7 +260,7 @@ impl Scenario for Cluster {
         };
 
         let run = Arc::clone(&world.state.run);
-        Ok(Some((Box::new(AuditedApplier { process: process.id, applier, run }), process)))
+        Ok(Some((Box::new(AuditedHandler { process: process.id, handler, run }), process)))
     }
 
     fn started(world: &mut World, id: ReplicaId) -> CheckResult {
@@ -404,7 +404,7 @@ fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<
     host.announce_leader();
 
     let proposer = Proposer::new(host.clone(), timeout);
-    let log = ReplicatedLog::new(Arc::clone(&proposer), Arc::clone(&process.program.applier));
+    let log = ReplicatedLog::new(Arc::clone(&proposer), Arc::clone(&process.program.handler));
     let mut options = Options::default();
     options.engine.background = false;
 
