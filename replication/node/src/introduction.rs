@@ -35,7 +35,7 @@ pub(crate) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Caller {
     /// A random number that identifies this process among all that have run as this node.
-    run: u64,
+    run_id: u64,
     entry: Mutex<NodeEntry>,
     /// Whether the host in `entry` is only a guess, which a connection may correct.
     is_host_unknown: bool,
@@ -49,7 +49,7 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn new(options: &NodeOptions, security: Security) -> Caller {
         Caller {
-            run: Randomness::new().draw(),
+            run_id: Randomness::new().draw(),
             entry: Mutex::new(options.entry.clone()),
             is_host_unknown: options.is_host_unknown,
             join: options.join.clone(),
@@ -58,8 +58,8 @@ impl Caller {
         }
     }
 
-    pub(crate) fn run(&self) -> u64 {
-        self.run
+    pub(crate) fn run_id(&self) -> u64 {
+        self.run_id
     }
 
     pub(crate) fn join(&self) -> &[String] {
@@ -79,7 +79,7 @@ impl Caller {
     }
 
     pub(crate) fn introduce(&self, standing: Standing) -> Introduction {
-        Introduction { run: self.run, entry: self.entry(), join: self.join.clone(), standing }
+        Introduction { run_id: self.run_id, entry: self.entry(), join: self.join.clone(), standing }
     }
 
     /// If the node's host is not configured, takes it from `known`, the node's entry in the saved

@@ -179,7 +179,7 @@ impl RecoveryPlan {
     pub fn forced_map(&self, map: &ClusterMap, now_ms: u64) -> Result<ClusterMap, MapError> {
         let mut forced = map.clone();
         forced.recoveries_ms.push(now_ms);
-        forced.abandon_unclaimed_ids(now_ms);
+        forced.abandon_unbound_ids(now_ms);
 
         for change in self.changes() {
             forced = forced.apply(&change)?.unwrap_or(forced);

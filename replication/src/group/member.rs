@@ -1183,8 +1183,14 @@ impl GroupMember {
                     self.propose([Queued { proposal, term: Some(term) }].into_iter(), effects);
                 }
             }
-            PeerMessage::ForwardQuery { term, run, forwards } => {
-                self.forwarding.answer(self.nodes.own, (from, run), term, &forwards, effects);
+            PeerMessage::ForwardQuery { term, incarnation, forwards } => {
+                self.forwarding.answer(
+                    self.nodes.own,
+                    (from, incarnation),
+                    term,
+                    &forwards,
+                    effects,
+                );
             }
             PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
                 // This node's own log may have answered the proposal already, or it has timed out.

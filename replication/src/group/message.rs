@@ -80,7 +80,7 @@ pub enum PeerMessage {
         /// From the `Forward`s.
         term: u64,
         /// From their numbers.
-        run: u64,
+        incarnation: u64,
         /// The id and the sequence number of each proposal.
         forwards: Vec<(u64, u64)>,
     },
@@ -145,8 +145,8 @@ pub enum PeerMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardNumber {
     /// A random number that differs each time that the follower's replica is opened.
-    pub run: u64,
-    /// Counts the proposals of the run, from 1.
+    pub incarnation: u64,
+    /// Counts the proposals of the incarnation, from 1.
     pub sequence: u64,
 }
 
@@ -234,7 +234,10 @@ impl PeerMessage {
             }
             Self::Mode(message) => message.encode(&mut out),
             Self::Forward { id, number, term, format, entries } => {
-                begin(FORWARD, &[*id, number.run, number.sequence, *term, entries.len() as u64]);
+                begin(
+                    FORWARD,
+                    &[*id, number.incarnation, number.sequence, *term, entries.len() as u64],
+                );
                 out.reserve(1 + entries.iter().map(|entry| 4 + entry.len()).sum::<usize>());
                 out.push(*format);
                 for entry in entries {
@@ -246,8 +249,8 @@ impl PeerMessage {
                 put_failure(&mut out, failure.as_ref());
                 put_slice(&mut out, replies);
             }
-            Self::ForwardQuery { term, run, forwards } => {
-                begin(FORWARD_QUERY, &[*term, *run, forwards.len() as u64]);
+            Self::ForwardQuery { term, incarnation, forwards } => {
+                begin(FORWARD_QUERY, &[*term, *incarnation, forwards.len() as u64]);
                 put_words(&mut out, forwards.iter().flat_map(|(id, sequence)| [*id, *sequence]));
             }
             Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
@@ -284,8 +287,9 @@ impl PeerMessage {
         out
     }
 
-    /// Like [`encode`](Self::encode), but moves long requests and replies out of the message instead
-    /// of copying them. Returns the start of the encoding in any number of buffers, and its end.
+    /// Like [`encode`](Self::encode), but moves long requests and replies out of the message
+    /// instead of copying them. Returns the start of the encoding in any number of buffers, and its
+    /// end.
     pub fn encode_without_copying(&mut self, group: GroupId) -> (Vec<Vec<u8>>, Vec<u8>) {
         // These fields are the last of their message, and each follows its length.
         let fields = match self {
@@ -407,7 +411,7 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
     let message = match kind {
         FORWARD => {
             let id = input.take()?;
-            let number = ForwardNumber { run: input.take()?, sequence: input.take()? };
+            let number = ForwardNumber { incarnation: input.take()?, sequence: input.take()? };
             let term = input.take()?;
             let count = take_count(input, 1..=FORWARD_ENTRIES_MAX)?;
             let format = input.take()?;
@@ -424,12 +428,12 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         },
         FORWARD_QUERY => {
             let term = input.take()?;
-            let run = input.take()?;
+            let incarnation = input.take()?;
             let mut forwards = Vec::new();
             for _ in 0..take_count(input, 0..=QUERY_LEN_MAX as u64)? {
                 forwards.push((input.take()?, input.take()?));
             }
-            PeerMessage::ForwardQuery { term, run, forwards }
+            PeerMessage::ForwardQuery { term, incarnation, forwards }
         }
 
         BROADCAST_COUNT => {
@@ -484,7 +488,7 @@ mod tests {
     fn samples() -> Vec<PeerMessage> {
         let last = LogId { index: Index(9), term: 1 << 33 };
         let entries = vec![b"one".to_vec(), Vec::new(), b"three".to_vec()];
-        let number = ForwardNumber { run: 1 << 48, sequence: 2 };
+        let number = ForwardNumber { incarnation: 1 << 48, sequence: 2 };
         let mut messages = vec![
             PeerMessage::Forward { id: 1 << 40, number, term: 3, format: 1, entries },
             PeerMessage::Time(1 << 41),
@@ -501,7 +505,11 @@ mod tests {
             PeerMessage::WriteRate(1 << 23),
             PeerMessage::Broadcast { term: 3, serial: 7, bytes: b"news".to_vec() },
             PeerMessage::BroadcastCount { term: 3, count: 7 },
-            PeerMessage::ForwardQuery { term: 3, run: 1 << 48, forwards: vec![(5, 1), (6, 2)] },
+            PeerMessage::ForwardQuery {
+                term: 3,
+                incarnation: 1 << 48,
+                forwards: vec![(5, 1), (6, 2)],
+            },
             PeerMessage::WaitRequest { id: 9, entry: last },
         ];
         for copies in [None, Some(Copies::default()), Some(Copies { on_leader: true, replicas: 2 })]

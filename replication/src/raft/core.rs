@@ -1,4 +1,5 @@
-//! The state that all parts of a replica share: Raft, the log, the hard state and the applier.
+//! The state that all parts of a replica share: Raft, the log, the hard state and the apply
+//! tracker.
 //!
 //! Reads, recovery, snapshots and proposals are separate types that keep their own state. Each
 //! receives the [`Core`] as an argument when it needs Raft, the log or the store.
@@ -8,7 +9,7 @@ use strandline_engine::{Engine, Index};
 
 use crate::raft::applied_state::terms::RUNS_MAX;
 use crate::raft::consensus::{Consensus, Pipeline};
-use crate::raft::driver_interface::apply_tracker::Applier;
+use crate::raft::driver_interface::apply_tracker::ApplyTracker;
 use crate::raft::message::{Body, History, Message, SnapshotBody, TermStart};
 use crate::raft::storage::hard_state::HardStateFile;
 use crate::raft::storage::log::Log;
@@ -25,7 +26,7 @@ pub(crate) struct Core {
     pub(crate) consensus: Consensus,
     pub(crate) pipeline: Pipeline,
     pub(crate) hard_state: HardStateFile,
-    pub(crate) applier: Applier,
+    pub(crate) apply_tracker: ApplyTracker,
     /// The driver's monotonic clock, in microseconds.
     now_us: u64,
     /// The ticks since a leader was last known.
@@ -36,17 +37,18 @@ impl Core {
     pub(crate) fn open(
         options: Options,
         hard_state: HardStateFile,
-        applier: Applier,
+        apply_tracker: ApplyTracker,
         log: Log,
     ) -> Result<Self> {
-        let consensus = Consensus::open(&options, log, &hard_state.get(), applier.membership())?;
+        let consensus =
+            Consensus::open(&options, log, &hard_state.get(), apply_tracker.membership())?;
         let pipeline = Pipeline::default();
         Ok(Self {
             options,
             consensus,
             pipeline,
             hard_state,
-            applier,
+            apply_tracker,
             now_us: 0,
             leaderless_ticks: 0,
         })
@@ -54,21 +56,21 @@ impl Core {
 
     /// Restarts Raft from the log and hard state on disk, as if the replica had been reopened. This
     /// is how Raft learns of changes that were made to the log or the state without its knowledge.
-    /// The applier must be idle.
+    /// The apply tracker must be idle.
     pub(crate) fn restart_raft(&mut self) -> Result<()> {
-        self.applier.reload();
+        self.apply_tracker.reload();
 
         // The restarted Raft may know a lower commit index, because that index is not saved. The
         // engine must not go on applying entries up to the old one.
         self.engine().forget_committed();
-        let log = Log::open(self.engine().clone(), self.applier.terms(), &self.options.db)?;
+        let log = Log::open(self.engine().clone(), self.apply_tracker.terms(), &self.options.db)?;
         let hard_state = self.hard_state.get();
         let gate = self.consensus.commit_gate().cloned();
         self.consensus =
-            Consensus::open(&self.options, log, &hard_state, self.applier.membership())?;
+            Consensus::open(&self.options, log, &hard_state, self.apply_tracker.membership())?;
         self.consensus.set_commit_gate(gate);
         self.pipeline = Pipeline::default();
-        self.applier.reset_limit(self.consensus.committed());
+        self.apply_tracker.reset_limit(self.consensus.committed());
         Ok(())
     }
 
@@ -126,14 +128,17 @@ impl Core {
     /// Whether there is no state to read or to send to a peer, because it is corrupt or because
     /// this replica is a witness.
     pub(crate) fn lacks_state(&self) -> bool {
-        self.applier.is_corrupt() || self.options.is_witness
+        self.apply_tracker.is_corrupt() || self.options.is_witness
     }
 
     /// Whether the applied membership is at least as new as any that this replica has acted on.
     /// After a restart this is false until the committed changes have been applied again.
     pub(crate) fn knows_membership(&self) -> bool {
-        !self.applier.lacks_membership()
-            && election_rules::has_applied_changes(&self.hard_state.get(), self.applier.applied())
+        !self.apply_tracker.lacks_membership()
+            && election_rules::has_applied_changes(
+                &self.hard_state.get(),
+                self.apply_tracker.applied(),
+            )
     }
 
     /// Whether the log has lost a membership change that the hard state records as committed.
@@ -143,7 +148,7 @@ impl Core {
     /// to fetch it.
     pub(crate) fn has_lost_membership_change(&self) -> bool {
         let committed = self.hard_state.get().committed;
-        committed.0 > self.log().last() && committed > self.applier.applied()
+        committed.0 > self.log().last() && committed > self.apply_tracker.applied()
     }
 
     /// Queues a message in the current term.

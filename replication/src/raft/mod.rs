@@ -18,12 +18,12 @@
 //! - The *state* is the result of applying the entries: the store's memtables, tables and manifest.
 //! - The *hard state* is a small file with the replica's id, term and vote.
 //! - A *witness* is a voter that keeps the log but no state.
-//! - The log is *idle* when all its entries are durable. The applier is idle when no apply task is
-//!   in flight.
+//! - The log is *idle* when all its entries are durable. The apply tracker is idle when no apply
+//!   task is in flight.
 //! - The log is *stalled* while it cannot take entries that Raft has already accepted, for example
 //!   because the disk is full. Raft gets no messages meanwhile (`consensus/pipeline.rs`).
-//! - To *restart Raft* is to rebuild the raft-rs node from the disk, without reopening the store. A
-//!   *run* lasts from one start of Raft to the next.
+//! - To *restart Raft* is to rebuild the raft-rs node from the disk, without reopening the store.
+//!   An *incarnation* lasts from one start of Raft to the next.
 //! - `canary!` enables a deliberate bug in tests, which the test suite must detect. It is always
 //!   false otherwise.
 

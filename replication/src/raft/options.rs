@@ -30,7 +30,7 @@ pub struct Options {
     /// may have granted a lease before it stopped. If any replica uses leases, this must be at
     /// least `election_ticks` on all of them. Default: 0.
     pub quiet_ticks: u32,
-    /// Seeds the election timeouts, and the run id by which a replica recognizes answers to
+    /// Seeds the election timeouts, and the incarnation by which a replica recognizes answers to
     /// requests from before a restart or a disk replacement. It should differ between replicas and
     /// on every open.
     pub seed: u64,

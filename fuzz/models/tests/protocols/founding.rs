@@ -142,7 +142,7 @@ fn introduce(node: usize, reply: Reply) -> Introduction {
     };
 
     let entry = NodeEntry { peer_address: ADDRESSES[node].into(), ..NodeEntry::default() };
-    Introduction { run: node as u64, entry, join: ADDRESSES.map(String::from).into(), standing }
+    Introduction { run_id: node as u64, entry, join: ADDRESSES.map(String::from).into(), standing }
 }
 
 impl Founding {
@@ -334,7 +334,7 @@ const INDEX_MAX: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Process {
-    run: u64,
+    run_id: u64,
     index_at_start: u64,
     is_linked: bool,
 }
@@ -380,11 +380,12 @@ fn position(index: u64) -> [Position; 1] {
 impl Copies {
     fn link(&self, state: &mut CopyState, at: usize, process: Process) {
         // The time is always 0, so an accepted process never times out.
-        if !state.processes.accept(NODE, process.run, 0) && self.bug != Some(Bug::CloneIsLinked) {
+        if !state.processes.accept(NODE, process.run_id, 0) && self.bug != Some(Bug::CloneIsLinked)
+        {
             return;
         }
 
-        let seen = state.positions.before_run(NODE, process.run);
+        let seen = state.positions.before_run(NODE, process.run_id);
         let is_behind = state.starts[at].find_rollback(&seen).is_some();
         if is_behind && self.bug != Some(Bug::RollbackIsIgnored) {
             state.is_original_fenced |= at == 0;
@@ -432,7 +433,7 @@ impl Model for Copies {
                 let index_at_start = last.indexes[at];
                 state.starts[at].begin(state.runs, position(index_at_start)[0]);
                 state.running[at] =
-                    Some(Process { run: state.runs, index_at_start, is_linked: false });
+                    Some(Process { run_id: state.runs, index_at_start, is_linked: false });
             }
             CopyAction::Stop(at) => {
                 state.running[at] = None;
@@ -441,7 +442,7 @@ impl Model for Copies {
             CopyAction::Link(at) => self.link(&mut state, at, last.running[at]?),
             CopyAction::Write(at) => state.indexes[at] = INDEX_MAX.min(last.indexes[at] + 1),
             CopyAction::Report(at) => {
-                state.positions.record(NODE, last.running[at]?.run, &position(last.indexes[at]));
+                state.positions.record(NODE, last.running[at]?.run_id, &position(last.indexes[at]));
                 state.reported = last.reported.max(last.indexes[at]);
             }
         }

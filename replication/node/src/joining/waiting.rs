@@ -483,7 +483,7 @@ impl Greeter for Waiting {
     fn answer(self: Arc<Self>, request: Vec<u8>, local: IpAddr) -> Greeting<Option<Vec<u8>>> {
         Box::pin(async move {
             let call = self.caller.receive(&request, local)?;
-            let is_own = call.from.run == self.caller.run();
+            let is_own = call.from.run_id == self.caller.run_id();
             let verdict = if is_own { Verdict::Noted } else { self.judge(call).await };
             Some(Answer { from: self.introduce(), verdict }.encode())
         })

@@ -82,8 +82,8 @@ pub(super) fn start(node: &Node) -> Upkeep {
 }
 
 fn receive_positions(node: &Node, peer: NodeId, report: &[u8]) -> Option<()> {
-    let (run, reached): (u64, Vec<Position>) = postcard::from_bytes(report).ok()?;
-    node.inner.network.calls.positions.record(peer, run, &reached, &*node.map()?);
+    let (run_id, reached): (u64, Vec<Position>) = postcard::from_bytes(report).ok()?;
+    node.inner.network.calls.positions.record(peer, run_id, &reached, &*node.map()?);
     Some(())
 }
 
@@ -112,8 +112,8 @@ fn report_once(node: &Node, known: Option<&[Position]>) -> Option<Vec<Position>>
     let positions = positions(node, &map);
     let calls = &node.inner.network.calls;
     if known != Some(&positions) && calls.positions.may_report() {
-        let run = calls.caller.run();
-        let body = postcard::to_stdvec(&(run, &positions)).expect("a vector can grow");
+        let run_id = calls.caller.run_id();
+        let body = postcard::to_stdvec(&(run_id, &positions)).expect("a vector can grow");
         for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
             node.notify(*peer, service::POSITIONS, body.clone());
         }

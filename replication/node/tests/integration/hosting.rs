@@ -80,7 +80,8 @@ fn a_failed_deletion_is_retried_without_a_new_map() {
     let cluster = Cluster::new(1);
     let node = cluster.open(1);
     let group = node.named_group("orders", cluster.options.clone(), Counter).unwrap();
-    // A new replica changes the map to claim its id. It has done so once it accepts writes.
+    // A new replica changes the map to bind its id to its directory. It has done so once it accepts
+    // writes.
     for group in [&cluster.group(&node), &group] {
         group.put("key", b"value").unwrap();
     }

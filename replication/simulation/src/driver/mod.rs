@@ -6,9 +6,9 @@
 //!
 //! A *node* here is one replica with its disk and its clock. A *host* is a machine, which has one
 //! node for each of its groups. Everything runs on one thread, and all durations are in
-//! microseconds of virtual time. A *run* is the simulation of one seed. A *lifetime* numbers the
-//! successive processes of a node. A *pass* is a batch of inputs to a replica, which ends with
-//! `Input::Flush` or a tick.
+//! microseconds of virtual time. Each run simulates one seed. A *lifetime* numbers the successive
+//! processes of a node. A *pass* is a batch of inputs to a replica, which ends with `Input::Flush`
+//! or a tick.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -2,9 +2,8 @@
 //!
 //! Choices that are random come from the run's seed, so the same seed gives the same settings.
 //!
-//! A *run* is the simulation of one seed. Its `Swarm` says which fault classes are enabled, each
-//! with a *strength* from 1 to 1000. The `World` builds the settings each time that it opens a
-//! replica.
+//! Each run simulates one seed. Its `Swarm` says which fault classes are enabled, each with a
+//! *strength* from 1 to 1000. The `World` builds the settings each time that it opens a replica.
 
 use strandline_engine::EngineOptions;
 use strandline_replication::group::{GroupConfig, NodeId, NodeList};

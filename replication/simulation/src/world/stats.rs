@@ -1,7 +1,7 @@
 //! Counters that summarize one or more runs.
 //!
-//! A *run* is the simulation of one seed. The counters show which faults and operations it has
-//! exercised. All scenarios share this type, so each leaves some counters at 0.
+//! Each run simulates one seed. The counters show which faults and operations it has exercised. All
+//! scenarios share this type, so each leaves some counters at 0.
 
 use crate::world::time::SECOND;
 

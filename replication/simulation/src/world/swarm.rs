@@ -5,8 +5,8 @@
 //! everything at once. Each class has its own random stream, so the minimizer can disable one class
 //! without changing the schedule of the others.
 //!
-//! A *run* is the simulation of one seed, and a `Swarm` is its configuration. The *minimizer*
-//! repeats a failed run with fewer classes, to find those that the failure needs.
+//! Each run simulates one seed, and a `Swarm` is its configuration. The *minimizer* repeats a
+//! failed run with fewer classes, to find those that the failure needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -62,7 +62,7 @@ fn check_can_leave(
 ) -> Result<(), MapError> {
     let running = plan.replicas.iter().filter(|one| !suspected.contains(&one.node())).count();
 
-    // A replica that no directory has claimed does not vote, unless it is one of the group's
+    // A replica that is bound to no directory does not vote, unless it is one of the group's
     // initial members. After a recovery, the lost nodes have such replicas, and they must not count
     // toward the size of the majority.
     let is_needed = |one: &&Placement| {

@@ -156,10 +156,10 @@ pub enum MapChange {
     },
     /// Gives a placement to an empty directory on its node. If another directory had it, that one
     /// is taken to be lost, and the placement gets a new replica id.
-    ClaimReplica {
+    BindReplica {
         /// The group.
         group: GroupId,
-        /// The placement as the claimant saw it. The claim has no effect if it has changed since.
+        /// The placement as the proposer saw it. Nothing happens if it has changed since.
         placement: Placement,
         /// The empty directory.
         directory: DirectoryId,
@@ -386,8 +386,8 @@ impl ClusterMap {
             MapChange::Planned { .. } => Ok(()),
 
             MapChange::AddReplica { group, node } => replicas::add(self, *group, *node),
-            MapChange::ClaimReplica { group, placement, directory } => {
-                replicas::claim(self, *group, placement, *directory)
+            MapChange::BindReplica { group, placement, directory } => {
+                replicas::bind(self, *group, placement, *directory)
             }
             MapChange::ReplicaLeft { group, replica } => {
                 self.plan_mut(*group)?.leaving.remove(replica);

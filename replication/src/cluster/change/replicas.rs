@@ -1,8 +1,8 @@
 //! Places replicas on nodes, gives them to directories and removes them.
 //! A *placement* says that a node should have a replica of a group, and names the replica's id. An
-//! empty directory on that node must *claim* the placement before it takes part in Raft. Each id is
-//! given to only one directory, so a node that has lost its disk cannot vote a second time under
-//! its old id. See `docs/internals/replica-identity.md`.
+//! empty directory on that node must *bind* the placement to itself before it takes part in Raft.
+//! Each id is given to only one directory, so a node that has lost its disk cannot vote a second
+//! time under its old id. See `docs/internals/replica-identity.md`.
 
 use std::collections::BTreeMap;
 
@@ -43,13 +43,13 @@ pub(super) fn remove(map: &mut ClusterMap, group: GroupId, node: NodeId) -> Resu
 }
 
 /// Gives the placement `seen` to `directory`, with a new replica id if another directory had it.
-pub(super) fn claim(
+pub(super) fn bind(
     map: &mut ClusterMap,
     group: GroupId,
     seen: &Placement,
     directory: DirectoryId,
 ) -> Result<(), MapError> {
-    // A late claim from a disk that has since been replaced must not displace its successor.
+    // A late request from a disk that has since been replaced must not displace its successor.
     let plan = map.plan_mut(group)?;
     let Some(at) = plan.replicas.iter().position(|placement| placement == seen) else {
         return Ok(());
@@ -69,7 +69,7 @@ pub(super) fn claim(
     Ok(())
 }
 
-/// Gives the placement at position `at` a new, unclaimed id.
+/// Gives the placement at position `at` a new, unbound id.
 fn replace_lost(map: &mut ClusterMap, group: GroupId, at: usize) -> Result<(), MapError> {
     let old = map.plan_mut(group)?.replicas[at];
     let replica = map.new_replica_id(old.node());
@@ -155,20 +155,20 @@ impl ClusterMap {
     /// Prepares this version to be forced after a majority of the acceptors was lost. Versions that
     /// no survivor has seen may have allocated replica ids and given placements to directories, so
     /// none of those ids may be handed out again.
-    pub(in crate::cluster) fn abandon_unclaimed_ids(&mut self, now_ms: u64) {
+    pub(in crate::cluster) fn abandon_unbound_ids(&mut self, now_ms: u64) {
         // Another survivor may be running a separate recovery. The jitter makes it unlikely that
         // both hand out the same ids.
         let jitter =
             u32::try_from(now_ms % u64::from(GENERATION_GAP)).expect("it is below the gap");
         self.last_generation += GENERATION_GAP + jitter;
 
-        let mut unclaimed = Vec::new();
+        let mut unbound = Vec::new();
         for (group, plan) in &self.groups {
             let places = plan.replicas.iter().enumerate();
             let places = places.filter(|(_, placement)| placement.directory.is_none());
-            unclaimed.extend(places.map(|(at, _)| (*group, at)));
+            unbound.extend(places.map(|(at, _)| (*group, at)));
         }
-        for (group, at) in unclaimed {
+        for (group, at) in unbound {
             replace_lost(self, group, at).expect("the group exists");
         }
     }

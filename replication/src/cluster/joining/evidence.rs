@@ -13,9 +13,9 @@
 //! | a rollback | a peer has seen this directory further on | [`Starts`] |
 //!
 //! A *call* is one request and its answer, a *link* is the lasting connection for Raft and Paxos,
-//! and a *run* is the random id of one process of a node. A member calls a peer before each link,
-//! and sends it nothing until the answer shows no such evidence. Only the node that is wrong acts
-//! on it, so the others are not disturbed.
+//! and a *run id* is the random id of one process of a node. A member calls a peer before each
+//! link, and sends it nothing until the answer shows no such evidence. Only the node that is wrong
+//! acts on it, so the others are not disturbed.
 //!
 //! Unrelated clusters may share a credential, and an address may lead to another node than it
 //! names. A second cluster therefore counts only after each of the two nodes has dialled the
@@ -133,49 +133,49 @@ pub struct Processes(BTreeMap<NodeId, Process>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Process {
-    run: u64,
+    run_id: u64,
     /// The time of its last heartbeat, unless its connection has closed since.
     heard_us: Option<u64>,
 }
 
 impl Processes {
-    /// Returns whether a process of `node` other than `run` is running.
-    pub fn has_other(&self, node: NodeId, run: u64, now_us: u64) -> bool {
-        let other = self.0.get(&node).filter(|process| process.run != run);
+    /// Returns whether a process of `node` other than `run_id` is running.
+    pub fn has_other(&self, node: NodeId, run_id: u64, now_us: u64) -> bool {
+        let other = self.0.get(&node).filter(|process| process.run_id != run_id);
         let heard_us = other.and_then(|process| process.heard_us);
         heard_us.is_some_and(|heard_us| now_us.saturating_sub(heard_us) < SILENCE_US)
     }
 
-    /// Accepts `run` as the process of `node`. Returns false if another one is still running.
-    pub fn accept(&mut self, node: NodeId, run: u64, now_us: u64) -> bool {
-        if self.has_other(node, run, now_us) && !canary!("cluster/clone-is-linked") {
+    /// Accepts `run_id` as the process of `node`. Returns false if another one is still running.
+    pub fn accept(&mut self, node: NodeId, run_id: u64, now_us: u64) -> bool {
+        if self.has_other(node, run_id, now_us) && !canary!("cluster/clone-is-linked") {
             return false;
         }
 
         // The call counts as a sign of life, so that two processes cannot both slip in at once.
-        self.0.insert(node, Process { run, heard_us: Some(now_us) });
+        self.0.insert(node, Process { run_id, heard_us: Some(now_us) });
         true
     }
 
-    /// Accepts `run` as the process of `node` for a link, or returns the objection to it.
+    /// Accepts `run_id` as the process of `node` for a link, or returns the objection to it.
     /// `has_moved` is whether it announces another address than the map has for that node.
     pub fn check_link(
         &mut self,
         node: NodeId,
-        run: u64,
+        run_id: u64,
         has_moved: bool,
         now_us: u64,
     ) -> Option<Verdict> {
         // A process that is silent, but still connected, may only have stalled. A clone must not
         // take its place meanwhile, or the original would be the one that is fenced.
-        let may_have_stalled = !self.has_other(node, run, now_us)
-            && self.has_other(node, run, now_us.saturating_sub(STALL_MAX_US));
+        let may_have_stalled = !self.has_other(node, run_id, now_us)
+            && self.has_other(node, run_id, now_us.saturating_sub(STALL_MAX_US));
         if has_moved && may_have_stalled && !canary!("cluster/stalled-process-displaced") {
             let reason = format!("node {node} may still be running at its old address");
             return Some(Verdict::Busy(reason));
         }
 
-        if self.accept(node, run, now_us) { None } else { Some(Verdict::Duplicate) }
+        if self.accept(node, run_id, now_us) { None } else { Some(Verdict::Duplicate) }
     }
 
     /// Records a heartbeat from the accepted process of `node`.
@@ -243,15 +243,15 @@ impl Position {
     pub const MAP: u64 = 0;
 }
 
-/// The latest positions that the peers have reported, each with the run that reported it.
+/// The latest positions that the peers have reported, each with the id of the run that reported it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerPositions(BTreeMap<NodeId, BTreeMap<u64, (u64, Position)>>);
 
 impl PeerPositions {
     /// Records a report. The positions of groups that it omits are kept, because the peer may not
     /// have opened them yet.
-    pub fn record(&mut self, node: NodeId, run: u64, positions: &[Position]) {
-        let reported = positions.iter().map(|position| (position.group, (run, *position)));
+    pub fn record(&mut self, node: NodeId, run_id: u64, positions: &[Position]) {
+        let reported = positions.iter().map(|position| (position.group, (run_id, *position)));
         self.0.entry(node).or_default().extend(reported);
     }
 
@@ -264,10 +264,11 @@ impl PeerPositions {
         }
     }
 
-    /// Returns the positions that `node` had reached in runs other than `run`, each with its run.
-    pub fn before_run(&self, node: NodeId, run: u64) -> Vec<(u64, Position)> {
+    /// Returns the positions that `node` had reached in runs other than `run_id`, each with its run
+    /// id.
+    pub fn before_run(&self, node: NodeId, run_id: u64) -> Vec<(u64, Position)> {
         let known = self.0.get(&node).into_iter().flat_map(BTreeMap::values);
-        known.filter(|(reporter, _)| *reporter != run).copied().collect()
+        known.filter(|(reporter, _)| *reporter != run_id).copied().collect()
     }
 
     /// Encodes the positions as a record of `docs/format/cluster-map.md`.
@@ -294,7 +295,7 @@ pub struct Starts(Vec<Start>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Start {
-    run: u64,
+    run_id: u64,
     found: Vec<Position>,
 }
 
@@ -302,10 +303,11 @@ impl Starts {
     /// The number of starts that are remembered.
     pub const LEN_MAX: usize = 64;
 
-    /// Records a start, with the position of the map. It must be durable before `run` reports a position.
-    pub fn begin(&mut self, run: u64, map: Position) {
+    /// Records a start, with the position of the map. It must be durable before `run_id` reports a
+    /// position.
+    pub fn begin(&mut self, run_id: u64, map: Position) {
         self.0.drain(..self.0.len().saturating_sub(Self::LEN_MAX - 1));
-        self.0.push(Start { run, found: vec![map] });
+        self.0.push(Start { run_id, found: vec![map] });
     }
 
     /// Records the end of the log that the current run has found for `group`, or that it is unknown.
@@ -325,10 +327,10 @@ impl Starts {
             return None;
         }
 
-        let (found, seen) = seen.iter().find_map(|(run, seen)| {
+        let (found, seen) = seen.iter().find_map(|(run_id, seen)| {
             // Only the starts after the reporting run count. If that run is unknown, it is older
             // than all remembered starts, or has itself been rolled back, so all of them count.
-            let later = self.0.iter().rev().take_while(|start| start.run != *run);
+            let later = self.0.iter().rev().take_while(|start| start.run_id != *run_id);
             let found = later.flat_map(|start| &start.found).find(|found| {
                 (found.group, found.directory) == (seen.group, seen.directory)
                     && found.index < seen.index

@@ -16,7 +16,7 @@
 //!
 //! A node is *waiting* until it has a cluster map. It *has data* if its directory holds a
 //! standalone store or a restored backup. A backup can be restored into several directories, each a
-//! *part* with some of its groups. `Introduction::run` identifies the process of a node.
+//! *part* with some of its groups. `Introduction::run_id` identifies the process of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,7 +93,10 @@ pub fn decide(own: &Introduction, replies: &Replies, trigger: Trigger) -> Decisi
     };
     match founders {
         Ok(founders) => {
-            assert!(founders.iter().any(|node| node.run == own.run), "this node is a founder");
+            assert!(
+                founders.iter().any(|node| node.run_id == own.run_id),
+                "this node is a founder"
+            );
             assert!(
                 founders.iter().all(|node| node.applicant().is_some()),
                 "no founder belongs to a cluster already"
@@ -293,7 +296,7 @@ fn sole_founder<'a>(
 ) -> Result<Vec<&'a Introduction>, String> {
     check_reachable_nodes(replies)?;
 
-    let mut others = replies.values().flatten().filter(|node| node.run != own.run);
+    let mut others = replies.values().flatten().filter(|node| node.run_id != own.run_id);
     if let Some(holder) = others.find(|node| has_data(node))
         && !canary!("cluster/init-ignores-data")
     {
@@ -366,7 +369,7 @@ fn agreed_founders<'a>(
             ));
         }
     };
-    match writer.filter(|writer| writer.run != own.run) {
+    match writer.filter(|writer| writer.run_id != own.run_id) {
         Some(writer) => Err(format!("{} is about to found the cluster", writer.label())),
         None => Ok(founders),
     }

@@ -4,7 +4,7 @@
 //! in *calls*: one [`Call`] and one [`Answer`] on a connection of their own, each with the sender's
 //! [`Introduction`]. A call needs only the cluster's name and credential, so it works before a node
 //! has an id. A *link* is the lasting connection between two members, over which Raft and Paxos
-//! run. A *run* is the lifetime of one process of a node.
+//! run. A *run id* identifies one process of a node.
 //!
 //! ```text
 //!              all listed nodes agree, or `cluster init`
@@ -58,7 +58,7 @@ pub use locations::{Locations, Sighting};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// A random number that differs each time that a node starts.
-    pub run: u64,
+    pub run_id: u64,
     /// The node's addresses, role and directory.
     pub entry: NodeEntry,
     /// The peer addresses in its setting `join`, in their order.
@@ -210,7 +210,7 @@ pub enum Verdict {
     /// There is nothing to say beyond the introduction.
     Noted,
     /// The caller may link, unless its directory is behind these positions, which its earlier runs
-    /// have reported. Each position comes with the run that reported it.
+    /// have reported. Each position comes with the id of the run that reported it.
     Linked(Vec<(u64, Position)>),
     /// Another process with the caller's identity is running.
     Duplicate,
@@ -285,7 +285,7 @@ impl Call {
     /// Whether the node that has `answered` at the caller's announced address is the caller. Equal
     /// addresses do not show that, because two networks can use the same ones.
     pub fn is_confirmed_by(&self, answered: &Introduction) -> bool {
-        answered.run == self.from.run || canary!("cluster/call-back-unchecked")
+        answered.run_id == self.from.run_id || canary!("cluster/call-back-unchecked")
     }
 
     /// Encodes the call as a record of `docs/format/cluster-map.md`.

@@ -9,14 +9,14 @@ use crate::golden;
 /// A node without a cluster at the address `host:1`. Each letter of `join` is a host in its list,
 /// so "ab" lists `a:1` and `b:1`.
 fn waiting(host: &str, join: &str) -> Introduction {
-    let run = u64::from(host.as_bytes()[0]);
+    let run_id = u64::from(host.as_bytes()[0]);
     let entry = NodeEntry {
         peer_address: format!("{host}:1"),
-        directory: Some(DirectoryId(run)),
+        directory: Some(DirectoryId(run_id)),
         ..NodeEntry::default()
     };
     let join = join.chars().map(|host| format!("{host}:1")).collect();
-    Introduction { run, entry, join, standing: Standing::Waiting(Applicant::default()) }
+    Introduction { run_id, entry, join, standing: Standing::Waiting(Applicant::default()) }
 }
 
 fn with(mut node: Introduction, change: impl FnOnce(&mut Applicant)) -> Introduction {
@@ -385,12 +385,12 @@ fn only_an_earlier_run_of_the_same_directory_shows_a_rollback() {
     known.record(node, 1, &[at(5, 100)]);
     let known = PeerPositions::decode(&known.encode()).unwrap();
 
-    for (run, found, expected) in
+    for (run_id, found, expected) in
         [(2, at(5, 99), true), (2, at(5, 100), false), (2, at(6, 0), false), (1, at(5, 0), false)]
     {
         let mut starts = Starts::default();
-        starts.begin(run, found);
-        assert_eq!(starts.find_rollback(&known.before_run(node, run)).is_some(), expected);
+        starts.begin(run_id, found);
+        assert_eq!(starts.find_rollback(&known.before_run(node, run_id)).is_some(), expected);
     }
 }
 
@@ -398,16 +398,21 @@ fn only_an_earlier_run_of_the_same_directory_shows_a_rollback() {
 fn a_rollback_is_still_found_after_the_node_has_caught_up_and_restarted() {
     let at = |index| Position { group: 1, directory: DirectoryId(5), index };
     let mut starts = Starts::default();
-    for (run, index) in [(1, 0), (3, 50), (4, 200)] {
-        starts.begin(run, at(index));
+    for (run_id, index) in [(1, 0), (3, 50), (4, 200)] {
+        starts.begin(run_id, at(index));
     }
     let starts = Starts::decode(&starts.encode()).unwrap();
 
     // The directory was rolled back to a copy from run 1, so it has no record of run 2. Each row is
     // an index that a peer has seen in some run, and whether that proves the rollback.
-    for (run, index, expected) in [(1, 50, false), (1, 100, true), (2, 100, true), (3, 200, false)]
+    for (run_id, index, expected) in
+        [(1, 50, false), (1, 100, true), (2, 100, true), (3, 200, false)]
     {
-        assert_eq!(starts.find_rollback(&[(run, at(index))]).is_some(), expected, "run {run}");
+        assert_eq!(
+            starts.find_rollback(&[(run_id, at(index))]).is_some(),
+            expected,
+            "run {run_id}"
+        );
     }
 }
 
@@ -415,8 +420,8 @@ fn a_rollback_is_still_found_after_the_node_has_caught_up_and_restarted() {
 fn a_run_that_has_been_forgotten_shows_no_rollback() {
     let at = |index| Position { group: 1, directory: DirectoryId(5), index };
     let mut starts = Starts::default();
-    for run in 0..2 * Starts::LEN_MAX as u64 {
-        starts.begin(run, at(run));
+    for run_id in 0..2 * Starts::LEN_MAX as u64 {
+        starts.begin(run_id, at(run_id));
     }
 
     assert_eq!(starts.find_rollback(&[(7, at(8))]), None);

@@ -228,7 +228,7 @@ pub struct Placement {
     pub replica: ReplicaId,
     /// Whether the replica only votes and keeps the recent log.
     pub is_witness: bool,
-    /// The directory that has claimed this id, if any.
+    /// The directory to which this id is bound, if any.
     pub directory: Option<DirectoryId>,
 }
 

@@ -73,7 +73,7 @@ pub(super) struct Forwarding {
     registry: Arc<Registry>,
     election_us: u64,
     /// Differs in every process lifetime, so that a late message cannot match a new request.
-    /// Messages call it `run`.
+    /// Messages call it `incarnation`.
     nonce: u64,
     forwards_sent: u64,
     /// Receives the completions of proposals that peers forwarded.
@@ -139,7 +139,7 @@ impl Forwarding {
     ) {
         let Proposal { mut entries, waiter } = proposal;
         self.forwards_sent += 1;
-        let number = ForwardNumber { run: self.nonce, sequence: self.forwards_sent };
+        let number = ForwardNumber { incarnation: self.nonce, sequence: self.forwards_sent };
         let id = mix(self.nonce.wrapping_add(self.forwards_sent));
 
         let header = Entry::decode(Index(0), &entries[0]).expect("the header was checked").header;
@@ -252,7 +252,7 @@ impl Forwarding {
         });
 
         if let Some(leader) = leader {
-            let query = PeerMessage::ForwardQuery { term, run: self.nonce, forwards };
+            let query = PeerMessage::ForwardQuery { term, incarnation: self.nonce, forwards };
             effects.messages.push((leader, query));
         }
     }
@@ -304,12 +304,12 @@ impl Forwarding {
     pub(super) fn answer(
         &mut self,
         own: NodeId,
-        (from, run): (NodeId, u64),
+        (from, incarnation): (NodeId, u64),
         term: u64,
         forwards: &[(u64, u64)],
         effects: &mut Effects,
     ) {
-        for reply in self.received.answer(own, (from, run), term, forwards) {
+        for reply in self.received.answer(own, (from, incarnation), term, forwards) {
             effects.messages.push((from, reply));
         }
     }

@@ -5,16 +5,18 @@
 //! execute the original afterwards. `Forwarding` consults these records for each proposal and
 //! query.
 //!
-//! A *run* is the lifetime of one follower process. Each run numbers its forwarded proposals
-//! from 1. The leader's decision about a proposal depends on what arrives first, and is final:
+//! An *incarnation* lasts from one opening of a follower's replica to the next. Each numbers its
+//! forwarded proposals from 1. The leader's decision about a proposal depends on what arrives
+//! first, and is final:
 //!
 //! - If the proposal arrives first, it is admitted. A later query never refuses it.
 //! - If a query for it arrives first, it is refused. The proposal is dropped if it arrives later.
 //!
-//! The leader keeps only the decisions for the highest numbers of a run. It ignores proposals and
-//! queries with lower numbers, because it cannot tell what it has decided about them. To forget is
-//! therefore safe, and at worst leaves an outcome unknown. The decisions need not be durable,
-//! because no node leads a term twice and a proposal is admitted only in the term that it names.
+//! The leader keeps only the decisions for the highest numbers of an incarnation. It ignores
+//! proposals and queries with lower numbers, because it cannot tell what it has decided about them.
+//! To forget is therefore safe, and at worst leaves an outcome unknown. The decisions need not be
+//! durable, because no node leads a term twice and a proposal is admitted only in the term that it
+//! names.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,12 +24,12 @@ use strandline_disk::canary;
 
 use crate::group::{Failure, ForwardNumber, LogId, NodeId, PeerMessage, Refusal};
 
-/// The most decisions that a leader remembers of one run.
+/// The most decisions that a leader remembers of one incarnation.
 const DECISIONS_MAX: usize = 1 << 14;
 
-/// The most runs in one term. A run is never removed, because a delayed proposal from it would then
-/// be admitted although it may have been refused.
-const RUNS_MAX: usize = 1 << 12;
+/// The most incarnations in one term. An incarnation is never removed, because a delayed proposal
+/// from it would then be admitted although it may have been refused.
+const INCARNATIONS_MAX: usize = 1 << 12;
 
 /// The most bytes of replies that a leader keeps for one follower.
 const REPLIES_LEN_MAX: usize = 1 << 20;
@@ -36,7 +38,7 @@ const REPLIES_LEN_MAX: usize = 1 << 20;
 pub(super) struct ReceivedForwards {
     /// The term in which this node leads.
     term: Option<u64>,
-    runs: BTreeMap<(NodeId, u64), Run>,
+    incarnations: BTreeMap<(NodeId, u64), Incarnation>,
     replies: BTreeMap<NodeId, Replies>,
 }
 
@@ -47,7 +49,7 @@ enum Decision {
 }
 
 #[derive(Debug, Default)]
-struct Run {
+struct Incarnation {
     /// The decisions up to this sequence number are forgotten.
     forgotten: u64,
     decisions: BTreeMap<u64, Decision>,
@@ -61,7 +63,7 @@ struct Replies {
     len: usize,
 }
 
-impl Run {
+impl Incarnation {
     /// Records `decision` unless the proposal already has one. Returns that earlier decision, if
     /// any.
     fn decide(&mut self, sequence: u64, decision: Decision) -> Option<Decision> {
@@ -95,27 +97,27 @@ impl ReceivedForwards {
         }
     }
 
-    /// Whether the proposals and queries of further runs are ignored.
+    /// Whether the proposals and queries of further incarnations are ignored.
     pub(super) fn is_full(&self) -> bool {
-        self.runs.len() >= RUNS_MAX
+        self.incarnations.len() >= INCARNATIONS_MAX
     }
 
-    /// Returns the run of a proposal, unless its decision may have been forgotten.
-    fn run_of(&mut self, from: NodeId, number: ForwardNumber) -> Option<&mut Run> {
-        if !self.runs.contains_key(&(from, number.run)) {
+    /// Returns the incarnation of a proposal, unless its decision may have been forgotten.
+    fn incarnation_of(&mut self, from: NodeId, number: ForwardNumber) -> Option<&mut Incarnation> {
+        if !self.incarnations.contains_key(&(from, number.incarnation)) {
             if self.is_full() {
                 return None;
             }
 
-            // A node runs one process at a time, so its earlier runs have probably ended. Free the
-            // memory of their decisions.
-            for (_, earlier) in self.runs.range_mut((from, 0)..=(from, u64::MAX)) {
+            // A node runs one process at a time, so its earlier incarnations have probably ended.
+            // Free the memory of their decisions.
+            for (_, earlier) in self.incarnations.range_mut((from, 0)..=(from, u64::MAX)) {
                 earlier.forget_all();
             }
         }
 
-        let run = self.runs.entry((from, number.run)).or_default();
-        (number.sequence > run.forgotten).then_some(run)
+        let incarnation = self.incarnations.entry((from, number.incarnation)).or_default();
+        (number.sequence > incarnation.forgotten).then_some(incarnation)
     }
 
     /// Notes a proposal for `term`. Returns false if it must be dropped without a reply.
@@ -125,8 +127,8 @@ impl ReceivedForwards {
             return true;
         }
 
-        let Some(run) = self.run_of(from, number) else { return false };
-        match run.decide(number.sequence, Decision::Admitted) {
+        let Some(incarnation) = self.incarnation_of(from, number) else { return false };
+        match incarnation.decide(number.sequence, Decision::Admitted) {
             None => true,
             Some(Decision::Admitted) => false,
             Some(Decision::Refused) => canary!("group/refused-forward-executed"),
@@ -155,7 +157,7 @@ impl ReceivedForwards {
     pub(super) fn answer(
         &mut self,
         own: NodeId,
-        (from, run): (NodeId, u64),
+        (from, incarnation): (NodeId, u64),
         term: u64,
         forwards: &[(u64, u64)],
     ) -> Vec<PeerMessage> {
@@ -174,7 +176,10 @@ impl ReceivedForwards {
         }
 
         for &(id, sequence) in forwards.iter().filter(|(id, _)| unanswered.contains(id)) {
-            let Some(known) = self.run_of(from, ForwardNumber { run, sequence }) else { continue };
+            let Some(known) = self.incarnation_of(from, ForwardNumber { incarnation, sequence })
+            else {
+                continue;
+            };
             let is_admitted = known.decide(sequence, Decision::Refused) == Some(Decision::Admitted);
             if !is_admitted || canary!("group/admitted-forward-refused") {
                 replies.push(PeerMessage::ForwardReply {
@@ -197,7 +202,7 @@ mod tests {
     const LEADER: NodeId = NodeId(1);
     const FOLLOWER: NodeId = NodeId(2);
     const TERM: u64 = 3;
-    const RUN: u64 = 7;
+    const INCARNATION: u64 = 7;
     const LOST: Option<Failure> = Some(Failure::Refused(Refusal::LeaderUnreachable(LEADER)));
 
     fn leading() -> ReceivedForwards {
@@ -206,14 +211,18 @@ mod tests {
         received
     }
 
-    fn admit(received: &mut ReceivedForwards, run: u64, sequence: u64) -> bool {
-        received.admit(FOLLOWER, ForwardNumber { run, sequence }, TERM)
+    fn admit(received: &mut ReceivedForwards, incarnation: u64, sequence: u64) -> bool {
+        received.admit(FOLLOWER, ForwardNumber { incarnation, sequence }, TERM)
     }
 
     /// Queries proposals whose ids are their sequence numbers.
-    fn query(received: &mut ReceivedForwards, run: u64, sequences: &[u64]) -> Vec<PeerMessage> {
+    fn query(
+        received: &mut ReceivedForwards,
+        incarnation: u64,
+        sequences: &[u64],
+    ) -> Vec<PeerMessage> {
         let forwards: Vec<_> = sequences.iter().map(|sequence| (*sequence, *sequence)).collect();
-        received.answer(LEADER, (FOLLOWER, run), TERM, &forwards)
+        received.answer(LEADER, (FOLLOWER, incarnation), TERM, &forwards)
     }
 
     fn reply(id: u64, failure: Option<Failure>) -> PeerMessage {
@@ -224,35 +233,38 @@ mod tests {
     #[test]
     fn a_leader_repeats_its_reply_and_never_admits_what_it_has_refused() {
         let mut received = leading();
-        assert!(admit(&mut received, RUN, 2) && admit(&mut received, RUN, 1));
+        assert!(admit(&mut received, INCARNATION, 2) && admit(&mut received, INCARNATION, 1));
         received.keep_reply(FOLLOWER, &reply(2, None));
 
         // Proposal 1 is in progress and gets no answer, 2 has a reply, and 3 has not arrived.
         for _ in 0..2 {
-            assert_eq!(query(&mut received, RUN, &[1, 2, 3]), [reply(2, None), reply(3, LOST)]);
-            assert!(!admit(&mut received, RUN, 3) && !admit(&mut received, RUN, 1));
+            assert_eq!(
+                query(&mut received, INCARNATION, &[1, 2, 3]),
+                [reply(2, None), reply(3, LOST)]
+            );
+            assert!(!admit(&mut received, INCARNATION, 3) && !admit(&mut received, INCARNATION, 1));
         }
     }
 
     #[test]
     fn a_forgotten_proposal_is_neither_admitted_nor_refused() {
         let mut received = leading();
-        assert!(admit(&mut received, RUN, 1));
-        assert_eq!(query(&mut received, RUN, &[2]), [reply(2, LOST)]);
+        assert!(admit(&mut received, INCARNATION, 1));
+        assert_eq!(query(&mut received, INCARNATION, &[2]), [reply(2, LOST)]);
         for sequence in (4..).take(DECISIONS_MAX) {
-            assert!(admit(&mut received, RUN, sequence));
+            assert!(admit(&mut received, INCARNATION, sequence));
         }
 
-        assert!(!admit(&mut received, RUN, 2));
-        assert!(query(&mut received, RUN, &[1, 2]).is_empty());
+        assert!(!admit(&mut received, INCARNATION, 2));
+        assert!(query(&mut received, INCARNATION, &[1, 2]).is_empty());
     }
 
     #[test]
     fn a_refusal_outlasts_restarts_of_the_follower() {
         let mut received = leading();
         assert_eq!(query(&mut received, 0, &[1]), [reply(1, LOST)]);
-        for run in (1..).take(RUNS_MAX - 1) {
-            assert!(admit(&mut received, run, 1));
+        for incarnation in (1..).take(INCARNATIONS_MAX - 1) {
+            assert!(admit(&mut received, incarnation, 1));
         }
 
         assert!(received.is_full() && !admit(&mut received, u64::MAX, 1));
@@ -262,11 +274,11 @@ mod tests {
     #[test]
     fn only_the_leader_of_the_term_answers_a_query() {
         let mut received = leading();
-        assert!(admit(&mut received, RUN, 1));
+        assert!(admit(&mut received, INCARNATION, 1));
 
         for term in [None, Some(TERM + 1)] {
             received.lead(term);
-            assert!(query(&mut received, RUN, &[1, 2]).is_empty());
+            assert!(query(&mut received, INCARNATION, &[1, 2]).is_empty());
         }
     }
 }

@@ -1,21 +1,21 @@
 //! Derives a replica's identity from the cluster map. `Reconciler::review` calls `judge` regularly
 //! on every replica, and carries out the verdict.
 //!
-//! A replica in a new directory is *dormant*: it has no id, and ignores all messages. It *claims*
-//! its node's placement with a change of the map, and takes the id once the map names its
-//! directory. A *fenced* replica neither votes, acknowledges nor serves.
+//! A replica in a new directory is *dormant*: it has no id, and ignores all messages. It *binds*
+//! its node's placement to the directory with a change of the map, and takes the id once the map
+//! names its directory. A *fenced* replica neither votes, acknowledges nor serves.
 //!
 //! | the replica | the map | result |
 //! |---|---|---|
 //! | dormant | has a placement on this node for this directory | takes its id |
-//! | dormant | has a placement on this node, unclaimed or of another directory | claims it |
+//! | dormant | has a placement on this node, unbound or of another directory | binds it |
 //! | has an id | lists it as wanted or as leaving | takes part |
 //! | has an id | is too old to know it | stays as it is |
 //! | has an id | has given it a new id after `cluster recover` | takes the new id |
 //! | has an id | does not list it | is fenced |
 //!
 //! A *placement* is the entry of the map that gives a node a replica id in a group. Paxos decides
-//! each claim once, so an id never belongs to two directories. Otherwise a node with a new disk
+//! each binding once, so an id never belongs to two directories. Otherwise a node with a new disk
 //! could vote a second time in a term.
 
 use std::cmp::Ordering;
@@ -31,7 +31,7 @@ use crate::{Member, MemberRole, Participation, ReplicaId, Status};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Wait,
-    Claim(MapChange),
+    Bind(MapChange),
     Take(Assignment),
     Participate,
     Fence,
@@ -40,7 +40,7 @@ pub(super) enum Verdict {
 pub(super) fn judge(map: &ClusterMap, group: GroupId, status: &Status) -> Verdict {
     let plan = map.groups.get(&group);
     match status.participation {
-        Participation::Dormant => plan.map_or(Verdict::Wait, |plan| claim(plan, group, status)),
+        Participation::Dormant => plan.map_or(Verdict::Wait, |plan| bind(plan, group, status)),
         Participation::Changing => Verdict::Wait,
         // This map has not allocated the replica's id or group yet, so it is too old to fence the
         // replica. A node that has lost its copy of the map can be given an old version by a peer.
@@ -51,7 +51,7 @@ pub(super) fn judge(map: &ClusterMap, group: GroupId, status: &Status) -> Verdic
     }
 }
 
-fn claim(plan: &GroupPlan, group: GroupId, status: &Status) -> Verdict {
+fn bind(plan: &GroupPlan, group: GroupId, status: &Status) -> Verdict {
     let directory = status.directory;
     match plan.placement_on(NodeId::hosting(status.id)) {
         None => Verdict::Wait,
@@ -59,7 +59,7 @@ fn claim(plan: &GroupPlan, group: GroupId, status: &Status) -> Verdict {
             Verdict::Take(Assignment { id: placement.replica, is_seed: false })
         }
         Some(placement) => {
-            Verdict::Claim(MapChange::ClaimReplica { group, placement: *placement, directory })
+            Verdict::Bind(MapChange::BindReplica { group, placement: *placement, directory })
         }
     }
 }

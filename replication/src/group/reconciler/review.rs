@@ -171,7 +171,7 @@ impl Reconciler {
         let status = replica.status();
         match identity::judge(map, self.group, &status) {
             Verdict::Wait => {}
-            Verdict::Claim(claim) => changes.push(claim),
+            Verdict::Bind(binding) => changes.push(binding),
             Verdict::Take(assignment) => replica.take_id(assignment)?,
             Verdict::Fence => replica.set_fenced(true),
             Verdict::Participate => {

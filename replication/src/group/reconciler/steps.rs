@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! new data replica:   learner ... caught up -> voter
-//! new witness:        claimed by its directory -> witness
+//! new witness:        bound to its directory -> witness
 //! unwanted learner,
 //! or lost disk:       removed at once
 //! unwanted voter:     removed when the wanted replicas can take its place

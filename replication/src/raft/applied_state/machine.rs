@@ -18,8 +18,8 @@ use crate::raft::membership::{MembershipEntry, decode_entry};
 use crate::{Membership, Term};
 
 /// The replicated state, shared between the state machine and the
-/// [`Applier`](crate::raft::driver_interface::apply_tracker::Applier). The lock is never held while the
-/// user's state machine runs.
+/// [`ApplyTracker`](crate::raft::driver_interface::apply_tracker::ApplyTracker). The lock is never
+/// held while the user's state machine runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shared(Arc<Mutex<Replicated>>);
 

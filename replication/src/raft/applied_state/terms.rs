@@ -3,10 +3,10 @@
 //! Raft needs the terms of entries that are no longer cached, or even in the log. The log and the
 //! applied state each keep a `Terms` for that, and the manifest saves the latter.
 //!
-//! A *run* here is a range of consecutive entries with the same term. Only its start is stored. For
-//! example, entries 1 to 6 with the terms 1, 1, 1, 4, 4, 5 are stored as `(1, term 1)`,
-//! `(4, term 4)` and `(6, term 5)`. Each run also has the *mark* of its term: a random number by
-//! which `recovery/history.rs` tells two elections of the same term apart.
+//! Of each run of consecutive entries with the same term, only the start is stored. For example,
+//! entries 1 to 6 with the terms 1, 1, 1, 4, 4, 5 are stored as `(1, term 1)`, `(4, term 4)` and
+//! `(6, term 5)`. Each run also has the *mark* of its term: a random number by which
+//! `recovery/history.rs` tells two elections of the same term apart.
 
 use strandline_engine::{EntryHeader, EntryKind, Index};
 

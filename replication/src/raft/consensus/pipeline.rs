@@ -59,7 +59,7 @@ impl Pipeline {
         &self,
         ready: &mut Ready,
         log: &mut Log,
-        is_applier_idle: bool,
+        is_apply_idle: bool,
     ) -> Result<bool> {
         if ready.entries.is_empty() {
             return Ok(true);
@@ -75,7 +75,7 @@ impl Pipeline {
             // writes in flight, and the lock that an apply task holds. Every earlier `Ready` must
             // also be reported first: one that waited for a truncated entry would block all later
             // messages.
-            if !log.is_idle() || !self.is_empty() || !is_applier_idle {
+            if !log.is_idle() || !self.is_empty() || !is_apply_idle {
                 return Ok(false);
             }
             log.truncate(ready.first - 1)?;

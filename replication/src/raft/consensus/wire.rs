@@ -66,7 +66,7 @@ impl Consensus {
                 committed_term,
                 is_transfer: raw.context == CAMPAIGN_TRANSFER,
                 // The replica fills this in.
-                run_id: 0,
+                incarnation: 0,
             },
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
                 Body::VoteAnswer {
@@ -76,7 +76,7 @@ impl Consensus {
                     committed_term,
                     // The replica fills these in.
                     lost_in: Term(0),
-                    run_id: 0,
+                    incarnation: 0,
                 }
             }
             MessageType::MsgSnapshot => {

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! A running task holds the store's apply lock and moves the store's applied index. The replica
-//! therefore works from the [`Applier`]'s own copy of the applied index and the membership, which
-//! changes only between tasks. It also postpones everything that needs the lock:
+//! therefore works from the [`ApplyTracker`]'s own copy of the applied index and the membership,
+//! which changes only between tasks. It also postpones everything that needs the lock:
 //!
 //! | operation | while a task is in flight |
 //! |---|---|
@@ -99,13 +99,13 @@ pub(crate) struct TaskResult {
     /// The membership entries that were applied, in log order.
     pub(crate) changes: Vec<MembershipEntry>,
     /// Whether the group has stopped needing the voters that the last change removed. See
-    /// [`Applier::former`].
+    /// [`ApplyTracker::former`].
     pub(crate) has_retired_former: bool,
     pub(crate) error: Option<strandline_engine::Error>,
 }
 
 /// Issues apply tasks and holds the replica's view of the applied state.
-pub(crate) struct Applier {
+pub(crate) struct ApplyTracker {
     db: Engine,
     shared: Shared,
     task: TaskState,
@@ -130,9 +130,9 @@ pub(crate) struct Applier {
     wants_room: bool,
 }
 
-impl Applier {
+impl ApplyTracker {
     pub(crate) fn new(db: Engine, shared: Shared) -> Self {
-        let mut applier = Self {
+        let mut apply_tracker = Self {
             limit: db.applied(),
             db,
             shared,
@@ -148,8 +148,8 @@ impl Applier {
             wants_flush: false,
             wants_room: false,
         };
-        applier.reload();
-        applier
+        apply_tracker.reload();
+        apply_tracker
     }
 
     /// The applied index as of the last result. The store may be further ahead.
@@ -178,7 +178,7 @@ impl Applier {
         &self.former
     }
 
-    /// Sets the membership that applies until the log records one. The applier must be idle.
+    /// Sets the membership that applies until the log records one. The apply tracker must be idle.
     pub(crate) fn assume_members(&mut self, members: &[Member]) {
         self.shared.lock().membership = Membership::new(members);
         self.reload();
@@ -198,7 +198,8 @@ impl Applier {
         self.corruption.as_deref()
     }
 
-    /// Whether [`membership`](Applier::membership) is only a guess, because the manifest is lost.
+    /// Whether [`membership`](ApplyTracker::membership) is only a guess, because the manifest is
+    /// lost.
     pub(crate) fn lacks_membership(&self) -> bool {
         self.lacks_membership
     }
@@ -213,7 +214,7 @@ impl Applier {
         self.lacks_membership = false;
     }
 
-    /// The terms of the applied entries. The applier must be idle.
+    /// The terms of the applied entries. The apply tracker must be idle.
     pub(crate) fn terms(&self) -> Terms {
         assert!(self.is_idle(), "a task is changing the terms");
         self.shared.lock().terms.clone()
@@ -225,7 +226,7 @@ impl Applier {
     }
 
     /// Copies the applied index and membership from the store, after a task or a snapshot has
-    /// changed them. The applier must be idle.
+    /// changed them. The apply tracker must be idle.
     pub(crate) fn reload(&mut self) {
         assert!(self.is_idle(), "a task is changing the state");
         let shared = self.shared.lock();

@@ -139,9 +139,9 @@ pub enum Body {
         committed_term: Term,
         /// Whether the election results from a leadership transfer.
         is_transfer: bool,
-        /// Identifies the candidate's current run, which lasts until its Raft restarts. The answer
-        /// repeats it.
-        run_id: u64,
+        /// Identifies the candidate's current incarnation, which lasts until its Raft restarts. The
+        /// answer repeats it.
+        incarnation: u64,
     },
     /// Answers a vote request.
     VoteAnswer {
@@ -157,8 +157,9 @@ pub enum Body {
         /// The vote then counts only for a candidate that must have those entries. "Votes while
         /// recovering" in `docs/format/hard-state.md` gives the two cases.
         lost_in: Term,
-        /// The run id in the request. A vote for an earlier run was granted for another log.
-        run_id: u64,
+        /// The incarnation in the request. A vote for an earlier incarnation was granted for
+        /// another log.
+        incarnation: u64,
     },
     /// Tells the target of a leadership transfer to campaign immediately.
     TimeoutNow,
@@ -176,7 +177,8 @@ pub enum Body {
     },
     /// Sent by a replica that may have lost data, to learn where the log of a peer ends.
     Probe {
-        /// The sender's run id, which changes whenever its Raft restarts. The answer repeats it.
+        /// The sender's incarnation, which changes whenever its Raft restarts. The answer repeats
+        /// it.
         nonce: u64,
         /// The sender's last index.
         last: Index,

@@ -13,9 +13,9 @@
 //! that purpose alone.
 //!
 //! The *context* of a batch is the id that Raft carries in its requests and answers. It consists of
-//! the replica id, a random *run id* that differs each time that the replica is opened, and the
-//! number of the batch. It is thus unique across replicas and restarts, so an old answer cannot
-//! confirm a new batch.
+//! the replica id, the *incarnation* (a random number that differs each time that the replica is
+//! opened) and the number of the batch. It is thus unique across replicas and restarts, so an old
+//! answer cannot confirm a new batch.
 //!
 //! A leader also adds a unique suffix to each request from a follower. In raft-rs, the heartbeat
 //! answers for one request confirm all requests that were queued before it. If the network
@@ -63,7 +63,7 @@ pub(super) struct BatchStart {
 /// The reads that are waiting, in flight or confirmed.
 #[derive(Debug, Default)]
 pub(super) struct Batches {
-    /// The replica's id and run id, which prefix every context.
+    /// The replica's id and incarnation, which prefix every context.
     identity: [u8; 16],
     /// The number of the last batch.
     batches: u64,
@@ -80,10 +80,10 @@ pub(super) struct Batches {
 }
 
 impl Batches {
-    pub(super) fn new(id: ReplicaId, run_id: u64) -> Self {
+    pub(super) fn new(id: ReplicaId, incarnation: u64) -> Self {
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&id.0.to_le_bytes());
-        identity[8..].copy_from_slice(&run_id.to_le_bytes());
+        identity[8..].copy_from_slice(&incarnation.to_le_bytes());
         Self { identity, ..Self::default() }
     }
 
@@ -230,7 +230,7 @@ mod tests {
         assert!(reads.start(at(110)).is_none(), "one batch at a time");
         assert_eq!(reads.tick(2), None);
         assert_eq!(reads.tick(2), Some(first.clone()));
-        assert_eq!(reads.confirm(Index(7), b"from another run"), None);
+        assert_eq!(reads.confirm(Index(7), b"from another incarnation"), None);
         assert_eq!(reads.confirm(Index(7), &first), Some(at(100)));
         assert_eq!(reads.take_readable(Index(6)), []);
         assert_eq!(reads.fresh_us(), None, "the read index is not applied yet");

@@ -45,9 +45,9 @@ fn reject(tokens: Vec<u64>, reason: &Refusal, output: &mut Output) {
 }
 
 impl Reads {
-    pub(crate) fn new(options: &Options, run_id: u64) -> Self {
+    pub(crate) fn new(options: &Options, incarnation: u64) -> Self {
         Self {
-            batches: Batches::new(options.id, run_id),
+            batches: Batches::new(options.id, incarnation),
             lease: Lease::new(options),
             asked_leader: None,
         }
@@ -67,7 +67,7 @@ impl Reads {
     pub(crate) fn submit(&mut self, core: &Core, token: u64, output: &mut Output) {
         let reason = if core.options.is_witness {
             Refusal::Invalid("a witness has no state to read".into())
-        } else if core.applier.is_corrupt() {
+        } else if core.apply_tracker.is_corrupt() {
             Refusal::Corrupt
         } else if core.consensus.leader().is_none() {
             Refusal::NoLeader
@@ -174,7 +174,7 @@ impl Reads {
             let reason = leader.map_or(Refusal::NoQuorum, Refusal::LeaderUnreachable);
             reject(self.batches.take_unconfirmed(), &reason, output);
         }
-        let applied = core.applier.applied();
+        let applied = core.apply_tracker.applied();
         let up_to = if canary!("raft/read-before-apply") { Index(u64::MAX) } else { applied };
         for token in self.batches.take_readable(up_to) {
             output.outcomes.push(Outcome::Readable { token, index: applied });

@@ -281,18 +281,18 @@ fn open_or_create(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
 fn committed_up_to(core: &Core, limit: Index) -> Option<CommitPoint> {
     let committed = if core.log().has_holes() {
         // The terms of unreadable entries are guesses.
-        core.applier.flushed()
+        core.apply_tracker.flushed()
     } else if core.pipeline.is_stalled() {
         // Raft's commit index may cover stalled entries, while the log still has the conflicting
         // entries that those will replace.
-        core.applier.committed()
+        core.apply_tracker.committed()
     } else {
         core.consensus.committed()
     };
 
     // If the manifest is lost, the term of the flushed entry is only a guess.
     let index = committed.min(limit);
-    let is_guess = core.applier.lacks_membership() && index <= core.engine().flushed();
+    let is_guess = core.apply_tracker.lacks_membership() && index <= core.engine().flushed();
     if is_guess || index.0 > core.log().last() {
         return None;
     }
@@ -360,7 +360,7 @@ pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
         Some(own) if own.index < other.index => Comparison::Unknown,
         Some(own) if own.term < other.term => Comparison::Differs(own.term),
         Some(_) => Comparison::Covered,
-        None if is_forgotten && !core.applier.lacks_membership() => Comparison::Covered,
+        None if is_forgotten && !core.apply_tracker.lacks_membership() => Comparison::Covered,
         None => Comparison::Unknown,
     }
 }

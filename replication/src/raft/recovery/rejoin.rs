@@ -32,15 +32,17 @@
 //! 1. **Conditional votes.** Every vote carries the voter's `lost_in`, which is 0 if it is
 //!    `Normal`. A candidate needs a quorum as usual, and counts a vote only if one of these holds:
 //!    - The candidate is `Normal`, and `lost_in` is at most the last term in which the candidate
-//!      was elected during this run (0 if none). It then has every entry committed up to that term.
+//!      was elected during this incarnation (0 if none). It then has every entry committed up to
+//!      that term.
 //!    - Every other voter has granted its vote in this election, or was known to have lost its
 //!      disk before the election began. The candidate then has each committed entry that survives
 //!      anywhere.
 //!
 //! 2. **The end of recovery.** A replica becomes `Normal` when it is elected. It also does so when
 //!    it has durably acknowledged, to the leader of some term, every entry up to the last index in
-//!    that leader's *first* answer to a probe of this run. That prefix holds every committed entry,
-//!    and every entry that the leader could still commit by counting older acknowledgements.
+//!    that leader's *first* answer to a probe of this incarnation. That prefix holds every
+//!    committed entry, and every entry that the leader could still commit by counting older
+//!    acknowledgements.
 //!
 //! 3. **Membership changes are not forgotten.** The hard state records the newest committed change.
 //!    A replica does not campaign before it has applied that change again. While recovering, it
@@ -48,17 +50,17 @@
 //!    an older membership, so that "every other voter" in rule 1 would mean the wrong replicas.
 //!
 //! 4. **A leader's old knowledge is not trusted.** A leader resets a peer's match index on the
-//!    first probe of each run, and whenever a probe reports a log shorter than the match index.
-//!    Until then its heartbeats may overstate what is committed on the peer. A recovering replica
-//!    therefore caps the commit index of a heartbeat at the last index that it has acknowledged in
-//!    that term.
+//!    first probe of each incarnation, and whenever a probe reports a log shorter than the match
+//!    index. Until then its heartbeats may overstate what is committed on the peer. A recovering
+//!    replica therefore caps the commit index of a heartbeat at the last index that it has
+//!    acknowledged in that term.
 //!
 //! 5. **A sole voter that has certainly lost entries does not campaign,** because it would silently
 //!    continue from an older state.
 //!
-//! A *run* lasts until the replica is reopened or Raft is restarted. Probes and vote requests carry
-//! the run's id. Answers for an earlier run are ignored, because the log may have lost entries
-//! since the request described it.
+//! An *incarnation* lasts until the replica is reopened or Raft is restarted. Probes and vote
+//! requests carry a number that identifies it. Answers for an earlier incarnation are ignored,
+//! because the log may have lost entries since the request described it.
 //!
 //! Under these rules a leader has every committed entry that at least one voter still holds.
 //! `election.rs` and `reconfiguration.rs` in `fuzz/models` check that exhaustively for small
@@ -82,7 +84,7 @@ const PROBE_VALID_TIMEOUTS: u64 = 2;
 /// Enforces the rules, both for this replica's recovery and for that of its peers.
 #[derive(Debug, Default)]
 pub(crate) struct Rejoin {
-    run_id: u64,
+    incarnation: u64,
     /// A leader's term, and its last index when it first answered a probe (rule 2).
     target: Option<(Term, Index)>,
     /// A leader's term, and the last index that was durably acknowledged to it.
@@ -90,15 +92,15 @@ pub(crate) struct Rejoin {
     /// The last term in which this replica was elected.
     elected_in: Term,
     votes: Votes,
-    /// The run id in each peer's latest vote request.
-    candidate_run_ids: BTreeMap<ReplicaId, u64>,
+    /// The incarnation in each peer's latest vote request.
+    candidate_incarnations: BTreeMap<ReplicaId, u64>,
     /// The term that this replica led until a membership change removed it.
     led_until_removed: Option<Term>,
-    /// The run id and the tick of the last probe that each peer sent to this leader.
+    /// The incarnation and the tick of the last probe that each peer sent to this leader.
     probed_by: BTreeMap<ReplicaId, (u64, u64)>,
     /// The members whose disks are known to be lost, and this replica's term when it learned that.
     lost_disks: BTreeMap<ReplicaId, Term>,
-    /// The ticks since this run began.
+    /// The ticks since this incarnation began.
     ticks: u64,
 }
 
@@ -132,14 +134,16 @@ fn finish_recovery(core: &mut Core) -> Result<()> {
 /// A sole voter that has applied nothing is exempt. It is taken to have crashed between saving its
 /// first term and writing its first entry, which looks the same as a deleted log.
 pub(crate) fn may_campaign(core: &Core) -> bool {
-    let has_lost_log = core.hard_state.get().has_lost_log && core.applier.applied() > Index(0);
+    let has_lost_log =
+        core.hard_state.get().has_lost_log && core.apply_tracker.applied() > Index(0);
     !(has_lost_log && core.consensus.is_sole_voter())
 }
 
 /// Whether rule 3 allows a recovering replica to pass a vote request to Raft. If the candidate only
 /// needs to learn that the change is committed, this tells it so.
 fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut Output) -> bool {
-    let Body::VoteRequest { kind, last, last_term, committed, run_id, .. } = request.body else {
+    let Body::VoteRequest { kind, last, last_term, committed, incarnation, .. } = request.body
+    else {
         return true;
     };
     let saved = core.hard_state.get();
@@ -161,21 +165,22 @@ fn admit_candidate(core: &Core, from: ReplicaId, request: &Message, output: &mut
         committed: saved.committed,
         committed_term: saved.committed_in,
         lost_in: saved.lost_in,
-        run_id,
+        incarnation,
     };
     core.send_message(from, Message { term: its_term.max(core.consensus.term()), body }, output);
     false
 }
 
 impl Rejoin {
-    pub(crate) fn new(run_id: u64) -> Self {
-        Self { run_id, ..Self::default() }
+    pub(crate) fn new(incarnation: u64) -> Self {
+        Self { incarnation, ..Self::default() }
     }
 
-    /// Starts a new run, because the log has changed and nothing learned about it still holds.
-    pub(crate) fn start_new_run(&mut self) {
+    /// Starts a new incarnation, because the log has changed and nothing learned about it still
+    /// holds.
+    pub(crate) fn start_new_incarnation(&mut self) {
         let lost_disks = std::mem::take(&mut self.lost_disks);
-        *self = Self { lost_disks, ..Self::new(self.run_id.wrapping_add(1)) };
+        *self = Self { lost_disks, ..Self::new(self.incarnation.wrapping_add(1)) };
     }
 
     pub(crate) fn set_lost_disks(&mut self, members: BTreeSet<ReplicaId>, term: Term) {
@@ -200,7 +205,11 @@ impl Rejoin {
     }
 
     pub(crate) fn probe(&self, core: &Core, peer: ReplicaId, output: &mut Output) {
-        core.send(peer, Body::Probe { nonce: self.run_id, last: Index(core.log().last()) }, output);
+        core.send(
+            peer,
+            Body::Probe { nonce: self.incarnation, last: Index(core.log().last()) },
+            output,
+        );
     }
 
     /// Whether `peer` has recently probed this leader.
@@ -214,7 +223,7 @@ impl Rejoin {
         &mut self,
         core: &mut Core,
         from: ReplicaId,
-        run_id: u64,
+        incarnation: u64,
         last: Index,
         output: &mut Output,
     ) {
@@ -222,16 +231,16 @@ impl Rejoin {
         if is_leader {
             // Rule 4. The match index may count entries that the peer has lost. The leader would
             // then never send them again, and would count the peer toward their quorum.
-            let previous = self.probed_by.insert(from, (run_id, self.ticks));
-            let is_same_run = previous.is_some_and(|(known, _)| known == run_id);
+            let previous = self.probed_by.insert(from, (incarnation, self.ticks));
+            let is_same_incarnation = previous.is_some_and(|(known, _)| known == incarnation);
             let is_overstated = |peer: &Progress| peer.id == from && peer.matched > last.0;
-            if !is_same_run || core.consensus.progress().iter().any(is_overstated) {
+            if !is_same_incarnation || core.consensus.progress().iter().any(is_overstated) {
                 core.consensus.reset_progress(from, last.0);
             }
         }
         let has_led = is_leader || self.led_until_removed == Some(core.consensus.term());
         let last = Index(core.log().last());
-        core.send(from, Body::ProbeAnswer { nonce: run_id, last, has_led }, output);
+        core.send(from, Body::ProbeAnswer { nonce: incarnation, last, has_led }, output);
     }
 
     /// Records that a membership change has removed this leader. Its answers still serve for rule
@@ -240,9 +249,9 @@ impl Rejoin {
         self.led_until_removed = Some(term);
     }
 
-    /// Whether an answer to a probe with this run id is of use.
-    pub(crate) fn expects_answer(&self, core: &Core, run_id: u64) -> bool {
-        run_id == self.run_id && needs_probes(core)
+    /// Whether an answer to a probe with this incarnation is of use.
+    pub(crate) fn expects_answer(&self, core: &Core, incarnation: u64) -> bool {
+        incarnation == self.incarnation && needs_probes(core)
     }
 
     /// Handles an expected answer from the leader of `term`, whose log ends at `last`.
@@ -260,7 +269,7 @@ impl Rejoin {
     }
 
     /// Inspects a message on its way to Raft, and returns whether it may pass (rule 3). Remembers a
-    /// candidate's run id, and caps the commit index of a heartbeat (rule 4).
+    /// candidate's incarnation, and caps the commit index of a heartbeat (rule 4).
     pub(crate) fn admit(
         &mut self,
         core: &Core,
@@ -269,12 +278,12 @@ impl Rejoin {
         output: &mut Output,
     ) -> bool {
         match &mut message.body {
-            Body::VoteRequest { run_id, .. } => {
-                let run_id = *run_id;
+            Body::VoteRequest { incarnation, .. } => {
+                let incarnation = *incarnation;
                 if is_recovering(core) && !admit_candidate(core, from, message, output) {
                     return false;
                 }
-                self.candidate_run_ids.insert(from, run_id);
+                self.candidate_incarnations.insert(from, incarnation);
             }
             Body::Heartbeat { committed, .. } if is_recovering(core) => {
                 *committed = rules::trusted_commit(message.term, *committed, self.acknowledged);
@@ -309,14 +318,15 @@ impl Rejoin {
         finish_recovery(core)
     }
 
-    /// Writes the candidate's run id into vote requests and votes. This must happen before the next
-    /// message is received, since that could be a request from the candidate's next run.
-    pub(crate) fn stamp_run_ids(&self, messages: &mut [(ReplicaId, Message)]) {
+    /// Writes the candidate's incarnation into vote requests and votes. This must happen before the
+    /// next message is received, since that could be a request from the candidate's next
+    /// incarnation.
+    pub(crate) fn set_incarnations(&self, messages: &mut [(ReplicaId, Message)]) {
         for (to, message) in messages {
             match &mut message.body {
-                Body::VoteRequest { run_id, .. } => *run_id = self.run_id,
-                Body::VoteAnswer { run_id, .. } => {
-                    *run_id = self.candidate_run_ids.get(to).copied().unwrap_or_default();
+                Body::VoteRequest { incarnation, .. } => *incarnation = self.incarnation,
+                Body::VoteAnswer { incarnation, .. } => {
+                    *incarnation = self.candidate_incarnations.get(to).copied().unwrap_or_default();
                 }
                 _ => {}
             }
@@ -330,10 +340,12 @@ impl Rejoin {
         from: ReplicaId,
         vote: Message,
     ) -> Vec<(ReplicaId, Message)> {
-        let Body::VoteAnswer { kind, lost_in, run_id, .. } = vote.body else { return Vec::new() };
+        let Body::VoteAnswer { kind, lost_in, incarnation, .. } = vote.body else {
+            return Vec::new();
+        };
 
-        // The vote was granted to an earlier run, whose log may have had more entries.
-        if run_id != self.run_id {
+        // The vote was granted to an earlier incarnation, whose log may have had more entries.
+        if incarnation != self.incarnation {
             return Vec::new();
         }
         let term = vote.term;

@@ -104,9 +104,9 @@ pub(crate) fn check_opened(
 /// Whether a received snapshot, whose last entry has this index and term, replaces a corrupt state
 /// while the log is kept. The state may have moved past the snapshot during the transfer.
 pub(crate) fn keeps_log(core: &Core, index: Index, term: Term) -> bool {
-    let applied = core.applier.applied();
+    let applied = core.apply_tracker.applied();
     let matches_log = index == applied || core.log().term(index.0) == Some(term.0);
-    core.applier.is_corrupt() && index >= applied && matches_log
+    core.apply_tracker.is_corrupt() && index >= applied && matches_log
 }
 
 impl StateRepair {
@@ -122,16 +122,16 @@ impl StateRepair {
 
     /// Records that a snapshot has replaced the state, whether or not that was corrupt.
     pub(crate) fn snapshot_installed(&mut self, core: &mut Core) {
-        let replaced = self.replaced + u64::from(core.applier.is_corrupt());
+        let replaced = self.replaced + u64::from(core.apply_tracker.is_corrupt());
         *self = Self { replaced, ..Self::default() };
-        core.applier.clear_corruption();
+        core.apply_tracker.clear_corruption();
     }
 
     /// Whether the state allows a campaign. A corrupt one does so only as a last resort. The log
     /// must then hold no unapplied membership change, because any number of changes can accumulate
     /// while nothing is applied.
     pub(crate) fn may_campaign(&self, core: &Core) -> bool {
-        !core.applier.is_corrupt()
+        !core.apply_tracker.is_corrupt()
             || self.corrupt_ticks > core.election_timeouts(WAIT_TIMEOUTS)
                 && core.is_leaderless_for(WAIT_TIMEOUTS)
                 && !core.log().has_membership_entries()
@@ -140,11 +140,13 @@ impl StateRepair {
     /// Marks the state as corrupt if the store has found corruption and a peer could replace it.
     /// Returns whether that has just happened.
     pub(crate) fn detect(&mut self, core: &mut Core) -> bool {
-        if core.applier.is_corrupt() || !has_source(core.applier.membership(), core.id()) {
+        if core.apply_tracker.is_corrupt()
+            || !has_source(core.apply_tracker.membership(), core.id())
+        {
             return false;
         }
         let Some(corruption) = core.engine().corruption() else { return false };
-        core.applier.mark_corrupt(corruption.to_string(), false);
+        core.apply_tracker.mark_corrupt(corruption.to_string(), false);
         self.corrupt_ticks = 0;
         if matches!(core.consensus.role(), Role::Candidate | Role::PreCandidate) {
             core.consensus.step_down();
@@ -164,7 +166,7 @@ impl StateRepair {
         sender: Option<ReplicaId>,
         output: &mut Output,
     ) -> Option<Resign> {
-        if !core.applier.is_corrupt() {
+        if !core.apply_tracker.is_corrupt() {
             if self.urgent_passes > 0 && core.engine().scrub_tables(URGENT_SCRUB_LEN) {
                 self.urgent_passes -= 1;
             }
@@ -183,7 +185,7 @@ impl StateRepair {
             && ticks.is_multiple_of(core.retry_ticks())
             && sender != Some(leader)
         {
-            core.send(leader, SnapshotBody::Wanted { index: core.applier.applied() }, output);
+            core.send(leader, SnapshotBody::Wanted { index: core.apply_tracker.applied() }, output);
         }
         None
     }
@@ -199,8 +201,8 @@ mod tests {
     fn a_state_is_not_replaced_by_an_older_snapshot() {
         let mut replica = sole_leader();
         let (core, ..) = parts(&mut replica);
-        core.applier.mark_corrupt("a table".into(), false);
-        let (applied, term) = (core.applier.applied(), core.consensus.term());
+        core.apply_tracker.mark_corrupt("a table".into(), false);
+        let (applied, term) = (core.apply_tracker.applied(), core.consensus.term());
         assert!(keeps_log(core, applied, term));
         assert!(!keeps_log(core, Index(applied.0 - 1), term));
     }

@@ -54,7 +54,7 @@ impl TailRepair {
             self.longest = Index(0);
         }
         let log = core.log();
-        if !self.has_new_entries || !log.is_idle() || !core.applier.is_idle() {
+        if !self.has_new_entries || !log.is_idle() || !core.apply_tracker.is_idle() {
             return Ok(Next::Continue);
         }
 
@@ -78,7 +78,7 @@ impl TailRepair {
         let is_due = has_lost_entries
             && core.is_leaderless_for(LEADERLESS_TIMEOUTS)
             && !self.has_new_entries
-            && !core.applier.is_corrupt()
+            && !core.apply_tracker.is_corrupt()
             && !core.pipeline.is_stalled()
             && log.is_idle();
         (is_due && log.last() < self.longest.0).then_some((log.last().max(1), self.longest.0 + 1))

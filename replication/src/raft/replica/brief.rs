@@ -24,8 +24,8 @@ impl RaftReplica {
             && core.recovery_status() == RecoveryStatus::Normal
             && !core.pipeline.is_stalled()
             && !core.log().has_membership_entries()
-            && core.applier.former().members.is_empty()
-            && !core.applier.is_corrupt()
+            && core.apply_tracker.former().members.is_empty()
+            && !core.apply_tracker.is_corrupt()
             && !self.log_repair.is_log_corrupt()
             && core.consensus.sends_from_memory(None)
     }

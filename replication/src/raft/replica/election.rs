@@ -56,7 +56,7 @@ pub(super) fn is_unsynced_sole_voter(core: &Core) -> bool {
 
 /// Starts a leadership transfer, if this replica leads and `to` is a voter with a state.
 pub(super) fn transfer(core: &mut Core, lease: &mut Lease, to: ReplicaId) {
-    let member = core.applier.membership().get(to);
+    let member = core.apply_tracker.membership().get(to);
     let can_lead = member.is_some_and(|member| member.role == MemberRole::Voter);
     if can_lead && core.consensus.is_leader() && !core.pipeline.is_stalled() {
         // The lease must end before any follower learns that it may vote.

@@ -70,9 +70,9 @@ impl Identity {
     /// Takes the next step toward a new id. For a seed, these are the three steps in the module's
     /// documentation.
     pub(super) fn advance(&mut self, core: &mut Core) -> Result<Next> {
-        // Raft can restart only from a durable log and with an idle applier. This wait also makes
-        // the seed's entry durable before step 3 declares it committed.
-        if !core.log().is_idle() || !core.applier.is_idle() || core.pipeline.is_stalled() {
+        // Raft can restart only from a durable log and with an idle apply tracker. This wait also
+        // makes the seed's entry durable before step 3 declares it committed.
+        if !core.log().is_idle() || !core.apply_tracker.is_idle() || core.pipeline.is_stalled() {
             return Ok(Next::Continue);
         }
         if let Some(assignment) = self.assignment.take() {
@@ -117,9 +117,9 @@ fn take_id(core: &mut Core, Assignment { id, is_seed }: Assignment) -> Result<()
 /// Sets the members that apply until the log records a membership. Does nothing if a membership is
 /// known or a task is being applied.
 pub(super) fn assume_members(core: &mut Core, members: &[Member]) -> Result<()> {
-    if !core.applier.is_idle() || !core.applier.membership().members.is_empty() {
+    if !core.apply_tracker.is_idle() || !core.apply_tracker.membership().members.is_empty() {
         return Ok(());
     }
-    core.applier.assume_members(members);
+    core.apply_tracker.assume_members(members);
     reset_members(core, members)
 }

@@ -49,7 +49,7 @@ impl Invariants {
         );
         *self = Self { saved_term, term, committed };
 
-        let applied = core.applier.applied();
+        let applied = core.apply_tracker.applied();
         assert!(applied <= committed, "entry {applied} is applied, but {committed} is committed");
 
         let last = Index(core.log().last());
@@ -60,9 +60,9 @@ impl Invariants {
     }
 }
 
-/// Asserts that the entries of `ready` replace none that the applier has been told to apply.
+/// Asserts that the entries of `ready` replace none that the apply tracker has been told to apply.
 pub(super) fn assert_keeps_committed(core: &Core, ready: &Ready) {
-    let committed = core.applier.committed();
+    let committed = core.apply_tracker.committed();
     // A canary is a deliberate bug. The tests must find these by comparing the replicas, so the
     // assertion lets them pass.
     assert!(
@@ -116,7 +116,7 @@ pub(super) fn assert_store(core: &Core, is_log_corrupt: bool) {
     let durable = core.log().durable();
     let last = core.log().last();
     assert!(durable <= last, "entry {durable} is durable, but the log ends at {last}");
-    if core.applier.is_corrupt() {
+    if core.apply_tracker.is_corrupt() {
         return;
     }
 

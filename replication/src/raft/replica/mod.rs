@@ -109,7 +109,7 @@ impl RaftReplica {
     ) -> Result<RaftReplica> {
         let (core, history, set_aside) = open::open_core(&disk, dir, options, machine)?;
         let state = core.hard_state.get();
-        let run_id = open::run_id(core.options.seed, state.open_count);
+        let incarnation = open::incarnation(core.options.seed, state.open_count);
         let mut log_repair = LogRepair::default();
         log_repair.raft_started(&core);
 
@@ -118,13 +118,13 @@ impl RaftReplica {
             set_aside,
             lag_limit: LagLimit::default(),
             full_disks: FullDisks::default(),
-            reads: Reads::new(&core.options, run_id),
+            reads: Reads::new(&core.options, incarnation),
             monitor: Monitor::default(),
             invariants: Invariants::default(),
             sender: Sender::default(),
             retention: Retention::default(),
             receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
-            rejoin: Rejoin::new(run_id),
+            rejoin: Rejoin::new(incarnation),
             history,
             tail_repair: TailRepair::default(),
             log_repair,
@@ -235,7 +235,7 @@ impl RaftReplica {
     }
 
     pub(crate) fn applied(&self) -> Index {
-        self.core.applier.applied()
+        self.core.apply_tracker.applied()
     }
 
     /// The last entry that is a fragment or joins fragments, or 0.
@@ -283,7 +283,7 @@ impl RaftReplica {
     /// Returns `None` if the state is corrupt, the replica is not active, or no read or
     /// [`Event::KeepFresh`] has completed.
     pub fn fresh_us(&self) -> Option<u64> {
-        self.reads.fresh_us().filter(|_| !self.core.applier.is_corrupt() && self.is_active())
+        self.reads.fresh_us().filter(|_| !self.core.apply_tracker.is_corrupt() && self.is_active())
     }
 
     /// Tells whether this replica has the last entry that another one knew to be committed.
@@ -358,7 +358,7 @@ impl RaftReplica {
     /// Sets the election timeout to the longest one that any voter needs, but at least the
     /// configured one. `needed_by` returns that need in ticks. Returns the new timeout.
     pub(crate) fn adapt_election_timeout(&mut self, needed_by: impl Fn(ReplicaId) -> u64) -> u64 {
-        let ticks = self.core.applier.membership().all_voters().map(needed_by).max();
+        let ticks = self.core.apply_tracker.membership().all_voters().map(needed_by).max();
         self.core.consensus.stretch_election_timeout(ticks.unwrap_or(0));
         self.core.consensus.election_ticks()
     }
@@ -420,9 +420,9 @@ impl RaftReplica {
 
     /// The replica's current role, indexes, membership and health.
     pub fn status(&self) -> Status {
-        let Core { consensus, applier, .. } = &self.core;
+        let Core { consensus, apply_tracker, .. } = &self.core;
         let log = consensus.log();
-        let membership = applier.membership();
+        let membership = apply_tracker.membership();
         let is_leader = consensus.is_leader();
 
         let peer_status = |peer: Progress| PeerStatus {
@@ -451,7 +451,7 @@ impl RaftReplica {
             leader: consensus.leader(),
             committed: consensus.committed(),
             min_match_index: if is_leader { self.monitor.min_match_index() } else { Index(0) },
-            applied: applier.applied(),
+            applied: apply_tracker.applied(),
             last: Index(log.last()),
             last_term: Term(log.term(log.last()).unwrap_or(0)),
             durable: Index(log.durable()),
@@ -461,17 +461,17 @@ impl RaftReplica {
             is_log_corrupt: self.log_repair.is_log_corrupt(),
             corrupt: self.engine().log().corruptions().len(),
             repaired: self.log_repair.repaired(),
-            state_corruption: applier.corruption().map(str::to_owned),
+            state_corruption: apply_tracker.corruption().map(str::to_owned),
             states_replaced: self.state_repair.replaced(),
             is_changing: self.is_changing()
                 || membership.is_joint()
-                || !applier.former().members.is_empty(),
+                || !apply_tracker.former().members.is_empty(),
             has_lease: self.reads.lease.is_held(&self.core),
             lease_reads: self.lease_reads(),
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room() || self.engine().is_ingestion_postponed(),
             is_quorum_full: self.is_quorum_full(),
-            unusable_snapshot: self.receiver.unusable(applier.applied()),
+            unusable_snapshot: self.receiver.unusable(apply_tracker.applied()),
             membership: membership.clone(),
         }
     }
@@ -495,7 +495,7 @@ impl RaftReplica {
 
         match event {
             Event::Tick if !is_active => {
-                core.applier.tick();
+                core.apply_tracker.tick();
                 self.reads.reject_all(&Refusal::NoQuorum, output);
                 self.advance_identity()?;
             }
@@ -519,7 +519,7 @@ impl RaftReplica {
             }
             Event::Read { token } => self.reads.submit(core, token, output),
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
-            Event::Applied(result) => core.applier.finish(result),
+            Event::Applied(result) => core.apply_tracker.finish(result),
             Event::DisksLost(members) => self.rejoin.set_lost_disks(members, core.consensus.term()),
             Event::Transfer { to } => election::transfer(core, &mut self.reads.lease, to),
             Event::Campaign => {
@@ -549,7 +549,7 @@ impl RaftReplica {
         if !self.log_repair.is_log_corrupt() {
             self.tick_raft();
             self.reads.expire(&self.core, output);
-            self.core.applier.tick();
+            self.core.apply_tracker.tick();
             self.tick_rejoin(output)?;
             if self.core.options.is_witness && self.core.consensus.is_leader() {
                 self.transfer_to_successor();
@@ -634,8 +634,8 @@ impl RaftReplica {
             // of no use to it. A flush provides a later one.
             let flushed = core.engine().flushed();
             let is_sending = self.sender.progress(peer).is_some();
-            if !is_sending && flushed < core.applier.applied() && !core.lacks_state() {
-                core.applier.request_flush();
+            if !is_sending && flushed < core.apply_tracker.applied() && !core.lacks_state() {
+                core.apply_tracker.request_flush();
             }
             if flushed > matched {
                 self.sender.offer(core, &self.rejoin, peer, output);
@@ -672,7 +672,7 @@ impl RaftReplica {
     /// is no different from a restart. Returns whether Raft now takes input again.
     fn drop_stalled_entries(&mut self) -> Result<bool> {
         let core = &self.core;
-        if core.consensus.is_leader() || !core.log().is_idle() || !core.applier.is_idle() {
+        if core.consensus.is_leader() || !core.log().is_idle() || !core.apply_tracker.is_idle() {
             return Ok(false);
         }
 
@@ -717,9 +717,9 @@ impl RaftReplica {
         self.invariants.raft_restarted();
         self.log_repair.raft_started(&self.core);
 
-        // Answers that are still in the network refer to the old log. A new run id keeps them from
-        // counting as votes, or from ending a recovery.
-        self.rejoin.start_new_run();
+        // Answers that are still in the network refer to the old log. A new incarnation keeps them
+        // from counting as votes, or from ending a recovery.
+        self.rejoin.start_new_incarnation();
         self.reads.lease.invalidate(self.core.now_us());
         Ok(())
     }
@@ -843,7 +843,7 @@ impl RaftReplica {
         core.consensus.hear_leader();
         if let Body::Heartbeat { context, .. } = heartbeat.body {
             // The stalled entries are not in the log, so no commit index may count them.
-            let committed = core.applier.applied();
+            let committed = core.apply_tracker.applied();
             core.send(from, Body::HeartbeatAnswer { committed, context }, output);
         }
     }
@@ -935,22 +935,22 @@ impl RaftReplica {
     fn advance(&mut self, output: &mut Output) -> Result<()> {
         if !self.log_repair.is_log_corrupt() {
             // A dropped apply task never reports back, and reads would wait for it for ever.
-            self.core.applier.check()?;
+            self.core.apply_tracker.check()?;
             while self.advance_once(output)? {}
             if self.core.consensus.log_mut().take_full() {
-                self.core.applier.request_room();
+                self.core.apply_tracker.request_room();
             }
-            // Tail repair and log repair need an idle applier.
+            // Tail repair and log repair need an idle apply tracker.
             let is_repairing =
                 self.tail_repair.has_new_entries() || self.log_repair.is_log_corrupt();
             if !is_repairing
                 && !self.is_stalled_leader()
-                && let Some(task) = self.core.applier.start(self.core.consensus.log())
+                && let Some(task) = self.core.apply_tracker.start(self.core.consensus.log())
             {
                 output.apply = Some(task);
             }
         }
-        self.monitor.report(&self.core.consensus, self.core.applier.applied(), output);
+        self.monitor.report(&self.core.consensus, self.core.apply_tracker.applied(), output);
         self.reads.report(&self.core, output);
         Ok(())
     }
@@ -971,8 +971,8 @@ impl RaftReplica {
             }
         }
 
-        // This also runs while a follower is stalled. A truncation waits for an idle applier, so
-        // the stall could otherwise never end.
+        // This also runs while a follower is stalled. A truncation waits for an idle apply tracker,
+        // so the stall could otherwise never end.
         if self.handle_apply_result(output)? {
             return Ok(true);
         }
@@ -999,11 +999,11 @@ impl RaftReplica {
             return Ok(());
         };
         self.send(messages, output)?;
-        let Core { consensus, applier, .. } = &mut self.core;
+        let Core { consensus, apply_tracker, .. } = &mut self.core;
         consensus.report_persisted(number);
         // A snapshot is installed before its `Ready` is reported, so Raft learns of it only now.
-        if consensus.applied() < applier.applied() {
-            consensus.report_applied(applier.applied());
+        if consensus.applied() < apply_tracker.applied() {
+            consensus.report_applied(apply_tracker.applied());
         }
         Ok(())
     }
@@ -1018,7 +1018,11 @@ impl RaftReplica {
         let core = &mut self.core;
         self.rejoin.finish_if_leader(core)?;
         invariants::assert_keeps_committed(core, &ready);
-        if !core.pipeline.append(&mut ready, core.consensus.log_mut(), core.applier.is_idle())? {
+        if !core.pipeline.append(
+            &mut ready,
+            core.consensus.log_mut(),
+            core.apply_tracker.is_idle(),
+        )? {
             core.pipeline.stall(ready);
             return Ok(());
         }
@@ -1037,9 +1041,9 @@ impl RaftReplica {
         // A committed membership change is saved before the messages below reveal it.
         let core = &mut self.core;
         reconfigure::save_committed_change(core)?;
-        core.applier.commit(ready.committed.unwrap_or_default());
+        core.apply_tracker.commit(ready.committed.unwrap_or_default());
         if canary!("raft/applied-before-committed") {
-            core.applier.commit(Index(core.log().last()));
+            core.apply_tracker.commit(Index(core.log().last()));
         }
         for (index, context) in std::mem::take(&mut ready.reads) {
             self.reads.confirm(core, index, &context);
@@ -1076,7 +1080,7 @@ impl RaftReplica {
         let number = ready.number;
         let sends_now = ready.sends_now;
         let mut messages = self.core.consensus.finish_ready(ready);
-        self.rejoin.stamp_run_ids(&mut messages);
+        self.rejoin.set_incarnations(&mut messages);
         for (to, message) in &messages {
             invariants::assert_may_send(&self.core, *to, message);
         }
@@ -1140,7 +1144,7 @@ impl RaftReplica {
         if self.is_stalled_leader() {
             return Ok(false);
         }
-        let Some(mut result) = self.core.applier.take_result() else { return Ok(false) };
+        let Some(mut result) = self.core.apply_tracker.take_result() else { return Ok(false) };
         if let Some(error) = result.error.take() {
             self.handle_apply_error(error, output)?;
         }
@@ -1160,8 +1164,8 @@ impl RaftReplica {
             self.rejoin.removed_as_leader(core.consensus.term());
             core.consensus.step_down();
         }
-        core.consensus.report_applied(core.applier.applied());
-        output.outcomes.push(Outcome::Committed(core.applier.applied()));
+        core.consensus.report_applied(core.apply_tracker.applied());
+        output.outcomes.push(Outcome::Committed(core.apply_tracker.applied()));
         Ok(true)
     }
 
@@ -1175,7 +1179,7 @@ impl RaftReplica {
             return Err(error.into());
         }
         self.detect_state_corruption(output);
-        if self.core.applier.is_corrupt() {
+        if self.core.apply_tracker.is_corrupt() {
             return Ok(());
         }
         let reason = error.to_string();

@@ -19,7 +19,7 @@ use strandline_wal::{Recovery, Tail, Wal};
 use crate::ids::{DirectoryId, NodeId};
 use crate::raft::applied_state::machine::{ReplicatedMachine, Shared};
 use crate::raft::core::Core;
-use crate::raft::driver_interface::apply_tracker::Applier;
+use crate::raft::driver_interface::apply_tracker::ApplyTracker;
 use crate::raft::recovery::history::HistoryGuard;
 use crate::raft::recovery::state::check_opened;
 use crate::raft::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
@@ -91,11 +91,11 @@ pub(super) fn open_core(
     {
         shared.lock().membership = initial;
     }
-    let mut applier = Applier::new(log.engine().clone(), shared);
+    let mut apply_tracker = ApplyTracker::new(log.engine().clone(), shared);
     if let Some((description, lacks_membership)) = corruption {
-        applier.mark_corrupt(description, lacks_membership);
+        apply_tracker.mark_corrupt(description, lacks_membership);
     }
-    Ok((Core::open(options, hard, applier, log)?, history, replaced))
+    Ok((Core::open(options, hard, apply_tracker, log)?, history, replaced))
 }
 
 /// Whether opening failed because of corruption, which another attempt would find too.
@@ -133,10 +133,10 @@ pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf>
     Err(Error::Identity { reason })
 }
 
-/// An id that differs each time that the replica is opened, so that it can ignore answers to
+/// A number that differs each time that the replica is opened, so that it can ignore answers to
 /// requests from before a restart. The open count alone is not unique, because it restarts from 1
 /// on a replaced disk.
-pub(super) fn run_id(seed: u64, open_count: u64) -> u64 {
+pub(super) fn incarnation(seed: u64, open_count: u64) -> u64 {
     seed.rotate_left(17) ^ open_count.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -151,7 +151,7 @@ pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, NodeId)>> {
 }
 
 fn new_directory_id(options: &Options) -> DirectoryId {
-    DirectoryId(run_id(options.seed, options.db.group.0).max(1))
+    DirectoryId(incarnation(options.seed, options.db.group.0).max(1))
 }
 
 /// Opens the hard state if there is one, and updates its recovery status from what the log shows.

@@ -78,7 +78,8 @@ pub(super) fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusa
     let is_overloaded = core.log().has_unapplied_change()
         || core.pipeline.is_stalled()
         || core.engine().stalled()
-        || core.log().bytes_after(core.applier.applied().0) >= core.options.uncommitted_len_max
+        || core.log().bytes_after(core.apply_tracker.applied().0)
+            >= core.options.uncommitted_len_max
         || lag_limit.is_exceeded(consensus, core.options.lag_bytes_max);
     is_overloaded.then_some(Refusal::Overloaded)
 }
@@ -116,11 +117,15 @@ pub(super) fn propose_internal(core: &mut Core) -> Result<bool> {
     if !core.consensus.is_leader() || core.consensus.is_transferring() || core.lacks_state() {
         return Ok(false);
     }
-    let applier = &core.applier;
+    let apply_tracker = &core.apply_tracker;
     let log = core.log();
-    let entry = if !applier.has_initial_members() && !log.has_membership_entries() {
-        membership_entry(core, &MembershipEntry::Initial(applier.membership().members.clone()))
-    } else if applier.applied().0 == log.last() && !applier.former().members.is_empty() {
+    let entry = if !apply_tracker.has_initial_members() && !log.has_membership_entries() {
+        membership_entry(
+            core,
+            &MembershipEntry::Initial(apply_tracker.membership().members.clone()),
+        )
+    } else if apply_tracker.applied().0 == log.last() && !apply_tracker.former().members.is_empty()
+    {
         new_entry(core, EntryKind::NOOP, &[])
     } else {
         return Ok(false);

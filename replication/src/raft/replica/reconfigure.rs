@@ -16,9 +16,9 @@ use crate::{HardState, Member, MembershipChange, Refusal, ReplicaId, Result, Ter
 
 /// Returns a refusal if this leader cannot propose `changes` now.
 pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<Refusal> {
-    let membership = core.applier.membership();
+    let membership = core.apply_tracker.membership();
     // Each change builds on the one before it, and the first builds on the initial members.
-    if !core.applier.has_initial_members()
+    if !core.apply_tracker.has_initial_members()
         || membership.is_joint()
         || core.consensus.has_pending_change()
     {
@@ -42,7 +42,7 @@ pub(super) fn save_committed_change(core: &mut Core) -> Result<()> {
 /// saved once the removed voters are no longer needed, since they may be deleted from then on.
 pub(super) fn apply(core: &mut Core, result: &TaskResult) -> Result<()> {
     if !result.changes.is_empty() || result.has_retired_former {
-        save_committed(core, core.applier.applied())?;
+        save_committed(core, core.apply_tracker.applied())?;
     }
     for entry in &result.changes {
         match entry {

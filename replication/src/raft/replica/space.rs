@@ -112,7 +112,7 @@ impl FullDisks {
     }
 
     pub(super) fn receive(&mut self, core: &Core, from: ReplicaId, room: u64, spare: u64) {
-        if core.consensus.is_leader() && core.applier.membership().contains(from) {
+        if core.consensus.is_leader() && core.apply_tracker.membership().contains(from) {
             self.reports.insert(from, Report { room, spare, tick: self.ticks });
         }
     }
@@ -176,7 +176,7 @@ impl FullDisks {
 
         let stored = core.engine().stats().0.stored_bytes();
         let is_witness = |peer: &Progress| {
-            let member = core.applier.membership().get(peer.id);
+            let member = core.apply_tracker.membership().get(peer.id);
             member.is_some_and(|member| member.role == MemberRole::Witness)
         };
 
@@ -194,7 +194,7 @@ fn room(core: &Core, reserve: &Reserve) -> u64 {
     if is_stuck(core) {
         return 0;
     }
-    reserve.room().saturating_sub(core.log().bytes_after(core.applier.flushed().0))
+    reserve.room().saturating_sub(core.log().bytes_after(core.apply_tracker.flushed().0))
 }
 
 /// Whether a follower can make no use of more entries until it has more space: its log cannot grow,

@@ -282,7 +282,8 @@ impl Receiver {
 
         // A replica that already has the committed entries needs no snapshot, unless its state is
         // corrupt.
-        let repairs_state = core.applier.is_corrupt() && index >= core.applier.applied();
+        let repairs_state =
+            core.apply_tracker.is_corrupt() && index >= core.apply_tracker.applied();
         if index <= committed_in_log(core) && !repairs_state {
             core.send(from, SnapshotBody::Done { id, installed: true }, output);
             return Ok(());
@@ -505,8 +506,8 @@ impl Receiver {
     fn use_snapshot(&mut self, core: &mut Core, meta: &SnapshotMeta) -> Result<Option<Installed>> {
         // Raft adopts a snapshot's membership at once, so no apply task may report older changes
         // afterwards. An obsolete snapshot need not wait, because Raft ignores it.
-        let is_obsolete = meta.index < committed_in_log(core) && !core.applier.is_corrupt();
-        if !core.applier.is_idle() && !is_obsolete {
+        let is_obsolete = meta.index < committed_in_log(core) && !core.apply_tracker.is_corrupt();
+        if !core.apply_tracker.is_idle() && !is_obsolete {
             return Ok(None);
         }
 
@@ -520,7 +521,10 @@ impl Receiver {
                 return Ok(None);
             }
             let (installed, install) = self.take_verified(meta.index)?;
-            assert!(core.applier.is_idle(), "no task applies entries while the state is replaced");
+            assert!(
+                core.apply_tracker.is_idle(),
+                "no task applies entries while the state is replaced"
+            );
             core.engine().install_under_log(&install)?;
             return Ok(Some(installed));
         }
@@ -546,9 +550,12 @@ impl Receiver {
         let (installed, install) = self.take_verified(index)?;
 
         // The installation discards the whole log and the old state.
-        let committed = core.applier.committed();
+        let committed = core.apply_tracker.committed();
         assert!(index >= committed, "snapshot {index} lacks the committed entry {committed}");
-        assert!(core.applier.is_idle(), "no task applies entries while the state is replaced");
+        assert!(
+            core.apply_tracker.is_idle(),
+            "no task applies entries while the state is replaced"
+        );
 
         match core.engine().install(&install) {
             Err(error) if error.is_full() && core.engine().applied() < index => {
@@ -563,9 +570,9 @@ impl Receiver {
 
         // The applied index, the terms and the cached entries in memory still describe the old
         // state and the discarded log.
-        core.applier.reload();
-        core.applier.commit(index);
-        let terms = core.applier.terms();
+        core.apply_tracker.reload();
+        core.apply_tracker.commit(index);
+        let terms = core.apply_tracker.terms();
         core.consensus.log_mut().reset_after_snapshot(terms);
         core.pipeline.snapshot_installed(index);
         Ok(Some(installed))
@@ -621,7 +628,7 @@ impl Receiver {
     /// Discards a snapshot that is corrupt or has a newer format, and notifies its sender.
     fn reject(&mut self, core: &Core, reason: &dyn Display, output: &mut Output) -> Result<()> {
         let Some(&Incoming { from, id, .. }) = self.current.as_ref() else { return Ok(()) };
-        self.unusable = Some((reason.to_string(), core.applier.applied()));
+        self.unusable = Some((reason.to_string(), core.apply_tracker.applied()));
         self.clear()?;
         core.send(from, SnapshotBody::Done { id, installed: false }, output);
         Ok(())

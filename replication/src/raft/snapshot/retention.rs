@@ -89,10 +89,11 @@ impl Retention {
     /// Trims the entries that are no longer needed, and updates the writers' budget.
     pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender) {
         if core.options.is_witness
-            && !core.applier.is_corrupt()
-            && core.applier.applied().0 - core.applier.flushed().0 >= WITNESS_FLUSH_ENTRIES
+            && !core.apply_tracker.is_corrupt()
+            && core.apply_tracker.applied().0 - core.apply_tracker.flushed().0
+                >= WITNESS_FLUSH_ENTRIES
         {
-            core.applier.request_flush();
+            core.apply_tracker.request_flush();
         }
         let log = core.engine().log().stats();
         self.check_idleness(core, &log);
@@ -132,23 +133,24 @@ impl Retention {
 
         self.is_idle = growth < IDLE_GROWTH_MAX;
         self.written_at_check = log.device_bytes;
-        let unflushed = core.log().bytes_after(core.applier.flushed().0);
+        let unflushed = core.log().bytes_after(core.apply_tracker.flushed().0);
         if self.is_idle
             && log.live_bytes > IDLE_LEN_MAX
             && unflushed > IDLE_GROWTH_MAX
-            && !core.applier.is_corrupt()
+            && !core.apply_tracker.is_corrupt()
         {
-            core.applier.request_flush();
+            core.apply_tracker.request_flush();
         }
     }
 
     /// Trims a log that has `len` bytes and should have at most `len_max`.
     fn trim(&self, core: &Core, sender: &Sender, len: u64, len_max: u64) {
         if canary!("raft/log-trimmed-too-far") {
-            return core.engine().log().trim(Lsn(core.applier.applied().0));
+            return core.engine().log().trim(Lsn(core.apply_tracker.applied().0));
         }
 
-        let old = Index(core.applier.applied().0.saturating_sub(core.options.db.retained_entries));
+        let old =
+            Index(core.apply_tracker.applied().0.saturating_sub(core.options.db.retained_entries));
         // If an idle follower is elected later, it can send a snapshot in place of trimmed entries.
         // A witness has no state and can send only entries, so it keeps them.
         let is_idle_follower =
@@ -167,7 +169,7 @@ impl Retention {
         };
 
         // Unflushed entries are needed to rebuild the memtables after a crash.
-        let unneeded = unneeded.min(core.applier.flushed());
+        let unneeded = unneeded.min(core.apply_tracker.flushed());
         assert!(unneeded <= core.consensus.committed(), "only committed entries are trimmed");
         core.engine().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
         core.log().close_trimmed_readers();
@@ -232,6 +234,6 @@ fn needs_room_for_snapshot(core: &Core) -> bool {
 fn is_mostly_pinned(core: &Core, pin: &Pin) -> bool {
     let log = core.log();
     let pinned = log.bytes_after(pin.index.0);
-    let pinned = pinned.saturating_sub(log.bytes_after(core.applier.flushed().0));
+    let pinned = pinned.saturating_sub(log.bytes_after(core.apply_tracker.flushed().0));
     pinned.saturating_mul(2) > log.bytes_after(log.first())
 }

@@ -187,7 +187,7 @@ fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
         }
     }
     // The change that added the peer is applied but not yet flushed.
-    core.applier.request_flush();
+    core.apply_tracker.request_flush();
     Ok(())
 }
 
@@ -285,7 +285,7 @@ impl Sender {
         index: Index,
         output: &mut Output,
     ) {
-        if !core.consensus.is_leader() || !core.applier.membership().contains(from) {
+        if !core.consensus.is_leader() || !core.apply_tracker.membership().contains(from) {
             return;
         }
         self.corrupt.insert(from);
@@ -297,7 +297,7 @@ impl Sender {
         }
         if !self.transfers.contains_key(&from) {
             // The peer will ask again, and the checkpoint should be new enough by then.
-            core.applier.request_flush();
+            core.apply_tracker.request_flush();
         }
     }
 
@@ -388,7 +388,7 @@ impl Sender {
             pin.idle_ticks = if peer.matched > pin.index.0 { 0 } else { pin.idle_ticks + 1 };
             pin.index = pin.index.max(Index(peer.matched));
 
-            let is_far = pin.index < core.applier.flushed()
+            let is_far = pin.index < core.apply_tracker.flushed()
                 || core.log().bytes_after(pin.index.0) > core.options.retention_bytes_max / 2;
             is_far && pin.idle_ticks <= idle_ticks_max
         });

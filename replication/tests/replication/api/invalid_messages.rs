@@ -72,7 +72,7 @@ fn body(random: &mut Random, last: u64, term: u64) -> Body {
             committed: index(random),
             committed_term: of_term(random),
             is_transfer: random.chance(500),
-            run_id: random.below(3),
+            incarnation: random.below(3),
         },
         7 => Body::VoteAnswer {
             kind,
@@ -80,7 +80,7 @@ fn body(random: &mut Random, last: u64, term: u64) -> Body {
             committed: index(random),
             committed_term: of_term(random),
             lost_in: of_term(random),
-            run_id: random.below(3),
+            incarnation: random.below(3),
         },
         8 => Body::TimeoutNow,
         9 => Body::ReadRequest { context },

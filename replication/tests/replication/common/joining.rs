@@ -15,7 +15,7 @@ use strandline_replication::group::{ClusterId, NodeId};
 fn node(host: char, join: &str, standing: Standing) -> Introduction {
     let address = |host| format!("{host}:1");
     let entry = NodeEntry { peer_address: address(host), ..NodeEntry::default() };
-    Introduction { run: host.into(), entry, join: join.chars().map(address).collect(), standing }
+    Introduction { run_id: host.into(), entry, join: join.chars().map(address).collect(), standing }
 }
 
 fn waiting(has_data: bool) -> Standing {

@@ -315,28 +315,28 @@ impl Cluster {
         if let Some(task) = output.apply {
             assert!(self.node(id).task.replace(task).is_none(), "one task at a time");
             if self.apply_speed == 1000 {
-                self.turn_applier(id);
+                self.turn_apply_thread(id);
             }
         }
     }
 
     /// Runs a node's apply task and reports the result. Each happens with chance `apply_speed`, so
     /// the replica is also stepped while its store is ahead of what it knows.
-    pub fn turn_applier(&mut self, id: u64) {
+    pub fn turn_apply_thread(&mut self, id: u64) {
         if id == self.apply_hangs {
             return;
         }
-        if self.nodes[&id].task.is_some() && self.applier_is_ready() {
+        if self.nodes[&id].task.is_some() && self.apply_thread_is_ready() {
             let node = self.node(id);
             node.result = node.task.take().map(ApplyTask::run);
         }
-        if self.nodes[&id].result.is_some() && self.applier_is_ready() {
+        if self.nodes[&id].result.is_some() && self.apply_thread_is_ready() {
             let result = self.node(id).result.take().unwrap();
             self.step(id, Event::Applied(result));
         }
     }
 
-    fn applier_is_ready(&mut self) -> bool {
+    fn apply_thread_is_ready(&mut self) -> bool {
         self.apply_speed == 1000 || self.random.chance(self.apply_speed)
     }
 
@@ -507,7 +507,7 @@ impl Cluster {
         for _ in 0..3 {
             self.exchange();
             for id in self.ids() {
-                self.turn_applier(id);
+                self.turn_apply_thread(id);
             }
         }
     }

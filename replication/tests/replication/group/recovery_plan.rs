@@ -87,17 +87,17 @@ fn a_replica_that_has_received_nothing_is_not_a_copy() {
     assert!(plan.groups.is_empty() && plan.without_copy == [GROUP], "{plan:?}");
 }
 
-/// A replica id is *unclaimed* until the map binds it to a directory. A map version that no
+/// A replica id is *unbound* until the map binds it to a directory. A map version that no
 /// survivor has seen may have done so, and that directory may have voted. A forced map must
 /// therefore replace the id with one of a much later generation.
 #[test]
-fn a_forced_map_gives_no_unclaimed_id_to_a_directory() {
+fn a_forced_map_gives_no_unbound_id_to_a_directory() {
     let mut groups = Groups::start(3, &[]);
     groups.add(4);
     groups.stop(4);
-    let unclaimed = groups.plan().placement_on(NodeId(4)).unwrap().replica;
+    let unbound = groups.plan().placement_on(NodeId(4)).unwrap().replica;
     let (map, plan) = plan(&mut groups, &[4]);
     let forced = plan.forced_map(&map, 1).unwrap();
     let id = forced.groups[&GROUP].placement_on(NodeId(4)).unwrap().replica;
-    assert!(id.generation() > unclaimed.generation() + 1000);
+    assert!(id.generation() > unbound.generation() + 1000);
 }

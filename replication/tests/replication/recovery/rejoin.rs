@@ -2,7 +2,7 @@
 //!
 //! Such a replica is *recovering*. It may have forgotten entries that it has acknowledged, so its
 //! vote normally counts only if all voters agree. The rules are in the replication crate's `rejoin`
-//! module. A *run* lasts from one start of a replica to the next.
+//! module. An *incarnation* lasts from one start of a replica to the next.
 //!
 //! A *round* ticks every node once and advances the network and the disks. In `crash` and `reopen`,
 //! `true` cuts the power and `false` kills only the process.
@@ -200,7 +200,7 @@ fn no_replica_leads_a_term_twice() {
 
 /// Votes requested before the log was lost were granted for a log that no longer exists.
 #[test]
-fn votes_for_an_earlier_run_do_not_count() {
+fn votes_for_an_earlier_incarnation_do_not_count() {
     let mut cluster = Cluster::new(3, 46);
     let leader = cluster.elect();
     for _ in 0..5 {

@@ -152,7 +152,7 @@ fn a_slow_flush_for_a_new_member_does_not_stall_writes() {
         }
         cluster.exchange();
         for id in 1..=4 {
-            cluster.turn_applier(id);
+            cluster.turn_apply_thread(id);
         }
         assert!(!cluster.replica(leader).engine().stalled());
     }

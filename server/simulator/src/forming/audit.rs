@@ -156,8 +156,8 @@ pub(super) impl World {
         let found = member.at_start;
         let report = self.state.machines[&to].directory.reports.get(&member.controller.own());
 
-        let is_behind = report.is_some_and(|(run, told)| {
-            !self.is_running(from, *run)
+        let is_behind = report.is_some_and(|(run_id, told)| {
+            !self.is_running(from, *run_id)
                 && told.directory == found.directory
                 && told.index > found.index
         });

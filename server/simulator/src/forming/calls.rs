@@ -27,7 +27,7 @@ use super::{Event, FormingRun, HOSTS, Host, LISTED, ProcessEvent, World, address
 #[derive(Clone, Debug)]
 pub(crate) struct Sent {
     host: Host,
-    run: u64,
+    run_id: u64,
     time: Time,
     purpose: Purpose,
 }
@@ -133,7 +133,8 @@ pub(super) impl World {
         }
 
         let from = self.introduce(host);
-        let call = Sent { host, run: from.run, time: self.queue.now(), purpose: purpose.clone() };
+        let call =
+            Sent { host, run_id: from.run_id, time: self.queue.now(), purpose: purpose.clone() };
         let bytes = Call { from, purpose, proof: Vec::new(), dialled: address(to) }.encode();
         self.transmit(host, to, Event::Call { call, to, bytes });
     }
@@ -158,9 +159,9 @@ pub(super) impl World {
         });
 
         let bytes = Answer { from: self.introduce(host), verdict }.encode();
-        let Sent { host: caller, run, .. } = call;
+        let Sent { host: caller, run_id, .. } = call;
         let event = ProcessEvent::Answer { call, from: host, bytes };
-        self.transmit(host, caller, Event::Process { host: caller, run, event });
+        self.transmit(host, caller, Event::Process { host: caller, run_id, event });
         Ok(())
     }
 
@@ -221,7 +222,7 @@ pub(super) impl World {
                 let own = member.controller.own();
                 match admit(&map, &from.entry, applicant, purpose, &BTreeSet::new()) {
                     Ok(Admission::Replace(node))
-                        if node != own && !member.processes.has_other(node, from.run, now.0) =>
+                        if node != own && !member.processes.has_other(node, from.run_id, now.0) =>
                     {
                         Ok(Verdict::Admitted { node, map: Box::new(ClusterMap::clone(&map)) })
                     }
@@ -251,7 +252,7 @@ pub(super) impl World {
 
         let known = member.controller.map().nodes.get(&place.node);
         let has_moved = known.is_some_and(|known| known.peer_address != from.entry.peer_address);
-        let objection = member.processes.check_link(place.node, from.run, has_moved, now.0);
+        let objection = member.processes.check_link(place.node, from.run_id, has_moved, now.0);
         if let Some(objection) = objection {
             return Ok(objection);
         }
@@ -260,7 +261,7 @@ pub(super) impl World {
 
         self.displace_twin(caller, place.node, host, has_moved)?;
         Ok(Verdict::Linked(
-            self.state.machines[&host].directory.positions.before_run(place.node, from.run),
+            self.state.machines[&host].directory.positions.before_run(place.node, from.run_id),
         ))
     }
 
@@ -332,7 +333,7 @@ pub(super) impl World {
             Verdict::Linked(seen) if starts.find_rollback(&seen).is_some() => {
                 self.fence(call.host, Cause::Rollback)
             }
-            Verdict::Linked(_) if place.node == id => self.open_link(call.host, peer, from.run),
+            Verdict::Linked(_) if place.node == id => self.open_link(call.host, peer, from.run_id),
             Verdict::Duplicate if is_clone => self.fence(call.host, Cause::Clone),
             Verdict::Replaced => self.fence(call.host, Cause::Replaced),
             _ => Ok(()),

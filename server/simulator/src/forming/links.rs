@@ -32,9 +32,9 @@ pub(crate) enum Payload {
 
 #[ext(NodeLinks)]
 pub(super) impl World {
-    /// Opens a link that the process `run` on `to` has approved.
-    fn open_link(&mut self, from: Host, to: Host, run: u64) -> CheckResult {
-        let is_new = self.is_running(to, run) && !self.state.links.contains_key(&(from, to));
+    /// Opens a link that the process `run_id` on `to` has approved.
+    fn open_link(&mut self, from: Host, to: Host, run_id: u64) -> CheckResult {
+        let is_new = self.is_running(to, run_id) && !self.state.links.contains_key(&(from, to));
         let places = self.place(from).zip(self.place(to)).filter(|_| is_new);
         let Some((sender, receiver)) = places else { return Ok(()) };
 
@@ -147,19 +147,19 @@ pub(super) impl World {
         let found = self.state.links.iter().find(|(ends, link)| ends.0 == from && link.to == node);
         let Some((&(_, to), _)) = found else { return };
 
-        let event = ProcessEvent::Message { from, run: self.process_on(from).run, payload };
-        let run = self.process_on(to).run;
-        self.transmit(from, to, Event::Process { host: to, run, event });
+        let event = ProcessEvent::Message { from, run_id: self.process_on(from).run_id, payload };
+        let run_id = self.process_on(to).run_id;
+        self.transmit(from, to, Event::Process { host: to, run_id, event });
     }
 
     fn on_message(
         &mut self,
-        (from, run): (Host, u64),
+        (from, run_id): (Host, u64),
         host: Host,
         payload: Payload,
     ) -> CheckResult {
         let now = self.queue.now();
-        let is_sender_running = self.is_running(from, run);
+        let is_sender_running = self.is_running(from, run_id);
         let link = self.state.links.get_mut(&(from, host)).filter(|_| is_sender_running);
         let Some(link) = link else { return Ok(()) };
         link.heard = Some(now);
@@ -171,8 +171,8 @@ pub(super) impl World {
             Payload::Datagram(bytes) => self.control(host, ControlInput::Datagram(peer, bytes)),
             Payload::Report(position) => {
                 let directory = &mut self.machine(host).directory;
-                directory.positions.record(peer, run, &[position]);
-                directory.reports.insert(peer, (run, position));
+                directory.positions.record(peer, run_id, &[position]);
+                directory.reports.insert(peer, (run_id, position));
                 Ok(())
             }
         }

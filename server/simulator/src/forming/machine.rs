@@ -1,8 +1,8 @@
 //! The simulated machines: the data directory of each, and the process that runs on it.
 //!
 //! A machine keeps its address, while the operator may wipe its directory or replace it with a
-//! copy. A process is waiting for a cluster, a member of one, or fenced. Its `run` number tells it
-//! apart from earlier processes on the same machine.
+//! copy. A process is waiting for a cluster, a member of one, or fenced. Its `run_id` number tells
+//! it apart from earlier processes on the same machine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -81,7 +81,7 @@ pub(super) struct Machine {
 }
 
 pub(super) struct Process {
-    pub(super) run: u64,
+    pub(super) run_id: u64,
     pub(super) started: Time,
     pub(super) stage: Stage,
 }
@@ -184,13 +184,13 @@ pub(super) impl World {
             return Ok(());
         }
 
-        let run = self.next_serial();
+        let run_id = self.next_serial();
         let started = self.queue.now();
         let stage = Stage::Waiting(Waiting::default());
-        self.machine(host).process = Some(Process { run, started, stage });
+        self.machine(host).process = Some(Process { run_id, started, stage });
         self.schedule(host, TICK, ProcessEvent::Tick);
         self.schedule(host, 0, ProcessEvent::Round);
-        self.trace(|| format!("{host} starts run {run}"));
+        self.trace(|| format!("{host} starts run {run_id}"));
 
         let config = self.control_config();
         let directory = &self.state.machines[&host].directory;
@@ -239,8 +239,8 @@ pub(super) impl World {
                 member.has_twin = true;
             }
         }
-        let run = self.process_on(host).run;
-        self.machine(host).directory.starts.begin(run, member.at_start);
+        let run_id = self.process_on(host).run_id;
+        self.machine(host).directory.starts.begin(run_id, member.at_start);
         self.process_on(host).stage = Stage::Member(Box::new(member));
         Ok(())
     }
@@ -293,7 +293,7 @@ pub(super) impl World {
         let join = directory.join.iter().copied().map(address).collect();
         let directory = Some(directory.id);
         let entry = NodeEntry { peer_address: address(host), directory, ..NodeEntry::default() };
-        Introduction { run: process.run, entry, join, standing }
+        Introduction { run_id: process.run_id, entry, join, standing }
     }
 
     fn control_config(&mut self) -> ControlConfig {

@@ -63,10 +63,10 @@ type World = strandline_simulation::driver::World<Forming>;
 
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// An event of the process with this `run`. It is dropped if that has ended.
+    /// An event of the process with this `run_id`. It is dropped if that has ended.
     Process {
         host: Host,
-        run: u64,
+        run_id: u64,
         event: ProcessEvent,
     },
     /// A call reaches whichever process runs on `to`.
@@ -91,7 +91,7 @@ pub(crate) enum ProcessEvent {
     },
     Message {
         from: Host,
-        run: u64,
+        run_id: u64,
         payload: Payload,
     },
 }
@@ -147,12 +147,13 @@ impl Scenario for Forming {
 
     fn handle(world: &mut World, event: Event) -> CheckResult {
         match event {
-            Event::Process { host, run, event } if world.is_running(host, run) => match event {
+            Event::Process { host, run_id, event } if world.is_running(host, run_id) => match event
+            {
                 ProcessEvent::Tick => world.tick(host),
                 ProcessEvent::Round => world.round(host),
                 ProcessEvent::Answer { call, from, bytes } => world.on_answer(call, from, &bytes),
-                ProcessEvent::Message { from, run, payload } => {
-                    world.on_message((from, run), host, payload)
+                ProcessEvent::Message { from, run_id, payload } => {
+                    world.on_message((from, run_id), host, payload)
                 }
             },
             Event::Process { .. } => Ok(()),
@@ -176,8 +177,8 @@ impl World {
         places.len() == HOSTS.len() && places.iter().all(|one| one.cluster == places[0].cluster)
     }
 
-    fn is_running(&self, host: Host, run: u64) -> bool {
-        self.state.machines[&host].process.as_ref().is_some_and(|process| process.run == run)
+    fn is_running(&self, host: Host, run_id: u64) -> bool {
+        self.state.machines[&host].process.as_ref().is_some_and(|process| process.run_id == run_id)
     }
 
     fn machine(&mut self, host: Host) -> &mut Machine {
@@ -190,8 +191,8 @@ impl World {
 
     /// Schedules an event for the current process of `host`.
     fn schedule(&mut self, host: Host, delay: u64, event: ProcessEvent) {
-        let run = self.process_on(host).run;
-        self.queue.after(delay, Event::Process { host, run, event });
+        let run_id = self.process_on(host).run_id;
+        self.queue.after(delay, Event::Process { host, run_id, event });
     }
 }
 

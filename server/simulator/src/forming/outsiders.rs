@@ -80,5 +80,5 @@ fn outsider(peer_address: &str, join: Vec<String>) -> Introduction {
     };
 
     let entry = NodeEntry { peer_address: peer_address.to_owned(), ..NodeEntry::default() };
-    Introduction { run: u64::MAX, entry, join, standing: Standing::Member(place) }
+    Introduction { run_id: u64::MAX, entry, join, standing: Standing::Member(place) }
 }

@@ -1,8 +1,8 @@
 //! Makes and answers the calls of a node that is a cluster member.
 //!
 //! A *call* is one request and one answer on a connection of its own. Each side introduces itself
-//! with its cluster, node id and addresses, and with its *run*, a random number that identifies the
-//! process. A *link* is the lasting connection that carries Raft's messages.
+//! with its cluster, node id and addresses, and with its *run id*, a random number that identifies
+//! the process. A *link* is the lasting connection that carries Raft's messages.
 //!
 //! | purpose of the call | what the member that is called does |
 //! |---|---|
@@ -140,7 +140,7 @@ impl Calls {
 
             let is_same =
                 |other: &Affiliation| (other.cluster, other.node) == (own.cluster, own.node);
-            if from.run != self.caller.run() && from.affiliation().is_some_and(is_same) {
+            if from.run_id != self.caller.run_id() && from.affiliation().is_some_and(is_same) {
                 self.control.fence(format!(
                     "it is a clone: another process runs as node {} at {}; to add a node, start it \
                      with an empty directory",
@@ -195,7 +195,7 @@ impl Calls {
         // that, because it reports every node as up just after a start.
         let is_heard = |node: &&NodeId| {
             **node == self.own
-                || lock(&self.processes).has_other(**node, self.caller.run(), steady_us())
+                || lock(&self.processes).has_other(**node, self.caller.run_id(), steady_us())
         };
         let has_majority = 2 * map.acceptors.keys().filter(is_heard).count() > map.acceptors.len();
 
@@ -320,7 +320,7 @@ impl Calls {
             return Verdict::Refused(reason);
         }
 
-        let objection = lock(&self.processes).check_link(peer, from.run, has_moved, steady_us());
+        let objection = lock(&self.processes).check_link(peer, from.run_id, has_moved, steady_us());
         if let Some(objection) = objection {
             if objection == Verdict::Duplicate {
                 tracing::warn!(%peer, address = from.label(), "refused a second process of a running node");
@@ -331,7 +331,7 @@ impl Calls {
         // Dial the peer at its announced address from now on. Waiting for the map would not work:
         // to change its address in the map, the peer must receive the acceptors' answers.
         self.control.locate(Sighting::Linked(from.entry.info(peer)));
-        Verdict::Linked(self.positions.of_earlier_runs(peer, from.run))
+        Verdict::Linked(self.positions.of_earlier_runs(peer, from.run_id))
     }
 
     /// Admits a node that has no cluster map. If a member has the same address, the new node
@@ -366,7 +366,7 @@ impl Calls {
         };
 
         // Two processes with one id could vote twice in a Paxos round for the cluster map.
-        if node == self.own || lock(&self.processes).has_other(node, from.run, steady_us()) {
+        if node == self.own || lock(&self.processes).has_other(node, from.run_id, steady_us()) {
             return Err(Verdict::Busy(format!("node {node} is running, so it cannot be replaced")));
         }
         tracing::info!(%node, address = from.label(), "admitted a node with an empty directory");
@@ -529,7 +529,7 @@ mod tests {
         let mut options = NodeOptions::new(address, address).unwrap();
         options.join = join.split_terminator(',').map(str::to_owned).collect();
         let caller = Caller::new(&options, Security::default());
-        let positions = Positions::open(dir, caller.run(), position);
+        let positions = Positions::open(dir, caller.run_id(), position);
         Calls::new(OWN, Arc::new(caller), control, positions)
     }
 
@@ -540,7 +540,8 @@ mod tests {
         let has_leader = || matches!(calls.standing(), Standing::Member(own) if own.has_leader);
         assert!(!has_leader());
 
-        // Node 2 is heard, with the run 0. The time `u64::MAX` cannot expire while the test runs.
+        // Node 2 is heard, with the run id 0. The time `u64::MAX` cannot expire while the test
+        // runs.
         assert!(lock(&calls.processes).accept(NodeId(2), 0, u64::MAX));
         assert!(has_leader());
     }

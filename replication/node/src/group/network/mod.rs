@@ -89,7 +89,7 @@ impl Network {
         let (control, queued) = Control::new(&controller, security.is_authenticated());
         // Record what this start has found before any link exists. A newer map from a peer would
         // hide that the directory was rolled back.
-        let positions = Positions::open(dir, caller.run(), map);
+        let positions = Positions::open(dir, caller.run_id(), map);
         let calls = Arc::new(Calls::new(own, caller, control.clone(), positions));
 
         let mailboxes = Arc::new(Mailboxes::default());

@@ -1,11 +1,11 @@
 //! Detects that a node's directory has been rolled back, for example to a snapshot of its machine.
 //! Such a node has forgotten votes and acknowledged entries, so it must not take part in Raft.
 //!
-//! A *position* is the version of a node's cluster map, or an index in one of its logs. A *run* is
-//! the random id of one process of a node.
+//! A *position* is the version of a node's cluster map, or an index in one of its logs. A *run id*
+//! is the random id of one process of a node.
 //!
-//! 1. At each start, a node records its run and the positions that it finds on its disk in the file
-//!    `starts`.
+//! 1. At each start, a node records its run id and the positions that it finds on its disk in the
+//!    file `starts`.
 //! 2. While it runs, it reports the positions that it has durably reached to its peers. They keep
 //!    the reports in their file `peer-positions`.
 //! 3. When the node asks a peer for a link, the peer answers with the reports of the node's earlier
@@ -57,9 +57,9 @@ pub(crate) struct Positions {
 }
 
 impl Positions {
-    /// Reads the files in `dir`, and records the start of `run`. `map` is the position of the
+    /// Reads the files in `dir`, and records the start of `run_id`. `map` is the position of the
     /// cluster map that this run has found.
-    pub(crate) fn open(dir: &Path, run: u64, map: Position) -> Positions {
+    pub(crate) fn open(dir: &Path, run_id: u64, map: Position) -> Positions {
         let open = |name, mode| disk::open_plain(dir)?.open(&dir.join(name), mode);
         let file = open(POSITIONS_FILE, OpenMode::Write)
             .or_else(|_| open(POSITIONS_FILE, OpenMode::Create));
@@ -79,7 +79,7 @@ impl Positions {
             may_report: AtomicBool::new(false),
             seen: Mutex::default(),
         };
-        positions.update_starts(|starts| starts.begin(run, map));
+        positions.update_starts(|starts| starts.begin(run_id, map));
         positions
     }
 
@@ -118,8 +118,8 @@ impl Positions {
     /// Records what a peer has seen of this node's earlier runs.
     pub(super) fn note_seen(&self, positions: &[(u64, Position)]) {
         let mut seen = lock(&self.seen);
-        for (run, position) in positions {
-            let index = seen.entry((*run, position.group, position.directory)).or_default();
+        for (run_id, position) in positions {
+            let index = seen.entry((*run_id, position.group, position.directory)).or_default();
             *index = position.index.max(*index);
         }
     }
@@ -127,20 +127,27 @@ impl Positions {
     /// Describes the evidence that this node's directory was rolled back, if there is any.
     pub(super) fn find_rollback(&self) -> Option<String> {
         let seen = lock(&self.seen).clone().into_iter();
-        let seen = seen
-            .map(|((run, group, directory), index)| (run, Position { group, directory, index }));
+        let seen = seen.map(|((run_id, group, directory), index)| {
+            (run_id, Position { group, directory, index })
+        });
         lock(&self.starts).find_rollback(&seen.collect::<Vec<_>>())
     }
 
-    /// Returns what `peer` has reported in runs other than `run`, each position with its run.
-    pub(super) fn of_earlier_runs(&self, peer: NodeId, run: u64) -> Vec<(u64, Position)> {
-        lock(&self.peers).before_run(peer, run)
+    /// Returns what `peer` has reported in runs other than `run_id`, each position with its run id.
+    pub(super) fn of_earlier_runs(&self, peer: NodeId, run_id: u64) -> Vec<(u64, Position)> {
+        lock(&self.peers).before_run(peer, run_id)
     }
 
     /// Records a peer's report.
-    pub(crate) fn record(&self, peer: NodeId, run: u64, positions: &[Position], map: &ClusterMap) {
+    pub(crate) fn record(
+        &self,
+        peer: NodeId,
+        run_id: u64,
+        positions: &[Position],
+        map: &ClusterMap,
+    ) {
         let mut peers = lock(&self.peers);
-        peers.record(peer, run, positions);
+        peers.record(peer, run_id, positions);
         peers.retain(map);
         self.is_unsaved.store(true, Ordering::Relaxed);
     }

@@ -28,7 +28,7 @@ fn bodies() -> Vec<Body> {
             committed,
             committed_term,
             is_transfer: true,
-            run_id: 7,
+            incarnation: 7,
         },
         Body::VoteAnswer {
             kind: VoteKind::Real,
@@ -36,7 +36,7 @@ fn bodies() -> Vec<Body> {
             committed,
             committed_term,
             lost_in: Term(8),
-            run_id: 8,
+            incarnation: 8,
         },
         Body::DiskFull { room: 1 << 20, spare: 1 << 33 },
         Body::Probe { nonce: u64::MAX, last: Index(3) },

@@ -138,7 +138,7 @@ impl Fetch {
 /// flushed one. The term of the last flushed entry shows whether the log belongs to the tables, or
 /// is left over from before a snapshot.
 fn is_needed(core: &Core, corruption: &Corruption) -> bool {
-    corruption.first < corruption.end && corruption.end.0 > core.applier.flushed().0
+    corruption.first < corruption.end && corruption.end.0 > core.apply_tracker.flushed().0
 }
 
 /// The half-open range to fetch for `corruption`.
@@ -171,7 +171,7 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
     let before = first.0.saturating_sub(1);
     // In a log that was opened with unreadable ranges (*holes*), the in-memory term of an
     // unreadable entry is only a guess.
-    let own_before_term = if log.has_holes() && before > core.applier.flushed().0 {
+    let own_before_term = if log.has_holes() && before > core.apply_tracker.flushed().0 {
         log.read_term(before)
     } else {
         log.term(before)
@@ -184,7 +184,7 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
         // The requester has no entry after the range. A missing tail may be uncommitted.
         Term(0) if matches_start && is_tail => end,
         // Without a later entry to compare, only committed entries may replace corrupt ones.
-        Term(0) if matches_start => end.min(Index(core.applier.applied().0 + 1)),
+        Term(0) if matches_start => end.min(Index(core.apply_tracker.applied().0 + 1)),
         // The logs may differ, so the answer is empty.
         _ => first,
     };
@@ -299,7 +299,7 @@ impl LogRepair {
             fetch.failed.insert(*peer);
             fetch.asked = None;
         }
-        let members = core.applier.membership().members.iter().map(|member| member.id);
+        let members = core.apply_tracker.membership().members.iter().map(|member| member.id);
         let is_untried = |id: &ReplicaId| *id != core.id() && !fetch.failed.contains(id);
         let Some(peer) = members.chain(self.last_leader).find(is_untried) else {
             return self.end_failed_round(core);
@@ -322,7 +322,7 @@ impl LogRepair {
         }
 
         let is_blocked_leader = is_blocked_leader(core, first, end);
-        if is_blocked_leader && !(core.log().is_idle() && core.applier.is_idle()) {
+        if is_blocked_leader && !(core.log().is_idle() && core.apply_tracker.is_idle()) {
             return Ok(Next::Continue);
         }
 
@@ -331,8 +331,8 @@ impl LogRepair {
         let wal = core.engine().log();
         let segment_end = wal.segment_end(Lsn(first)).filter(|_| wal.first() <= Lsn(first));
         let trim_end = segment_end.map_or(end, |segment_end| segment_end.0.max(end));
-        let flushed = core.applier.flushed().0;
-        let applied = core.applier.applied().0;
+        let flushed = core.apply_tracker.flushed().0;
+        let applied = core.apply_tracker.applied().0;
 
         // There are three ways to do without the entries:
         //
@@ -353,7 +353,7 @@ impl LogRepair {
             }
             self.postponed.insert(first);
         } else if (flushed + 2..=applied + 1).contains(&corrupt_end) {
-            core.applier.request_flush();
+            core.apply_tracker.request_flush();
         } else if is_blocked_leader {
             return Ok(Next::RestartRaft);
         }
@@ -470,7 +470,7 @@ impl LogRepair {
 
         // If the corruption was found by a restart of Raft, the memtable may hold applied entries.
         // They must be in durable tables before the log, which is their only other copy, is gone.
-        assert!(core.applier.is_idle(), "a log-corrupt replica issues no apply tasks");
+        assert!(core.apply_tracker.is_idle(), "a log-corrupt replica issues no apply tasks");
         match core.engine().flush().and_then(|()| core.engine().confirm()) {
             Err(error) if error.is_full() => return Ok(Next::Continue),
             flushed => flushed?,
@@ -481,7 +481,7 @@ impl LogRepair {
         core.hard_state.save(core.hard_state.get().without_log())?;
         self.current = None;
 
-        let flushed = core.applier.flushed();
+        let flushed = core.apply_tracker.flushed();
         let all = core.engine().log().corruptions();
         let needed = all.iter().filter(|corruption| is_needed(core, corruption));
         let first_corrupt = needed.map(|corruption| corruption.first.0).min().unwrap_or(0);

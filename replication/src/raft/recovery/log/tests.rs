@@ -40,7 +40,7 @@ fn an_answer_to_a_tail_request_does_not_repair_corruption() {
 fn discarding_the_log_keeps_applied_entries() {
     let mut replica = sole_leader();
     let (core, repair, _) = parts(&mut replica);
-    let applied = core.applier.applied();
+    let applied = core.apply_tracker.applied();
     let term = core.consensus.term();
     repair.is_log_corrupt = true;
     let asked = Some((ReplicaId(2), 0));
@@ -58,7 +58,7 @@ fn discarding_the_log_keeps_applied_entries() {
 fn a_leader_that_times_out_does_not_cause_the_log_to_be_discarded() {
     let mut replica = sole_leader();
     let (core, repair, tail) = parts(&mut replica);
-    let applied = core.applier.applied();
+    let applied = core.apply_tracker.applied();
     let term = core.consensus.term();
     repair.is_log_corrupt = true;
     repair.last_leader = Some(ReplicaId(2));

@@ -299,7 +299,7 @@ impl Log {
         self.last() + 1 - u64::try_from(self.cache.len()).expect("a length fits 64 bits")
     }
 
-    /// Removes the entries after `last`. The log and the applier must be idle.
+    /// Removes the entries after `last`. The log and the apply tracker must be idle.
     pub(crate) fn truncate(&mut self, last: u64) -> Result<()> {
         assert!(self.is_idle(), "a truncation would wait for the disk");
         let kept = (last + 1).saturating_sub(self.first_in_memory());
