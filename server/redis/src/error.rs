@@ -81,8 +81,8 @@ pub enum CommandError {
         /// The unit of the limit, such as "bytes read".
         unit: &'static str,
     },
-    /// The request needs more steps than a connection's thread may take. This error rolls back the
-    /// whole request, which is usually executed again on another thread.
+    /// The request needs more work units than a connection's thread may take. This error rolls back
+    /// the whole request, which is usually executed again on another thread.
     #[error("ERR the command needs too much work; split it into smaller commands")]
     NotBrief,
     /// Too many earlier messages are still on their way to other nodes. This error rolls back the

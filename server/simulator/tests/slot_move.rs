@@ -1,16 +1,16 @@
 //! The move of one slot between two groups, and back.
 //!
-//! Each group is one copy of the real [`Ledger`], because its log orders its steps. The slot holds
-//! one number, which clients increment. A mover follows the same phases as the real one, and can be
-//! cancelled or replaced at any time. A proposal stays in the network for ever: it can be applied at
-//! any later time and any number of times, and its reply can be lost.
+//! Each group is one copy of the real [`Ledger`], because its log orders its slot changes. The slot
+//! holds one number, which clients increment. A mover follows the same phases as the real one, and
+//! can be cancelled or replaced at any time. A proposal stays in the network for ever: it can be
+//! applied at any later time and any number of times, and its reply can be lost.
 #![cfg(test)]
 
 use std::collections::BTreeSet;
 
 use stateright::{Model, Property};
 use strandline_models::{check, check_violates};
-use strandline_redis::slots::{Answer, Ledger, PieceId, Step};
+use strandline_redis::slots::{Answer, Ledger, PieceId, SlotChange};
 use strandline_replication::cluster::SlotSet;
 
 const ONE_OWNER: &str = "the slot is open in at most one group";
@@ -110,26 +110,28 @@ impl State {
 
     fn apply(&mut self, Proposal { id, source, kind }: Proposal) -> Answer {
         let (target, piece) = (1 - source, |number| PieceId { source: source as u64, id, number });
-        let (group, step, rows) = match kind {
+        let (group, change, rows) = match kind {
             Kind::Begin { mover } => {
-                (source, Step::Begin { id, slots: slot(), mover: mover.into() }, None)
+                (source, SlotChange::Begin { id, slots: slot(), mover: mover.into() }, None)
             }
-            Kind::Seal => (source, Step::Seal { id }, None),
-            Kind::Abort => (source, Step::Abort { id }, None),
-            Kind::Finish { has_moved } => (source, Step::Finish { id, has_moved }, None),
-            Kind::Import(value) => {
-                (target, Step::Import { piece: piece(0), slots: slot() }, Some((piece(0), value)))
-            }
+            Kind::Seal => (source, SlotChange::Seal { id }, None),
+            Kind::Abort => (source, SlotChange::Abort { id }, None),
+            Kind::Finish { has_moved } => (source, SlotChange::Finish { id, has_moved }, None),
+            Kind::Import(value) => (
+                target,
+                SlotChange::Import { piece: piece(0), slots: slot() },
+                Some((piece(0), value)),
+            ),
             Kind::Open(value) => (
                 target,
-                Step::Open { piece: piece(1), next_id: 0, rules: Vec::new() },
+                SlotChange::Open { piece: piece(1), next_id: 0, rules: Vec::new() },
                 value.map(|it| (piece(1), it)),
             ),
-            Kind::Refuse => (target, Step::Refuse { source: source as u64, id }, None),
+            Kind::Refuse => (target, SlotChange::Refuse { source: source as u64, id }, None),
         };
         let group = &mut self.groups[group];
         let rows = rows.filter(|(piece, _)| !group.ledger.has_applied(*piece));
-        let answer = group.ledger.apply(&step, 0);
+        let answer = group.ledger.apply(&change, 0);
         if let Some((_, value)) = rows.filter(|(piece, _)| group.ledger.has_applied(*piece)) {
             group.value = value;
         }
@@ -193,7 +195,7 @@ impl Model for SlotMove {
 
     fn init_states(&self) -> Vec<State> {
         let mut state = State::default();
-        state.groups[0].ledger.apply(&Step::Grant(slot()), 0);
+        state.groups[0].ledger.apply(&SlotChange::Grant(slot()), 0);
         vec![state]
     }
 

@@ -33,7 +33,7 @@ use strandline_node::platform::disk;
 use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_redis::executor::run_without_rows;
 use strandline_redis::feed::{Feed, FeedError};
-use strandline_redis::slots::{Ledger, Ownership, Step};
+use strandline_redis::slots::{Ledger, Ownership, SlotChange};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{NODE_REPLICAS_MAX, Rule, SlotSet, USERS_HEADER};
 use strandline_replication::group::round_entry;
@@ -241,9 +241,9 @@ fn restart(
         return Ok(());
     }
 
-    let step = Step::Restart(database.groups[&group.0].clone());
+    let change = SlotChange::Restart(database.groups[&group.0].clone());
     let mut entry = round_entry(time_ms);
-    run_without_rows(&step, state.clone(), time_ms, &mut entry)?;
+    run_without_rows(&change, state.clone(), time_ms, &mut entry)?;
 
     let options = EngineOptions { group, ..EngineOptions::default() };
     restore.append(options, machine(group, Some(database)).0, &entry)

@@ -18,7 +18,7 @@ use strandline_redis::resp::{Args, Protocol, Reply};
 use strandline_redis::slots::Closed;
 
 use super::KEPT_LEN_MAX;
-use crate::clients::state::TicketClaim;
+use crate::clients::state::TicketGuard;
 
 /// A batch is full when it has this many requests or [`LEN_MAX`] bytes.
 const REQUESTS_MAX: usize = 1024;
@@ -42,12 +42,12 @@ pub(super) enum Role {
     Publish(Option<usize>),
     /// A `PUBLISH` that a failed leader may have executed. It must not be proposed again.
     MaybePublished,
-    /// A `WATCH`. It holds its claim, so that the end of the watch cannot overtake it.
-    Watch { claim: Arc<TicketClaim>, is_first: bool },
+    /// A `WATCH`. It holds its guard, so that the end of the watch cannot overtake it.
+    Watch { guard: Arc<TicketGuard>, is_first: bool },
     /// A transaction, with its watch and with the position and the receivers of each `PUBLISH`.
     Transaction {
         has_scripts: bool,
-        watch: Option<Arc<TicketClaim>>,
+        watch: Option<Arc<TicketGuard>>,
         receivers: Vec<(usize, usize)>,
     },
     /// A request whose caller deals with a slot that is not open.

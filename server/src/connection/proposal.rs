@@ -427,8 +427,8 @@ impl Connection {
     /// Answers the first request with an error.
     pub(super) fn fail_first(&mut self, text: &str) {
         // The client may not look at the reply before it sends `EXEC`.
-        if let Role::Watch { claim, .. } = self.batch.first_role() {
-            self.state.session.break_watch(claim.ticket());
+        if let Role::Watch { guard, .. } = self.batch.first_role() {
+            self.state.session.break_watch(guard.ticket());
         }
         self.server.stats.count_error(text);
         self.batch.answer(1, &encode_error(text), &mut self.output);

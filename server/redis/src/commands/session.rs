@@ -10,7 +10,7 @@ use crate::commands::object::{help, subcommand_arity, unknown_subcommand};
 use crate::commands::prelude::*;
 use crate::commands::table::row::Flags;
 use crate::encoding::slot::slot_of;
-use crate::state::budget::{Budget, ROW_STEPS};
+use crate::state::budget::{Budget, ROW_WORK};
 
 const CONTROL: Flags = &["noscript", "loading", "stale", "fast", "allow_busy"];
 const EXEC: Flags = &["noscript", "loading", "stale", "skip_slowlog"];
@@ -79,7 +79,7 @@ pub fn describe_subscribers(
     let remote = covers_all_nodes.then_some(broker);
     let names = |topic| -> Result<BTreeSet<Vec<u8>>> {
         let count = broker.name_count(topic) + broker.remote_name_count(topic);
-        budget.count_steps(count * ROW_STEPS)?;
+        budget.count_work(count * ROW_WORK)?;
 
         let remote = remote.into_iter().flat_map(|broker| broker.remote_names(topic));
         Ok(broker.names(topic).into_iter().chain(remote).collect())

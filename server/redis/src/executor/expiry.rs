@@ -36,7 +36,7 @@ use crate::encoding::{DATA, ELEMENTS, EXPIRY, key};
 use crate::error::{Result, malformed};
 use crate::request;
 use crate::resp::Args;
-use crate::slots::{Ownership, Step};
+use crate::slots::{Ownership, SlotChange};
 use crate::state::apply::Apply;
 use crate::state::budget::{SLICE_BYTES_MAX, SLICE_KEYS_MAX, Slice};
 use crate::types::{Hash, delete_rows};
@@ -367,7 +367,7 @@ impl ActiveExpiry {
         let start = match backlog {
             Backlog::Expiry => &self.expired[..],
             Backlog::Flushes => self.flushed.as_deref().expect("there are flushed keys"),
-            Backlog::DepartedSlots => return Step::Clear.encode_with(&slices, now_ms),
+            Backlog::DepartedSlots => return SlotChange::Clear.encode_with(&slices, now_ms),
             Backlog::Collections => &[],
             Backlog::Receipts => &receipts_end,
         };

@@ -16,7 +16,7 @@ use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
 use crate::memory::{Meter, RequestMemory};
 use crate::resp::{Args, Reply};
 use crate::state::apply::{Apply, Effects};
-use crate::state::budget::{BYTES_PER_STEP, Store};
+use crate::state::budget::{BYTES_PER_WORK_UNIT, Store};
 use crate::state::kill_switch::KillSwitch;
 use crate::state::reader::Lookups;
 use crate::state::round::Change;
@@ -235,7 +235,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     ) -> Result {
         let command = &table::COMMANDS[place];
         let host = self.host;
-        let len: usize = args.from(0).map(|argument| argument.len() + BYTES_PER_STEP).sum();
+        let len: usize = args.from(0).map(|argument| argument.len() + BYTES_PER_WORK_UNIT).sum();
         self.apply.budget().count_row(len)?;
         if let Some(reads) = &mut self.reads {
             let keys = command.key_positions(args).map(|at| args.at(at));
@@ -259,7 +259,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             match result {
                 Err(Failure::Store(_)) => result,
                 // A library reports a stop as an ordinary error, which would not undo the request.
-                _ => self.apply.budget().count_steps(0).map_err(Failure::from).and(result),
+                _ => self.apply.budget().count_work(0).map_err(Failure::from).and(result),
             }
         } else if command.has(Trait::DescribesServer) {
             host.describe(command, args, reply)

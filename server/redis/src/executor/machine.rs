@@ -91,7 +91,7 @@ impl Shared {
     }
 
     /// Creates the state of a group of a sharded database. It has no slots until its log
-    /// [grants](crate::slots::Step::Grant) some or a move brings them.
+    /// [grants](crate::slots::SlotChange::Grant) some or a move brings them.
     pub fn sharded(group: GroupId) -> Self {
         Self { slots: SharedSlots::beginning_with(group, Ledger::default()), ..Self::default() }
     }

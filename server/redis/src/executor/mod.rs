@@ -1,6 +1,6 @@
 //! The executor: runs every change of a group once, on its leader, before it is logged.
 //!
-//! Commands, transactions, scripts, blocking commands, expiry, users and slot steps all arrive as
+//! Commands, transactions, scripts, blocking commands, expiry, users and slot changes all arrive as
 //! [requests](crate::request). The executor runs them in order against an
 //! [overlay](crate::state::overlay) of uncommitted rows, and ends each round with a
 //! [command](crate::state::round) that lists what has changed. The group decides when a round runs
@@ -67,7 +67,7 @@ use crate::request::{self, Envelope};
 use crate::resp::{Args, Protocol, Reply, Span};
 use crate::slots::{Closed, Extent, Ownership};
 use crate::state::apply::{Apply, Effects, State};
-use crate::state::budget::{BRIEF_STEPS_MAX, Budget, ENTRY_WRITE_LEN_MAX, Store};
+use crate::state::budget::{BRIEF_WORK_MAX, Budget, ENTRY_WRITE_LEN_MAX, Store};
 use crate::state::overlay::{Layered, Overlay};
 use crate::state::round::{self, Change};
 use crate::types::{ByteString, Hash};
@@ -79,8 +79,8 @@ const REPLIES_LEN_MAX: usize = 1 << 20;
 /// otherwise keep the other clients waiting until they are refused.
 const PROPOSAL_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// A brief request counts as slow for that purpose if it has taken more steps than this.
-const UNTIMED_STEPS_MAX: usize = BRIEF_STEPS_MAX / 64;
+/// A brief request counts as slow for that purpose if it has taken more work units than this.
+const UNTIMED_WORK_MAX: usize = BRIEF_WORK_MAX / 64;
 
 /// The reply to a waiter is logged. If it is longer, the waiter's node sends the command again.
 const DELIVERY_LEN_MAX: usize = 1 << 20;
@@ -293,8 +293,8 @@ struct Draft {
     is_repeatable: bool,
     /// The budget for the next call of [`run`](Self::run).
     budget: Budget,
-    /// The steps that the last call has taken.
-    steps: usize,
+    /// The work units that the last call has taken.
+    work_units: usize,
     /// The memory of large requests, with the number of their round once that has ended.
     reservations: Vec<(Option<u64>, Reservation)>,
     /// The last round above [`KEPT_ROUND_LEN_MAX`], while the overlay has its rows.
@@ -315,7 +315,7 @@ impl Draft {
             envelope: Envelope::default(),
             is_repeatable: false,
             budget: Budget::default(),
-            steps: 0,
+            work_units: 0,
             reservations: Vec::new(),
             large_round: None,
         }
@@ -366,7 +366,7 @@ impl Draft {
             }
             Ok(())
         })?;
-        self.steps = apply.budget().steps();
+        self.work_units = apply.budget().work_units();
         if let Some(window) = &shared.window {
             let messages = &effects.messages()[first_message..];
             for message in messages {
@@ -542,7 +542,7 @@ impl RedisExecutor {
             self.draft.envelope = Envelope::default();
             self.draft.budget = Budget::default();
             self.end_metering(result.as_ref().err(), bytes);
-            let is_slow = !is_brief || self.draft.steps > UNTIMED_STEPS_MAX;
+            let is_slow = !is_brief || self.draft.work_units > UNTIMED_WORK_MAX;
 
             let stop = match result {
                 Ok(stop) => stop,
@@ -700,7 +700,7 @@ impl RedisExecutor {
                 self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
-                        crate::slots::change::OPCODE => slots::step(apply, args, reply),
+                        crate::slots::change::OPCODE => slots::change_slots(apply, args, reply),
                         expiry::OPCODE_SWEEP => {
                             expiry::sweep(apply, args).map(|count| swept = count)
                         }

@@ -1,4 +1,4 @@
-//! Executes the steps that change the slots and the rules of a group.
+//! Executes the requests that change the slots and the rules of a group.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::encoding::{ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
 use crate::slots::rows::Row;
-use crate::slots::{Clearing, Ledger, Ownership, Placement, Stage, Step};
+use crate::slots::{Clearing, Ledger, Ownership, Placement, SlotChange, Stage};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::Slice;
 use crate::types::delete_rows;
@@ -38,40 +38,41 @@ pub(crate) fn finish_request(state: &mut State, effects: &mut Effects, flushed: 
     }
 }
 
-/// Executes a [`Step`].
-pub(crate) fn step(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let step = args.get(1).and_then(|step| postcard::from_bytes::<Step>(step).ok());
-    let Some((step, rows)) = step.zip(args.get(2)) else {
-        return Err(malformed("slot step", "a newer program may have sent the request").into());
+/// Executes a [`SlotChange`].
+pub(crate) fn change_slots(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
+    let change = args.get(1).and_then(|change| postcard::from_bytes::<SlotChange>(change).ok());
+    let Some((change, rows)) = change.zip(args.get(2)) else {
+        return Err(malformed("slot change", "a newer program may have sent the request").into());
     };
     let before = apply.state.shard.clone();
 
-    // All other steps must go through on a full disk, or a move could leave its slots closed.
-    if matches!(step, Step::Import { .. }) {
+    // All other slot changes must go through on a full disk, or a move could leave its slots
+    // closed.
+    if matches!(change, SlotChange::Import { .. }) {
         apply.grow()?;
     }
     let mut ledger = Ledger::clone(&before.ledger);
     let mut clearing = before.clearing.clone();
     let epoch = apply.state.databases.get(0).epoch;
-    let answer = ledger.apply(&step, epoch);
-    match step {
+    let answer = ledger.apply(&change, epoch);
+    match change {
         // The target must learn which of the rows that it has received are garbage.
-        Step::Seal { .. } => discard_unfinished(apply)?,
-        Step::Clear => in_slices(apply, args, |apply, slice| {
+        SlotChange::Seal { .. } => discard_unfinished(apply)?,
+        SlotChange::Clear => in_slices(apply, args, |apply, slice| {
             clearing = clear(apply, &mut ledger, clearing.as_deref(), slice)?.map(Arc::new);
             Ok(ledger.first_stale().is_some())
         })?,
-        Step::Follow(ref wanted) => follow(apply.state, &mut ledger, wanted),
-        Step::Relocate => {
+        SlotChange::Follow(ref wanted) => follow(apply.state, &mut ledger, wanted),
+        SlotChange::Relocate => {
             if let Some(held) = ledger.relocating_mut() {
                 relocate(apply, held, reply)?;
             }
         }
-        Step::Import { piece, .. } | Step::Open { piece, .. }
+        SlotChange::Import { piece, .. } | SlotChange::Open { piece, .. }
             if ledger.has_applied(piece) && !before.ledger.has_applied(piece) =>
         {
             let libraries = import(apply, epoch, rows)?;
-            if let Step::Open { next_id, .. } = step {
+            if let SlotChange::Open { next_id, .. } = change {
                 apply.state.databases.skip_ids(next_id);
                 // No client has sent `FUNCTION` to a group without slots.
                 if before.ownership.held().is_empty() {
@@ -128,7 +129,7 @@ fn transfer_counts(state: &mut State, before: &Ownership, after: &Ownership) {
 fn import(apply: &mut Apply<'_>, epoch: u32, mut rows: &[u8]) -> Result<Catalog> {
     let mut libraries = Catalog::default();
     while !rows.is_empty() {
-        match Row::take(&mut rows).ok_or_else(|| malformed("slot step", "a row is invalid"))? {
+        match Row::take(&mut rows).ok_or_else(|| malformed("slot change", "a row is invalid"))? {
             Row::Head(key, value) => {
                 let data_key = [&key::epoch_prefix(epoch)[..], key].concat();
                 let head = value.map(|value| Head::decode(value.to_vec().into())).transpose()?;
@@ -220,14 +221,14 @@ fn clear_elements(
     }
 }
 
-/// Executes a step that reads no rows, such as [`Step::Restart`], on a store that is closed and
-/// whose machine had `shared`. Appends the command of its round to `entry`.
+/// Executes a slot change that reads no rows, such as [`SlotChange::Restart`], on a store that is
+/// closed and whose machine had `shared`. Appends the command of its round to `entry`.
 ///
 /// # Errors
 ///
-/// If the step needs rows.
+/// If the slot change needs rows.
 pub fn run_without_rows(
-    step: &Step,
+    change: &SlotChange,
     shared: Arc<Shared>,
     time_ms: u64,
     entry: &mut Vec<u8>,
@@ -236,7 +237,7 @@ pub fn run_without_rows(
     let mut executor = RedisExecutor::new(shared);
     executor.begin(&NoRows, counters, 1, time_ms)?;
 
-    let work = Work { requests: &[step.encode(time_ms)], origin: None, time_ms, must_wait: true };
+    let work = Work { requests: &[change.encode(time_ms)], origin: None, time_ms, must_wait: true };
     executor.work([&NoRows; 2], work, ReplyBuffer { bytes: &mut Vec::new(), format: 0 })?;
     executor.end_round(entry);
     Ok(())

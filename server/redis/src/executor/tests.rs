@@ -299,7 +299,7 @@ fn a_transaction_that_is_stopped_is_undone_and_the_next_request_runs() {
 }
 
 #[test]
-fn a_brief_request_that_needs_many_steps_waits_for_the_executors_thread() {
+fn a_brief_request_that_needs_much_work_waits_for_the_executors_thread() {
     let mut fixture = Fixture::default();
     fixture.run("set long <1000000*a>");
     let words = [&b""[..], b"strlen", b"long"];

@@ -271,7 +271,8 @@ impl Patch<'_> {
 
     /// Returns the edits from left to right, with unchanged elements between them.
     fn list_edits(&self, before: &List, after: &List) -> Result<Option<Vec<Edit>>> {
-        let kept = kept_runs(&before.runs(self.old)?, &after.runs(self.new)?, &self.numbers());
+        let kept =
+            kept_rows(&before.row_ranges(self.old)?, &after.row_ranges(self.new)?, &self.numbers());
         let end = (before.len()..before.len(), after.len()..after.len());
 
         let mut edits = Vec::new();
@@ -434,13 +435,13 @@ impl Patch<'_> {
 }
 
 /// Returns the indexes of the rows that are in both lists and not among `changed`, from left to
-/// right. The runs are those of [`List::runs`].
-fn kept_runs(old: &[(Range<u64>, u64)], new: &[(Range<u64>, u64)], changed: &[u64]) -> Vec<Edit> {
+/// right. The row ranges are those of [`List::row_ranges`].
+fn kept_rows(old: &[(Range<u64>, u64)], new: &[(Range<u64>, u64)], changed: &[u64]) -> Vec<Edit> {
     let mut kept = Vec::new();
     for (old_rows, old_index) in old {
         let first = new.partition_point(|(rows, _)| rows.end <= old_rows.start);
         for (new_rows, new_index) in
-            new[first..].iter().take_while(|run| run.0.start < old_rows.end)
+            new[first..].iter().take_while(|(rows, _)| rows.start < old_rows.end)
         {
             let mut start = old_rows.start.max(new_rows.start);
             let end = old_rows.end.min(new_rows.end);

@@ -8,7 +8,7 @@ use strandline_replication::cluster::{ClusterMap, Database, MapChange, MoveInten
 use super::Progress;
 use super::mover::{Mover, RETRY_MS};
 use crate::executor::machine::Shared;
-use crate::slots::{Answer, HeldRule, Ledger, Stage, Step};
+use crate::slots::{Answer, HeldRule, Ledger, SlotChange, Stage};
 
 /// The next thing that the driver of a [`SlotManager`] must do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,12 +102,12 @@ impl SlotManager {
     ) -> Result<Action> {
         let has_proposed = std::mem::take(&mut self.has_proposed);
         self.is_relocating = false;
-        if let Some(step) = self.overdue_step(map) {
+        if let Some(change) = self.overdue_change(map) {
             self.has_proposed = !has_proposed;
             return Ok(if has_proposed {
                 Action::Wait(RETRY_MS)
             } else {
-                Action::Propose(self.group, step.encode(now_ms).into())
+                Action::Propose(self.group, change.encode(now_ms).into())
             });
         }
 
@@ -128,7 +128,7 @@ impl SlotManager {
         if ledger.held_rules().iter().any(HeldRule::is_relocating) {
             self.has_proposed = true;
             self.is_relocating = true;
-            return Ok(Action::Propose(self.group, Step::Relocate.encode(now_ms).into()));
+            return Ok(Action::Propose(self.group, SlotChange::Relocate.encode(now_ms).into()));
         }
         Ok(action)
     }
@@ -170,25 +170,25 @@ impl SlotManager {
         found.filter(|(_, database)| database.home() == Some(self.group))
     }
 
-    /// Returns the step that takes the rules of a home further, if it would have an effect.
-    fn rules_step(&self, map: &ClusterMap, ledger: &Ledger) -> Option<Step> {
+    /// Returns the slot change that takes the rules of a home further, if it would have an effect.
+    fn rules_change(&self, map: &ClusterMap, ledger: &Ledger) -> Option<SlotChange> {
         let wanted = &self.database_at_home(map)?.1.rules;
         let has_keys = |slots: &SlotSet| self.shared.slots.total(slots).keys > 0;
 
         let mut next = ledger.clone();
         next.follow(wanted, has_keys, !self.shared.directory.get(0).is_ruled);
-        (next != *ledger).then(|| Step::Follow(wanted.clone()))
+        (next != *ledger).then(|| SlotChange::Follow(wanted.clone()))
     }
 
-    /// Returns a step that the map calls for and that is not in the group's state yet.
-    fn overdue_step(&self, map: &ClusterMap) -> Option<Step> {
+    /// Returns a slot change that the map calls for and that is not in the group's state yet.
+    fn overdue_change(&self, map: &ClusterMap) -> Option<SlotChange> {
         let plan = map.groups.get(&self.group)?;
         let ledger = self.shared.published.ledger();
         if !plan.initial_slots.is_subset(ledger.granted()) {
-            return Some(Step::Grant(plan.initial_slots.clone()));
+            return Some(SlotChange::Grant(plan.initial_slots.clone()));
         }
-        if let Some(step) = self.rules_step(map, &ledger) {
-            return Some(step);
+        if let Some(change) = self.rules_change(map, &ledger) {
+            return Some(change);
         }
 
         // A move's id is the version that started it, so an older map says nothing about it.
@@ -196,6 +196,6 @@ impl SlotManager {
         let mut imports = ledger.incoming().iter();
         let (source, import) =
             imports.find(|(_, import)| import.stage == Stage::Copying && has_ended(import.id))?;
-        Some(Step::Refuse { source: *source, id: import.id })
+        Some(SlotChange::Refuse { source: *source, id: import.id })
     }
 }

@@ -32,14 +32,15 @@ use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::malformed;
 use crate::executor::machine::Shared;
 use crate::slots::rows::{PIECE_ROWS_MAX, Rows};
-use crate::slots::{Answer, Capture, PieceId, Stage, Step};
+use crate::slots::{Answer, Capture, PieceId, SlotChange, Stage};
 
 /// The slots are sealed when no more than this many rows have changed since the last piece.
 const SEAL_ROWS_MAX: usize = 256;
 /// They are also sealed after this many pieces that did not reduce the number of changed rows.
 /// Clients then write faster than the mover copies, and only stopping them ends the move.
 const STALLS_MAX: u32 = 8;
-/// The pause before a step is repeated, and between checks of a condition that takes a while.
+/// The pause before a slot change is repeated, and between checks of a condition that takes a
+/// while.
 pub(super) const RETRY_MS: u64 = 20;
 
 /// How much of a move is done.
@@ -76,8 +77,8 @@ enum Phase {
     },
 }
 
-/// Decides the steps of one move. It does no I/O other than reading the source's store, and has one
-/// proposal in flight at a time. It may be dropped at any point.
+/// Decides the requests of one move. It does no I/O other than reading the source's store, and has
+/// one proposal in flight at a time. It may be dropped at any point.
 #[derive(Debug)]
 pub(super) struct Mover {
     order: SlotMove,
@@ -212,24 +213,26 @@ impl Mover {
 
     fn decide(&mut self, db: &Engine, now_ms: u64, rate: u64) -> Result<Action> {
         let SlotMove { id, from, to, .. } = self.order;
-        let propose = |group, step: Step| Ok(Action::Propose(group, step.encode(now_ms).into()));
+        let propose =
+            |group, change: SlotChange| Ok(Action::Propose(group, change.encode(now_ms).into()));
 
         match self.phase {
             Phase::Begin => propose(
                 from,
-                Step::Begin { id, slots: self.order.slots.clone(), mover: self.token },
+                SlotChange::Begin { id, slots: self.order.slots.clone(), mover: self.token },
             ),
-            Phase::Seal => propose(from, Step::Seal { id }),
-            Phase::Abort => propose(from, Step::Abort { id }),
-            Phase::Refuse => propose(to, Step::Refuse { source: from.0, id }),
-            Phase::Finish { has_moved } => propose(from, Step::Finish { id, has_moved }),
+            Phase::Seal => propose(from, SlotChange::Seal { id }),
+            Phase::Abort => propose(from, SlotChange::Abort { id }),
+            Phase::Refuse => propose(to, SlotChange::Refuse { source: from.0, id }),
+            Phase::Finish { has_moved } => propose(from, SlotChange::Finish { id, has_moved }),
             Phase::End { has_moved } => Ok(Action::ChangeMap(MapChange::EndMove { id, has_moved })),
             Phase::Prepare | Phase::Copy | Phase::Drain => {
                 let (databases, ledger) = self.shared.published.slots();
                 let outgoing = ledger.outgoing().filter(|outgoing| outgoing.id >= id);
                 let stage = outgoing.map(|outgoing| (outgoing.id == id).then_some(outgoing.stage));
                 let action = match (self.phase, stage) {
-                    // The answer came from another replica, and this one has yet to apply the step.
+                    // The answer came from another replica, and this one has yet to apply the slot
+                    // change.
                     (_, None) | (Phase::Drain, Some(Some(Stage::Copying))) => Some(Action::Wait(1)),
                     (Phase::Prepare, Some(Some(Stage::Copying))) => self.prepare(db, &databases)?,
                     (Phase::Copy, Some(Some(Stage::Copying))) => self.copy(db, now_ms, rate)?,
@@ -326,17 +329,19 @@ impl Mover {
     /// Proposes the next piece. With the source's `next_id`, it is the last.
     fn send(&mut self, rows: &Rows, next_id: Option<u64>, now_ms: u64) -> Action {
         let piece = PieceId { source: self.order.from.0, id: self.order.id, number: self.pieces };
-        let step = match next_id {
+        let change = match next_id {
             Some(next_id) => {
                 let rules = self.shared.published.ledger().rules_of(&self.order.slots);
-                Step::Open { piece, next_id, rules }
+                SlotChange::Open { piece, next_id, rules }
             }
-            None if self.pieces == 0 => Step::Import { piece, slots: self.order.slots.clone() },
-            None => Step::Import { piece, slots: SlotSet::default() },
+            None if self.pieces == 0 => {
+                SlotChange::Import { piece, slots: self.order.slots.clone() }
+            }
+            None => SlotChange::Import { piece, slots: SlotSet::default() },
         };
         self.pieces += 1;
         self.progress.bytes += rows.bytes.len() as u64;
-        Action::Propose(self.order.to, step.encode_with(&rows.bytes, now_ms).into())
+        Action::Propose(self.order.to, change.encode_with(&rows.bytes, now_ms).into())
     }
 
     /// Continues the first pass.

@@ -23,7 +23,7 @@ use crate::executor::expiry::ActiveExpiry;
 use crate::executor::machine::{RedisMachine, Shared};
 use crate::executor::{RedisExecutor, Stop};
 use crate::resp::{Protocol, Reply};
-use crate::slots::{Answer, Step, Usage};
+use crate::slots::{Answer, SlotChange, Usage};
 use crate::state::apply::KEYSPACES;
 use crate::state::reader::{Reader, Source, keys_in_slot};
 use crate::tests::fixture::{copies, flatten, request, run_round, with_args};
@@ -76,7 +76,7 @@ impl Group {
                 group.append(&strandline_engine::keyspace_create_entry(name).unwrap());
             }
         }
-        group.apply(&Step::Grant(slots).encode(NOW_MS));
+        group.apply(&SlotChange::Grant(slots).encode(NOW_MS));
         Rc::new(group)
     }
 
@@ -245,7 +245,7 @@ impl Subject for Cluster {
         let (group, other) = if id == "1" { (first, second) } else { (second, first) };
         let (name, argument) = line.split_once(' ').unwrap_or((line, ""));
         let number = || argument.parse::<u64>().unwrap();
-        let grant = |slots| drop(group.apply(&Step::Grant(slots).encode(NOW_MS)));
+        let grant = |slots| drop(group.apply(&SlotChange::Grant(slots).encode(NOW_MS)));
         let shown = |Usage { keys, expires, bytes }| format!("{keys} {expires} {bytes}");
 
         match name {
@@ -308,7 +308,7 @@ fn a_successor_cancels_or_completes_a_move_that_was_stopped_at_any_step() {
             [&source, &target][id.0 as usize - 1].apply(&entry);
         }
         // The target's leader does this for a move that is no longer in the map.
-        target.apply(&Step::Refuse { source: 1, id: 5 }.encode(NOW_MS));
+        target.apply(&SlotChange::Refuse { source: 1, id: 5 }.encode(NOW_MS));
         let (owner, other) = if has_moved { (&target, &source) } else { (&source, &target) };
         owner.check(&[("hlen a", ":200"), ("dbsize", ":1")]);
         other.check(&[("hlen a", "-NOTOWNED"), ("dbsize", ":0")]);
@@ -409,7 +409,7 @@ fn slots_and_moves_are_part_of_the_machine_state() {
     source.check(&[("set a 1", "+OK")]);
     let _moving = Move::new(5, &source, &target, 1).until_sealed();
     assert_eq!(
-        Answer::decode(&source.apply(&Step::Abort { id: 5 }.encode(0))),
+        Answer::decode(&source.apply(&SlotChange::Abort { id: 5 }.encode(0))),
         Some(Answer::Sealed)
     );
     source.db.flush().unwrap();

@@ -1,21 +1,22 @@
 //! The requests that change ownership, and their replies.
 //!
-//! A request has two arguments: a [`Step`] in the postcard format, and the rows that it carries.
+//! A request has two arguments: a [`SlotChange`] in the postcard format, and the rows that it
+//! carries.
 
 use serde::{Deserialize, Serialize};
 use strandline_replication::cluster::{Rule, Rules, SlotSet};
 
 use crate::request;
 
-/// The opcode of all steps.
+/// The opcode of all slot changes.
 pub(crate) const OPCODE: u16 = 1072;
 
-/// One request about slots. Every step may be repeated or arrive late.
+/// One request about slots. Every slot change may be repeated or arrive late.
 ///
 /// A move is named by its id in the cluster map. The moves of one source run one at a time, in the
 /// order of their ids.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Step {
+pub enum SlotChange {
     /// Opens slots that no group had before. A slot is granted to a group only once.
     Grant(SlotSet),
     /// Deletes a slice of the rows of slots that have left, or whose import was refused.
@@ -89,24 +90,24 @@ pub struct PieceId {
     pub number: u64,
 }
 
-impl Step {
-    /// Encodes the request for a step without rows.
+impl SlotChange {
+    /// Encodes the request for a slot change without rows.
     pub fn encode(&self, time_ms: u64) -> Vec<u8> {
         self.encode_with(&[], time_ms)
     }
 
     pub(crate) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
-        let step = postcard::to_stdvec(self).expect("a step can always be encoded");
-        request::internal(OPCODE, &[&step, rows], time_ms)
+        let change = postcard::to_stdvec(self).expect("a slot change can always be encoded");
+        request::internal(OPCODE, &[&change, rows], time_ms)
     }
 }
 
-/// The reply to a [`Step`]. It describes the move after the step.
+/// The reply to a [`SlotChange`]. It describes the move after the slot change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Answer {
-    /// The step had its effect, now or before.
+    /// The slot change had its effect, now or before.
     Done,
-    /// The step cannot be applied yet and should be repeated.
+    /// The slot change cannot be applied yet and should be repeated.
     Busy,
     /// The source has started a later move, so this one has ended.
     Obsolete,
@@ -125,7 +126,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Decodes the reply to a step. Returns `None` for any other reply.
+    /// Decodes the reply to a slot change. Returns `None` for any other reply.
     pub fn decode(reply: &[u8]) -> Option<Answer> {
         postcard::from_bytes(reply).ok()
     }
@@ -141,26 +142,26 @@ mod tests {
 
     /// The log holds these bytes, so a change would alter the meaning of existing entries.
     #[test]
-    fn steps_and_answers_have_the_bytes_of_the_format() {
+    fn changes_and_answers_have_the_bytes_of_the_format() {
         let slots = || SlotSet::range(5..=6);
         let piece = PieceId { source: 21, id: 22, number: 23 };
         let rules = Rules { list: vec![Rule::new(b"p", b":", 3)], version: 25 };
-        let steps: [(Step, &[u8]); 12] = [
-            (Step::Grant(slots()), &[0, 1, 5, 6]),
-            (Step::Clear, &[1]),
-            (Step::Begin { id: 22, slots: slots(), mover: 300 }, &[2, 22, 1, 5, 6, 0xac, 2]),
-            (Step::Seal { id: 22 }, &[3, 22]),
-            (Step::Abort { id: 22 }, &[4, 22]),
-            (Step::Finish { id: 22, has_moved: true }, &[5, 22, 1]),
-            (Step::Import { piece, slots: slots() }, &[6, 21, 22, 23, 1, 5, 6]),
-            (Step::Open { piece, next_id: 24, rules: Vec::new() }, &[7, 21, 22, 23, 24, 0]),
-            (Step::Refuse { source: 21, id: 22 }, &[8, 21, 22]),
-            (Step::Restart(slots()), &[9, 1, 5, 6]),
-            (Step::Follow(rules), &[10, 1, 1, b'p', 1, b':', 3, 0, 0, 0, 0, 25]),
-            (Step::Relocate, &[11]),
+        let changes: [(SlotChange, &[u8]); 12] = [
+            (SlotChange::Grant(slots()), &[0, 1, 5, 6]),
+            (SlotChange::Clear, &[1]),
+            (SlotChange::Begin { id: 22, slots: slots(), mover: 300 }, &[2, 22, 1, 5, 6, 0xac, 2]),
+            (SlotChange::Seal { id: 22 }, &[3, 22]),
+            (SlotChange::Abort { id: 22 }, &[4, 22]),
+            (SlotChange::Finish { id: 22, has_moved: true }, &[5, 22, 1]),
+            (SlotChange::Import { piece, slots: slots() }, &[6, 21, 22, 23, 1, 5, 6]),
+            (SlotChange::Open { piece, next_id: 24, rules: Vec::new() }, &[7, 21, 22, 23, 24, 0]),
+            (SlotChange::Refuse { source: 21, id: 22 }, &[8, 21, 22]),
+            (SlotChange::Restart(slots()), &[9, 1, 5, 6]),
+            (SlotChange::Follow(rules), &[10, 1, 1, b'p', 1, b':', 3, 0, 0, 0, 0, 25]),
+            (SlotChange::Relocate, &[11]),
         ];
-        for (step, bytes) in steps {
-            assert_eq!(postcard::to_stdvec(&step).unwrap(), bytes, "{step:?}");
+        for (change, bytes) in changes {
+            assert_eq!(postcard::to_stdvec(&change).unwrap(), bytes, "{change:?}");
         }
 
         use Answer::{Busy, Cancelled, Done, Moved, Obsolete, Opened, Refused, Sealed, Taken};

@@ -1,8 +1,9 @@
-//! The rules by which [`Step`]s change the slots of one group. They involve no rows, so the model
-//! checker runs this code unchanged.
+//! The rules by which [`SlotChange`]s act on the slots of one group. They involve no rows, so the
+//! model checker runs this code unchanged.
 //!
-//! The state stays bounded although steps can arrive arbitrarily late: a source begins a move only
-//! after its previous one has ended, so each side remembers only the newest move of each source.
+//! The state stays bounded although slot changes can arrive arbitrarily late: a source begins a
+//! move only after its previous one has ended, so each side remembers only the newest move of each
+//! source.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use strandline_engine::GroupId;
 use strandline_replication::cluster::{Rule, RuleStage, Rules, SlotSet};
 
 use super::prefixes::{Facts, Prefixes};
-use super::{Answer, HeldRule, Ownership, PieceId, Step};
+use super::{Answer, HeldRule, Ownership, PieceId, SlotChange};
 
 /// How far a move has come in one group's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -56,14 +57,14 @@ pub struct Incoming {
 /// The slots, moves and rules of one group. The default is a new group of a sharded database.
 ///
 /// ```
-/// use strandline_redis::slots::{Answer, Ledger, Step};
+/// use strandline_redis::slots::{Answer, Ledger, SlotChange};
 /// use strandline_replication::cluster::SlotSet;
 ///
 /// let mut ledger = Ledger::default();
-/// ledger.apply(&Step::Grant(SlotSet::range(0..=9)), 0);
-/// ledger.apply(&Step::Begin { id: 5, slots: SlotSet::range(0..=3), mover: 1 }, 0);
-/// ledger.apply(&Step::Seal { id: 5 }, 0);
-/// assert_eq!(ledger.apply(&Step::Abort { id: 5 }, 0), Answer::Sealed);
+/// ledger.apply(&SlotChange::Grant(SlotSet::range(0..=9)), 0);
+/// ledger.apply(&SlotChange::Begin { id: 5, slots: SlotSet::range(0..=3), mover: 1 }, 0);
+/// ledger.apply(&SlotChange::Seal { id: 5 }, 0);
+/// assert_eq!(ledger.apply(&SlotChange::Abort { id: 5 }, 0), Answer::Sealed);
 /// assert_eq!(ledger.open().to_string(), "4-9");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -120,8 +121,8 @@ impl Ledger {
         self.prefixes.as_mut()?.list.iter_mut().find(|held| held.is_relocating())
     }
 
-    /// Applies [`Step::Follow`]. `has_keys` says whether any of some slots has keys, and `is_swapped`
-    /// whether the ruled database is not number 0.
+    /// Applies [`SlotChange::Follow`]. `has_keys` says whether any of some slots has keys, and
+    /// `is_swapped` whether the ruled database is not number 0.
     pub fn follow(
         &mut self,
         wanted: &Rules,
@@ -198,18 +199,18 @@ impl Ledger {
         incoming.is_some_and(|incoming| incoming.id == piece.id && incoming.pieces > piece.number)
     }
 
-    /// Applies a step while the database has the epoch `epoch`. The caller writes the rows of a
-    /// piece if this makes [`has_applied`](Self::has_applied) true, and carries out the steps that
-    /// depend on rows.
-    pub fn apply(&mut self, step: &Step, epoch: u32) -> Answer {
-        let answer = self.change_slots(step, epoch);
+    /// Applies a slot change while the database has the epoch `epoch`. The caller writes the rows
+    /// of a piece if this makes [`has_applied`](Self::has_applied) true, and carries out the slot
+    /// changes that depend on rows.
+    pub fn apply(&mut self, change: &SlotChange, epoch: u32) -> Answer {
+        let answer = self.change_slots(change, epoch);
 
         let is_home = self.is_home();
         if let Some(prefixes) = &mut self.prefixes
             && !is_home
         {
             let leaving = self.outgoing.as_ref().map(|outgoing| outgoing.slots.clone());
-            if let (Step::Open { rules, .. }, Answer::Opened) = (step, answer) {
+            if let (SlotChange::Open { rules, .. }, Answer::Opened) = (change, answer) {
                 prefixes.receive(rules);
             }
             prefixes.forget_unused(&self.open.union(&leaving.unwrap_or_default()));
@@ -217,29 +218,29 @@ impl Ledger {
         answer
     }
 
-    fn change_slots(&mut self, step: &Step, epoch: u32) -> Answer {
-        match step {
-            Step::Grant(slots) => {
+    fn change_slots(&mut self, change: &SlotChange, epoch: u32) -> Answer {
+        match change {
+            SlotChange::Grant(slots) => {
                 self.open = self.open.union(&slots.difference(&self.granted));
                 self.granted = self.granted.union(slots);
                 Answer::Done
             }
-            Step::Clear | Step::Follow(_) | Step::Relocate => Answer::Done,
-            Step::Begin { id, slots, mover } => self.begin(*id, slots, *mover),
-            Step::Seal { id } => self.advance(*id, Stage::Copying, Stage::Sealed, epoch),
-            Step::Abort { id } => {
+            SlotChange::Clear | SlotChange::Follow(_) | SlotChange::Relocate => Answer::Done,
+            SlotChange::Begin { id, slots, mover } => self.begin(*id, slots, *mover),
+            SlotChange::Seal { id } => self.advance(*id, Stage::Copying, Stage::Sealed, epoch),
+            SlotChange::Abort { id } => {
                 // The record makes a late `Begin` harmless.
                 self.begin(*id, &SlotSet::default(), 0);
                 self.advance(*id, Stage::Copying, Stage::Cancelled, epoch)
             }
-            Step::Finish { id, has_moved } => {
+            SlotChange::Finish { id, has_moved } => {
                 let end = if *has_moved { Stage::Moved } else { Stage::Cancelled };
                 self.advance(*id, Stage::Sealed, end, epoch)
             }
-            Step::Import { piece, slots } => self.import(*piece, slots, epoch),
-            Step::Open { piece, .. } => self.open_imported(*piece),
-            Step::Refuse { source, id } => self.refuse(*source, *id, epoch),
-            Step::Restart(slots) => self.restart(slots, epoch),
+            SlotChange::Import { piece, slots } => self.import(*piece, slots, epoch),
+            SlotChange::Open { piece, .. } => self.open_imported(*piece),
+            SlotChange::Refuse { source, id } => self.refuse(*source, *id, epoch),
+            SlotChange::Restart(slots) => self.restart(slots, epoch),
         }
     }
 

@@ -23,20 +23,21 @@
 //! `Refuse` in the target's log decides, and `Finish` carries that decision back. No timeout ever
 //! reopens a slot. A slot is therefore open in at most one group, whichever party crashes.
 //!
-//! The [`Ledger`] holds these rules, the leader [proposes](crate::moves) the [`Step`]s, and
+//! The [`Ledger`] holds these rules, the leader [proposes](crate::moves) the [`SlotChange`]s, and
 //! [`SharedSlots`] is what the machine shows to other threads.
 
 mod capture;
+pub(crate) mod change;
 mod ledger;
 mod ownership;
 mod prefixes;
 pub(crate) mod rows;
 mod shard;
 mod shared;
-pub(crate) mod change;
 mod usage;
 
 pub(crate) use capture::{Capture, RowKey};
+pub use change::{Answer, PieceId, SlotChange};
 pub use ledger::{Incoming, Ledger, Outgoing, Stage};
 pub(crate) use ownership::Footprint;
 pub use ownership::{Extent, Location, Ownership};
@@ -44,7 +45,6 @@ pub use prefixes::{HeldRule, Obstacle, Placement, may_match, slot_by_rule, sprea
 pub(crate) use shard::Clearing;
 pub use shard::Shard;
 pub use shared::SharedSlots;
-pub use change::{Answer, PieceId, Step};
 pub use usage::Usage;
 pub(crate) use usage::{UsageChange, UsageTable};
 

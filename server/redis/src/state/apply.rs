@@ -19,7 +19,7 @@ use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
 
 use super::budget::{
-    Budget, COMPARISON_STEPS, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX,
+    Budget, COMPARISON_WORK, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX,
     NEW_ROWS_LEN_MAX, PATTERN_COMPARISONS_MAX, Slice, Store,
 };
 use super::cache::{Cache, Found};
@@ -418,7 +418,7 @@ impl<'a> Apply<'a> {
         self.comparisons.set(self.comparisons.get() + count);
         let unit = "comparisons with the patterns of subscribers";
         check_size(self.comparisons.get(), PATTERN_COMPARISONS_MAX, unit)?;
-        self.budget.count_steps(count * COMPARISON_STEPS)
+        self.budget.count_work(count * COMPARISON_WORK)
     }
 
     /// Publishes a message when the replies of the round are released.

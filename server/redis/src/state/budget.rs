@@ -1,6 +1,6 @@
 //! Limits on the memory and the work of one request.
 //!
-//! Work is counted in *steps*, of which one takes about a nanosecond. Reading and writing rows
+//! Work is counted in *work units*, of which one takes about a nanosecond. Reading and writing rows
 //! charges them, so a handler need do that only for a loop that touches no row and is not linear in
 //! its arguments. Each charge also looks at the request's [`KillSwitch`].
 //! `docs/internals/bounded-work.md` lists the loops.
@@ -43,16 +43,16 @@ const NO_MEMORY: &str = "OOM the command needs more than maxmemory; nothing was 
 /// The number of tombstones after which a scan call returns, even if it has found nothing.
 pub const TOMBSTONES_MAX: usize = 2_000;
 
-/// The most steps of one request. They allow for 67 million rows.
-pub const STEPS_MAX: usize = 1 << 34;
-/// The most steps that a request takes on a connection's thread. They take a few milliseconds.
-pub const BRIEF_STEPS_MAX: usize = 1 << 22;
-/// The steps for reading or writing one row, apart from its bytes.
-pub(crate) const ROW_STEPS: usize = 256;
-/// The bytes that are copied or scanned in one step.
-pub(crate) const BYTES_PER_STEP: usize = 16;
-/// The steps for comparing a byte with an element of a pattern.
-pub(crate) const COMPARISON_STEPS: usize = 4;
+/// The most work units of one request. They allow for 67 million rows.
+pub const WORK_MAX: usize = 1 << 34;
+/// The most work units that a request takes on a connection's thread. They take a few milliseconds.
+pub const BRIEF_WORK_MAX: usize = 1 << 22;
+/// The work units for reading or writing one row, apart from its bytes.
+pub(crate) const ROW_WORK: usize = 256;
+/// The bytes that are copied or scanned in one work unit.
+pub(crate) const BYTES_PER_WORK_UNIT: usize = 16;
+/// The work units for comparing a byte with an element of a pattern.
+pub(crate) const COMPARISON_WORK: usize = 4;
 /// The most comparisons of one request with the patterns of subscribers. They take about a second.
 pub(crate) const PATTERN_COMPARISONS_MAX: usize = 1 << 28;
 /// A scan charges its budget after it has skipped this many tombstones.
@@ -73,14 +73,14 @@ pub fn needs_more_memory(error: &CommandError) -> bool {
     }
 }
 
-/// Counts the bytes that a command or request has read, and the steps that it has taken.
+/// Counts the bytes that a command or request has read, and the work units that it has taken.
 ///
-/// The default has no limit on steps. It is for the server's own work, which comes in slices.
+/// The default has no limit on work units. It is for the server's own work, which comes in slices.
 #[derive(Debug)]
 pub struct Budget {
     bytes: Cell<usize>,
-    steps: Cell<usize>,
-    steps_max: usize,
+    work_units: Cell<usize>,
+    work_max: usize,
     /// The most bytes that the request may hold in memory, whatever the fixed limits allow.
     held_len_max: usize,
     /// The bytes of the request's rows, and of what its current command has collected.
@@ -95,16 +95,16 @@ pub struct Budget {
 
 impl Default for Budget {
     fn default() -> Self {
-        Self::with_steps(usize::MAX)
+        Self::with_work_max(usize::MAX)
     }
 }
 
 impl Budget {
-    pub(crate) fn with_steps(steps_max: usize) -> Self {
+    pub(crate) fn with_work_max(work_max: usize) -> Self {
         Self {
             bytes: Cell::new(0),
-            steps: Cell::new(0),
-            steps_max,
+            work_units: Cell::new(0),
+            work_max,
             held_len_max: usize::MAX,
             held_len: Cell::new(0),
             is_collecting: Cell::new(false),
@@ -117,12 +117,12 @@ impl Budget {
     /// Creates the budget of a request on a thread that others wait for. When it is used up, the
     /// request fails with [`CommandError::NotBrief`].
     pub fn brief() -> Self {
-        Self::with_steps(BRIEF_STEPS_MAX)
+        Self::with_work_max(BRIEF_WORK_MAX)
     }
 
     /// Creates the budget of a request that may take long, and that `switch` stops.
     pub fn stopped_by(switch: &KillSwitch) -> Self {
-        Self { switch: Some(switch.clone()), ..Self::with_steps(STEPS_MAX) }
+        Self { switch: Some(switch.clone()), ..Self::with_work_max(WORK_MAX) }
     }
 
     /// Lets the request hold at most `len` bytes in its rows, and in what a command collects.
@@ -242,12 +242,12 @@ impl Budget {
         self.switch.as_ref()
     }
 
-    /// Returns the steps so far.
-    pub(crate) fn steps(&self) -> usize {
-        self.steps.get()
+    /// Returns the work units so far.
+    pub(crate) fn work_units(&self) -> usize {
+        self.work_units.get()
     }
 
-    /// Forgets the bytes, which are no longer held, and returns their number. The steps stay.
+    /// Forgets the bytes, which are no longer held, and returns their number. The work units stay.
     pub fn release_bytes(&self) -> usize {
         self.bytes.take()
     }
@@ -257,7 +257,7 @@ impl Budget {
     /// # Errors
     ///
     /// [`CommandError::OverBudget`] if the limit is exceeded, or as for
-    /// [`count_steps`](Self::count_steps).
+    /// [`count_work`](Self::count_work).
     pub fn count_bytes(&self, len: usize) -> Result<(), CommandError> {
         self.bytes.set(self.bytes.get() + len);
         check_size(self.bytes.get(), READ_LEN_MAX, "bytes read")?;
@@ -269,7 +269,7 @@ impl Budget {
         if len > 0 {
             self.note_progress();
         }
-        self.count_steps(len / BYTES_PER_STEP)
+        self.count_work(len / BYTES_PER_WORK_UNIT)
     }
 
     /// Notes that the request has used more of something that has a size limit.
@@ -283,14 +283,14 @@ impl Budget {
     ///
     /// # Errors
     ///
-    /// If the request has no steps left, or has been stopped.
+    /// If the request has no work units left, or has been stopped.
     #[inline]
-    pub fn count_steps(&self, steps: usize) -> Result<(), CommandError> {
-        let total = self.steps.get().saturating_add(steps);
-        self.steps.set(total);
-        if total > self.steps_max {
-            refuse_if(self.steps_max < STEPS_MAX, CommandError::NotBrief)?;
-            return check_size(total, self.steps_max, "steps of work");
+    pub fn count_work(&self, work_units: usize) -> Result<(), CommandError> {
+        let total = self.work_units.get().saturating_add(work_units);
+        self.work_units.set(total);
+        if total > self.work_max {
+            refuse_if(self.work_max < WORK_MAX, CommandError::NotBrief)?;
+            return check_size(total, self.work_max, "units of work");
         }
         self.switch.as_ref().and_then(KillSwitch::cause).map_or(Ok(()), |cause| Err(cause.into()))
     }
@@ -298,25 +298,25 @@ impl Budget {
     /// Counts the work of reading or writing a row of `len` bytes.
     #[inline]
     pub(crate) fn count_row(&self, len: usize) -> Result<(), CommandError> {
-        self.count_steps(ROW_STEPS + len / BYTES_PER_STEP)
+        self.count_work(ROW_WORK + len / BYTES_PER_WORK_UNIT)
     }
 
     /// Returns whether `text` matches the glob pattern `wanted`.
     ///
     /// # Errors
     ///
-    /// As for [`pattern::try_matches`] and [`count_steps`](Self::count_steps).
+    /// As for [`pattern::try_matches`] and [`count_work`](Self::count_work).
     pub fn matches(
         &self,
         wanted: &[u8],
         text: &[u8],
         ignores_case: bool,
     ) -> Result<bool, CommandError> {
-        let charge = |comparisons| self.count_steps(comparisons * COMPARISON_STEPS);
+        let charge = |comparisons| self.count_work(comparisons * COMPARISON_WORK);
         pattern::try_matches(wanted, text, ignores_case, charge)
     }
 
-    /// Scans a range, and counts the steps for its rows and for the tombstones between them.
+    /// Scans a range, and counts the work units for its rows and for the tombstones between them.
     pub(crate) fn rows<'a>(
         &'a self,
         view: &'a dyn Read,
@@ -331,7 +331,7 @@ impl Budget {
                 let resume_at = match items.next().transpose()? {
                     None => return Ok(None),
                     Some(ScanItem::Pair((key, value))) => {
-                        self.count_steps((key.len() + value.len()) / BYTES_PER_STEP)?;
+                        self.count_work((key.len() + value.len()) / BYTES_PER_WORK_UNIT)?;
                         return Ok(Some((key, value)));
                     }
                     Some(ScanItem::Paused { resume_at }) => Bound::Included(resume_at),
@@ -342,7 +342,7 @@ impl Budget {
                     Direction::Backward => range.end = resume_at,
                 }
                 items = view.range_bounded(keyspace, range.clone(), CHARGED_TOMBSTONES);
-                self.count_steps(CHARGED_TOMBSTONES * ROW_STEPS)?;
+                self.count_work(CHARGED_TOMBSTONES * ROW_WORK)?;
             }
         };
 

@@ -291,7 +291,8 @@ impl Collection {
 }
 
 /// Reads element rows without counting their bytes against the budget. It is for a command that a
-/// client cannot split, and that does not keep the rows that it reads. Their steps still count.
+/// client cannot split, and that does not keep the rows that it reads. Their work units still
+/// count.
 pub struct Unmetered<'a>(pub &'a dyn Store);
 
 impl Store for Unmetered<'_> {

@@ -11,7 +11,7 @@ use strandline_replication::group::NodeId;
 
 use crate::error::CommandError;
 
-/// The longest time that a request may run. Limits on steps and instructions do not bound that
+/// The longest time that a request may run. Limits on work units and instructions do not bound that
 /// time, because one of them can wait for the disk or copy a long string.
 pub const TIME_MAX: Duration = Duration::from_secs(60);
 

@@ -21,7 +21,7 @@ use crate::commands::{Command, Handler, table};
 use crate::error::{CommandError, Failure, refuse};
 use crate::resp::{Args, Protocol, Reply};
 use crate::state::apply::{Apply, Effects, State};
-use crate::state::budget::{BYTES_PER_STEP, Budget, ROW_STEPS, Store};
+use crate::state::budget::{BYTES_PER_WORK_UNIT, Budget, ROW_WORK, Store};
 use crate::state::overlay::{Layered, Overlay};
 use crate::state::reader::{Reader, Source};
 
@@ -167,7 +167,7 @@ impl Target {
         let header = EntryHeader { time_ms: *now_ms, ..EntryHeader::of_kind(EntryKind::COMMAND) };
         let (mut overlay, mut effects) = (Overlay::default(), Effects::default());
         let changes = Layered { overlay: &mut overlay, base: map };
-        let budget = Budget::with_steps(ROWS * ROW_STEPS);
+        let budget = Budget::with_work_max(ROWS * ROW_WORK);
         let mut apply = Apply::new(changes, &mut self.state, &mut effects, None, &header, budget);
         apply.broker = Some(&shared.broker);
 
@@ -186,7 +186,7 @@ impl Target {
         let Usage { count, peak, .. } = USAGE.get();
         let rows_max = 4 * ROWS;
         let held = apply.budget().release_bytes() + written + out.capacity() + request.size();
-        let paid_for = ROWS * ROW_STEPS * BYTES_PER_STEP + request.size();
+        let paid_for = ROWS * ROW_WORK * BYTES_PER_WORK_UNIT + request.size();
         let measures = [
             ("rows", map.visited.get(), rows_max),
             ("allocations", count, 16 * rows_max + 2 * args.len()),

@@ -10,14 +10,14 @@ use super::fixture::{Fixture, check, flatten};
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
 use crate::error::DISK_FULL;
-use crate::slots::{Answer, HeldRule, Step};
+use crate::slots::{Answer, HeldRule, SlotChange};
 use crate::state::budget::TOMBSTONES_MAX;
 
 impl Fixture {
-    fn take_step(&mut self, step: &Step) {
-        let reply = self.submit(&[step.encode(self.now_ms)]);
+    fn change_slots(&mut self, change: &SlotChange) {
+        let reply = self.submit(&[change.encode(self.now_ms)]);
         assert_eq!(Answer::decode(&reply), Some(Answer::Done), "{}", flatten(&reply));
-        assert_eq!(self.events, [""; 0], "a step reports no events");
+        assert_eq!(self.events, [""; 0], "a change reports no events");
     }
 
     /// Shows the home a new map, in which the rule for `prefix` has been edited or added.
@@ -31,7 +31,7 @@ impl Fixture {
         });
 
         edit(&mut list[at]);
-        self.take_step(&Step::Follow(Rules { list, version: version + 1 }));
+        self.change_slots(&SlotChange::Follow(Rules { list, version: version + 1 }));
     }
 
     pub(super) fn want(&mut self, prefix: &str, stage: RuleStage) {
@@ -42,7 +42,7 @@ impl Fixture {
     pub(super) fn relocate(&mut self) -> bool {
         let has_work = self.held_rules().iter().any(HeldRule::is_relocating);
         if has_work {
-            self.take_step(&Step::Relocate);
+            self.change_slots(&SlotChange::Relocate);
         }
         has_work
     }

@@ -155,7 +155,7 @@ impl Dictionary {
 
     pub(super) fn position(&self, store: &dyn Store, name: &[u8]) -> Result<Option<u64>> {
         // A long name is hashed, which is slower than copying it.
-        store.budget().count_steps(name.len())?;
+        store.budget().count_work(name.len())?;
         let Some(row) = self.rows.get(store, &name_key(name))? else { return Ok(None) };
         let position = take_varint(&mut &row[..]).filter(|position| *position < self.len());
         position.map(Some).ok_or_else(|| self.rows.corrupt())

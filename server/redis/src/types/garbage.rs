@@ -16,7 +16,7 @@
 use strandline_disk::canary;
 use strandline_engine::{Range, Read};
 
-use super::list::{self, Run};
+use super::list::{self, RowRange};
 use super::tree::Tree;
 use super::{Collection, sorted_set};
 use crate::encoding::ELEMENTS;
@@ -49,11 +49,11 @@ pub(super) enum Leaves {
     Plain = 0,
     /// The rows of the members of a sorted set.
     Members = 1,
-    /// The rows of the runs of a list.
-    Runs = 2,
+    /// The row ranges of a list.
+    ListRows = 2,
 }
 
-const RUN: u8 = 3;
+const ROW_RANGE: u8 = 3;
 const ROWS: u8 = 4;
 
 /// Rows that are to be deleted.
@@ -61,8 +61,8 @@ const ROWS: u8 = 4;
 pub(super) enum Task {
     /// The node with this id, and everything below it.
     Subtree(Leaves, u64),
-    /// A run of a list.
-    Run(Run),
+    /// A row range of a list.
+    ListRows(RowRange),
     /// The rows from the first key up to, but not including, the second.
     Rows(Vec<u8>, Vec<u8>),
 }
@@ -74,10 +74,10 @@ impl Task {
                 out.push(*leaves as u8);
                 push_varint(out, *id);
             }
-            Task::Run(run) => {
-                out.push(RUN);
-                push_signed(out, run.start);
-                push_varint(out, run.end.abs_diff(run.start));
+            Task::ListRows(row_range) => {
+                out.push(ROW_RANGE);
+                push_signed(out, row_range.start);
+                push_varint(out, row_range.end.abs_diff(row_range.start));
             }
             Task::Rows(start, end) => {
                 out.push(ROWS);
@@ -89,13 +89,13 @@ impl Task {
 
     fn take(bytes: &mut &[u8]) -> Option<Self> {
         Some(match *bytes.split_off_first()? {
-            RUN => {
+            ROW_RANGE => {
                 let start = take_signed(bytes)?;
-                Task::Run(start..start.checked_add_unsigned(take_varint(bytes)?)?)
+                Task::ListRows(start..start.checked_add_unsigned(take_varint(bytes)?)?)
             }
             ROWS => Task::Rows(take_sized(bytes)?.to_vec(), take_sized(bytes)?.to_vec()),
             tag => {
-                let leaves = [Leaves::Plain, Leaves::Members, Leaves::Runs];
+                let leaves = [Leaves::Plain, Leaves::Members, Leaves::ListRows];
                 Task::Subtree(*leaves.get(usize::from(tag))?, take_varint(bytes)?)
             }
         })
@@ -177,23 +177,28 @@ fn work_on(
                         tasks.push(Task::Subtree(leaves, node.entry(at)?.child));
                     }
                 }
-                Leaves::Runs => {
-                    for run in list::runs_in(&node) {
-                        tasks.push(Task::Run(run?));
+                Leaves::ListRows => {
+                    for row_range in list::row_ranges_in(&node) {
+                        tasks.push(Task::ListRows(row_range?));
                     }
                 }
                 Leaves::Members => sorted_set::reclaim_members(apply, tree, &node, slice)?,
                 Leaves::Plain => {}
             }
         }
-        Task::Run(run) if run.end.abs_diff(run.start) > apply.single_deletions as u64 => {
-            tasks.push(Task::Rows(list::row_key(run.start).into(), list::row_key(run.end).into()));
+        Task::ListRows(row_range)
+            if row_range.end.abs_diff(row_range.start) > apply.single_deletions as u64 =>
+        {
+            tasks.push(Task::Rows(
+                list::row_key(row_range.start).into(),
+                list::row_key(row_range.end).into(),
+            ));
         }
-        Task::Run(mut run) => {
-            while let Some(position) = run.next() {
+        Task::ListRows(mut row_range) => {
+            while let Some(position) = row_range.next() {
                 tree.rows.delete(apply, &list::row_key(position))?;
-                if !run.is_empty() && !slice.takes(0) {
-                    tasks.push(Task::Run(run));
+                if !row_range.is_empty() && !slice.takes(0) {
+                    tasks.push(Task::ListRows(row_range));
                     break;
                 }
             }

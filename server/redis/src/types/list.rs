@@ -1,18 +1,19 @@
-//! The storage of lists: a run of rows at each end, and a counted tree between them.
+//! The storage of lists: a range of rows at each end, and a counted tree between them.
 //!
 //! ```text
-//! left run | tree: run, element, element, run, ... | right run
+//! left row range | tree: row range, element, element, row range, ... | right row range
 //! ```
 //!
-//! A *run* is a range of consecutive positions, with one row for each element. A push or pop
-//! changes one row of an end run, so a list that is only used as a queue or stack has no tree.
+//! A *row range* is a range of consecutive positions, with one row for each element. A push or pop
+//! changes one row at an end, so a list that is only used as a queue or stack has no tree.
 //!
-//! An edit in the middle moves no elements. It puts the affected run into the tree, as one entry,
-//! and splits it there. Short runs are replaced by their elements, so that a list with many such
-//! edits becomes chunks of elements in the leaves, and is still read with few lookups.
+//! An edit in the middle moves no elements. It puts the affected row range into the tree, as one
+//! entry, and splits it there. Short row ranges are replaced by their elements, so that a list with
+//! many such edits becomes chunks of elements in the leaves, and is still read with few lookups.
 //!
 //! The head records which positions are in use, including those of removed elements that the
-//! [garbage](super::garbage) collector has yet to delete. A run only grows into unused positions.
+//! [garbage](super::garbage) collector has yet to delete. A row range only grows into unused
+//! positions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,16 +31,16 @@ use crate::state::budget::Store;
 
 /// The first byte of an entry of the tree that holds an element.
 const ELEMENT: u8 = 0;
-/// The first byte of an entry of the tree that holds the first position of a run.
-const RUN: u8 = 1;
+/// The first byte of an entry of the tree that holds the first position of a row range.
+const ROW_RANGE: u8 = 1;
 
-/// The most elements that move between a run and the tree at once.
+/// The most elements that move between a row range and the tree at once.
 const MOVED_ELEMENTS_MAX: u64 = 16;
 /// A longer element never moves, because that would cost more than it saves.
 const MOVED_LEN_MAX: usize = 256;
 
-/// The positions of a run.
-pub(super) type Run = Range<i64>;
+/// The positions of a row range.
+pub(super) type RowRange = Range<i64>;
 
 /// One end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,17 +66,17 @@ impl End {
 /// Consecutive elements.
 enum ListPiece {
     Element(Value),
-    Run(Run),
+    Rows(RowRange),
 }
 
 /// A list. Call [`finish`](Self::finish) after changing it.
 #[derive(Debug)]
 pub struct List {
-    left: Run,
+    left: RowRange,
     tree: Tree,
-    right: Run,
+    right: RowRange,
     /// No row exists outside these positions.
-    used: Run,
+    used: RowRange,
     /// The number of rows that this command has deleted, and the deletions that it has deferred.
     deleted: u64,
     deferred: Vec<Task>,
@@ -157,9 +158,9 @@ impl List {
         len_of(&self.left)..len_of(&self.left) + self.tree.len
     }
 
-    /// Divides a range of indexes into a part of the left run, ranks in the tree, and a part of the
-    /// right run.
-    fn divide(&self, indexes: &Range<u64>) -> (Run, Range<u64>, Run) {
+    /// Divides a range of indexes into a part of the left row range, ranks in the tree, and a part
+    /// of the right row range.
+    fn divide(&self, indexes: &Range<u64>) -> (RowRange, Range<u64>, RowRange) {
         let middle = self.tree_indexes();
         let ranks = overlap(indexes, middle.start, self.tree.len);
         (part_of(&self.left, 0, indexes), ranks, part_of(&self.right, middle.end, indexes))
@@ -171,14 +172,14 @@ impl List {
         if ranks.is_empty() {
             return Ok(Some(if left.is_empty() { right.start } else { left.start }));
         }
-        let found = self.run_at(store, ranks.start)?;
-        Ok(found.map(|(run, covered)| part_of(&run, covered.start, &ranks).start))
+        let found = self.row_range_at(store, ranks.start)?;
+        Ok(found.map(|(row_range, covered)| part_of(&row_range, covered.start, &ranks).start))
     }
 
-    /// Returns the run that covers a rank of the tree, and the ranks of that run.
-    fn run_at(&self, store: &dyn Store, rank: u64) -> Result<Option<(Run, Range<u64>)>> {
+    /// Returns the row range that covers a rank of the tree, and the ranks of that row range.
+    fn row_range_at(&self, store: &dyn Store, rank: u64) -> Result<Option<(RowRange, Range<u64>)>> {
         let (key, ranks) = self.tree.cursor(store).entry_at(rank)?;
-        Ok(decode_run(&key, ranks.end - ranks.start)?.map(|run| (run, ranks)))
+        Ok(decode_row_range(&key, ranks.end - ranks.start)?.map(|row_range| (row_range, ranks)))
     }
 
     /// Returns the element at an index below [`len`](Self::len).
@@ -200,14 +201,16 @@ impl List {
         direction: Direction,
     ) -> impl Iterator<Item = Result<Value>> + 'a {
         let mut pieces = self.pieces(store, indexes, direction);
-        let mut run = None;
+        let mut row_range = None;
         std::iter::from_fn(move || {
             loop {
-                if let Some(element) = run.as_mut().and_then(Iterator::next) {
+                if let Some(element) = row_range.as_mut().and_then(Iterator::next) {
                     return Some(element);
                 }
-                run = match pieces.next()? {
-                    Ok(ListPiece::Run(run)) => Some(self.read_run(store, run, direction)),
+                row_range = match pieces.next()? {
+                    Ok(ListPiece::Rows(row_range)) => {
+                        Some(self.read_row_range(store, row_range, direction))
+                    }
                     Ok(ListPiece::Element(element)) => return Some(Ok(element)),
                     Err(error) => return Some(Err(error)),
                 };
@@ -227,33 +230,36 @@ impl List {
         })
     }
 
-    /// Returns the numbers of the rows of each run, in ascending order, with the index of its first
-    /// element.
-    pub(crate) fn runs(&self, store: &dyn Store) -> Result<Vec<(Range<u64>, u64)>> {
-        let mut runs = Vec::new();
+    /// Returns the numbers of the rows of each row range, in ascending order, with the index of its
+    /// first element.
+    pub(crate) fn row_ranges(&self, store: &dyn Store) -> Result<Vec<(Range<u64>, u64)>> {
+        let mut row_ranges = Vec::new();
         let mut index = 0;
         for piece in self.pieces(store, 0..self.len(), Direction::Forward) {
             match piece? {
                 ListPiece::Element(_) => index += 1,
-                ListPiece::Run(run) => {
-                    runs.push((number_of(run.start)..number_of(run.end), index));
-                    index += len_of(&run);
+                ListPiece::Rows(row_range) => {
+                    row_ranges.push((number_of(row_range.start)..number_of(row_range.end), index));
+                    index += len_of(&row_range);
                 }
             }
         }
 
-        runs.sort_unstable_by_key(|(rows, _)| rows.start);
-        Ok(runs)
+        row_ranges.sort_unstable_by_key(|(rows, _)| rows.start);
+        Ok(row_ranges)
     }
 
-    fn read_run<'a>(
+    fn read_row_range<'a>(
         &'a self,
         store: &'a dyn Store,
-        run: Run,
+        row_range: RowRange,
         direction: Direction,
     ) -> impl Iterator<Item = Result<Value>> + 'a {
-        let rows =
-            self.tree.rows.numbered(store, number_of(run.start)..number_of(run.end), direction);
+        let rows = self.tree.rows.numbered(
+            store,
+            number_of(row_range.start)..number_of(row_range.end),
+            direction,
+        );
         rows.map(|row| Ok(row?.1))
     }
 
@@ -288,8 +294,9 @@ impl List {
             }
             pending.pop().map(Ok)
         });
-        let end_run = |run: Run| (!run.is_empty()).then_some(Ok(ListPiece::Run(run)));
-        end_run(first).into_iter().chain(middle).chain(end_run(last))
+        let end_row_range =
+            |row_range: RowRange| (!row_range.is_empty()).then_some(Ok(ListPiece::Rows(row_range)));
+        end_row_range(first).into_iter().chain(middle).chain(end_row_range(last))
     }
 
     /// Replaces the element at an index below [`len`](Self::len).
@@ -357,8 +364,8 @@ impl List {
 
         shrink(&mut self.left, &left);
         shrink(&mut self.right, &right);
-        self.delete_run(apply, left)?;
-        self.delete_run(apply, right)?;
+        self.delete_row_range(apply, left)?;
+        self.delete_row_range(apply, right)?;
         if ranks.is_empty() {
             return Ok(());
         }
@@ -367,46 +374,48 @@ impl List {
         self.cut(apply, ranks.end)?;
         let is_large = ranks.end - ranks.start > DIRECT_ROWS_MAX;
         let removed = self.tree.remove_range(apply, ranks.clone(), is_large)?;
-        self.deferred.extend(removed.subtrees.iter().map(|id| Task::Subtree(Leaves::Runs, *id)));
+        self.deferred
+            .extend(removed.subtrees.iter().map(|id| Task::Subtree(Leaves::ListRows, *id)));
         for (key, count) in removed.entries {
-            if let Some(run) = decode_run(&key, count)? {
-                self.delete_run(apply, run)?;
+            if let Some(row_range) = decode_row_range(&key, count)? {
+                self.delete_row_range(apply, row_range)?;
             }
         }
         self.absorb_around(apply, ranks.start)
     }
 
-    /// Deletes the rows of a run that has left the list, or defers that if there are too many.
-    fn delete_run(&mut self, apply: &mut Apply<'_>, run: Run) -> Result {
-        if run.is_empty() {
+    /// Deletes the rows of a row range that has left the list, or defers that if there are too
+    /// many.
+    fn delete_row_range(&mut self, apply: &mut Apply<'_>, row_range: RowRange) -> Result {
+        if row_range.is_empty() {
             return Ok(());
         }
-        self.deleted += len_of(&run);
+        self.deleted += len_of(&row_range);
         if self.deleted > DIRECT_ROWS_MAX {
-            self.deferred.push(Task::Run(run));
+            self.deferred.push(Task::ListRows(row_range));
             return Ok(());
         }
 
-        for position in run.clone() {
+        for position in row_range.clone() {
             self.tree.rows.delete(apply, &row_key(position))?;
         }
-        if run.start == self.used.start || run.end == self.used.end {
-            shrink(&mut self.used, &run);
+        if row_range.start == self.used.start || row_range.end == self.used.end {
+            shrink(&mut self.used, &row_range);
         }
         Ok(())
     }
 
-    /// Moves an end run into the tree, and starts an empty one that can grow.
+    /// Moves a row range at an end into the tree, and starts an empty one that can grow.
     fn fold(&mut self, store: &dyn Store, end: End) -> Result {
-        let (run, start, rank) = match end {
+        let (row_range, start, rank) = match end {
             End::Left => (&mut self.left, self.used.start, 0),
             End::Right => (&mut self.right, self.used.end, self.tree.len),
         };
-        let run = std::mem::replace(run, start..start);
-        if run.is_empty() { Ok(()) } else { self.insert_run(store, rank, run) }
+        let row_range = std::mem::replace(row_range, start..start);
+        if row_range.is_empty() { Ok(()) } else { self.insert_row_range(store, rank, row_range) }
     }
 
-    /// Folds an end run that has elements on both sides of `indexes`.
+    /// Folds a row range at an end that has elements on both sides of `indexes`.
     fn fold_around(&mut self, store: &dyn Store, indexes: &Range<u64>) -> Result {
         let middle = self.tree_indexes();
         if 0 < indexes.start && indexes.end < middle.start {
@@ -418,16 +427,19 @@ impl List {
         }
     }
 
-    /// If an end run is empty, fills it from the tree, so that the next pops leave the tree alone.
+    /// If a row range at an end is empty, fills it from the tree, so that the next pops leave the
+    /// tree alone.
     fn refill(&mut self, apply: &mut Apply<'_>, end: End) -> Result {
-        let run = if end == End::Left { &self.left } else { &self.right };
-        if self.tree.len == 0 || !run.is_empty() || self.tree.rows.is_packed() {
+        let row_range = if end == End::Left { &self.left } else { &self.right };
+        if self.tree.len == 0 || !row_range.is_empty() || self.tree.rows.is_packed() {
             return Ok(());
         }
 
-        if let Some((run, ranks)) = self.run_at(apply, end.indexes(1, self.tree.len).start)? {
+        if let Some((row_range, ranks)) =
+            self.row_range_at(apply, end.indexes(1, self.tree.len).start)?
+        {
             self.tree.remove_range(apply, ranks, false)?;
-            *(if end == End::Left { &mut self.left } else { &mut self.right }) = run;
+            *(if end == End::Left { &mut self.left } else { &mut self.right }) = row_range;
             return Ok(());
         }
 
@@ -448,39 +460,41 @@ impl List {
         Ok(())
     }
 
-    /// Splits the run that straddles a rank of the tree, if there is one.
+    /// Splits the row range that straddles a rank of the tree, if there is one.
     fn cut(&mut self, store: &dyn Store, rank: u64) -> Result {
-        let found = if rank < self.tree.len { self.run_at(store, rank)? } else { None };
-        let Some((run, ranks)) = found.filter(|(_, ranks)| ranks.start < rank) else {
+        let found = if rank < self.tree.len { self.row_range_at(store, rank)? } else { None };
+        let Some((row_range, ranks)) = found.filter(|(_, ranks)| ranks.start < rank) else {
             return Ok(());
         };
 
-        let middle = run.start + (rank - ranks.start).cast_signed();
+        let middle = row_range.start + (rank - ranks.start).cast_signed();
         self.tree.remove_range(store, ranks.clone(), false)?;
-        self.insert_run(store, ranks.start, run.start..middle)?;
-        self.insert_run(store, rank, middle..run.end)
+        self.insert_row_range(store, ranks.start, row_range.start..middle)?;
+        self.insert_row_range(store, rank, middle..row_range.end)
     }
 
-    /// Replaces the runs on both sides of a rank with their elements, if those are few and short.
+    /// Replaces the row ranges on both sides of a rank with their elements, if those are few and
+    /// short.
     fn absorb_around(&mut self, apply: &mut Apply<'_>, rank: u64) -> Result {
         for rank in rank.saturating_sub(1)..self.tree.len.min(rank + 1) {
             // This only makes later reads faster, so a large command does without it.
             if self.deleted + MOVED_ELEMENTS_MAX > DIRECT_ROWS_MAX {
                 break;
             }
-            let found = self.run_at(apply, rank)?;
-            let Some((run, ranks)) = found.filter(|(run, _)| len_of(run) <= MOVED_ELEMENTS_MAX)
+            let found = self.row_range_at(apply, rank)?;
+            let Some((row_range, ranks)) =
+                found.filter(|(row_range, _)| len_of(row_range) <= MOVED_ELEMENTS_MAX)
             else {
                 continue;
             };
 
-            let elements = self.read_run(apply, run.clone(), Direction::Forward);
+            let elements = self.read_row_range(apply, row_range.clone(), Direction::Forward);
             let is_short =
                 |row: &Result<Value>| !matches!(row, Ok(row) if row.len() > MOVED_LEN_MAX);
             let elements: Vec<_> = elements.take_while(is_short).collect::<Result<_>>()?;
-            if elements.len() as u64 == len_of(&run) {
+            if elements.len() as u64 == len_of(&row_range) {
                 self.tree.remove_range(apply, ranks.clone(), false)?;
-                self.delete_run(apply, run)?;
+                self.delete_row_range(apply, row_range)?;
                 for (rank, element) in ranks.zip(elements) {
                     self.insert_element(apply, rank, &element)?;
                 }
@@ -493,18 +507,18 @@ impl List {
         self.tree.insert_at(store, rank, &[&[ELEMENT], element].concat(), 1)
     }
 
-    fn insert_run(&mut self, store: &dyn Store, rank: u64, run: Run) -> Result {
-        let mut key = vec![RUN];
-        push_signed(&mut key, run.start);
-        self.tree.insert_at(store, rank, &key, len_of(&run))
+    fn insert_row_range(&mut self, store: &dyn Store, rank: u64, row_range: RowRange) -> Result {
+        let mut key = vec![ROW_RANGE];
+        push_signed(&mut key, row_range.start);
+        self.tree.insert_at(store, rank, &key, len_of(&row_range))
     }
 }
 
-/// Returns the run in an entry of the tree, or `None` if the entry holds an element.
-fn decode_run(key: &[u8], count: u64) -> Result<Option<Run>, Corrupt> {
+/// Returns the row range in an entry of the tree, or `None` if the entry holds an element.
+fn decode_row_range(key: &[u8], count: u64) -> Result<Option<RowRange>, Corrupt> {
     match key.split_first() {
         Some((&ELEMENT, _)) if count == 1 => Ok(None),
-        Some((&RUN, mut rest)) => {
+        Some((&ROW_RANGE, mut rest)) => {
             let start = take_signed(&mut rest).ok_or(Corrupt)?;
             Ok(Some(start..start.checked_add_unsigned(count).ok_or(Corrupt)?))
         }
@@ -512,10 +526,10 @@ fn decode_run(key: &[u8], count: u64) -> Result<Option<Run>, Corrupt> {
     }
 }
 
-/// Returns the runs in a leaf.
-pub(super) fn runs_in(leaf: &Node) -> impl Iterator<Item = Result<Run, Corrupt>> {
-    let run = |Entry { key, count, .. }| decode_run(key, count);
-    (0..leaf.len()).filter_map(move |at| leaf.entry(at).and_then(run).transpose())
+/// Returns the row ranges in a leaf.
+pub(super) fn row_ranges_in(leaf: &Node) -> impl Iterator<Item = Result<RowRange, Corrupt>> {
+    let row_range = |Entry { key, count, .. }| decode_row_range(key, count);
+    (0..leaf.len()).filter_map(move |at| leaf.entry(at).and_then(row_range).transpose())
 }
 
 /// Returns the pieces at `ranks` in a leaf whose first rank is `start`. They share its memory.
@@ -526,8 +540,8 @@ fn leaf_pieces(leaf: &Node, mut start: u64, ranks: &Range<u64>) -> Result<Vec<Li
     for at in 0..leaf.len() {
         let (span, count) = leaf.key_span(at)?;
         if start < ranks.end && ranks.start < start + count {
-            pieces.push(match decode_run(&bytes[span.clone()], count)? {
-                Some(run) => ListPiece::Run(part_of(&run, start, ranks)),
+            pieces.push(match decode_row_range(&bytes[span.clone()], count)? {
+                Some(row_range) => ListPiece::Rows(part_of(&row_range, start, ranks)),
                 None => ListPiece::Element(Value::new(owner.clone(), span.start + 1..span.end)),
             });
         }
@@ -536,8 +550,8 @@ fn leaf_pieces(leaf: &Node, mut start: u64, ranks: &Range<u64>) -> Result<Vec<Li
     if pieces.is_empty() { Err(Corrupt) } else { Ok(pieces) }
 }
 
-fn len_of(run: &Run) -> u64 {
-    run.end.abs_diff(run.start)
+fn len_of(row_range: &RowRange) -> u64 {
+    row_range.end.abs_diff(row_range.start)
 }
 
 /// Returns the offsets at which `indexes` overlap the `len` indexes from `start`.
@@ -546,19 +560,19 @@ fn overlap(indexes: &Range<u64>, start: u64, len: u64) -> Range<u64> {
     offset(indexes.start)..offset(indexes.end)
 }
 
-/// Returns the part at `indexes` of a run whose first index is `start`.
-fn part_of(run: &Run, start: u64, indexes: &Range<u64>) -> Run {
-    let offsets = overlap(indexes, start, len_of(run));
-    run.start + offsets.start.cast_signed()..run.start + offsets.end.cast_signed()
+/// Returns the part at `indexes` of a row range whose first index is `start`.
+fn part_of(row_range: &RowRange, start: u64, indexes: &Range<u64>) -> RowRange {
+    let offsets = overlap(indexes, start, len_of(row_range));
+    row_range.start + offsets.start.cast_signed()..row_range.start + offsets.end.cast_signed()
 }
 
-/// Removes a part that is empty, or at one end of the run.
-fn shrink(run: &mut Run, part: &Run) {
-    if part.start == run.start {
-        run.start = part.end;
+/// Removes a part that is empty, or at one end of the row range.
+fn shrink(row_range: &mut RowRange, part: &RowRange) {
+    if part.start == row_range.start {
+        row_range.start = part.end;
     } else if !part.is_empty() {
-        assert_eq!(part.end, run.end, "a run stays in one piece");
-        run.end = part.start;
+        assert_eq!(part.end, row_range.end, "a row range stays in one piece");
+        row_range.end = part.start;
     }
 }
 

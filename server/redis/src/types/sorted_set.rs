@@ -84,7 +84,7 @@ impl SortedSet {
     /// Returns the score of a member.
     pub fn score(&self, store: &dyn Store, name: &[u8]) -> Result<Option<f64>> {
         // The name is hashed, which is slower than copying it.
-        store.budget().count_steps(name.len())?;
+        store.budget().count_work(name.len())?;
         let Some(row) = self.tree.rows.get(store, &member_key(name))? else { return Ok(None) };
         let score = self.split_score(&row)?.0;
         let is_removed = self.has_garbage(store)? && !self.is_in_tree(store, score, name)?;

@@ -2,13 +2,13 @@
 //! commands of subscriptions and `MONITOR` are in `pubsub`, and the others are here. The
 //! [connection](crate::connection) does the waiting and the delivery.
 
-mod ticket_guard;
 pub(crate) mod feeds;
 mod invalidations;
+mod ticket_guard;
 pub(crate) mod tracking;
 pub(crate) mod transaction;
 
-pub(crate) use ticket_guard::TicketClaim;
+pub(crate) use ticket_guard::TicketGuard;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

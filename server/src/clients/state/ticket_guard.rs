@@ -9,18 +9,18 @@ use strandline_node::platform::task;
 use crate::core::stores::{Store, release_request};
 use crate::peers::Retry;
 
-/// How long the end of a claim is proposed while the group refuses it.
+/// How long the end of a wait or a watch is proposed while the group refuses it.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// Something that the executor keeps for a client: a wait or a watch. Dropping this ends it there.
 #[derive(Debug)]
-pub(crate) struct TicketClaim {
+pub(crate) struct TicketGuard {
     store: Weak<Store>,
     ticket: u64,
     is_forgotten: AtomicBool,
 }
 
-impl TicketClaim {
+impl TicketGuard {
     pub(crate) fn new(store: &Arc<Store>, ticket: u64) -> Self {
         Self { store: Arc::downgrade(store), ticket, is_forgotten: AtomicBool::new(false) }
     }
@@ -39,7 +39,7 @@ impl TicketClaim {
     }
 }
 
-impl Drop for TicketClaim {
+impl Drop for TicketGuard {
     fn drop(&mut self) {
         if *self.is_forgotten.get_mut() {
             return;

@@ -7,7 +7,7 @@ use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, Trait, numbers, table};
 use strandline_redis::resp::{Args, Reply};
 
-use super::{Session, TicketClaim};
+use super::{Session, TicketGuard};
 use crate::clients::{Context, Next, Result, coded_error, error};
 use crate::core::CommandId;
 use crate::core::client::Client;
@@ -65,7 +65,7 @@ pub(crate) fn selected_by(command: &Command, args: Args<'_>) -> Option<usize> {
 /// The keys that a connection watches.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
-    pub(crate) claim: Option<Arc<TicketClaim>>,
+    pub(crate) guard: Option<Arc<TicketGuard>>,
     /// The user, with its permissions at the first `WATCH`.
     pub(crate) user: Option<Arc<User>>,
     /// The slot of the first key, and whether another key is in a different one.
@@ -80,7 +80,7 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub(crate) fn is_empty(&self) -> bool {
-        self.claim.is_none()
+        self.guard.is_none()
     }
 }
 
@@ -117,8 +117,8 @@ impl Session {
 
     /// Makes the next `EXEC` fail if the executor has not confirmed a `WATCH` of its `ticket`.
     pub(crate) fn break_watch(&mut self, ticket: u64) {
-        let claim = self.watches.claim.as_ref();
-        self.watches.is_broken |= claim.is_some_and(|claim| claim.ticket() == ticket);
+        let guard = self.watches.guard.as_ref();
+        self.watches.is_broken |= guard.is_some_and(|guard| guard.ticket() == ticket);
     }
 
     /// Returns whether `EXEC` would be one request whose reply goes to the client as it is.

@@ -171,7 +171,7 @@ async fn manage(weak: Weak<ClusterState>, store: Arc<Store>) {
     }
 }
 
-/// Proposes a step of a relocation `slices` times at once, and returns the last reply. Each step
+/// Proposes `slices` copies of a relocation request at once, and returns the last reply. Each one
 /// continues where the one before it has ended, so their order does not matter.
 async fn relocate(node: &Node, store: &Store, entry: &[u8], slices: u16) -> Option<Vec<u8>> {
     let logged = || store.engine().log().stats().device_bytes;

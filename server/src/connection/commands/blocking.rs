@@ -27,7 +27,7 @@ use tokio::time::{sleep, sleep_until, timeout_at};
 
 use super::put_back::Abandoned;
 use super::{Reads, forwarding, lanes};
-use crate::clients::state::TicketClaim;
+use crate::clients::state::TicketGuard;
 use crate::connection::batch::Role;
 use crate::connection::{Connection, admission};
 use crate::core::CommandId;
@@ -54,7 +54,7 @@ const DEMOTED: &str =
 #[derive(Debug)]
 pub(in crate::connection) struct Wait {
     ticket: Ticket,
-    claim: TicketClaim,
+    guard: TicketGuard,
     /// The number of snapshots that this node had installed. A later one may skip the reply.
     restores: u64,
 }
@@ -62,7 +62,7 @@ pub(in crate::connection) struct Wait {
 impl Wait {
     /// Ends a registration under which no command waits.
     pub(in crate::connection) fn forget(self) {
-        self.claim.forget();
+        self.guard.forget();
     }
 
     pub(in crate::connection) fn is_served(&self) -> bool {
@@ -73,7 +73,7 @@ impl Wait {
     /// arrived.
     pub(in crate::connection) fn abandon(self, failure: &Failure) -> Option<Delivery> {
         if matches!(failure, Failure::Refused(_)) {
-            self.claim.forget();
+            self.guard.forget();
         }
         self.ticket.take_delivery()
     }
@@ -114,7 +114,7 @@ pub(in crate::connection) fn begin_wait(connection: &mut Connection) -> Wait {
     connection.batch.set_ticket(id);
     Wait {
         ticket: store.redis().waiters.register(id),
-        claim: TicketClaim::new(store, id),
+        guard: TicketGuard::new(store, id),
         restores: store.redis().restores.load(Ordering::Acquire),
     }
 }
@@ -171,11 +171,11 @@ pub(in crate::connection) async fn await_delivery(
             return connection.fail_as_unknown();
         }
         (None, Some(End::Leave)) if connection.state.is_proxied => {
-            wait.claim.forget();
+            wait.guard.forget();
             lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
         }
         (None, Some(End::Leave)) => {
-            wait.claim.forget();
+            wait.guard.forget();
             if !forwarding::may_borrow_proxy(connection) {
                 connection.leave().await;
             }
@@ -189,7 +189,7 @@ pub(in crate::connection) async fn await_delivery(
         // The client may have gone to the new leader long ago, without this node noticing. Only
         // a client that is still there follows the redirection.
         (None, _) if connection.state.lane.is_remote() => {
-            wait.claim.forget();
+            wait.guard.forget();
             lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
         }
         (None, _) if connection.state.route.needs_leader() => {
@@ -201,7 +201,7 @@ pub(in crate::connection) async fn await_delivery(
         }
         (None, _) => {}
     }
-    wait.claim.forget();
+    wait.guard.forget();
     while !connection.batch.is_empty() && connection.server.is_paused(true) {
         connection.sit_out_pause().await;
     }
@@ -323,7 +323,7 @@ pub(super) fn abandon(connection: &Connection, command: OwnedArgs) -> Abandoned 
 /// Withdraws the wait of a client that has been given up, however long that takes, and puts back
 /// what the leader has popped for it.
 async fn settle_later(group: GroupHandle, wait: Wait, abandoned: Abandoned) {
-    let request = release_request(wait.claim.ticket());
+    let request = release_request(wait.guard.ticket());
     let withdrawn = async {
         while group.propose(&request).outcome().await.is_err()
             || group.confirm_read().await.is_err()
@@ -341,7 +341,7 @@ async fn settle_later(group: GroupHandle, wait: Wait, abandoned: Abandoned) {
         () = withdrawn => {}
         () = ended => {}
     }
-    wait.claim.forget();
+    wait.guard.forget();
 
     if let Some(delivery) = wait.ticket.take_delivery() {
         abandoned.put_back(&delivery.reply).await;
@@ -351,7 +351,7 @@ async fn settle_later(group: GroupHandle, wait: Wait, abandoned: Abandoned) {
 /// Removes a wait from the executor. Returns true if the reply has arrived or never will.
 async fn withdraw(connection: &Connection, wait: &Wait) -> bool {
     let store = connection.state.route.store();
-    let request = release_request(wait.claim.ticket());
+    let request = release_request(wait.guard.ticket());
     let group = store.group();
     let is_stopping = connection.server.shutdown.is_asked();
     let patience = if is_stopping { LAST_WITHDRAWAL_MAX } else { connection.server.job_timeout() };

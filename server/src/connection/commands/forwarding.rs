@@ -302,8 +302,8 @@ pub(in crate::connection) async fn hand_over_first(connection: &mut Connection) 
     let number = connection.batch.first_header().database.into();
     let command = match connection.batch.first_role() {
         // The client repeats its transaction, and has a proxy of its own by then.
-        Role::Watch { claim, .. } => {
-            connection.state.session.break_watch(claim.ticket());
+        Role::Watch { guard, .. } => {
+            connection.state.session.break_watch(guard.ticket());
             return connection.batch.answer(1, OK, &mut connection.output);
         }
         Role::Transaction { watch: Some(_), .. } => {

@@ -19,7 +19,7 @@ use strandline_redis::encoding::databases::DATABASE_COUNT;
 use strandline_redis::resp::Protocol;
 
 use crate::clients::LaneState;
-use crate::clients::state::TicketClaim;
+use crate::clients::state::TicketGuard;
 use crate::connection::batch::Role;
 use crate::connection::event_loop::Slot;
 use crate::connection::routing::UNCONFIRMED;
@@ -110,7 +110,7 @@ pub(in crate::connection) fn step_lane(connection: &mut Connection) -> Option<St
         let Some(store) = state.route.get() else {
             return Some(Step::Return(Miss::unavailable(NO_REPLICA)));
         };
-        state.session.watches.claim = Some(TicketClaim::new(store, ticket).into());
+        state.session.watches.guard = Some(TicketGuard::new(store, ticket).into());
         state.session.watches.user = state.login.user().cloned();
     }
     None

@@ -21,7 +21,7 @@ use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
 use super::{copies, encode_failure, lanes, scripts};
 use crate::clients::commands::connection::named_database;
-use crate::clients::state::TicketClaim;
+use crate::clients::state::TicketGuard;
 use crate::clients::state::transaction::{DISCARDED, Queue, Watches, selected_by};
 use crate::clients::{Context, Next, Wait};
 use crate::connection::batch::{Role, append_reply};
@@ -135,16 +135,16 @@ pub(in crate::connection) fn collect_watch(connection: &mut Connection) -> Step 
     let first = *watches.slot.get_or_insert(header.slot);
     watches.spans_slots |= args.from(1).any(|key| slot_of(key) != first);
 
-    let is_first = watches.claim.is_none();
+    let is_first = watches.guard.is_none();
     if is_first {
         watches.user = connection.state.login.user().cloned();
     }
-    let claim = watches.claim.get_or_insert_with(|| TicketClaim::new(store, ticket).into()).clone();
-    watches.is_broken |= !claim.is_in(store);
-    envelope.ticket = claim.ticket();
+    let guard = watches.guard.get_or_insert_with(|| TicketGuard::new(store, ticket).into()).clone();
+    watches.is_broken |= !guard.is_in(store);
+    envelope.ticket = guard.ticket();
     let flag = [u8::from(is_first)];
     let arguments = [&flag[..]].into_iter().chain(args.from(1));
-    let role = Role::Watch { claim, is_first };
+    let role = Role::Watch { guard, is_first };
     let is_muted = connection.state.take_muting();
     connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
     connection.count_memory();
@@ -194,7 +194,7 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
         return None;
     }
     let Some(store) = connection.state.route.get() else { return error(NO_REPLICA) };
-    let is_elsewhere = watches.claim.as_ref().is_some_and(|claim| !claim.is_in(store));
+    let is_elsewhere = watches.guard.as_ref().is_some_and(|guard| !guard.is_in(store));
 
     // The outcome would tell a user who has lost a watched key whether that has changed.
     let has_other_user = !watches.is_empty() && watches.user.as_ref() != login.user();
@@ -266,11 +266,11 @@ fn push_transaction(
         && queue.commands().all(|(command, args)| command.is_brief(args));
     let seed = connection.randomness.draw();
     let (header, mut envelope) = connection.request_start(OPCODE_TRANSACTION, is_brief, 0, seed);
-    envelope.ticket = watches.claim.as_ref().map_or(0, |claim| claim.ticket());
+    envelope.ticket = watches.guard.as_ref().map_or(0, |guard| guard.ticket());
     let user = if queue.has_scripts { connection.state.login.description() } else { &[] };
     let arguments = [user].into_iter().chain(transaction.arguments());
     let role =
-        Role::Transaction { has_scripts: queue.has_scripts, watch: watches.claim, receivers };
+        Role::Transaction { has_scripts: queue.has_scripts, watch: watches.guard, receivers };
     connection.batch.push((header, envelope), arguments, role, (connection.output.len(), is_muted));
 }
 

@@ -494,7 +494,7 @@ fn members(
         let unknown = Member { node, replica, role, state, ..Member::default() };
         let mut member = reported.cloned().unwrap_or(unknown);
 
-        // Until that node has claimed a new id, neither the leader nor the map knows of the loss.
+        // Until that node has taken a new id, neither the leader nor the map knows of the loss.
         let own_id = |report: &NodeReport| report.replica(group.0).and_then(|own| own.id);
         if reports.get(&node).is_some_and(|report| own_id(report) != Some(replica)) {
             member.state = "missing".into();

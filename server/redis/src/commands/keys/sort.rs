@@ -238,7 +238,7 @@ fn parse_score(bytes: &[u8]) -> Result<f64, CommandError> {
 /// Returns the value that a pattern names for an element: the element itself for `#`, a string for
 /// `prefix*suffix`, or a field of a hash for `prefix*suffix->field`.
 fn look_up(reader: &mut Reader<'_>, pattern: &[u8], element: &[u8]) -> Result<Option<Vec<u8>>> {
-    reader.budget().count_steps(pattern.len())?;
+    reader.budget().count_work(pattern.len())?;
     reader.budget().count_row(0)?;
     reader.budget().count_bytes(STRING_OVERHEAD + pattern.len() + element.len())?;
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {

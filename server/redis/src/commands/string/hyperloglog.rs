@@ -43,8 +43,8 @@ const SPARSE_LEN_MAX: usize = 3000;
 const SPARSE_VALUE_MAX: u8 = 32;
 /// `PFADD` reads and writes dense registers together if they are less than this far apart.
 const NEAR_REGISTERS: usize = 1024;
-/// The steps of work for hashing a short element.
-const HASH_STEPS: usize = 8;
+/// The work units for hashing a short element.
+const HASH_WORK: usize = 8;
 /// The bit that marks the cached count as stale.
 const STALE: u64 = 1 << 63;
 
@@ -134,7 +134,7 @@ impl Sketch {
         let string = ByteString::open(head)?;
         let (is_dense, _) = read_header(store, &string)?;
         store.budget().count_bytes(REGISTERS)?;
-        store.budget().count_steps(REGISTERS)?;
+        store.budget().count_work(REGISTERS)?;
         self.merge_encoded(is_dense, &string.read(store, HEADER_LEN..string.len())?)
     }
 
@@ -342,7 +342,7 @@ fn add_sparse(
 /// `PFCOUNT key [key ...]`. It is a pure read, so it uses a cached count but never stores one.
 fn pfcount(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let mut sketch = Sketch::new();
-    reader.budget().count_steps(REGISTERS)?;
+    reader.budget().count_work(REGISTERS)?;
     for name in args.from(1) {
         let Some(head) = reader.find(name)? else { continue };
         let (_, cached) = read_header(reader, &ByteString::open(Some(&head))?)?;
@@ -425,7 +425,7 @@ fn pfselftest(reader: &mut Reader<'_>, _: Args<'_>, reply: &mut Reply<'_>) -> Re
     let mut sketch = Sketch::new();
     let mut added = 0_u64;
     for count in [10, 100, 1_000, 10_000, 100_000] {
-        reader.budget().count_steps(count as usize * HASH_STEPS)?;
+        reader.budget().count_work(count as usize * HASH_WORK)?;
         for n in std::mem::replace(&mut added, count)..count {
             sketch.raise(locate(&n.to_le_bytes()));
         }

@@ -7,8 +7,8 @@ use crate::types::ByteString;
 /// The maximum number of cells in the dynamic programming table, which then takes 8 MiB.
 const CELLS_MAX: usize = 64 << 20;
 
-/// The steps of work for one cell.
-const CELL_STEPS: usize = 2;
+/// The work units for one cell.
+const CELL_WORK: usize = 2;
 
 /// The options of `LCS`.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl Table {
         let mut lengths = vec![0_u16; width];
         let mut bits = vec![0; bits_len];
         for (i, byte) in one.iter().enumerate() {
-            budget.count_steps((width + 1) * CELL_STEPS)?;
+            budget.count_work((width + 1) * CELL_WORK)?;
             let mut left = 0;
             let mut diagonal = 0;
             for (j, length) in lengths.iter_mut().enumerate() {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use easy_ext::ext;
 use strandline_engine::{GroupId, Index};
-use strandline_redis::slots::{Ledger, Step};
+use strandline_redis::slots::{Ledger, SlotChange};
 use strandline_replication::ReplicaId;
 use strandline_replication::cluster::planner::{self, GroupReport, Observations};
 use strandline_replication::cluster::{
@@ -53,8 +53,8 @@ pub(crate) enum Event {
     /// A request about the rules reaches the map, unless the faults have ended.
     Request(MapChange),
     Planner,
-    /// The home gets a step that it must not follow.
-    StrayStep,
+    /// The home gets a slot change that it must not follow.
+    StrayChange,
     Rename,
     Scan,
 }
@@ -86,7 +86,7 @@ pub(super) impl World {
         self.load()?;
 
         self.start_clients_and_faults(Event::Operator.into());
-        for event in [Event::Planner, Event::StrayStep, Event::Rename, Event::Scan] {
+        for event in [Event::Planner, Event::StrayChange, Event::Rename, Event::Scan] {
             self.schedule(0, event);
         }
         self.run_until(self.queue.now().after(DURATION))?;
@@ -110,7 +110,7 @@ pub(super) impl World {
             _ if !self.has_faults => {}
             Event::Operator => self.change_rule(),
             Event::Request(change) => self.change_map(&change),
-            Event::StrayStep => self.send_stray_step()?,
+            Event::StrayChange => self.send_stray_change()?,
             Event::Rename => self.rename()?,
             Event::Scan => self.scan()?,
         }
@@ -182,20 +182,20 @@ pub(super) impl World {
     }
 
     /// Sends the home the rules of an old map, or a move of slots that no rule has released.
-    fn send_stray_step(&mut self) -> CheckResult {
-        self.schedule_within(200 * MILLISECOND, Event::StrayStep);
+    fn send_stray_change(&mut self) -> CheckResult {
+        self.schedule_within(200 * MILLISECOND, Event::StrayChange);
         let old = &self.state.maps[self.random.index(self.state.maps.len())];
         let rules = old.databases[DEFAULT_DATABASE].rules.clone();
 
-        let begin = |slots| Step::Begin { id: u64::MAX, slots, mover: 1 };
-        let step = match self.random.below(6) {
+        let begin = |slots| SlotChange::Begin { id: u64::MAX, slots, mover: 1 };
+        let change = match self.random.below(6) {
             0 => begin(SlotSet::range(0..=0)),
             1 => begin(Rule::new(b"", b"", RULES_MAX).slots()),
-            2 => Step::Relocate,
-            _ => Step::Follow(rules),
+            2 => SlotChange::Relocate,
+            _ => SlotChange::Follow(rules),
         };
         let home = self.any_place(HOME);
-        self.propose_unwatched(home, vec![step.encode(0)])
+        self.propose_unwatched(home, vec![change.encode(0)])
     }
 
     /// Runs the planner on some node, whose map may be old.
