@@ -7,6 +7,7 @@ mod common;
 mod corruption;
 mod group;
 mod membership;
+mod planner;
 mod recovery;
 mod scenarios;
 mod snapshot;

@@ -40,8 +40,6 @@ mod leaders;
 mod progress;
 mod replicas;
 mod slots;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -5,9 +5,11 @@
 //! back. With the delimiter `until`, all keys of one job queue share a slot. `Model::settle` runs
 //! the planner until it has nothing left to do.
 
+use strandline_replication::cluster::nodes::NodeInfo;
+use strandline_replication::cluster::planner::POSTPONED;
+use strandline_replication::cluster::{Rule, RuleChange, RuleStage, RuleStep, Rules};
+
 use super::*;
-use crate::cluster::nodes::NodeInfo;
-use crate::cluster::{Rule, RuleChange, RuleStep, Rules};
 
 const HOME: GroupId = GroupId::FIRST;
 

@@ -6,11 +6,31 @@
 
 mod spreading;
 
-use super::*;
-use crate::cluster::nodes::{NodeList, numbered};
-use crate::cluster::{DatabaseChange, MapChange, MapError, NodeEntry, RoleChange, SLOT_COUNT};
+use std::collections::{BTreeMap, BTreeSet};
+
+use strandline_replication::ReplicaId;
+use strandline_replication::cluster::nodes::NodeList;
+use strandline_replication::cluster::planner::{
+    GroupReport, Observations, Step, next_step, progress,
+};
+use strandline_replication::cluster::{
+    ClusterMap, DEFAULT_DATABASE, DatabaseChange, GroupPlan, MapChange, MapError, NodeEntry,
+    RoleChange, SLOT_COUNT, SlotSet,
+};
+use strandline_replication::group::{GroupId, NodeId};
 
 const MIB: u64 = 1 << 20;
+
+/// Returns a list of nodes with the ids 1 to `count`.
+fn numbered(count: u64) -> NodeList {
+    let list: Vec<String> = (1..=count).map(|id| format!("{id}=localhost:{id}")).collect();
+    NodeList::parse_peers(1, &list.join(",")).unwrap()
+}
+
+/// The nodes that should have a replica of the group.
+fn holders(plan: &GroupPlan) -> impl Iterator<Item = NodeId> + '_ {
+    plan.replicas.iter().map(|placement| placement.node())
+}
 
 struct Model {
     map: ClusterMap,
