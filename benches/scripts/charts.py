@@ -301,7 +301,7 @@ def draw_bench(bench):
     def line(row, **values):
         length = row["value_bytes"]
         value = f"{length >> 10} KiB" if length >= 1024 else f"{length} B"
-        label = f"{LEVELS[row['level']]}, {row['writers']} writer{'s' * (row['writers'] > 1)}, {value}"
+        label = f"{LEVELS[row['level']]}, {row['threads']} writer{'s' * (row['threads'] > 1)}, {value}"
         return label, f"{row['ops_per_s']:,.0f}/s", {name: [figure] * 3 for name, figure in values.items()}
 
     lines = [line(row, p50=row["p50_us"], p99=row["p99_us"], **{"p99.9": row["p99_9_us"]}) for row in rows]
@@ -315,7 +315,7 @@ def draw_bench(bench):
         f"{disk['concurrent']['ops_per_s']:,.0f} concurrently, or {disk['bytes_per_s'] / 2**20:,.0f} MiB/s."
     )
     percent = "{:.0%}".format
-    share = draw("disk", "Share of the disk's limit that the log uses", note, lines, percent, percent, is_log=False)
+    share = draw("disk", "Share of the disk's limit", note, lines, percent, percent, is_log=False)
 
     parts = [share, latency]
     if recovery := bench.get("recovery"):

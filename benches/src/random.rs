@@ -1,6 +1,5 @@
 //! Seeded random numbers for keys, values and the order of turns.
 
-use rand_distr::{Distribution, Zipf};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
@@ -21,16 +20,6 @@ impl Random {
     /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0.next_u64() % bound
-    }
-
-    /// Returns a number below `bound`. The probability of `n` is proportional to `(n + 1)^-skew`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `bound` is zero or `skew` is negative.
-    pub fn zipf(&mut self, bound: u64, skew: f64) -> u64 {
-        let ranks = Zipf::new(bound as f64, skew).expect("the parameters are valid");
-        (ranks.sample(&mut self.0) as u64).clamp(1, bound) - 1
     }
 
     /// Returns `len` incompressible bytes.

@@ -3,99 +3,125 @@
 //! This is what the WAL does to its preallocated segments, and with the same sync method. The
 //! equivalent in fio is `--rw=write --overwrite=1 --direct=1 --sync=dsync`.
 //!
-//! `strandline bench` calls `limit` first, and reports each load of the store as a share of that
-//! limit. The comparisons with other stores also measure the raw disk with [`RawFile`].
+//! `strandline bench` reports each load of the store as a share of that limit. The disk gets no
+//! more writes at once than the WAL would give it. The comparisons with other stores also measure
+//! the raw disk with [`RawFile`].
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use strandline_disk::{
     Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod, WriteQueue,
 };
 use strandline_toolkit::error::Result;
 
-use crate::measure::{self, Plan, Times};
-use crate::{CommonArgs, noise};
+use crate::measure::{self, Interval, Kind, Plan, Round, Speed};
+use crate::noise;
+use crate::session::Session;
 
 /// The length of the file, which is that of a full segment.
 pub const FILE_LEN: u64 = 64 << 20;
 /// The smallest and the largest write of the WAL.
 const BLOCK_LEN: u64 = 4 << 10;
 const GROUP_LEN: u64 = 1 << 20;
-/// The most writes that the WAL has in flight.
-pub(super) const CONCURRENT_WRITES: usize = 16;
 /// Enough large writes in flight to keep a disk busy.
 const LARGE_WRITES: usize = 4;
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// What the disk does without a store. The field names are those of the JSON.
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct DiskLimit {
     /// Durable writes of 4 KiB, one at a time.
     pub serial: Speed,
-    /// The same with many in flight.
+    /// The same with `depth` writes in flight, which is the most that the WAL has.
     pub concurrent: Speed,
-    /// The bandwidth of large durable writes.
+    pub depth: usize,
+    /// Durable writes of 1 MiB, and their bandwidth.
+    pub large: Speed,
     pub bytes_per_s: f64,
+    /// The latency of `serial` over time.
+    pub timeline: Vec<Interval>,
 }
 
 impl DiskLimit {
     /// Returns the fraction of the disk's limit that a load uses:
     ///
     /// ```text
-    /// max(syncs_per_s / highest sync rate, bytes_per_s / bandwidth)
+    /// min(1, max(syncs_per_s / highest sync rate, bytes_per_s / bandwidth))
     /// ```
     ///
     /// For example, 2,000 of 8,000 syncs/s and 50 of 500 MB/s give max(0.25, 0.1) = 0.25. A load
     /// that `is_serial` has only one sync in flight, so its highest sync rate is that of `serial`.
+    ///
+    /// The disk was measured at another moment than the load, so a load can seem to exceed it.
     pub(crate) fn share(&self, syncs_per_s: f64, bytes_per_s: f64, is_serial: bool) -> f64 {
         let concurrent = if is_serial { 0.0 } else { self.concurrent.ops_per_s };
-        (syncs_per_s / self.serial.ops_per_s.max(concurrent)).max(bytes_per_s / self.bytes_per_s)
+        let of_syncs = syncs_per_s / self.serial.ops_per_s.max(concurrent);
+        of_syncs.max(bytes_per_s / self.bytes_per_s).min(1.0)
     }
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Speed {
-    pub ops_per_s: f64,
-    pub p50_us: f64,
-    pub p99_us: f64,
-    pub p99_9_us: f64,
+/// Measures the [`DiskLimit`] in rounds.
+pub(crate) struct DiskTest {
+    file: Arc<RawFile>,
+    /// The rounds of `serial`, `concurrent` and `large`.
+    rounds: [Vec<Round>; DiskTest::MEASUREMENTS],
 }
 
-impl Speed {
-    pub(super) fn of(times: &Times) -> Speed {
-        let [p50_us, p99_us, p99_9_us] = [0.5, 0.99, 0.999].map(|share| times.micros_at(share));
-        Speed {
-            ops_per_s: times.count() as f64 / times.took.as_secs_f64(),
-            p50_us,
-            p99_us,
-            p99_9_us,
+impl DiskTest {
+    /// The number of measurements in a round.
+    pub(crate) const MEASUREMENTS: usize = 3;
+
+    pub(crate) fn new(dir: &Path, sync_method: SyncMethod) -> Result<DiskTest> {
+        let disk = RealDisk::open(dir, Some(sync_method))?;
+        let file = RawFile::create_on(disk, &dir.join("blocks"), FILE_LEN)?;
+        Ok(DiskTest { file, rounds: Default::default() })
+    }
+
+    fn depth(&self) -> usize {
+        self.file.disk.profile().depth_max
+    }
+
+    /// Runs each measurement once, for `time`.
+    pub(crate) fn run(&mut self, session: &Session, time: Duration) -> Result<()> {
+        let depth = self.depth();
+        let shapes = [(1, BLOCK_LEN), (depth, BLOCK_LEN), (depth.min(LARGE_WRITES), GROUP_LEN)];
+        let plan = Plan { time, operations_max: u64::MAX, rate: None };
+
+        for ((threads, len), rounds) in shapes.into_iter().zip(&mut self.rounds) {
+            session.announce("the disk alone".into());
+            let bytes = buffer(len);
+
+            // Each thread has its own part of the file, so that concurrent writes never overlap.
+            let part = FILE_LEN / threads as u64;
+            let worker = |thread: u64| {
+                let writer = RawWriter { bytes: Arc::clone(&bytes), ..self.file.writer()? };
+                let mut written = 0;
+                Ok(move || {
+                    writer.write_at(thread * part + written % part)?;
+                    written += len;
+                    Ok(Kind::Write)
+                })
+            };
+            let workers = (0..threads as u64).map(worker).collect::<Result<_>>()?;
+            rounds.push(measure::run(&plan, workers, || session.check())?);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn limit(&self) -> DiskLimit {
+        let [serial, concurrent, large] = self.rounds.each_ref().map(|all| Speed::of(all, None));
+        DiskLimit {
+            bytes_per_s: large.ops_per_s * GROUP_LEN as f64,
+            serial,
+            concurrent,
+            depth: self.depth(),
+            large,
+            timeline: Round::timeline(&self.rounds[0]),
         }
     }
-}
-
-/// Measures the three fields of `DiskLimit`, each for `time`.
-pub(super) fn limit(common: &CommonArgs, time: Duration) -> Result<DiskLimit> {
-    let temp = common.temp_dir(FILE_LEN)?;
-    let disk = RealDisk::open(temp.path(), common.sync_method)?;
-    let file = RawFile::create_on(disk, &temp.path().join("blocks"), FILE_LEN)?;
-
-    let speed = |threads: usize, len: u64| -> Result<Speed> {
-        let bytes = buffer(len);
-        // Each thread has its own part of the file, so that concurrent writes never overlap.
-        let part = FILE_LEN / threads as u64;
-        let times = measure::run(&Plan { threads, time, writes_max: u64::MAX }, |thread| {
-            let writer = RawWriter { bytes: Arc::clone(&bytes), ..file.writer()? };
-            Ok(move |number| Ok(writer.write_at(thread as u64 * part + number * len % part)?))
-        })?;
-        Ok(Speed::of(&times))
-    };
-    Ok(DiskLimit {
-        serial: speed(1, BLOCK_LEN)?,
-        concurrent: speed(CONCURRENT_WRITES, BLOCK_LEN)?,
-        bytes_per_s: speed(LARGE_WRITES, GROUP_LEN)?.ops_per_s * GROUP_LEN as f64,
-    })
 }
 
 /// A file of a fixed length, whose blocks are overwritten in rotation.
@@ -216,6 +242,24 @@ fn buffer(len: u64) -> Arc<Buffer> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: the disk got 16 writes at once, so a WAL with 8 always seemed to leave it idle.
+    #[test]
+    fn the_disk_gets_as_many_writes_at_once_as_the_wal_has() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path(), Some(SyncMethod::PortableFsync)).unwrap();
+        let file = RawFile::create_on(disk, &dir.path().join("blocks"), GROUP_LEN).unwrap();
+        assert_eq!(DiskTest { file, rounds: Default::default() }.depth(), 1);
+    }
+
+    /// Regression: a disk that had stalled while it was measured gave a share of 6101%.
+    #[test]
+    fn no_load_uses_more_than_the_whole_disk() {
+        let serial = Speed { ops_per_s: 8000.0, ..Speed::default() };
+        let disk = DiskLimit { serial, bytes_per_s: 500e6, ..DiskLimit::default() };
+        assert_eq!(disk.share(2000.0, 50e6, false), 0.25);
+        assert_eq!(disk.share(2000.0, 30e9, false), 1.0);
+    }
 
     #[test]
     fn appends_take_whole_blocks_and_wrap_around() {

@@ -1,21 +1,21 @@
 //! The durability benchmark, which is also `strandline bench`: measures this build on this machine.
 //!
-//! Without a subcommand it reports what durability costs, and the scaling with threads.
-//! `recovery` measures how fast a store opens after a crash.
+//! Without arguments it reports what durability costs, and the scaling with threads. With the flags
+//! of a [`workload`] it runs that load instead. `recovery` measures how fast a store opens after a
+//! crash.
 //!
 //! Each run uses a new temporary directory under `--dir`. Compare only results from the same
 //! machine, directory and minute. `strandline doctor` shows what the disk can do.
 
 #![deny(clippy::print_stdout)]
 
-mod data_set;
 pub mod disk;
 mod durability;
-mod facts;
-mod kv;
 mod measure;
 mod recovery;
-mod scaling;
+mod session;
+mod store;
+pub mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,18 +26,14 @@ use strandline_disk::simulated::Random;
 use strandline_disk::{SyncMethod, durability_warning};
 use strandline_toolkit::error::{self, Error, Result};
 use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, out, outln, require_free_space, temp_dir};
-use tempfile::TempDir;
+use strandline_toolkit::{interrupt, out, outln};
+
+use session::Session;
 
 /// The maximum duration of a run.
 const SECONDS_MAX: u64 = 3600;
 /// The maximum value size. Larger values would mostly measure memory bandwidth.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
-
-/// The room that a store needs apart from its data: the WAL's segments and the reserve.
-const OVERHEAD_BYTES: u64 = 256 << 20;
-/// The data for which a benchmark needs room if it writes for a time, and not a known amount.
-const TIMED_DATA_BYTES: u64 = 128 << 20;
 
 /// Flags of `bench`.
 #[derive(Debug, Args)]
@@ -82,25 +78,15 @@ impl CommonArgs {
         })
     }
 
-    /// Creates a temporary directory, if there is room for a store with `data_bytes` of data.
-    fn temp_dir(&self, data_bytes: u64) -> Result<TempDir> {
-        let dir = self.dir();
-        let temp = temp_dir(Some(&dir), "bench")?;
-
-        // Data can be in the WAL, in a table and in the output of a compaction at once.
-        require_free_space(&dir, OVERHEAD_BYTES + 3 * data_bytes)?;
-        Ok(temp)
+    #[cfg(test)]
+    fn in_dir(dir: &std::path::Path) -> CommonArgs {
+        CommonArgs { dir: Some(dir.into()), sync_method: None, json: false }
     }
 
     fn warn_if_not_durable(&self) {
         if let Some(warning) = durability_warning(&self.dir()) {
             print_error(format_args!("warning: {}", explain_warning(&warning)));
         }
-    }
-
-    /// Returns the options of a store that syncs with the chosen method.
-    fn store_options(&self) -> strandline::Options {
-        strandline::Db::options().with_engine(|engine| engine.sync_method = self.sync_method)
     }
 }
 
@@ -136,19 +122,33 @@ fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
     })
 }
 
-/// Runs a benchmark. Exits with 0 on success, 1 if data read back was wrong, and 3 if it could not
-/// run.
+/// Runs a benchmark. Exits with 0 on success, 1 if data read back was wrong or corrupt, 2 for wrong
+/// usage, and 3 if it could not run.
 pub fn run(args: BenchArgs) -> ExitCode {
     let outcome = interrupt::watch().and_then(|()| match &args.target {
         None => durability::run(&args.durability),
         Some(Target::Recovery(args)) => report_recovery(args),
         Some(Target::RecoveryWriter(args)) => Err(recovery::write_and_wait(args)),
     });
+
+    // A wrong read ends the run without figures, but it is a result that a script wants to read.
+    let common = match &args.target {
+        Some(Target::Recovery(args)) => &args.common,
+        _ => &args.durability.common,
+    };
+    if let Err(Error::Wrong { reason }) = &outcome
+        && common.json
+    {
+        outln!("{}", serde_json::json!({ "failure": reason }));
+    }
     error::exit("bench", outcome)
 }
 
 fn report_recovery(args: &recovery::RecoveryArgs) -> Result<bool> {
-    let mut facts = recovery::run(args)?;
+    let mut facts = Session::run(&args.common, args.data_bytes(), |session| {
+        session.expect(args.stored_mib.len());
+        recovery::run(session, args)
+    })?;
     let warning = durability_warning(&args.common.dir());
     facts.pairs.extend(warning.map(|warning| ("durability_warning", warning.into())));
 

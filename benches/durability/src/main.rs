@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Measure what durability costs on this machine, and how throughput grows with threads.
+/// Measure what durability costs on this machine, or run your own load.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {

@@ -23,7 +23,7 @@ pub const CACHE_SIZE: usize = 256 << 20;
 pub const VALUE_LEN: usize = 150;
 
 pub(crate) const KEY_LEN: usize = 24;
-const LOAD_BATCH: u64 = 10_000;
+pub(super) const LOAD_BATCH: u64 = 10_000;
 const WRITES_AFTER_LOAD: u64 = 1_000;
 const RANGE_LEN: usize = 10;
 const HOT_KEYS: u64 = 100;

@@ -63,7 +63,7 @@ enum Command {
     Notify(notify::Command),
     /// Write at full speed, kill the server, restart it and verify every acknowledged write.
     Demo(demo::DemoArgs),
-    /// Measure what durability costs on this machine, and how throughput grows with threads.
+    /// Measure what durability costs on this machine, or run your own load.
     Bench(durability_bench::BenchArgs),
     /// Attack crash recovery with random programs and faults on a simulated disk.
     Fuzz(fuzz::FuzzArgs),

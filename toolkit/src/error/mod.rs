@@ -26,6 +26,9 @@ pub enum Error {
     /// The operation is not possible in the current state.
     #[error("{reason}")]
     Refused { reason: String },
+    /// Stored data was wrong or missing, and the subcommand could not go on to print a result.
+    #[error("{reason}")]
+    Wrong { reason: String },
     /// The stream from a Strandline source has ended, and only a new snapshot can replace it.
     #[error("{reason}")]
     Resync { reason: String },
@@ -77,6 +80,7 @@ impl Error {
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Usage { .. } => EXIT_USAGE,
+            Error::Wrong { .. } => EXIT_BAD,
             Error::Server { exit_code, .. } | Error::Backup { exit_code, .. } => *exit_code,
             _ => EXIT_CANNOT,
         }

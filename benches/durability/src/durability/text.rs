@@ -1,29 +1,38 @@
 //! Formats the results of `strandline bench` as sentences and tables, for the terminal and for the
 //! HTML page.
 //!
-//! There are two tables. The first has a row for each load at each durability level. The second has
-//! a row for each step of the scaling test, which is one kind of work with one number of threads.
+//! The survey has two tables: the puts at each level of durability, and the steps with more and
+//! more threads. A workload has one, with a column for each kind of operation.
 
 use indicatif::HumanCount;
 use strandline_toolkit::report::{count, duration};
 
-use super::results::{Machine, Recovery, Results};
-use crate::disk::{CONCURRENT_WRITES, DiskLimit};
-use crate::scaling::Work;
+use super::baseline::{Change, Comparison};
+use super::results::{Machine, P50, P99, Recovery, Results, Step, THROUGHPUT};
+use crate::disk::DiskLimit;
+use crate::measure::{Speed, median};
+use crate::store::Row;
+use crate::workload::{Distribution, Preset, ReadKind, Workload, WriteKind};
 
 /// The width at which sentences are wrapped.
 const LINE_LEN: usize = 96;
+
+/// The cells of a table, starting with its header.
+type Table = Vec<Vec<String>>;
 
 /// Returns the output for a terminal.
 pub(super) fn summary(results: &Results) -> String {
     let facts = facts(results).into_iter();
     let mut text: String = facts.map(|(name, fact)| wrap(&format!("{name:<10}"), &fact)).collect();
 
-    text += &format!("\n{}\n", aligned(&table(results)));
-    text.extend(results.advice.iter().map(|advice| wrap("- ", advice)));
+    let tables = match results.own_row() {
+        Some(row) => vec![workload_table(results, row)],
+        None => vec![table(results), scaling_table(results)],
+    };
+    text.extend(tables.iter().map(|table| format!("\n{}", aligned(table))));
 
-    text += &format!("\n{}\n", aligned(&scaling_table(results)));
-    text.extend(limits(results).iter().map(|limit| wrap("- ", limit)));
+    text.push('\n');
+    text.extend(results.advice.iter().map(|advice| wrap("- ", advice)));
     text.extend(results.warnings.iter().map(|warning| wrap("WARNING: ", warning)));
     text
 }
@@ -42,16 +51,22 @@ fn aligned(table: &[Vec<String>]) -> String {
     text
 }
 
-/// Returns the results that are not in the table, each with a label.
+/// Returns the results that are not in a table, each with a label.
 pub(super) fn facts(results: &Results) -> Vec<(&'static str, String)> {
     let mut facts = vec![
         ("Machine", machine(&results.machine)),
-        ("Disk", disk(&results.disk)),
-        ("Recovery", recovery(&results.recovery)),
+        ("Disk", disk(&results.measured.disk)),
+        ("Verdict", results.verdict.sentence.clone()),
     ];
-    if let Some(baseline) = &results.baseline {
-        facts.push(("Baseline", machine(&baseline.machine)));
-        facts.extend([("", disk(&baseline.disk)), ("", recovery(&baseline.recovery))]);
+    facts.extend(results.measured.recovery.map(|found| ("Recovery", recovery(&found))));
+    if let Some(row) = results.own_row() {
+        facts.extend([("Load", workload(&row.workload)), ("Store", store(row))]);
+    }
+
+    if let Some(comparison) = &results.baseline {
+        facts.push(("Baseline", machine(&comparison.earlier.machine)));
+        facts.extend(comparison.earlier.recovery.map(|found| ("", recovery(&found))));
+        facts.push(("Changes", changes(comparison)));
     }
     facts
 }
@@ -66,118 +81,241 @@ fn machine(machine: &Machine) -> String {
 }
 
 fn disk(disk: &DiskLimit) -> String {
+    let rate = |speed: &Speed| with_range(speed.ops_per_s, &speed.rounds.ops_per_s, count);
+    // A large write has 1 MiB.
     format!(
-        "{} syncs/s one at a time, {} with {CONCURRENT_WRITES} at once, {} MiB/s in large writes",
-        count(disk.serial.ops_per_s),
-        count(disk.concurrent.ops_per_s),
-        count(disk.bytes_per_s / f64::from(1 << 20)),
+        "{} syncs/s one at a time, {} with {} at once, {} MiB/s in large writes",
+        rate(&disk.serial),
+        rate(&disk.concurrent),
+        disk.depth,
+        rate(&disk.large),
     )
 }
 
 fn recovery(recovery: &Recovery) -> String {
-    let time = duration(1000.0 * recovery.open_ms);
+    let ends = [recovery.open_min_ms, recovery.open_max_ms];
+    let time = with_range(recovery.open_ms, &ends, |millis| duration(1000.0 * millis));
     let writes = HumanCount(recovery.unflushed);
     format!("{time} to replay {writes} writes after kill -9; {} lost", recovery.lost)
 }
 
-/// Returns the cells of the table, starting with its header.
-pub(super) fn table(results: &Results) -> Vec<Vec<String>> {
-    let header = "level,writers,value,writes/s,p50,p99,p99.9,writes/sync,disk limit,vs baseline";
-    let mut table = vec![header.split(',').map(String::from).collect::<Vec<_>>()];
-    table.extend(results.rows.iter().map(|row| {
-        vec![
-            row.level.name().into(),
-            row.writers.to_string(),
-            size(row.value_bytes),
-            count(row.speed.ops_per_s),
-            duration(row.speed.p50_us),
-            duration(row.speed.p99_us),
-            duration(row.speed.p99_9_us),
+fn workload(workload: &Workload) -> String {
+    let reads = match workload.read_kind {
+        ReadKind::Get => "reads",
+        ReadKind::Scan => "scans",
+    };
+    let writes = match workload.write_kind {
+        WriteKind::Insert => "inserts",
+        WriteKind::Update => "updates",
+        WriteKind::ReadModifyWrite => "read-modify-writes",
+    };
+    let shares = [(workload.read_percent, reads), (100 - workload.read_percent, writes)];
+    let shares = shares.into_iter().filter(|(share, _)| *share > 0);
+    let mix: Vec<_> = shares.map(|(share, kind)| format!("{share}% {kind}")).collect();
+
+    let mut parts = vec![mix.join(" and "), threads(workload.threads)];
+    parts.extend((workload.batch > 1).then(|| format!("batches of {}", workload.batch)));
+    parts.extend(workload.rate.map(|rate| format!("{} per second", HumanCount(rate))));
+    parts.push(format!("level {}", workload.level.name()));
+    parts.push(format!("keys of {}", size(workload.key_bytes)));
+    parts.push(format!("values of {}", size(workload.value_bytes)));
+
+    let distribution = match workload.distribution {
+        Distribution::Uniform => "uniform",
+        Distribution::Zipfian => "zipfian",
+        Distribution::Latest => "latest",
+    };
+    parts.push(match workload.keys {
+        0 => "an empty store".into(),
+        keys => format!("{} keys ({distribution})", HumanCount(keys)),
+    });
+    parts.join(", ")
+}
+
+fn store(row: &Row) -> String {
+    let mut parts = Vec::new();
+    parts.extend((row.workload.batch > 1).then(|| format!("{} keys/s", count(row.keys_per_s))));
+    parts.extend(row.writes_per_sync.map(|writes| format!("{writes:.1} writes/sync")));
+    parts.push(format!("{} of the disk limit", percent(row.share_of_disk)));
+    parts.push(format!("{:.1} cores", row.busy_processors));
+    parts.push(format!("flushes: {}, compactions: {}", row.flushes, row.compactions));
+    parts.join(", ")
+}
+
+/// Lists the real changes, and says how large one had to be.
+fn changes(comparison: &Comparison) -> String {
+    let all = &comparison.changes;
+    if all.is_empty() {
+        return "No figure can be compared.".into();
+    }
+
+    let noise = median(&all.iter().map(|change| change.noise).collect::<Vec<_>>());
+    let noise = format!("The median noise of the {} figures is a factor of {noise:.2}.", all.len());
+    let real = all.iter().filter(|change| change.is_real);
+    let real: Vec<_> = real.map(|real| format!("{}: {}", real.name, signed(real.ratio))).collect();
+
+    if real.is_empty() {
+        format!("No change is beyond the noise. {noise}")
+    } else {
+        format!("Real changes: {}. {noise}", real.join("; "))
+    }
+}
+
+/// Returns the table of the survey's puts.
+pub(super) fn table(results: &Results) -> Table {
+    let mut table =
+        header("level,threads,value,writes/s,range,p50,p99,p99.9,writes/sync,disk limit");
+    for row in &results.measured.rows {
+        let Row { workload, speed, .. } = row;
+        table.push(vec![
+            workload.level.name().into(),
+            workload.threads.to_string(),
+            size(workload.value_bytes),
+            count(speed.ops_per_s),
+            relative_range(speed),
+            duration(speed.p50_us),
+            duration(speed.p99_us),
+            duration(speed.p99_9_us),
             row.writes_per_sync.map_or("-".into(), |writes| format!("{writes:.1}")),
             percent(row.share_of_disk),
-            row.ratio_to_baseline.map_or("-".into(), change),
-        ]
-    }));
-    without_unused_baseline(table, results)
+        ]);
+    }
+    with_changes(table, results, results.measured.rows.iter().map(|row| row_name(&row.workload)))
 }
 
-/// Returns the cells of the table of threads, starting with its header.
-pub(super) fn scaling_table(results: &Results) -> Vec<Vec<String>> {
-    let header =
-        "work,threads,keys/s,speedup,slowest,cores,disk,serial,throttled,limit,vs baseline";
-    let mut table = vec![header.split(',').map(String::from).collect::<Vec<_>>()];
-    table.extend(results.scaling.iter().map(|step| {
-        vec![
-            step.work.name().into(),
-            step.threads.to_string(),
-            count(step.keys_per_s),
+/// Returns the table of the survey's steps.
+pub(super) fn scaling_table(results: &Results) -> Table {
+    let mut table =
+        header("work,threads,keys/s,range,speedup,slowest,cores,disk,serial,throttled,limit");
+    for step in &results.measured.scaling {
+        let row = &step.row;
+        table.push(vec![
+            work(step.work).into(),
+            row.workload.threads.to_string(),
+            count(row.keys_per_s),
+            relative_range(&row.speed),
             format!("{:.1}", step.speedup),
-            duration(step.slowest_us),
-            format!("{:.1}", step.busy_processors),
-            percent(step.share_of_disk),
-            percent(step.time.serial),
-            percent(step.time.throttled()),
-            step.limit.name().into(),
-            step.ratio_to_baseline.map_or("-".into(), change),
-        ]
-    }));
-    without_unused_baseline(table, results)
+            duration(row.speed.slowest_us),
+            format!("{:.1}", row.busy_processors),
+            percent(row.share_of_disk),
+            percent(row.time.serial),
+            percent(row.time.throttled()),
+            row.limit.name().into(),
+        ]);
+    }
+    with_changes(table, results, results.measured.scaling.iter().map(step_name))
 }
 
-/// Removes the last column of a table, unless there is a baseline to compare with.
-fn without_unused_baseline(mut table: Vec<Vec<String>>, results: &Results) -> Vec<Vec<String>> {
-    if results.baseline.is_none() {
-        for row in &mut table {
-            row.pop();
+/// Returns the table of a workload.
+pub(super) fn workload_table(results: &Results, row: &Row) -> Table {
+    let names = [THROUGHPUT, P50, P99, "p99.9", "slowest"];
+    let mut table: Table = [""].iter().chain(&names).map(|name| vec![(*name).into()]).collect();
+
+    let kinds = [("reads", &row.reads), ("writes", &row.writes)];
+    let kinds = kinds.into_iter().filter_map(|(kind, speed)| Some((kind, speed.as_ref()?)));
+    for (kind, speed) in kinds.chain([("all operations", &row.speed)]) {
+        let column = [
+            kind.into(),
+            with_range(speed.ops_per_s, &speed.rounds.ops_per_s, count),
+            with_range(speed.p50_us, &speed.rounds.p50_us, duration),
+            with_range(speed.p99_us, &speed.rounds.p99_us, duration),
+            with_range(speed.p99_9_us, &speed.rounds.p99_9_us, duration),
+            duration(speed.slowest_us),
+        ];
+        for (line, cell) in table.iter_mut().zip(column) {
+            line.push(cell);
+        }
+    }
+    with_changes(table, results, names.into_iter().map(String::from))
+}
+
+fn header(names: &str) -> Table {
+    vec![names.split(',').map(String::from).collect()]
+}
+
+/// Adds a column with the changes of the figures with these names, if there is a baseline.
+fn with_changes(mut table: Table, results: &Results, names: impl Iterator<Item = String>) -> Table {
+    if let Some(comparison) = &results.baseline {
+        table[0].push("vs baseline".into());
+        for (line, name) in table[1..].iter_mut().zip(names) {
+            line.push(comparison.change(&name).map_or("-".into(), change));
         }
     }
     table
 }
 
-/// Says for each kind of work what limits it at the highest number of threads.
-pub(super) fn limits(results: &Results) -> Vec<String> {
-    let last_steps = Work::ALL.into_iter().filter_map(|work| results.steps(work).last());
-    let mut sentences: Vec<String> = last_steps
-        .map(|step| {
-            format!(
-                "With {}, {} reach {:.1} times the rate of one thread. {}",
-                threads(step.threads),
-                step.work.name(),
-                step.speedup,
-                step.limit.explanation(),
-            )
-        })
-        .collect();
+/// Formats a change. One within the noise gets no number, so that nobody quotes it.
+pub(super) fn change(change: &Change) -> String {
+    if change.is_real { signed(change.ratio) } else { "noise".into() }
+}
 
-    if results.scaling.iter().all(|step| step.compactions == 0) {
-        sentences.push(
-            "No step was long enough for a compaction. To see the rates that the store sustains, \
-             add --step-seconds 60."
-                .into(),
-        );
+/// Formats a ratio, such as `+25%` for 1.25.
+fn signed(ratio: f64) -> String {
+    format!("{:+.0}%", 100.0 * (ratio - 1.0))
+}
+
+/// Returns the lowest and the highest round, unless there are not two that differ.
+pub(super) fn range(rounds: &[f64]) -> Option<(f64, f64)> {
+    let lowest = rounds.iter().copied().reduce(f64::min)?;
+    let highest = rounds.iter().copied().reduce(f64::max)?;
+    (lowest < highest).then_some((lowest, highest))
+}
+
+fn with_range(value: f64, rounds: &[f64], show: impl Fn(f64) -> String) -> String {
+    match range(rounds) {
+        Some((lowest, highest)) => {
+            format!("{} ({} to {})", show(value), show(lowest), show(highest))
+        }
+        None => show(value),
     }
-    sentences
+}
+
+/// Formats the lowest and the highest throughput relative to the median, such as `-4% +7%`.
+fn relative_range(speed: &Speed) -> String {
+    let Some((lowest, highest)) = range(&speed.rounds.ops_per_s) else { return "-".into() };
+    let below = percent(1.0 - lowest / speed.ops_per_s);
+    format!("-{below} {:>4}", signed(highest / speed.ops_per_s))
+}
+
+/// Returns the name of a row. A baseline's row is found by it.
+pub(super) fn row_name(workload: &Workload) -> String {
+    format!("{}, {}", workload.level.name(), load(workload.threads, workload.value_bytes))
+}
+
+/// Returns the name of a step. A baseline's step is found by it.
+pub(super) fn step_name(step: &Step) -> String {
+    format!("{}, {}", work(step.work), threads(step.row.workload.threads))
+}
+
+pub(super) fn work(preset: Preset) -> &'static str {
+    match preset {
+        Preset::UnsyncedPuts => "unsynced puts",
+        Preset::Batches => "batches",
+        Preset::SyncedPuts => "synced puts",
+        Preset::Reads => "reads",
+        _ => "YCSB",
+    }
 }
 
 pub(super) fn threads(count: usize) -> String {
     format!("{count} thread{}", if count == 1 { "" } else { "s" })
 }
 
-fn percent(share: f64) -> String {
+pub(super) fn percent(share: f64) -> String {
     format!("{:.0}%", 100.0 * share)
 }
 
-/// Formats a ratio to the baseline, such as `+25%` for 1.25.
-pub(super) fn change(ratio: f64) -> String {
-    format!("{:+.0}%", 100.0 * (ratio - 1.0))
+pub(super) fn mib(bytes: f64) -> String {
+    count(bytes / f64::from(1 << 20))
 }
 
-pub(super) fn load(writers: u64, value_bytes: u64) -> String {
-    format!("{writers} writer{}, {}", if writers == 1 { "" } else { "s" }, size(value_bytes))
+pub(super) fn load(thread_count: usize, value_bytes: usize) -> String {
+    format!("{}, {}", threads(thread_count), size(value_bytes))
 }
 
-fn size(bytes: u64) -> String {
-    if bytes < 1024 { format!("{bytes} B") } else { format!("{} KiB", bytes >> 10) }
+fn size(bytes: usize) -> String {
+    let is_whole = bytes > 0 && bytes.is_multiple_of(1024);
+    if is_whole { format!("{} KiB", bytes >> 10) } else { format!("{bytes} B") }
 }
 
 /// Wraps `sentences` into lines. The first starts with `label`, and the others are indented.

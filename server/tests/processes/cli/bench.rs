@@ -38,27 +38,27 @@ fn acknowledged_writes_survive_a_kill_at_every_store_size() {
 fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).display().to_string();
-    let speed = json!({ "ops_per_s": 1e9, "p50_us": 1, "p99_us": 1, "p99_9_us": 1 });
     let baseline = json!({
         "machine": {
             "version": "0", "is_debug_build": false, "processors": 1, "dir": "/<script>",
             "file_system": "xfs", "sync_method": "fsync",
         },
-        "disk": { "serial": speed, "concurrent": speed, "bytes_per_s": 1 },
-        "rows": [{
-            "level": "disk", "writers": 1, "value_bytes": 256, "share_of_disk": 1,
-            "ops_per_s": 1e9, "p50_us": 1, "p99_us": 1, "p99_9_us": 1,
-        }],
-        "recovery": { "unflushed": 1, "open_ms": 1, "lost": 0 },
-        "warnings": [], "advice": [],
+        "settings": { "seconds": 1, "rounds": 2 },
+        "other_load": {
+            "share_of_processors": 0, "peak_share_of_processors": 0, "disk_bytes_per_s": 0,
+        },
+        "figures": [
+            { "name": "disk, 1 thread, 256 B", "rounds": [1e9, 1e9], "lost_to_other_load": 0 },
+        ],
     });
     let (dir, old, page) = (path(""), path("old.json"), path("report.html"));
     std::fs::write(&old, baseline.to_string()).unwrap();
 
-    let found = bench(&["--seconds", "1", "--dir", &dir, "--baseline", &old, "--report", &page]);
+    let files = ["--dir", &dir, "--baseline", &old, "--report", &page];
+    let found = bench(&[&["--seconds", "1", "--rounds", "2"], &files[..]].concat());
     let rows = found["rows"].as_array().unwrap();
     assert_eq!(rows.iter().filter(|row| row["level"] == "replicated").count(), 5, "{found}");
-    assert_eq!(rows.iter().filter(|row| row["ratio_to_baseline"].is_f64()).count(), 1, "{found}");
+    assert_eq!(found["baseline"]["changes"].as_array().unwrap().len(), 1, "{found}");
     assert_eq!(found["recovery"]["lost"], 0, "{found}");
 
     for work in ["unsynced_puts", "batches", "synced_puts", "reads"] {
@@ -72,7 +72,6 @@ fn the_durability_sweep_compares_with_a_baseline_and_leaves_only_its_report() {
             let shares = step["time"].as_object().unwrap().values();
             let total: f64 = shares.map(|share| share.as_f64().unwrap()).sum();
             assert!((total - 1.0).abs() < 1e-6 && step["limit"].is_string(), "{step}");
-            assert_eq!(step["wrong_reads"], 0, "{step}");
         }
     }
 

@@ -8,6 +8,9 @@
 //!
 //! The files are in the page cache, so the result is the store's own work rather than disk speed.
 
+mod data_set;
+mod facts;
+
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -17,17 +20,20 @@ use clap::Args;
 use serde_json::{Value, json};
 use strandline_disk::SyncMethod;
 use strandline_engine::{Batch, Durability, Engine, EngineOptions, KeyspaceId, Options, Worked};
-use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::error::{EXIT_CANNOT, Error, Result};
 use strandline_toolkit::{interrupt, program};
 
-use super::data_set::{DataSet, Found, VALUE_HEADER_LEN};
-use super::facts::Facts;
-use super::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};
+use crate::session::Session;
+use crate::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};
+use data_set::{DataSet, Found, VALUE_HEADER_LEN};
+use facts::Facts;
 
 /// The number of threads that fill the store.
 const THREADS: usize = 4;
 /// The line that the child prints after its last write.
 const WRITTEN: &str = "written";
+/// The name of the store in the directory of the session.
+const STORE: &str = "killed-store";
 /// A memtable large enough that nothing is flushed before the kill.
 const MEMTABLE_SIZE: usize = 1 << 30;
 
@@ -79,33 +85,50 @@ fn options(sync_method: Option<SyncMethod>) -> EngineOptions {
     EngineOptions { engine, sync_method, ..EngineOptions::default() }
 }
 
-/// Measures every combination of store size and unflushed entries. Fails on a store error or if the
-/// child cannot run.
-pub(crate) fn run(args: &RecoveryArgs) -> Result<Facts> {
+impl RecoveryArgs {
+    /// Returns the size of the largest store.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        let stored = self.stored_mib.iter().max().map_or(0, |mib| mib << 20);
+        stored + self.unflushed.iter().sum::<u64>() * self.value_bytes
+    }
+}
+
+/// Measures every combination of store size and unflushed entries, or stops at the first loss.
+/// Fails on a store error or if the child cannot run.
+pub(crate) fn run(session: &Session, args: &RecoveryArgs) -> Result<Facts> {
     let mut rows = Vec::new();
     let mut all = Found::default();
-    let unflushed_bytes = args.unflushed.iter().sum::<u64>() * args.value_bytes;
+    let dir = &session.dir().join(STORE);
 
-    for &stored_mib in &args.stored_mib {
-        let temp = args.common.temp_dir((stored_mib << 20) + unflushed_bytes)?;
+    'sizes: for &stored_mib in &args.stored_mib {
+        session.announce(format!("filling a store of {stored_mib} MiB"));
         let set = DataSet::of_bytes(stored_mib << 20, args.value_bytes);
-        fill(&set, temp.path(), args.common.sync_method)?;
+        fill(&set, dir, args.common.sync_method)?;
+
         // `fill` has written version 1 of the values. Each child writes a new version, so that an
         // older value cannot pass for a write that was lost.
         let mut baseline = None;
         for (version, &unflushed) in (2..).zip(&args.unflushed) {
+            session.describe(format!("recovering {unflushed} writes after a kill"));
             if baseline.is_some() {
                 // Closing flushes nothing, so this run would also replay the earlier runs' entries.
-                let db = Engine::open(temp.path(), options(args.common.sync_method))?;
-                flush_and_compact(db, temp.path(), args.common.sync_method)?;
+                let db = Engine::open(dir, options(args.common.sync_method))?;
+                flush_and_compact(db, dir, args.common.sync_method)?;
             }
 
-            kill_writer(args, temp.path(), unflushed, version)?;
-            let run = measure(args, &set, temp.path(), unflushed, version)?;
+            kill_writer(args, dir, unflushed, version)?;
+            let run = measure(args, &set, dir, unflushed, version)?;
             let baseline = *baseline.get_or_insert((unflushed, run.median()));
             rows.push(run.row(unflushed, baseline));
             all.add(run.found);
+
+            if all.missing + all.wrong > 0 {
+                session.keep();
+                break 'sizes;
+            }
+            session.check()?;
         }
+        std::fs::remove_dir_all(dir).map_err(Error::path("remove", dir))?;
     }
 
     let pairs = vec![
@@ -197,14 +220,22 @@ pub(crate) fn write_and_wait(args: &WriterArgs) -> Error {
             let _ = std::io::stdin().read(&mut [0]);
             std::process::abort();
         }
+        // The parent has got the same signal, and reports it.
+        Err(Error::Interrupted) => std::process::exit(EXIT_CANNOT.into()),
         Err(error) => error,
     }
 }
 
 fn write(args: &WriterArgs) -> Result<Engine> {
+    // The entries would overwrite keys in the store of a user who runs this command by hand.
+    if !args.dir.ends_with(STORE) {
+        return Err(Error::Usage { reason: "this command is internal; run `recovery`".into() });
+    }
+
     let db = Engine::open(&args.dir, options(args.sync_method))?;
     let set = DataSet { count: args.count, value_len: args.value_bytes };
     for number in 0..args.count {
+        interrupt::check()?;
         let mut batch = Batch::new();
         let value = set.value(number, args.generation);
         batch.put(KeyspaceId::DEFAULT, &DataSet::key(number), &value)?;
@@ -287,6 +318,7 @@ fn measure(
     drop(db);
 
     for _ in 1..args.rounds {
+        interrupt::check()?;
         let (took, db) = open()?;
         run.times.push(took);
         db.close()?;

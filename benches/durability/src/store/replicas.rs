@@ -2,7 +2,7 @@
 //! talk over loopback and share one disk.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::PathBuf;
 
 use strandline::replicated::NodeOptions;
 use strandline::{Db, Options};
@@ -11,16 +11,16 @@ use strandline_toolkit::error::{Error, Result};
 use crate::measure::in_parallel;
 
 /// Opens the replicas of an empty store, and returns them with the leader first.
-pub(super) fn open(options: &Options, dir: &Path) -> Result<Vec<Db>> {
+pub(super) fn open(options: &Options, dirs: &[PathBuf]) -> Result<Vec<Db>> {
     // A store opens only once its cluster is founded, which needs all three nodes.
     let addresses: Vec<String> = free_addresses(3)?.iter().map(ToString::to_string).collect();
     let mut replicas = in_parallel(3, |index| {
         let node = NodeOptions::new(&addresses[index], &addresses.join(","));
-        Ok(options.clone().replicated(node).open(dir.join(index.to_string()))?)
+        Ok(options.clone().replicated(node).open(&dirs[index])?)
     })?;
 
-    // A write waits for the election.
-    replicas[0].put("first", "")?;
+    // A write waits for the election. It must leave no key behind that a scan would find.
+    replicas[0].delete("first")?;
 
     // Only the leader has the key `false`, which sorts first.
     replicas.sort_by_cached_key(|db| {

@@ -1,24 +1,28 @@
-//! Names the bottleneck of a step, which is one kind of work with one number of threads.
+//! Names the bottleneck of a load.
 //!
-//! The kernel counts how long the threads ran and how long they were queued for a processor. The
-//! store counts how long it throttled them, how long they waited for room in the WAL, and how long
-//! its syncs took. Any other sleep is taken to be a wait for another thread, in the part of the
-//! work that only one thread can do.
+//! The kernel counts how long the threads ran, how long they were queued for a processor, and what
+//! they fetched from the disk. The store counts how long it throttled them, how long they waited
+//! for room in the WAL, and how long its syncs took. Any other sleep is taken to be a wait for
+//! another thread, in the part of the work that only one thread can do.
 //!
 //! The first of these rules that applies decides:
 //!
-//! 1. If the threads were throttled for 20% of their time, the limit is flushes or compaction.
-//! 2. If the disk is at 85% of its limit, it is the disk.
-//! 3. If the processors are 85% busy, it is the processors. It is contention instead if a key takes
-//!    2.5 times as much processor time as with one thread.
-//! 4. If the threads spend 80% of their time on useful work, there are too few of them.
-//! 5. Otherwise it is whatever takes the largest share of their remaining time.
+//! 1. If the load keeps up with its fixed rate, that rate is the limit.
+//! 2. If the threads were throttled for 20% of their time, it is flushes or compaction.
+//! 3. If the store writes 85% of the disk's bandwidth, it is the disk. A high rate of syncs does
+//!    not count, because more writes can share each of them.
+//! 4. If the process keeps the processors 85% busy, it is the processors. It is contention instead
+//!    if a key takes 2.5 times as much processor time as with one thread.
+//! 5. If the threads spend 80% of their time on useful work, it is the busy threads themselves.
+//! 6. Otherwise it is whatever takes the largest share of their remaining time. A wait for a
+//!    processor is blamed on other programs if those use 25% of the processors.
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::measure::ThreadTime;
+use crate::measure::other_load::BUSY_SHARE;
 
 /// Writers are throttled only while background work is behind, so a small share already shows that.
 const THROTTLED_SHARE_MIN: f64 = 0.2;
@@ -27,11 +31,11 @@ const SATURATED_SHARE: f64 = 0.85;
 /// The threads contend if `Evidence::cost_growth` reaches this. Two threads that merely share a
 /// physical core stay below it.
 const CONTENDED_COST_GROWTH: f64 = 2.5;
-/// More threads would help if each spends this share of its time on the work itself.
+/// A thread is busy if it spends this share of its time on the work itself.
 const WORKING_SHARE_MIN: f64 = 0.8;
 
 /// Where the time of the threads went. The shares add up to 1.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Shares {
     pub running: f64,
     /// Ready to run, without a processor.
@@ -42,24 +46,27 @@ pub(crate) struct Shares {
     pub wal: f64,
     /// Waiting for a sync of the WAL.
     pub syncs: f64,
+    /// Waiting for data that is not in the page cache.
+    pub reads: f64,
     /// Asleep for any other reason.
     pub serial: f64,
 }
 
 /// The waits that the store has counted, added up over all threads.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Waits {
     pub flushes: Duration,
     pub compaction: Duration,
     pub wal: Duration,
-    /// An upper bound.
+    /// These two are upper bounds.
     pub syncs: Duration,
+    pub reads: Duration,
 }
 
 impl Shares {
     /// Divides the total time of the threads into shares.
     pub(super) fn of(time: &ThreadTime, waits: Waits) -> Shares {
-        // The parts come from different clocks, and the last is only an upper bound, so each gets
+        // The parts come from different clocks, and the last are only upper bounds, so each gets
         // no more than the earlier ones have left.
         let total = time.total.max(Duration::from_nanos(1));
         let mut left = total;
@@ -76,6 +83,7 @@ impl Shares {
             throttled_by_compaction: take(waits.compaction),
             wal: take(waits.wal),
             syncs: take(waits.syncs),
+            reads: take(waits.reads),
             serial: take(Duration::MAX),
         }
     }
@@ -89,36 +97,46 @@ impl Shares {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Evidence {
     pub threads: usize,
+    pub keeps_rate: bool,
     pub time: Shares,
-    pub share_of_disk: f64,
+    pub share_of_bandwidth: f64,
     pub share_of_processors: f64,
-    /// The processor time for each key in this step, divided by that in the step with one thread.
+    /// The share of the processors that other programs used.
+    pub other_share: f64,
+    /// The processor time for each key, divided by that of the same load with one thread.
     pub cost_growth: f64,
 }
 
 /// The stage that limits throughput.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Limit {
+    Rate,
     Flushes,
     Compaction,
     Disk,
     Wal,
     Processors,
+    OtherPrograms,
     Contention,
-    TooFewThreads,
+    BusyThreads,
     Syncs,
+    DiskReads,
     SerialPart,
 }
 
 impl Limit {
     pub(super) fn of(evidence: &Evidence) -> Limit {
+        if evidence.keeps_rate {
+            return Limit::Rate;
+        }
+
         let time = evidence.time;
         if time.throttled() >= THROTTLED_SHARE_MIN {
             let is_for_flushes = time.throttled_by_flushes > time.throttled_by_compaction;
             return if is_for_flushes { Limit::Flushes } else { Limit::Compaction };
         }
-        if evidence.share_of_disk >= SATURATED_SHARE {
+        if evidence.share_of_bandwidth >= SATURATED_SHARE {
             return Limit::Disk;
         }
 
@@ -139,17 +157,19 @@ impl Limit {
         // A single thread has no other to wait for, so its unexplained sleep counts as work.
         let unexplained = if evidence.threads == 1 { time.serial } else { 0.0 };
         if working + unexplained >= WORKING_SHARE_MIN {
-            return Limit::TooFewThreads;
+            return Limit::BusyThreads;
         }
 
+        let is_shared = evidence.other_share >= BUSY_SHARE;
         let losses = [
             (time.throttled_by_flushes, Limit::Flushes),
             (time.throttled_by_compaction, Limit::Compaction),
             (time.wal, Limit::Wal),
             (time.syncs, Limit::Syncs),
+            (time.reads, Limit::DiskReads),
             (time.serial - unexplained, Limit::SerialPart),
             (time.running - working, Limit::Contention),
-            (time.queued, Limit::Processors),
+            (time.queued, if is_shared { Limit::OtherPrograms } else { Limit::Processors }),
         ];
         let largest = losses.into_iter().max_by(|a, b| a.0.total_cmp(&b.0));
         largest.expect("there are losses").1
@@ -157,42 +177,18 @@ impl Limit {
 
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Limit::Rate => "fixed rate",
             Limit::Flushes => "flushes",
             Limit::Compaction => "compaction",
             Limit::Disk => "disk",
             Limit::Wal => "WAL",
             Limit::Processors => "processors",
+            Limit::OtherPrograms => "other programs",
             Limit::Contention => "contention",
-            Limit::TooFewThreads => "too few threads",
+            Limit::BusyThreads => "busy threads",
             Limit::Syncs => "syncs",
+            Limit::DiskReads => "disk reads",
             Limit::SerialPart => "serial part",
-        }
-    }
-
-    pub(crate) fn explanation(self) -> &'static str {
-        match self {
-            Limit::Flushes => "Flushes are the limit: writers are slowed down until they keep up.",
-            Limit::Compaction => {
-                "Compaction is the limit: writers are slowed down until it keeps up."
-            }
-            Limit::Disk => "The disk is the limit: it syncs or writes as fast as it can.",
-            Limit::Wal => {
-                "The WAL is the limit: writers wait while it fills new segments with zeros, as it \
-                 does in a new store, or writes their records. A faster disk would help."
-            }
-            Limit::Processors => "The processors are the limit: all of them are busy.",
-            Limit::Contention => {
-                "Contention is the limit: a key takes more processor time than on one thread. \
-                 Larger batches or several stores would help."
-            }
-            Limit::TooFewThreads => {
-                "The threads hardly wait, and processors are idle. More would help."
-            }
-            Limit::Syncs => "The latency of a sync is the limit: the threads mostly wait for one.",
-            Limit::SerialPart => {
-                "The serial part of the work is the limit: the threads wait for each other. \
-                 Larger batches or several stores would help."
-            }
         }
     }
 }
@@ -206,8 +202,9 @@ mod tests {
     /// syncs.
     fn shares(millis: [u64; 6]) -> Shares {
         let [running, queued, flushes, compaction, wal, syncs] = millis.map(Duration::from_millis);
-        let time = ThreadTime { total: Duration::from_millis(100), running, queued };
-        Shares::of(&time, Waits { flushes, compaction, wal, syncs })
+        let total = Duration::from_millis(100);
+        let time = ThreadTime { total, running, queued, fetched_bytes: 0 };
+        Shares::of(&time, Waits { flushes, compaction, wal, syncs, reads: Duration::ZERO })
     }
 
     #[test]
@@ -220,7 +217,7 @@ mod tests {
 
     #[test]
     fn each_limit_is_named_from_its_symptoms() {
-        for (threads, millis, share_of_disk, share_of_processors, cost_growth, expected) in [
+        for (threads, millis, share_of_bandwidth, share_of_processors, cost_growth, expected) in [
             (4, [60, 0, 30, 10, 0, 0], 0.1, 0.3, 1.0, Limit::Flushes),
             (4, [40, 10, 10, 40, 0, 0], 0.1, 1.0, 1.0, Limit::Compaction),
             (4, [10, 0, 0, 0, 0, 90], 0.9, 0.1, 1.0, Limit::Disk),
@@ -228,20 +225,34 @@ mod tests {
             (4, [3, 10, 0, 0, 0, 90], 0.1, 0.95, 0.3, Limit::Processors),
             (4, [30, 70, 0, 0, 0, 0], 0.1, 0.3, 1.0, Limit::Processors),
             (4, [95, 5, 0, 0, 0, 0], 0.1, 0.95, 9.0, Limit::Contention),
-            (4, [90, 0, 5, 0, 0, 0], 0.1, 0.2, 1.1, Limit::TooFewThreads),
+            (4, [90, 0, 5, 0, 0, 0], 0.1, 0.2, 1.1, Limit::BusyThreads),
             (4, [10, 5, 0, 0, 0, 70], 0.3, 0.2, 0.5, Limit::Syncs),
             (4, [10, 5, 0, 0, 0, 20], 0.3, 0.2, 0.5, Limit::SerialPart),
             (4, [20, 0, 0, 0, 0, 0], 0.1, 0.2, 3.0, Limit::SerialPart),
-            (1, [70, 0, 0, 0, 0, 0], 0.1, 0.4, 1.0, Limit::TooFewThreads),
+            (1, [70, 0, 0, 0, 0, 0], 0.1, 0.4, 1.0, Limit::BusyThreads),
             // Regression: these gained nothing from a second thread, yet were told to add more.
             (2, [74, 6, 0, 0, 0, 0], 0.1, 0.8, 1.6, Limit::Contention),
             (2, [44, 17, 0, 0, 30, 0], 0.7, 0.6, 1.2, Limit::Wal),
             (1, [67, 2, 0, 0, 30, 0], 0.7, 0.5, 1.0, Limit::Wal),
         ] {
             let time = shares(millis);
-            let evidence =
-                Evidence { threads, time, share_of_disk, share_of_processors, cost_growth };
+            let evidence = Evidence {
+                threads,
+                time,
+                share_of_bandwidth,
+                share_of_processors,
+                cost_growth,
+                ..Evidence::default()
+            };
             assert_eq!(Limit::of(&evidence), expected, "{evidence:?}");
         }
+    }
+
+    /// Regression: all processors were said to be busy, beside a figure of 0.4 cores.
+    #[test]
+    fn a_wait_for_processors_that_others_use_is_blamed_on_them() {
+        let time = shares([20, 80, 0, 0, 0, 0]);
+        let idle = Evidence { threads: 2, time, share_of_processors: 0.2, ..Evidence::default() };
+        assert_eq!(Limit::of(&Evidence { other_share: 0.8, ..idle }), Limit::OtherPrograms);
     }
 }

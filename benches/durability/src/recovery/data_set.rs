@@ -10,8 +10,8 @@ use strandline_engine::{Batch, Durability, Engine, KeyspaceId};
 use strandline_toolkit::error::Result;
 use strandline_toolkit::interrupt;
 
-use super::measure::in_parallel;
-use super::to_usize;
+use crate::measure::in_parallel;
+use crate::to_usize;
 
 /// An odd multiplier, so that distinct numbers give distinct keys.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;

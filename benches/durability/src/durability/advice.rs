@@ -1,0 +1,315 @@
+//! The sentences that follow from the results: the verdict on the disk, warnings and advice.
+//!
+//! All advice on what would help comes from the [`Limit`] of a row, and quotes the figures from
+//! which that was found. It can therefore not contradict the tables. A limit has no advice if no
+//! single change is known to help.
+
+use serde::Serialize;
+use strandline_toolkit::report::{count, duration};
+
+use super::results::{Machine, Results};
+use super::survey::{SCALED, SMALL_VALUE};
+use super::text::{self, percent};
+use crate::explain_warning;
+use crate::measure::Speed;
+use crate::measure::other_load::{BUSY_SHARE, OtherLoad};
+use crate::store::Row;
+use crate::store::limit::Limit;
+use crate::workload::{Level, Workload};
+
+/// No device is known to store a block durably in less time than this, in microseconds.
+const SYNC_MICROS_MIN: f64 = 8.0;
+/// The highest 99th percentile of a sync that suits a WAL. etcd asks for the same.
+const SYNC_P99_MICROS_MAX: f64 = 10_000.0;
+/// A batch saves the fixed cost of a write, which matters only for writes below this size.
+const SMALL_WRITE_BYTES: u64 = 2 << 10;
+/// A sync of writes from this size mostly waits for their transfer, which more threads only share.
+const LARGE_WRITE_BYTES: u64 = 64 << 10;
+/// From this share of reads, a load grows with threads and processors as reads do.
+const MOSTLY_READS_PERCENT: u64 = 95;
+/// A smaller share of waiting for a processor is not worth mentioning.
+const QUEUED_SHARE_MIN: f64 = 0.05;
+
+/// Whether the disk suits a WAL.
+#[derive(Debug, Serialize)]
+pub(super) struct Verdict {
+    /// `None` if the run cannot tell.
+    pub suits_wal: Option<bool>,
+    pub sentence: String,
+}
+
+impl Verdict {
+    pub(super) fn of(machine: &Machine, syncs: &Speed, other_load: &OtherLoad) -> Verdict {
+        let p50 = duration(syncs.p50_us);
+        let p99 = duration(syncs.p99_us);
+        let limit = duration(SYNC_P99_MICROS_MAX);
+        let times = format!("a sync takes {p50}, and 99% of them take at most {p99}");
+        let verdict = |suits_wal, sentence| Verdict { suits_wal, sentence };
+
+        if machine.durability_warning.is_some() {
+            verdict(Some(false), "This disk does not suit a WAL: its mount drops syncs.".into())
+        } else if syncs.p50_us < SYNC_MICROS_MIN {
+            let reason = format!("a sync of {p50} is too fast to be real");
+            verdict(Some(false), format!("This disk does not suit a WAL: {reason}."))
+        } else if syncs.p99_us <= SYNC_P99_MICROS_MAX {
+            verdict(Some(true), format!("This disk suits a WAL, if it honours syncs: {times}."))
+        } else if other_load.keeps_processors_busy() && syncs.p50_us <= SYNC_P99_MICROS_MAX {
+            let start = "The machine is too busy to tell whether this disk suits a WAL";
+            verdict(None, format!("{start}: {times}, which should be {limit} or less."))
+        } else {
+            let start = "This disk is too slow for a WAL";
+            verdict(Some(false), format!("{start}: {times}, which should be {limit} or less."))
+        }
+    }
+}
+
+pub(super) fn warnings(results: &Results) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let sync_micros = results.measured.disk.serial.p50_us;
+    if let Some(warning) = &results.machine.durability_warning {
+        warnings.push(explain_warning(warning));
+    } else if sync_micros < SYNC_MICROS_MIN {
+        warnings.push(format!(
+            "A sync takes only {} here, which is too fast for a disk. The file system or the \
+             hypervisor probably ignores it, so a power cut can lose acknowledged writes.",
+            duration(sync_micros)
+        ));
+    }
+
+    if results.lost_writes() > 0 {
+        warnings.push(format!("The killed store lost {} writes.", results.lost_writes()));
+    }
+    if results.machine.is_debug_build {
+        warnings.push("This is a debug build. A release build is much faster.".into());
+    }
+
+    warnings.extend(results.own_row().and_then(missed_rate));
+    warnings.extend(other_load_warnings(results));
+    warnings.extend(baseline_warnings(results));
+    warnings
+}
+
+fn missed_rate(row: &Row) -> Option<String> {
+    let rate = count(row.workload.rate? as f64);
+    let skipped = count(row.skipped as f64);
+    if row.limit != Limit::Rate {
+        return Some(format!(
+            "The rate of {rate} operations per second was not reached, but only {}. The latencies \
+             mostly show a backlog, which grows with the length of a round. Lower --rate.",
+            count(row.speed.ops_per_s),
+        ));
+    }
+    (row.skipped > 0).then(|| {
+        format!(
+            "The store fell so far behind the rate of {rate} that {skipped} operations were never \
+             started. The latencies lack them, and are therefore too low."
+        )
+    })
+}
+
+fn other_load_warnings(results: &Results) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let load = &results.other_load;
+
+    // One row can be disturbed although the mean of the run is not.
+    let rows = results.measured.scaling.iter().map(|step| &step.row).chain(&results.measured.rows);
+    let is_blamed = rows.into_iter().any(|row| row.limit == Limit::OtherPrograms);
+    if load.keeps_processors_busy() || is_blamed {
+        warnings.push(format!(
+            "Other programs used {} of the processors during the run, and {} in the busiest \
+             second. Run the benchmark on an idle machine.",
+            percent(load.share_of_processors),
+            percent(load.peak_share_of_processors),
+        ));
+    }
+
+    if load.disk_bytes_per_s >= BUSY_SHARE * results.measured.disk.bytes_per_s {
+        warnings.push(format!(
+            "Other programs, or the file system itself, read and wrote {} MiB/s on this disk \
+             during the run.",
+            text::mib(load.disk_bytes_per_s),
+        ));
+    }
+    warnings
+}
+
+fn baseline_warnings(results: &Results) -> Vec<String> {
+    let Some(comparison) = &results.baseline else { return Vec::new() };
+    let earlier = &comparison.earlier;
+    let mut warnings = Vec::new();
+
+    let length = |settings: &super::Settings| (settings.seconds, settings.rounds);
+    let (seconds, rounds) = length(&earlier.settings);
+    if (seconds, rounds) != length(&results.settings) {
+        warnings.push(format!(
+            "The baseline ran with --seconds {seconds} --rounds {rounds}. That alone can change \
+             the figures, because a longer round includes more flushes and compactions."
+        ));
+    }
+
+    if comparison.disturbed > 0 {
+        warnings.push(format!(
+            "Other programs have disturbed {} of the figures too much to compare them.",
+            comparison.disturbed
+        ));
+    }
+    if earlier.machine.is_debug_build {
+        warnings.push("The baseline is from a debug build.".into());
+    }
+    if earlier.other_load.keeps_processors_busy() {
+        let share = percent(earlier.other_load.share_of_processors);
+        warnings.push(format!("Other programs used {share} of the processors in the baseline."));
+    }
+    warnings
+}
+
+pub(super) fn advice(results: &Results) -> Vec<String> {
+    let processors = results.machine.processors;
+    if let Some(row) = results.own_row() {
+        let mut advice = vec![explain_limit(row, processors)];
+        advice.extend(row.start_delay_us.filter(|_| row.limit == Limit::Rate).map(|delay| {
+            format!(
+                "Latency counts from the intended start. It includes the wait for a thread to wake \
+                 up or become free, whose median is {}.",
+                duration(delay)
+            )
+        }));
+        return advice;
+    }
+
+    let mut advice = cost_of_durability(results).expect("every load was measured");
+    for step in SCALED.into_iter().filter_map(|work| results.steps(work).last()) {
+        advice.push(format!(
+            "With {}, {} reach {:.1} times the rate of one thread. {}",
+            text::threads(step.row.workload.threads),
+            text::work(step.work),
+            step.speedup,
+            explain_limit(&step.row, processors),
+        ));
+    }
+
+    if results.measured.scaling.iter().all(|step| step.row.compactions == 0) {
+        advice.push(
+            "These are the rates of a burst, without compactions. To see a sustained rate, run one \
+             load for longer, such as --workload batches --seconds 60."
+                .into(),
+        );
+    }
+    advice
+}
+
+fn cost_of_durability(results: &Results) -> Option<Vec<String>> {
+    let latency = |level| {
+        let is_wanted = |load: &Workload| {
+            (load.level, load.threads, load.value_bytes) == (level, 1, SMALL_VALUE)
+        };
+        let row = results.measured.rows.iter().find(|row| is_wanted(&row.workload))?;
+        Some(duration(row.speed.p50_us))
+    };
+
+    let local = format!(
+        "A durable write takes {}, and the disk alone needs {}. Level memory takes {}, but a power \
+         cut can then lose the last second of writes.",
+        latency(Level::Disk)?,
+        duration(results.measured.disk.serial.p50_us),
+        latency(Level::Memory)?,
+    );
+    let replicated = match latency(Level::Replicated) {
+        Some(latency) => format!(
+            "With three replicas a write takes {latency}. Here they share one disk and {} \
+             processors, and have no network between them.",
+            results.machine.processors,
+        ),
+        None => "To measure three replicas too, build with `--features replicated`.".into(),
+    };
+    Some(vec![local, replicated])
+}
+
+/// Says what limits a row, and what would help.
+fn explain_limit(row: &Row, processors: usize) -> String {
+    let time = &row.time;
+    let busy = format!("{:.1} of {processors}", row.busy_processors);
+    let spend = |share, activity: &str| {
+        format!("the threads spend {} of their time {activity}", percent(share))
+    };
+
+    let (cause, evidence) = match row.limit {
+        Limit::Rate => return "The store keeps up with the fixed rate.".into(),
+        Limit::Flushes => ("flushes", spend(time.throttled(), "held back for background work")),
+        Limit::Compaction => {
+            ("compaction", spend(time.throttled(), "held back for background work"))
+        }
+        Limit::Disk => (
+            "the disk",
+            format!("the store uses {} of its bandwidth", percent(row.share_of_bandwidth)),
+        ),
+        Limit::Wal => ("the WAL", spend(time.wal, "waiting for it to fill or write its files")),
+        Limit::Syncs => ("the latency of a sync", spend(time.syncs, "waiting for one")),
+        Limit::DiskReads => ("reading from the disk", spend(time.reads, "waiting for it")),
+        Limit::SerialPart => ("the serial part", spend(time.serial, "waiting for each other")),
+        Limit::BusyThreads => ("the work of each thread", spend(time.running, "running")),
+        Limit::Contention => {
+            ("contention", "a key takes more processor time than on one thread".into())
+        }
+        Limit::Processors if time.queued < QUEUED_SHARE_MIN => {
+            ("the processors", format!("{busy} are busy"))
+        }
+        Limit::Processors => (
+            "the processors",
+            format!("{busy} are busy, and {}", spend(time.queued, "waiting for one")),
+        ),
+        Limit::OtherPrograms => {
+            let share = percent(row.other_share);
+            ("other programs", format!("they use {share} of the processors, and this one {busy}"))
+        }
+    };
+
+    let remedy = remedy(row.limit, &row.workload).map(|remedy| format!(" {remedy} would help."));
+    format!("The limit is {cause}: {evidence}.{}", remedy.unwrap_or_default())
+}
+
+fn remedy(limit: Limit, workload: &Workload) -> Option<&'static str> {
+    let mostly_reads = workload.read_percent >= MOSTLY_READS_PERCENT;
+    let has_small_writes = !mostly_reads && workload.write_bytes() < SMALL_WRITE_BYTES;
+
+    match limit {
+        Limit::Disk | Limit::Wal => Some("A faster disk"),
+        Limit::Syncs if workload.write_bytes() >= LARGE_WRITE_BYTES => Some("A faster disk"),
+        Limit::Syncs if has_small_writes => Some("Faster syncs, more threads or larger batches"),
+        Limit::Syncs => Some("Faster syncs or more threads"),
+        Limit::DiskReads => Some("More memory or more threads"),
+        Limit::OtherPrograms => Some("An idle machine"),
+
+        // Small writes go through one WAL, and gain little from more threads or processors.
+        Limit::Processors if mostly_reads => Some("More processors"),
+        Limit::BusyThreads if mostly_reads => Some("More threads"),
+        Limit::Processors | Limit::BusyThreads | Limit::Contention | Limit::SerialPart => {
+            has_small_writes.then_some("Larger batches")
+        }
+        Limit::Rate | Limit::Flushes | Limit::Compaction => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_follows_the_mount_the_syncs_and_the_other_load() {
+        for (drops_syncs, p50_us, p99_us, other_share, expected) in [
+            (false, 1000.0, 3000.0, 0.0, Some(true)),
+            (true, 1000.0, 3000.0, 0.0, Some(false)),
+            (false, 2.0, 5.0, 0.0, Some(false)),
+            (false, 1000.0, 30_000.0, 0.0, Some(false)),
+            (false, 1000.0, 30_000.0, 0.9, None),
+            (false, 20_000.0, 30_000.0, 0.9, Some(false)),
+        ] {
+            let durability_warning = drops_syncs.then(String::new);
+            let machine = Machine { durability_warning, ..Machine::default() };
+            let syncs = Speed { p50_us, p99_us, ..Speed::default() };
+            let load = OtherLoad { share_of_processors: other_share, ..OtherLoad::default() };
+            let verdict = Verdict::of(&machine, &syncs, &load);
+            assert_eq!(verdict.suits_wal, expected, "{}", verdict.sentence);
+        }
+    }
+}
