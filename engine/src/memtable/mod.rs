@@ -414,6 +414,13 @@ impl Memtable {
     pub(crate) fn size(&self) -> usize {
         self.size.load(Ordering::Relaxed)
     }
+
+    /// Returns whether no insert has finished yet. The memtable then has no cell that an existing
+    /// reader can see, because an entry is applied only after its insert has added to the size, and
+    /// the size never shrinks. The ordering of the applied index also publishes that addition.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.size() == 0
+    }
 }
 
 fn value_of<'b>(op: &Op<'b>) -> &'b [u8] {

@@ -161,7 +161,9 @@ impl State {
     /// Returns a cursor for a reader at `at`. It finds every cell within `range`, but may miss
     /// cells outside it. It keeps its memtables and tables alive.
     pub(crate) fn cursor(&self, at: Index, range: &FullRange) -> MergeCursor {
-        let in_memory = self.memtables().map(|memtable| Box::new(memtable.cursor(at)) as _);
+        // An empty memtable has one leaf, for whose lock all scans would contend.
+        let filled = self.memtables().filter(|memtable| !memtable.is_empty());
+        let in_memory = filled.map(|memtable| Box::new(memtable.cursor(at)) as _);
         let in_tables = self.version.cursors(range, self.mode).map(|cursor| Box::new(cursor) as _);
         MergeCursor::new(in_memory.chain(in_tables).collect())
     }

@@ -269,3 +269,30 @@ fn an_old_view_does_not_hide_keys_that_were_put_since() {
     assert_eq!(scan(&old, Direction::Forward, 1).0, []);
     assert_eq!(scan(&store.tree.view(), Direction::Forward, 1).0, [(150, 1)]);
 }
+
+#[test]
+fn a_scan_leaves_out_an_empty_memtable_and_keeps_its_state_while_that_fills() {
+    let mut store = Store::with(Options::default());
+    store.put(0, 1, 10);
+    store.put(0, 2, 10);
+    store.tree.seal(Vec::new());
+
+    let view = store.tree.view();
+    let model = store.model.clone();
+    let active = &view.state().active;
+    let holders = Arc::strong_count(active);
+    let started = view.scan(KEYSPACE, &Range::all());
+    assert_eq!(Arc::strong_count(active), holders, "no cursor holds the empty memtable");
+
+    // A range deletion adds no cell, and a deletion adds no value.
+    store.delete_range(&Range::half_open(&key(1), Some(&key(2))));
+    store.model.check(&store.tree.view());
+    store.tree.seal(Vec::new());
+    let mut deletion = Batch::new();
+    deletion.delete(KEYSPACE, &key(2)).unwrap();
+    store.write(deletion);
+    store.model.check(&store.tree.view());
+
+    assert_eq!(started.count(), 2);
+    model.check(&view);
+}
