@@ -26,7 +26,8 @@ pub struct Options {
     /// lower `memtable_size`. The default is `None`.
     pub memory_budget: Option<MemoryBudget>,
     /// The target size of a data block, which is the unit of reading. Blocks that are compressed
-    /// with zstd are twice as large. The default is 4 KiB.
+    /// with zstd are twice as large. Where neighbouring keys share more than 256 bytes, a block may
+    /// grow to 16 times that length. The default is 4 KiB.
     pub block_size: usize,
     /// The target size of tables written by compaction, including the large values that they point
     /// to. Larger tables mean fewer files, but each step of a compaction needs more space. The

@@ -23,8 +23,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::table::{ReadMode, Table, TableId};
+use crate::table::{ReadMode, Table, TableId, TableMeta};
 use crate::types::cursor::Cursor;
+use crate::types::key::excess_len;
 use crate::{Index, Result};
 
 /// The most tables that one part moves or leaves in place. It bounds the reads for planning.
@@ -34,6 +35,10 @@ const UNREAD_TABLES_MAX: usize = 64;
 /// bytes. Each run can exceed the target by one such interval, so a part exceeds it by at most a
 /// quarter. For example, a part of 32 MiB over 4 runs has a possible end every 2 MiB in each run.
 const SAMPLES_PER_RUN: u64 = 4;
+
+/// A table should weigh this many times as much as its first and last key. For example, that is
+/// about 8 MiB with keys of 8,000 bytes.
+const WEIGHT_PER_BOUND_BYTE: u64 = 512;
 
 /// The inputs of a merge in one level, or in one run of level 0. They ascend by key.
 pub(crate) struct Run {
@@ -63,6 +68,16 @@ pub(crate) struct Sizes {
     pub unread_weight_min: u64,
     /// An isolated table with this many cells is left unread whatever its weight.
     pub unread_cells_min: u64,
+}
+
+impl Sizes {
+    /// Returns the weight from which this isolated table is left unread. Its first and last key stay
+    /// in memory, so if those are long, small tables cost more and are merged up to a larger size.
+    fn unread_weight_min_of(&self, table: &TableMeta) -> u64 {
+        let bounds_len = (excess_len(&table.smallest) + excess_len(&table.largest)) as u64;
+        let usual = self.unread_weight_min;
+        (bounds_len * WEIGHT_PER_BOUND_BYTE).clamp(usual, usual.saturating_mul(4))
+    }
 }
 
 /// The rest of a merge, for which no part has been started.
@@ -146,7 +161,7 @@ impl Plan {
         // table is rewritten to combine it with others, unless it has many keys. A memory budget
         // limits the keys per table, so the output could be just as small again.
         let meta = table.meta();
-        let is_small = meta.weight() < self.sizes.unread_weight_min;
+        let is_small = meta.weight() < self.sizes.unread_weight_min_of(meta);
         let is_full = meta.cells >= self.sizes.unread_cells_min;
         if (is_small && !is_full) || meta.trimmed > 0 {
             return None;

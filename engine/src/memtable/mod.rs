@@ -230,11 +230,10 @@ impl Memtable {
     /// above the index of every reader.
     pub(crate) fn insert<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>>) {
         let ops: Vec<_> = ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
-        self.puts.add(index, ops.iter().filter(|op| op.kind != OpKind::Delete));
-        self.deletes.add(index, ops.iter().filter(|op| op.kind == OpKind::Delete));
+        let mut size = self.puts.add(index, ops.iter().filter(|op| op.kind != OpKind::Delete));
+        size += self.deletes.add(index, ops.iter().filter(|op| op.kind == OpKind::Delete));
 
         let key = &mut Vec::with_capacity(KEY_CAPACITY);
-        let mut size = 0;
         let mut rest = &ops[..];
         while !rest.is_empty() {
             let (packed, chunk) = pack(&mut rest);
@@ -463,6 +462,8 @@ const _: () = assert!(BATCH_LEN_MAX < 1 << 31);
 const RUN_LEN_MIN: usize = 4;
 /// The maximum number of cells that a cursor copies at once during a long scan.
 const RUN_LEN_MAX: usize = 256;
+/// A run that has copied more than this many bytes is followed by a shorter one.
+const RUN_BYTES_MAX: usize = 64 << 10;
 
 /// A cursor over a memtable for a reader at one index. It skips most of the cells that are shadowed
 /// at that index, and no others. It may or may not see cells inserted after it was created.
@@ -546,7 +547,8 @@ impl MemtableCursor {
             self.at = run.len().saturating_sub(1);
         }
 
-        self.run_len = (self.run_len * 2).min(RUN_LEN_MAX);
+        let next_len = if run.bytes_len() > RUN_BYTES_MAX { run_len / 2 } else { run_len * 2 };
+        self.run_len = next_len.clamp(RUN_LEN_MIN, RUN_LEN_MAX);
     }
 
     /// Takes the exhausted run and installs the other buffer for the next one.
@@ -829,6 +831,20 @@ mod tests {
                 cursor.prev().unwrap();
                 assert_eq!(index_of(&cursor), before.replace(index));
             }
+        }
+    }
+
+    #[test]
+    fn copies_of_long_keys_are_charged_or_bounded() {
+        const KEY_LEN: usize = 8000;
+        let (memtable, _) = filled((0..120).map(|number| vec![number; KEY_LEN]));
+        assert!(memtable.size() > 2 * 120 * KEY_LEN, "the sample has a copy of each key");
+
+        let mut cursor = memtable.cursor(Index::NEWEST);
+        cursor.first().unwrap();
+        while cursor.cell().is_some() {
+            assert!(cursor.run.bytes_len() <= 2 * RUN_BYTES_MAX);
+            cursor.next().unwrap();
         }
     }
 }

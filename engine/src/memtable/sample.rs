@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::types::key::full_key;
+use crate::types::key::{excess_len, full_key};
 use crate::{Index, Op};
 
 /// The maximum number of writes in one sample.
@@ -34,13 +34,19 @@ pub(super) struct Sampler {
 }
 
 impl Sampler {
-    /// Counts the writes of one entry and perhaps samples some.
-    pub(super) fn add<'a>(&self, index: Index, ops: impl Iterator<Item = &'a Op<'a>> + Clone) {
+    /// Counts the writes of one entry and perhaps samples some. Returns the bytes to charge for the
+    /// long keys that it has copied.
+    pub(super) fn add<'a>(
+        &self,
+        index: Index,
+        ops: impl Iterator<Item = &'a Op<'a>> + Clone,
+    ) -> usize {
         let count = ops.clone().count() as u64;
         if count == 0 {
-            return;
+            return 0;
         }
 
+        let mut copied_len = 0;
         let before = self.count.fetch_add(count, Ordering::Relaxed);
         for (number, op) in (before + 1..).zip(ops) {
             // Fibonacci hashing, unlike a fixed stride, is not biased by a periodic workload.
@@ -49,8 +55,10 @@ impl Sampler {
                 let mut sample = self.lock();
                 sample.add(zeros, full_key(op.keyspace, op.key), index);
                 self.zeros_min.store(sample.zeros_min, Ordering::Relaxed);
+                copied_len += excess_len(op.key);
             }
         }
+        copied_len
     }
 
     /// Returns a copy of the sample so far.

@@ -187,14 +187,15 @@ pub(crate) struct Written<'a> {
 /// The settings for writing a table. Readers do not need them.
 #[derive(Clone, Debug)]
 pub(crate) struct TableOptions {
-    /// The maximum size of a block, in bytes. A larger cell gets a block of its own.
+    /// The maximum size of a block, in bytes. A larger cell gets a block of its own, and keys with
+    /// a long common prefix get larger blocks.
     pub block_size: usize,
     /// The compression for blocks. It is used only where it saves at least an eighth.
     pub compression: Compression,
     /// Whether to write a Bloom filter.
     pub filters: bool,
-    /// The number of keys at which a table is full. It is `u64::MAX` if the output must be one
-    /// table.
+    /// The number of keys at which a table is full. It also limits the keys of the block index. It
+    /// is `u64::MAX` if the output must be one table.
     pub keys_max: u64,
     /// See [`Options::allows_zstd`](crate::Options::allows_zstd).
     pub allows_zstd: bool,

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use crossbeam_utils::CachePadded;
 use strandline_disk::{Disk, File, OpenMode, ReadRequest, canary, twice};
 
-use super::cache::Usage;
+use super::cache::{Pinned, Quota, Usage};
 use super::cursor::TableCursor;
 use super::format::block::{Block, Malformed};
 use super::format::corruption::Corruption;
@@ -33,13 +33,17 @@ use super::window::Window;
 use super::{BlockCache, CachePriority, INGESTED, TableMeta, file_name};
 use crate::stats::ReadStats;
 use crate::table::or_missing;
-use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len};
+use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len, excess_len};
 use crate::types::range_tombstones::RangeTombstones;
 use crate::{Error, Index, Result, Value};
 
 /// A lookup copies a value of up to this many bytes. Sharing its block would write twice to a
 /// reference count that all readers of the block use, and keep the whole block in memory.
 const COPIED_LEN_MAX: usize = 1024;
+
+/// A longer value is copied too if its block is more than this many times as large, as the blocks
+/// of long keys are.
+const SHARED_BLOCK_FACTOR_MAX: usize = 16;
 
 /// An open table.
 #[derive(Debug)]
@@ -68,6 +72,8 @@ pub(crate) struct Table {
     successes: CachePadded<Successes>,
     /// The table that opened the file, if this one was [trimmed](Table::trimmed) from it.
     origin: Option<Arc<Table>>,
+    /// Charges the first and the last key in `meta`, if they are long.
+    _bounds_memory: Option<Pinned>,
 }
 
 impl Drop for Table {
@@ -134,6 +140,7 @@ impl Table {
         let table = Arc::new_cyclic(|this| Table {
             path,
             header,
+            _bounds_memory: charge_bounds(&meta, &cache),
             meta,
             file,
             block_count,
@@ -210,6 +217,7 @@ impl Table {
         Arc::new_cyclic(|this| Table {
             path: self.path.clone(),
             header: self.header,
+            _bounds_memory: charge_bounds(&meta, &self.cache),
             meta,
             file: Arc::clone(&self.file),
             block_count: self.block_count,
@@ -799,6 +807,13 @@ impl Table {
     }
 }
 
+/// Reserves the memory of a table's first and last key, which the table and the manifest both keep.
+/// They cannot stay on disk, so they displace block indexes, which can.
+fn charge_bounds(meta: &TableMeta, cache: &BlockCache) -> Option<Pinned> {
+    let len = 2 * (excess_len(&meta.smallest) + excess_len(&meta.largest));
+    (len > 0).then(|| cache.blocks.pin_anyway(Quota::Indexes, len))
+}
+
 /// Returns the newest cell of `full_key` at or below `at` in a block.
 fn search_block(
     bytes: &Arc<Vec<u8>>,
@@ -810,7 +825,7 @@ fn search_block(
         _ => return Ok(None),
     };
 
-    let value = if cell.value.len() <= COPIED_LEN_MAX {
+    let value = if cell.value.len() <= COPIED_LEN_MAX.max(bytes.len() / SHARED_BLOCK_FACTOR_MAX) {
         Value::tail_of(bytes[cell.value].into(), 0)
     } else {
         Value::new(bytes.clone(), cell.value)

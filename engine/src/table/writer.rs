@@ -1,8 +1,8 @@
 //! Writes a table sequentially from sorted cells.
 //!
 //! The writer buffers one block at a time, and keeps the block index and one hash per key until the
-//! end. A block is closed before it would exceed the target size, so only a single large cell
-//! produces a larger block.
+//! end. A block is closed before it would exceed the target size. It is larger only if it has a
+//! single large cell, or if its end would put a long key into the block index.
 //!
 //! The file is [written back](File::write_back) as it grows, so the disk works while the writer
 //! computes, and WAL syncs never queue behind a whole table. Only the final sync makes it durable.
@@ -21,12 +21,12 @@ use super::digest::Digest;
 use super::format::block::BlockBuilder;
 use super::format::filter::{self, FilterBuilder};
 use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, encode_header};
-use super::format::index::{GROUP_LEN, IndexBuilder};
+use super::format::index::{GROUP_LEN, IndexBuilder, separator};
 use super::format::trailer::{self, Compression, Extent, TRAILER_LEN};
 use super::format::{properties, zstd};
 use super::{KeyspaceOptions, TableId, TableMeta, TableOptions, file_name};
 use crate::table::pointer;
-use crate::types::key::{Cell, KEYSPACE_LEN, common_prefix_len};
+use crate::types::key::{Cell, KEYSPACE_LEN, SHORT_KEY_LEN_MAX, common_prefix_len};
 use crate::{KEY_LEN_MAX, Result, VALUE_LEN_MAX};
 
 /// The file is written in multiples of this many bytes. A page that was written only in part would
@@ -38,6 +38,15 @@ const WRITE_BACK_LEN: u64 = 1 << 20;
 
 /// Blocks that zstd compresses are this many times larger, so they still take about one page.
 const ZSTD_BLOCK_FACTOR: usize = 2;
+
+/// A block may grow to this many times the length of a long separator. For example, keys that
+/// differ only after 8,000 bytes get blocks of 125 KiB. With one such key in each block, the block
+/// index would be as large as the data.
+const BLOCK_LEN_PER_SEPARATOR: usize = 16;
+
+/// No memory budget limits the separator keys of a table to fewer bytes than this. They stand for
+/// about `2 MiB * 16 = 32 MiB` of uncompressed blocks, so the limit rarely shortens a table.
+const SEPARATORS_LEN_MIN: u64 = 2 << 20;
 
 /// Writes one table.
 pub(crate) struct TableWriter {
@@ -119,7 +128,7 @@ impl TableWriter {
         if shared < KEYSPACE_LEN {
             self.begin_keyspace(cell.key)?;
         }
-        if !self.block.is_empty() && self.block.len_with(&cell) > self.block_size {
+        if self.is_block_full(&cell) {
             self.write_block(Some(cell.key))?;
         }
         if let Some(filter) = &mut self.filter
@@ -133,6 +142,17 @@ impl TableWriter {
         self.meta.count(cell.key, cell.index, cell.kind);
         self.meta.pointed += pointer::pointed(&cell);
         Ok(())
+    }
+
+    /// Returns whether the current block ends before `next`.
+    fn is_block_full(&self, next: &Cell<'_>) -> bool {
+        let len = self.block.len_with(next);
+        if self.block.is_empty() || len <= self.block_size {
+            return false;
+        }
+
+        let separator_len = separator(self.block.last(), next.key).0.len();
+        separator_len <= SHORT_KEY_LEN_MAX || len > BLOCK_LEN_PER_SEPARATOR * separator_len
     }
 
     /// Applies the options of the keyspace whose first key in this table is `full_key`.
@@ -173,7 +193,13 @@ impl TableWriter {
 
     /// Returns whether the table has [all the keys](TableOptions::keys_max) that it should have.
     pub(crate) fn has_all_keys(&self) -> bool {
-        self.filter.as_ref().is_some_and(|filter| filter.count() as u64 >= self.options.keys_max)
+        let keys_max = self.options.keys_max;
+
+        // The block index is built, opened and verified as a whole, so its keys get as much memory
+        // as the hashes do. The size of the file does not bound them, because blocks are compressed.
+        let hashes_len_max = keys_max.saturating_mul(size_of::<u64>() as u64);
+        self.index.keys_len() as u64 >= hashes_len_max.max(SEPARATORS_LEN_MIN)
+            || self.filter.as_ref().is_some_and(|filter| filter.count() as u64 >= keys_max)
     }
 
     /// Finishes the table and syncs the file. The caller must sync the directory.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::view::{State, View};
 use crate::table::{ReadMode, Table, pointer};
-use crate::types::key::{Cell, CellKind, FullRange};
+use crate::types::key::{Cell, CellKind, FullRange, common_prefix_len};
 use crate::{Index, KeyspaceId, Range, Result};
 
 /// The most blocks or leaves that are read of one run or memtable, and the most keys that are
@@ -20,8 +20,20 @@ use crate::{Index, KeyspaceId, Range, Result};
 const PIECES_MAX: usize = 32;
 const LOOKUPS_MAX: usize = 1024;
 
-/// The full key and the index of a cell.
-type Position = (Vec<u8>, Index);
+/// The key and the index of a cell. The key is `shared` bytes of the previous one, and `suffix`.
+struct PackedCell {
+    shared: usize,
+    suffix: Vec<u8>,
+    index: Index,
+}
+
+impl PackedCell {
+    /// Turns `key` from the previous key into this one. Repeating that changes nothing.
+    fn unpack_onto(&self, key: &mut Vec<u8>) {
+        key.truncate(self.shared);
+        key.extend_from_slice(&self.suffix);
+    }
+}
 
 impl View {
     /// Estimates the bytes that `range` occupies in tables, value files and memtables, including
@@ -139,24 +151,37 @@ fn count_visible(
     read: impl Fn(usize, &mut dyn FnMut(Cell<'_>)) -> Result<()>,
 ) -> Result<f64> {
     sum_of_sample(pieces, PIECES_MAX, |piece| {
-        let mut cells: Vec<Position> = Vec::new();
+        // Each key is kept without the prefix that it shares with the previous one, as in a block.
+        // The whole keys of one block could take hundreds of MiB.
+        let mut cells: Vec<PackedCell> = Vec::new();
+        let mut key = Vec::new();
         read(piece, &mut |cell| {
             if cell.kind != CellKind::Delete && cell.index <= at {
-                cells.push((cell.key.to_vec(), cell.index));
+                let shared = common_prefix_len(&key, cell.key);
+                let packed =
+                    PackedCell { shared, suffix: cell.key[shared..].to_vec(), index: cell.index };
+                packed.unpack_onto(&mut key);
+                cells.push(packed);
             }
         })?;
 
+        let mut unpacked = 0;
         sum_of_sample(cells.len(), LOOKUPS_MAX / pieces.min(PIECES_MAX), |number| {
-            let (key, index) = &cells[number];
+            for cell in &cells[unpacked..=number] {
+                cell.unpack_onto(&mut key);
+            }
+            unpacked = number;
+
             // A cell counts only if it is the newest version of its key and is not deleted, so no
             // key is counted in two runs.
-            let newest = state.newest(key, at)?.filter(|newest| newest.index == *index);
-            Ok(f64::from(u8::from(state.visible_len(key, newest)?.is_some())))
+            let newest =
+                state.newest(&key, at)?.filter(|newest| newest.index == cells[number].index);
+            Ok(f64::from(u8::from(state.visible_len(&key, newest)?.is_some())))
         })
     })
 }
 
-/// Estimates the sum of `measure` over `0..count`, from at most `samples` calls.
+/// Estimates the sum of `measure` over `0..count`, from at most `samples` calls in ascending order.
 ///
 /// This is stratified sampling: the numbers are divided into equal intervals, and one number stands
 /// for each interval. The first and the last number are always measured and stand only for
@@ -170,7 +195,7 @@ fn sum_of_sample(
         return (0..count).map(measure).sum();
     }
 
-    let mut sum = measure(0)? + measure(count - 1)?;
+    let mut sum = measure(0)?;
     let start = |stratum: usize| 1 + stratum * (count - 2) / (samples - 2);
     for stratum in 0..samples - 2 {
         // A fixed offset in each interval could coincide with a periodic pattern in the keys.
@@ -178,5 +203,5 @@ fn sum_of_sample(
         let offset = crate::table::hash(&stratum.to_le_bytes()) as usize % len;
         sum += len as f64 * measure(start(stratum) + offset)?;
     }
-    Ok(sum)
+    Ok(sum + measure(count - 1)?)
 }

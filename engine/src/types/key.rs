@@ -14,6 +14,16 @@ use crate::{Direction, Index, KeyspaceId, Range, Value};
 /// The length of the keyspace prefix of a full key, in bytes.
 pub(crate) const KEYSPACE_LEN: usize = 4;
 
+/// A key or prefix of more bytes than this is *long*. Copies of shorter ones are covered by the
+/// fixed overheads that the memory budget allows for, while those of long ones must be avoided or
+/// counted.
+pub(crate) const SHORT_KEY_LEN_MAX: usize = 256;
+
+/// Returns the bytes by which a key is longer than [`SHORT_KEY_LEN_MAX`].
+pub(crate) fn excess_len(key: &[u8]) -> usize {
+    key.len().saturating_sub(SHORT_KEY_LEN_MAX)
+}
+
 /// Builds a full key: the keyspace number followed by the user's key. The number is big-endian, so
 /// each keyspace is one contiguous range.
 pub(crate) fn full_key(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
-use strandline_engine::{Batch, Error, Index, MemoryBudget, Options, Read, Tree, Worked};
+use strandline_engine::{
+    Batch, Error, Index, KEY_LEN_MAX, MemoryBudget, Options, Read, Tree, Worked,
+};
 
 use crate::common::{DIR, KEYSPACE, files};
 
@@ -104,21 +106,36 @@ fn with_1024_times_more_data_than_memory_a_get_takes_one_read_more() {
     assert!(reads(&disk, &tree, absent, COUNT, false) <= 1100);
 }
 
-/// Returns a key of 30,000 digits.
+/// Returns a key of 240 digits.
 fn long(number: u64) -> Vec<u8> {
-    format!("{number:030000}").into()
+    format!("{number:0240}").into()
 }
 
-/// Returns a store with 12 MB of indexes.
-fn store_of_long_keys() -> Arc<SimulatedDisk> {
+/// Returns a store with 11 MB of indexes, which have an entry for each of its 40,000 keys.
+fn store_of_large_indexes() -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(1);
-    add_run(&disk, (0..400).map(long), 50);
+    let options = Options { block_size: 64, ..Options::default() };
+    let tree = Tree::open(disk.mount(), Path::new(DIR), options).unwrap();
+    for first in (0..40_000).step_by(5000) {
+        flush(&tree, (first..first + 5000).map(long));
+    }
     disk
+}
+
+/// Puts `keys` with empty values, and moves them to tables.
+fn flush(tree: &Tree, keys: impl Iterator<Item = Vec<u8>>) {
+    let mut batch = Batch::new();
+    for key in keys {
+        batch.put(KEYSPACE, &key, b"").unwrap();
+    }
+    tree.apply(Index(tree.applied().0 + 1), &batch);
+    tree.seal(Vec::new());
+    work(tree);
 }
 
 #[test]
 fn opening_leaves_most_metadata_to_readers_and_background_work() {
-    let disk = store_of_long_keys();
+    let disk = store_of_large_indexes();
     let before = disk.counters().bytes_read;
     let (tree, _) = open(&disk, 64 << 20);
     let opening = disk.counters().bytes_read - before;
@@ -140,31 +157,42 @@ fn opening_leaves_most_metadata_to_readers_and_background_work() {
     };
     // The first lookup in the last table misses its metadata and a block, and the second only a
     // block. Background work then loads the metadata of all other tables.
-    assert_eq!([399, 398].map(misses), [2, 1]);
+    assert_eq!([39_999, 39_998].map(misses), [2, 1]);
     work(&tree);
-    assert!((0..390).step_by(25).all(|number| misses(number) == 1));
+    assert!((0..39_000).step_by(2500).all(|number| misses(number) == 1));
 }
 
 #[test]
 fn corrupt_metadata_that_opening_has_skipped_is_reported_like_a_corrupt_block() {
-    let disk = store_of_long_keys();
+    let disk = store_of_large_indexes();
     let last = files(&disk, ".table").into_iter().max().unwrap();
     let len = disk.visible_content(&last).unwrap().len() as u64;
-    // The file ends with two keys of 30 kB in its properties. The block index is just before them.
+    // The block index takes most of the file, and is near its end.
     disk.flip_bit(&last, 8 * (len - 70_000));
 
     for is_reader_first in [false, true] {
         let (tree, _) = open(&disk, 64 << 20);
         assert!(tree.corruption().is_none());
         if is_reader_first {
-            tree.get(KEYSPACE, &long(399)).unwrap_err();
+            tree.get(KEYSPACE, &long(39_999)).unwrap_err();
         } else {
             work(&tree);
         }
 
         assert!(tree.corruption().unwrap().to_string().contains(last.to_str().unwrap()));
-        tree.get(KEYSPACE, &long(399)).unwrap_err();
-        assert!(tree.get(KEYSPACE, &long(300)).unwrap().is_some());
+        tree.get(KEYSPACE, &long(39_999)).unwrap_err();
+        assert!(tree.get(KEYSPACE, &long(30_000)).unwrap().is_some());
         assert!(!tree.verify().is_clean());
     }
+}
+
+#[test]
+fn the_first_and_last_keys_of_tables_count_against_the_budget() {
+    let reserved = |key_len| {
+        let (tree, budget) = open(&SimulatedDisk::new(1), 32 << 20);
+        // These keys share all bytes but the last, so the block index takes almost no memory.
+        flush(&tree, (0..2).map(|last| [vec![7; key_len - 1], vec![last]].concat()));
+        budget.usage().reserved
+    };
+    assert!(reserved(KEY_LEN_MAX) - reserved(10) > 3 * KEY_LEN_MAX);
 }

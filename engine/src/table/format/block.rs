@@ -29,10 +29,10 @@ use std::ops::Range;
 
 use super::partition_point;
 use crate::Index;
-use crate::types::key::{Cell, CellKind, common_prefix_len, compare, padded};
+use crate::types::key::{Cell, CellKind, SHORT_KEY_LEN_MAX, common_prefix_len, compare, padded};
 
-/// The number of cells between restart points. A smaller interval shortens scans, and costs eight
-/// bytes plus an uncompressed key per restart point. Readers do not depend on it.
+/// The usual number of cells between restart points. A smaller interval shortens scans, and costs
+/// eight bytes plus an uncompressed key per restart point. Readers do not depend on it.
 const RESTART_INTERVAL: usize = 4;
 
 /// The length of each number in the arrays and the tail.
@@ -103,7 +103,7 @@ impl BlockBuilder {
             self.first_key.extend_from_slice(cell.key);
         }
 
-        let shared = if self.is_empty() || self.since_restart == RESTART_INTERVAL {
+        let shared = if self.is_restart_due(common) {
             let offset = u32::try_from(self.bytes.len()).expect("a block is under 4 GiB");
             self.restarts.push(offset);
             self.since_restart = 0;
@@ -125,6 +125,18 @@ impl BlockBuilder {
         self.last_key.truncate(shared);
         self.last_key.extend_from_slice(suffix);
         self.last_index = cell.index;
+    }
+
+    /// Returns whether the next cell, which shares `common` bytes with the last key, is a restart
+    /// point.
+    fn is_restart_due(&self, common: usize) -> bool {
+        let Some(&restart) = self.restarts.last() else { return true };
+
+        // A long prefix is repeated only after as many other bytes, so its copies take at most half
+        // of the block. The longer scan then costs about as much as handling the key does anyway.
+        let len_since_restart = self.bytes.len() - restart as usize;
+        self.since_restart >= RESTART_INTERVAL
+            && (common <= SHORT_KEY_LEN_MAX || len_since_restart >= 2 * common)
     }
 
     /// Finishes the block and swaps it into `into`, whose buffer is reused for the next block.

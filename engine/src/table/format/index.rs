@@ -100,6 +100,11 @@ impl IndexBuilder {
         self.entries.len() + self.keys.len()
     }
 
+    /// Returns the total length of the separator keys.
+    pub(in crate::table) fn keys_len(&self) -> usize {
+        self.keys.len()
+    }
+
     /// Encodes the section.
     pub(in crate::table) fn encode(self) -> Vec<u8> {
         let mut section = Vec::with_capacity(self.len());
@@ -115,7 +120,10 @@ impl IndexBuilder {
 }
 
 /// Returns the shortest position at or after `last` and before every version of `next`.
-fn separator<'a>(last: (&'a [u8], Index), next: &'a [u8]) -> (&'a [u8], Index) {
+pub(in crate::table) fn separator<'a>(
+    last: (&'a [u8], Index),
+    next: &'a [u8],
+) -> (&'a [u8], Index) {
     if last.0 == next {
         return last;
     }

@@ -21,6 +21,7 @@ use crate::{Error, Index, Result};
 mod corruption;
 mod crash;
 mod golden;
+mod long_keys;
 mod model;
 mod partitions;
 mod window;
