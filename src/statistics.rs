@@ -92,6 +92,12 @@ pub struct Statistics {
     pub filter_rejections: u64,
     /// How often it did not, although the table lacked the key.
     pub filter_false_positives: u64,
+    /// How often a table had to be opened again for a read, because the process may not keep all
+    /// tables open. If this grows about as fast as `cache_misses`, raise the limit on open files
+    /// (`ulimit -n`), of which the tables use up to half. The store never changes that limit itself.
+    ///
+    /// The replicated stores of one node share this count.
+    pub table_reopenings: u64,
     /// The bytes per second to which writers are limited now, or `None` if they are not.
     pub throttle_rate: Option<u64>,
     /// The reason for that limit.
@@ -150,6 +156,7 @@ impl Statistics {
             filter_checks: tree.reads.filter_checks,
             filter_rejections: tree.reads.filter_rejections,
             filter_false_positives: tree.reads.filter_false_positives,
+            table_reopenings: tree.table_reopenings,
 
             throttle_rate: tree.throttle.rate,
             throttle_cause: tree.throttle.cause,

@@ -262,9 +262,17 @@ impl Error {
         matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
+    /// Whether the process has reached its limit on open files.
+    pub(crate) fn is_out_of_descriptors(&self) -> bool {
+        matches!(self, Error::Io { source, .. } if Errno::from_io_error(source) == Some(Errno::MFILE))
+    }
+
     fn io_advice(&self) -> String {
         if self.is_unreadable() {
             format!("; the data there cannot be read, so {REPAIR_ADVICE}")
+        } else if self.is_out_of_descriptors() {
+            "; raise the limit on open files (`ulimit -n`, or `LimitNOFILE=` of a systemd service)"
+                .into()
         } else {
             String::new()
         }

@@ -81,7 +81,7 @@ pub use parallel::parallel_map;
 pub use platform::is_portable;
 pub use read::{ReadRequest, read_together, twice};
 pub use real::RealDisk;
-pub use real::immutable::descriptors_max;
+pub use real::immutable::descriptors::{descriptor_share, keep_to_descriptor_share};
 pub use real::probe::{
     Mount, ProbeReport, ProbeResult, SyncMethodReport, durability_warning, probe,
 };
@@ -96,8 +96,8 @@ pub enum OpenMode {
     /// Opens an existing file that never changes, for reads at random offsets.
     ///
     /// The system does not read ahead unless [asked](File::prefetch). Any number of such files can
-    /// be open, because they share [`descriptors_max`] descriptors. The file must therefore keep
-    /// its path, or reads may fail.
+    /// be open, because they [share](descriptor_share) a limited number of descriptors. The file
+    /// must therefore keep its path, or reads may fail.
     Immutable,
     /// Opens an existing file for reading and buffered writing.
     Write,
@@ -174,10 +174,15 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn readers_max(&self) -> usize {
         1
     }
-    /// Returns whether this process has more log files open than `descriptors_max`. A log then
+    /// Returns whether this process has more log files open than [`descriptor_share`]. A log then
     /// keeps fewer descriptors open.
     fn is_short_of_descriptors(&self) -> bool {
         false
+    }
+    /// Returns how often an [immutable](OpenMode::Immutable) file of this disk was opened again,
+    /// because another one had taken its descriptor.
+    fn reopenings(&self) -> u64 {
+        0
     }
     /// Returns the time on a monotonic clock with an arbitrary origin. It is used for batching
     /// decisions and statistics, never for correctness.

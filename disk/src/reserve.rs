@@ -581,6 +581,10 @@ impl Disk for ReservedDisk {
         self.inner.is_short_of_descriptors()
     }
 
+    fn reopenings(&self) -> u64 {
+        self.inner.reopenings()
+    }
+
     fn now(&self) -> Duration {
         self.inner.now()
     }

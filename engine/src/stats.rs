@@ -231,6 +231,9 @@ pub struct Stats {
     pub block_cache_bytes: u64,
     /// The hits of the block cache and of the Bloom filters.
     pub reads: ReadStats,
+    /// How often a table was opened again for lack of descriptors. It includes the tables of other
+    /// stores that use the same [`Disk`](strandline_disk::Disk).
+    pub table_reopenings: u64,
     /// The number of flushed range deletions whose keys compaction has not removed yet.
     pub range_tombstones: usize,
     /// The number of open views.

@@ -489,6 +489,7 @@ impl Store {
             ("cache_misses", all.cache_misses),
             ("filter_checks", all.filter_checks),
             ("filter_rejections", all.filter_rejections),
+            ("table_reopenings", all.table_reopenings),
         ]);
 
         numbers.extend(all.recovered_position.map(|position| ("recovered_position", position.0)));

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_disk::{
     Completion, Disk, DurableWrite, File, Lock, Mount, OpenMode, Profile, Submitted, WriteQueue,
-    descriptors_max, io_error,
+    descriptor_share, io_error,
 };
 use strandline_wal::Result as DiskResult;
 
@@ -50,7 +50,7 @@ impl CopyOnWrite {
         // One recovery opens up to `limit` tables in this way, which is a quarter of the process's
         // descriptors. While it catches up, a reader has those of two recoveries. Further tables
         // are opened as `Immutable`, and may have to give their descriptors up.
-        let limit = 2 * descriptors_max();
+        let limit = 2 * descriptor_share();
         let mut held = lock(&self.descriptors);
         if self.tables.fetch_add(1, Ordering::Relaxed) >= limit || held.len() >= 2 * limit {
             return self.real.open(path, OpenMode::Immutable);
@@ -176,6 +176,10 @@ impl Disk for CopyOnWrite {
     fn profile(&self) -> Profile {
         // Writes only reach memory, so recovery gains nothing from starting threads for them.
         Profile { depth_max: 1, ..self.real.profile() }
+    }
+
+    fn reopenings(&self) -> u64 {
+        self.real.reopenings()
     }
 
     fn now(&self) -> std::time::Duration {

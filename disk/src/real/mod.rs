@@ -36,9 +36,11 @@ pub(crate) mod transfer;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::file::{Access, RealFile};
 use self::immutable::ImmutableFile;
+use self::immutable::descriptors::{descriptor_share, with_descriptor};
 use self::probe::measure::SECTOR;
 use self::root::{Identity, Root};
 use crate::{
@@ -74,6 +76,8 @@ pub struct RealDisk {
     is_probed: bool,
     /// Shared with every other disk of this process that is on the same device.
     io_budget: Arc<IoBudget>,
+    /// See [`Disk::reopenings`].
+    reopenings: Arc<AtomicU64>,
 }
 
 impl RealDisk {
@@ -112,6 +116,7 @@ impl RealDisk {
             why,
             is_probed: wanted.is_none(),
             io_budget: IoBudget::of_device(dir),
+            reopenings: Arc::default(),
         })
     }
 
@@ -137,14 +142,16 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
-        directory::list(&self.root.resolve(dir)?)
+        with_descriptor(|| directory::list(&self.root.resolve(dir)?))
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         if mode == OpenMode::Immutable {
-            return Ok(Arc::new(ImmutableFile::open(&self.root, path)?));
+            let reopenings = Arc::clone(&self.reopenings);
+            return Ok(Arc::new(ImmutableFile::open(&self.root, path, reopenings)?));
         }
-        Ok(Arc::new(RealFile::open(&self.root.resolve(path)?, mode, self.access)?))
+        let open = || RealFile::open(&self.root.resolve(path)?, mode, self.access);
+        Ok(Arc::new(with_descriptor(open)?))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
@@ -167,7 +174,8 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
-        directory::sync(&self.root.resolve(dir)?)
+        // Only opening the directory can lack a descriptor, so no failed sync is repeated.
+        with_descriptor(|| directory::sync(&self.root.resolve(dir)?))
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
@@ -211,6 +219,10 @@ impl Disk for RealDisk {
     }
 
     fn is_short_of_descriptors(&self) -> bool {
-        file::open_log_files() > immutable::descriptors_max()
+        file::open_log_files() > descriptor_share()
+    }
+
+    fn reopenings(&self) -> u64 {
+        self.reopenings.load(Ordering::Relaxed)
     }
 }

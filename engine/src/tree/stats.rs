@@ -43,6 +43,7 @@ impl Tree {
             sealed_bytes: state.sealed_size() as u64,
             block_cache_bytes: self.cache.blocks.size() as u64,
             reads: self.cache.reads.sum(),
+            table_reopenings: self.storage.disk.reopenings(),
             range_tombstones: state.version.range_tombstones.len(),
             views,
             obsolete_tables,

@@ -14,6 +14,9 @@ pub fn raise(clients_max: usize) {
     limit.current = limit.maximum;
     // The server can still run with the lower limit.
     let _ = setrlimit(Resource::Nofile, limit);
+
+    // Clients may connect at any time, so the tables must not borrow the descriptors meant for them.
+    strandline_disk::keep_to_descriptor_share();
     let clients = clients_at_most(clients_max);
     if clients < clients_max {
         tracing::warn!(
@@ -26,7 +29,7 @@ pub fn raise(clients_max: usize) {
 /// Returns how many of `clients_max` clients fit within the limit.
 pub fn clients_at_most(clients_max: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-    let reserved = RESERVED + strandline_disk::descriptors_max();
+    let reserved = RESERVED + strandline_disk::descriptor_share();
     limit
         .map_or(clients_max, |files| clients_max.min(files.saturating_sub(reserved).max(files / 2)))
 }

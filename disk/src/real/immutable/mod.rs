@@ -4,91 +4,25 @@
 //! Sequential readers ask for it with [`File::prefetch`].
 //!
 //! A large store has more tables than a process may have descriptors. All immutable files of the
-//! process therefore share [`descriptors_max`] descriptors, like RocksDB's table cache. When there
-//! are too many, the CLOCK (second chance) algorithm chooses one to close. Its file is opened again
-//! by path at the next read.
+//! process therefore share a limited number of [`descriptors`]. A file that has lost its own is
+//! opened again by path at the next read.
 
+pub(crate) mod descriptors;
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 mod uring;
 
 use std::any::Any;
-use std::collections::VecDeque;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::process::{Resource, getrlimit};
-
+use self::descriptors::{Descriptor, Limit, with_descriptor};
 use super::file::read_fully;
 use super::root::{Identity, Root};
 use crate::{Error, File, ReadRequest, Result, io_error, platform};
-
-/// The most descriptors that immutable files hold. With tables of 32 MiB that is 128 GiB of data.
-const DESCRIPTORS_MAX: usize = 4096;
-
-/// Immutable files use at most `RLIMIT_NOFILE / DESCRIPTORS_DIVISOR` descriptors.
-const DESCRIPTORS_DIVISOR: u64 = 8;
-
-/// The files that hold a descriptor, in CLOCK order. Some may have been dropped.
-static OPEN: Mutex<VecDeque<Weak<Descriptor>>> = Mutex::new(VecDeque::new());
-
-/// Returns how many descriptors the immutable files of this process may hold together.
-pub fn descriptors_max() -> usize {
-    let share = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / DESCRIPTORS_DIVISOR;
-    usize::try_from(share).unwrap_or(usize::MAX).clamp(1, DESCRIPTORS_MAX)
-}
-
-/// The descriptor of one file, which another file can take away.
-#[derive(Debug, Default)]
-struct Descriptor {
-    file: RwLock<Option<Arc<fs::File>>>,
-    /// Whether the file was read since the clock hand last passed.
-    is_used: AtomicBool,
-}
-
-impl Descriptor {
-    fn get(&self) -> Option<Arc<fs::File>> {
-        self.is_used.store(true, Ordering::Relaxed);
-        self.file.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Keeps `file` open, and closes the descriptors of other files if there are too many.
-    fn keep(self: &Arc<Self>, file: &Arc<fs::File>) {
-        // Another reader may have opened the file at the same time and registered it already.
-        if self.replace(Some(Arc::clone(file))).is_some() {
-            return;
-        }
-
-        let limit = descriptors_max();
-        let mut closed = Vec::new();
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-        open.push_back(Arc::downgrade(self));
-
-        // Readers can set `is_used` again at any time. Limiting the second chances to one pass over
-        // the list makes sure that the loop ends.
-        let mut chances = open.len();
-        while open.len() > limit {
-            let Some(other) = open.pop_front().and_then(|other| other.upgrade()) else { continue };
-            if chances > 0 && other.is_used.swap(false, Ordering::Relaxed) {
-                chances -= 1;
-                open.push_back(Arc::downgrade(&other));
-            } else {
-                closed.push(other.replace(None));
-            }
-        }
-
-        // Closing a removed file frees its blocks, which is too slow for this lock.
-        drop(open);
-        drop(closed);
-    }
-
-    fn replace(&self, file: Option<Arc<fs::File>>) -> Option<Arc<fs::File>> {
-        std::mem::replace(&mut self.file.write().unwrap_or_else(PoisonError::into_inner), file)
-    }
-}
 
 /// A file that was opened with [`OpenMode::Immutable`](crate::OpenMode::Immutable).
 #[derive(Debug)]
@@ -97,14 +31,25 @@ pub(super) struct ImmutableFile {
     path: PathBuf,
     identity: Identity,
     descriptor: Arc<Descriptor>,
+    /// The disk's count of files that were opened again.
+    reopenings: Arc<AtomicU64>,
 }
 
 impl ImmutableFile {
-    pub(super) fn open(root: &Arc<Root>, path: &Path) -> Result<Self> {
-        let (file, identity) = open_for_random_reads(&root.resolve(path)?)?;
+    pub(super) fn open(root: &Arc<Root>, path: &Path, reopenings: Arc<AtomicU64>) -> Result<Self> {
+        let resolved = root.resolve(path)?;
+        let file = open_for_random_reads(&resolved)?;
+        let identity = identity_of(&file, &resolved)?;
+
         let descriptor = Arc::<Descriptor>::default();
         descriptor.keep(&file);
-        Ok(Self { root: Arc::clone(root), path: path.to_path_buf(), identity, descriptor })
+        Ok(Self {
+            root: Arc::clone(root),
+            path: path.to_path_buf(),
+            identity,
+            descriptor,
+            reopenings,
+        })
     }
 
     /// Returns the open file, and opens it again if it has lost its descriptor.
@@ -118,11 +63,13 @@ impl ImmutableFile {
         // another store, so the identity of the file is compared. That comparison is not made for
         // an open store, because on an overlay file system, creating a hard link can change a
         // file's identity.
-        let (file, identity) = open_for_random_reads(&self.root.resolve(&self.path)?)?;
-        if identity != self.identity && !self.root.is_bound() {
+        let resolved = self.root.resolve(&self.path)?;
+        let file = open_for_random_reads(&resolved)?;
+        if !self.root.is_bound() && identity_of(&file, &resolved)? != self.identity {
             return Err(io_error("open", &self.path, 0, ErrorKind::NotFound.into()));
         }
 
+        self.reopenings.fetch_add(1, Ordering::Relaxed);
         self.descriptor.keep(&file);
         Ok(file)
     }
@@ -132,11 +79,16 @@ impl ImmutableFile {
     }
 }
 
-fn open_for_random_reads(path: &Path) -> Result<(Arc<fs::File>, Identity)> {
-    let file = fs::File::open(path).map_err(|error| io_error("open", path, 0, error))?;
-    let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
+fn open_for_random_reads(path: &Path) -> Result<Arc<fs::File>> {
+    let file =
+        with_descriptor(|| fs::File::open(path).map_err(|error| io_error("open", path, 0, error)))?;
     platform::disable_read_ahead(&file);
-    Ok((Arc::new(file), Identity::of(&metadata)))
+    Ok(Arc::new(file))
+}
+
+fn identity_of(file: &fs::File, path: &Path) -> Result<Identity> {
+    let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
+    Ok(Identity::of(&metadata))
 }
 
 impl File for ImmutableFile {
@@ -177,9 +129,13 @@ impl File for ImmutableFile {
 /// Performs `reads` at the same time. Returns `None` if that is not possible for these files or on
 /// this system. A read that fails or is short has the result `None`.
 pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<Vec<u8>>>> {
+    // The batch keeps all its files open, even those that lose their descriptors meanwhile. Several
+    // batches could thus use up the last ones of the process.
+    let limit = Limit::current();
     let open = |read: &ReadRequest<'_>| {
         let file: &dyn Any = read.file;
-        file.downcast_ref::<ImmutableFile>()?.file().ok()
+        let file = file.downcast_ref::<ImmutableFile>()?;
+        file.descriptor.get().or_else(|| file.file().ok().filter(|new| !limit.was_near(new)))
     };
     let files: Vec<_> = reads.iter().map(open).collect::<Option<_>>()?;
 
@@ -194,28 +150,73 @@ pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::read_together;
+    use crate::{Disk, OpenMode, RealDisk, SyncMethod, read_together};
 
     fn file_with(dir: &Path, name: &str, bytes: &[u8]) -> ImmutableFile {
         fs::write(dir.join(name), bytes).unwrap();
-        ImmutableFile::open(&Arc::new(Root::new(dir)), &dir.join(name)).unwrap()
+        ImmutableFile::open(&Arc::new(Root::new(dir)), &dir.join(name), Arc::default()).unwrap()
     }
 
+    /// The limit belongs to the process, so the test runs itself in another one.
     #[test]
-    fn more_files_than_descriptors_can_be_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let numbers = 0..descriptors_max() + 10;
-        let create =
-            |number: usize| file_with(dir.path(), &number.to_string(), &number.to_le_bytes());
-        let files: Vec<_> = numbers.map(create).collect();
-
-        for (number, file) in files.iter().enumerate() {
-            let mut bytes = [0; size_of::<usize>()];
-            file.read_at(&mut bytes, 0).unwrap();
-            assert_eq!(usize::from_le_bytes(bytes), number);
+    fn files_borrow_descriptors_until_the_process_needs_them() {
+        const IS_LIMITED: &str = "STRANDLINE_TEST_IS_LIMITED";
+        if std::env::var_os(IS_LIMITED).is_none() {
+            let mut command = std::process::Command::new("sh");
+            command.args(["-c", "ulimit -n 128 && exec \"$0\" files_borrow_descriptors"]);
+            command.arg(std::env::current_exe().unwrap()).env(IS_LIMITED, "1");
+            let output = command.output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout);
+            return assert!(output.status.success() && text.contains("1 passed"), "{text}");
         }
-        let open = files.iter().filter(|file| file.descriptor.get().is_some()).count();
-        assert!(open <= descriptors_max(), "{open} descriptors");
+
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path(), Some(SyncMethod::PortableFsync)).unwrap();
+        let create = |number: u8| {
+            let path = dir.path().join(number.to_string());
+            fs::write(&path, [number]).unwrap();
+            disk.open(&path, OpenMode::Immutable).unwrap()
+        };
+        let read_all = |files: &[Arc<dyn File>]| {
+            let reads: Vec<_> =
+                files.iter().map(|file| ReadRequest { file: &**file, offset: 0, len: 1 }).collect();
+            let bytes = read_together(&reads).into_iter().flat_map(Result::unwrap);
+            assert!(bytes.eq(0..files.len() as u8));
+        };
+        let take_free =
+            || -> Vec<_> { std::iter::from_fn(|| fs::File::open("/dev/null").ok()).collect() };
+        let free = take_free().len();
+        let held = || free - take_free().len();
+
+        // Half of the limit is enough for these, however many other files come and go.
+        let mut files: Vec<_> = (0..60).map(create).collect();
+        for number in 200..250 {
+            drop(create(number));
+        }
+        assert_eq!(held(), 60);
+
+        // The program has taken all other descriptors, but the disk can still open a file.
+        let taken = take_free();
+        disk.open(&dir.path().join("log"), OpenMode::Create).unwrap();
+        drop(taken);
+        assert_eq!((held(), disk.reopenings()), (16, 0));
+        read_all(&files);
+        assert_eq!(disk.reopenings(), 60 - 16);
+
+        // There are more files than descriptors. An idle ring of io_uring may hold one too.
+        files.extend((60..200).map(create));
+        assert!((64..=65).contains(&held()));
+        read_all(&files);
+
+        // While the program holds most descriptors, the files leave it the highest quarter.
+        let taken: Vec<_> = (0..50).map(|_| fs::File::open("/dev/null").unwrap()).collect();
+        read_all(&files);
+        assert!(take_free().len() >= 16);
+        drop(taken);
+
+        descriptors::keep_to_descriptor_share();
+        read_all(&files);
+        assert!(held() <= 17);
     }
 
     #[test]

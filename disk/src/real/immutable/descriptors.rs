@@ -1,0 +1,149 @@
+//! The descriptors that the immutable files of a process hold, like RocksDB's table cache.
+//!
+//! A large store has more tables than a process may have descriptors. When the files hold too many,
+//! the CLOCK (second chance) algorithm chooses one to close. How many they hold depends on the
+//! process's limit, which this module reads but never changes:
+//!
+//! - They can always have their *share*, which is an eighth of the limit.
+//! - They *borrow* more, up to half of the limit in total, while the process has enough left.
+//!
+//! The system gives a new file the lowest free number, so a number in the highest quarter shows
+//! that three quarters are in use. The files then give back all that they have borrowed. They also
+//! do so if a disk cannot open a file for lack of descriptors.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::os::fd::AsRawFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+
+use rustix::process::{Resource, getrlimit};
+
+use crate::Result;
+
+/// The largest share. With tables of 32 MiB that is 128 GiB of data.
+const SHARE_MAX: usize = 4096;
+
+type OpenFiles = VecDeque<Weak<Descriptor>>;
+
+/// The files that hold a descriptor, in CLOCK order. Some may have been dropped.
+static OPEN: Mutex<OpenFiles> = Mutex::new(VecDeque::new());
+
+/// Whether a file in `OPEN` may have been dropped.
+static HAS_DROPPED: AtomicBool = AtomicBool::new(false);
+
+static MAY_BORROW: AtomicBool = AtomicBool::new(true);
+
+/// Returns how many descriptors the immutable files of this process can always hold together. They
+/// hold up to half of the process's limit while enough others are free.
+pub fn descriptor_share() -> usize {
+    Limit::current().share()
+}
+
+/// Keeps the immutable files of this process within their [share](descriptor_share) from now on. A
+/// program calls this if it has planned for all other descriptors, as a server does for its clients.
+pub fn keep_to_descriptor_share() {
+    MAY_BORROW.store(false, Ordering::Relaxed);
+}
+
+/// Calls `open`, which needs a descriptor. If the process has none left, this closes the borrowed
+/// ones and calls it again.
+pub(in crate::real) fn with_descriptor<T>(mut open: impl FnMut() -> Result<T>) -> Result<T> {
+    match open() {
+        Err(error) if error.is_out_of_descriptors() => {
+            close_beyond(lock_open(), descriptor_share());
+            open()
+        }
+        other => other,
+    }
+}
+
+/// The process's limit on descriptors.
+#[derive(Clone, Copy)]
+pub(super) struct Limit(usize);
+
+impl Limit {
+    pub(super) fn current() -> Self {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        Self(usize::try_from(limit).unwrap_or(usize::MAX))
+    }
+
+    fn share(self) -> usize {
+        (self.0 / 8).clamp(1, SHARE_MAX)
+    }
+
+    /// Returns whether three quarters of all descriptors were in use when `file` was opened.
+    pub(super) fn was_near(self, file: &fs::File) -> bool {
+        usize::try_from(file.as_raw_fd()).is_ok_and(|number| number >= self.0 / 4 * 3)
+    }
+}
+
+/// The descriptor of one file, which another file can take away.
+#[derive(Debug, Default)]
+pub(super) struct Descriptor {
+    file: RwLock<Option<Arc<fs::File>>>,
+    /// Whether the file was read since the clock hand last passed.
+    is_used: AtomicBool,
+}
+
+impl Drop for Descriptor {
+    fn drop(&mut self) {
+        HAS_DROPPED.store(true, Ordering::Release);
+    }
+}
+
+impl Descriptor {
+    pub(super) fn get(&self) -> Option<Arc<fs::File>> {
+        self.is_used.store(true, Ordering::Relaxed);
+        self.file.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Keeps `file`, which has just been opened. Closes the descriptors of other files if there are
+    /// too many.
+    pub(super) fn keep(self: &Arc<Self>, file: &Arc<fs::File>) {
+        // Another reader may have opened the file at the same time and registered it already.
+        if self.replace(Some(Arc::clone(file))).is_some() {
+            return;
+        }
+
+        let limit = Limit::current();
+        let may_borrow = MAY_BORROW.load(Ordering::Relaxed) && !limit.was_near(file);
+        let mut open = lock_open();
+        open.push_back(Arc::downgrade(self));
+        close_beyond(open, if may_borrow { limit.0 / 2 } else { limit.share() });
+    }
+
+    pub(super) fn replace(&self, file: Option<Arc<fs::File>>) -> Option<Arc<fs::File>> {
+        std::mem::replace(&mut self.file.write().unwrap_or_else(PoisonError::into_inner), file)
+    }
+}
+
+fn lock_open() -> MutexGuard<'static, OpenFiles> {
+    OPEN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Closes descriptors until at most `count_max` files hold one.
+fn close_beyond(mut open: MutexGuard<'_, OpenFiles>, count_max: usize) {
+    // The tables that compaction has removed must not take the places of those that are read.
+    if HAS_DROPPED.swap(false, Ordering::Acquire) {
+        open.retain(|file| file.strong_count() > 0);
+    }
+
+    // Readers can set `is_used` again at any time. Limiting the second chances to one pass over
+    // the list makes sure that the loop ends.
+    let mut chances = open.len();
+    let mut closed = Vec::new();
+    while open.len() > count_max {
+        let Some(other) = open.pop_front().and_then(|other| other.upgrade()) else { continue };
+        if chances > 0 && other.is_used.swap(false, Ordering::Relaxed) {
+            chances -= 1;
+            open.push_back(Arc::downgrade(&other));
+        } else {
+            closed.push(other.replace(None));
+        }
+    }
+
+    // Closing a removed file frees its blocks, which is too slow for this lock.
+    drop(open);
+    drop(closed);
+}
