@@ -67,6 +67,7 @@ pub use table::{CachePriority, KeyspaceOptions, KeyspaceRules};
 pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
 pub use tree::ingest::stage_batch;
 pub use tree::lsm::Tree;
+pub use tree::multi_get::{PointRead, Wanted};
 pub use tree::verify::VerifyReport;
 pub use tree::view::{Scan, View};
 pub use tree::work::Worked;

@@ -9,8 +9,9 @@
 //!
 //! `reader.rs` does these steps, and this file has their types. An event loop must not wait for the
 //! disk, so its reads fail with a `Miss` instead. Another thread loads the miss into the cache, and
-//! the read is repeated. `View::multi_get` collects misses in order to load them together.
+//! the read is repeated. `PointRead::run_together` collects misses to load them together.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -86,35 +87,41 @@ impl Miss {
     ///
     /// The first error. The other data is loaded anyway.
     pub fn load_all(misses: &[Miss]) -> Result<()> {
-        // Neighbouring keys miss the same block.
-        let place = |miss: &&Miss| {
-            (Arc::as_ptr(&miss.table), miss.unit.map(|unit| miss.table.cache_key(unit)))
-        };
-        let mut misses: Vec<_> = misses.iter().collect();
-        let mut seen = std::collections::BTreeSet::new();
-        misses.retain(|miss| seen.insert(place(miss)));
+        Miss::load_each(misses).into_iter().collect()
+    }
 
-        // Whole metadata is read one table at a time, because that of many tables would take too
-        // much memory at once.
-        let mut outcome = Ok(());
+    /// Like [`load_all`](Miss::load_all), but returns an outcome for each miss. Of several misses of
+    /// the same data, only the first can get an error.
+    pub(crate) fn load_each(misses: &[Miss]) -> Vec<Result<()>> {
+        let mut outcomes: Vec<_> = misses.iter().map(|_| Ok(())).collect();
+        let mut seen = BTreeSet::new();
         let mut units = Vec::new();
-        for Miss { table, unit } in misses {
-            match unit {
-                Some(unit) => units.push((table, *unit)),
-                None => outcome = outcome.and(table.load_metadata()),
+        for (miss, outcome) in misses.iter().zip(&mut outcomes) {
+            // Neighbouring keys miss the same block.
+            if !seen.insert(miss.place()) {
+                continue;
+            }
+            // Whole metadata is read one table at a time, because that of many tables would take
+            // too much memory at once.
+            match miss.unit {
+                Some(unit) => units.push((&miss.table, unit, outcome)),
+                None => *outcome = miss.table.load_metadata(),
             }
         }
 
         let reads: Vec<ReadRequest<'_>> =
-            units.iter().map(|(table, unit)| table.request(table.range_of(*unit))).collect();
-        for ((table, unit), read) in units.iter().zip(read_together(&reads)) {
+            units.iter().map(|(table, unit, _)| table.request(table.range_of(*unit))).collect();
+        for ((table, unit, outcome), read) in units.into_iter().zip(read_together(&reads)) {
             let stored = read.map_err(|error| table.refused(error));
-            match stored.and_then(|stored| table.decode(*unit, stored)) {
-                Ok(bytes) => table.admit(*unit, &bytes, Usage::Awaited),
-                Err(error) => outcome = outcome.and(Err(error)),
-            }
+            let decoded = stored.and_then(|stored| table.decode(unit, stored));
+            *outcome = decoded.map(|bytes| table.admit(unit, &bytes, Usage::Awaited));
         }
-        outcome
+        outcomes
+    }
+
+    /// Returns a value that is equal for the misses of the same data.
+    pub(crate) fn place(&self) -> (*const Table, Option<(u64, u64)>) {
+        (Arc::as_ptr(&self.table), self.unit.map(|unit| self.table.cache_key(unit)))
     }
 
     /// Returns the number of bytes that [`load`](Miss::load) reads.

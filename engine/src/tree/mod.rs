@@ -5,13 +5,14 @@
 //! - [`lsm`] holds the state and applies batches, and `ingest` adds whole tables.
 //! - [`work`] runs flushes and compactions, and `reclaim` decides when to flush early.
 //! - [`view`] and [`visible`] serve reads, with help from `dead_ranges`.
+//! - [`multi_get`] keeps the disk reads of many lookups in flight together.
 //! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
 
 mod dead_ranges;
 mod estimate;
 pub(crate) mod ingest;
 pub(crate) mod lsm;
-mod multi_get;
+pub(crate) mod multi_get;
 mod reclaim;
 pub(crate) mod scrub;
 mod stats;

@@ -23,7 +23,7 @@ use crate::types::key::full_key;
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
-use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value};
+use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value, Wanted};
 
 /// The memtables and tables at one moment. A state is immutable, except that its active memtable
 /// grows.
@@ -60,12 +60,31 @@ pub(crate) struct State {
 impl State {
     /// Returns the value of `key` as of `at`, which must not be below `applied_min`.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8], at: Index) -> Result<Option<Value>> {
+        self.look_up(keyspace, key, at, self.mode, Wanted::Value)
+    }
+
+    /// Like [`get`](Self::get), but reads tables in the given `mode`, and only what is `wanted`.
+    pub(crate) fn look_up(
+        &self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        at: Index,
+        mode: ReadMode,
+        wanted: Wanted,
+    ) -> Result<Option<Value>> {
         self.check()?;
         if !self.keyspaces.is_live(keyspace) {
             return Ok(None);
         }
+
         let full_key = full_key(keyspace, key);
-        self.visible_value(&full_key, self.newest(&full_key, at)?)
+        let newest = self.newest_in(mode, &full_key, at)?;
+        match wanted {
+            Wanted::Value => self.visible_value_in(mode, &full_key, newest),
+            Wanted::Presence => {
+                Ok(self.visible_len(&full_key, newest)?.map(|_| Value::tail_of(Arc::default(), 0)))
+            }
+        }
     }
 
     /// Returns the value that a reader sees of `full_key`, given its newest visible cell.
@@ -78,12 +97,21 @@ impl State {
         full_key: &[u8],
         newest: Option<Found>,
     ) -> Result<Option<Value>> {
+        self.visible_value_in(self.mode, full_key, newest)
+    }
+
+    fn visible_value_in(
+        &self,
+        mode: ReadMode,
+        full_key: &[u8],
+        newest: Option<Found>,
+    ) -> Result<Option<Value>> {
         let newest = newest.filter(|found| !self.is_hidden(full_key, found));
         let Some(Found { index, kind, value }) = newest else { return Ok(None) };
         match kind {
             CellKind::Put => Ok(Some(value)),
             CellKind::Delete => Ok(None),
-            CellKind::Pointer => self.version.follow(full_key, index, &value, self.mode).map(Some),
+            CellKind::Pointer => self.version.follow(full_key, index, &value, mode).map(Some),
         }
     }
 
@@ -124,9 +152,13 @@ impl State {
 
     /// Returns the newest cell of `full_key` at or below `at`.
     pub(crate) fn newest(&self, full_key: &[u8], at: Index) -> Result<Option<Found>> {
+        self.newest_in(self.mode, full_key, at)
+    }
+
+    fn newest_in(&self, mode: ReadMode, full_key: &[u8], at: Index) -> Result<Option<Found>> {
         match self.memtables().find_map(|memtable| memtable.get(full_key, at)) {
             Some(found) => Ok(Some(found)),
-            None => self.version.get(full_key, at, self.mode),
+            None => self.version.get(full_key, at, mode),
         }
     }
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use strandline_disk::simulated::{Random, SimulatedDisk};
 use strandline_engine::{
-    Batch, Durability, Engine, EngineOptions, Error, MemoryBudget, Range, Read, ReadStats,
+    Batch, Durability, Engine, EngineOptions, Error, MemoryBudget, PointRead, Range, Read,
+    ReadStats, Wanted,
 };
 
-use crate::common::{KEYSPACE, open, options};
+use crate::common::{KEYSPACE, files, open, options};
 
 const COUNT: u64 = 3000;
 
@@ -130,4 +131,29 @@ fn statistics_count_each_foreground_read_once() {
     assert_eq!(reads.filter_checks, 1004);
     assert_eq!(reads.filter_rejections + reads.filter_false_positives, 1000);
     assert!((1..50).contains(&reads.filter_false_positives), "{reads:?}");
+}
+
+#[test]
+fn a_lookup_that_fails_does_not_affect_those_that_run_with_it() {
+    let (disk, engine) = cold_store(&MemoryBudget::new(64 << 20));
+    let damaged = value(1001);
+    for path in files(&disk, ".table") {
+        let bytes = disk.visible_content(&path).unwrap();
+        if let Some(at) = bytes.windows(100).position(|found| found == &damaged[..100]) {
+            disk.flip_bit(&path, 8 * at as u64);
+        }
+    }
+
+    // The damaged block is missed twice, but read once in that round.
+    let view = &engine.view();
+    let keys = [1, 1001, 1001, 2000].map(key);
+    let read = |key| PointRead { view, keyspace: KEYSPACE, key, wanted: Wanted::Value };
+    let mut failed = 0;
+    let check = |key: &Vec<u8>, outcome: Result<_, Error>| {
+        failed += usize::from(outcome.is_err());
+        assert_eq!(format!("{outcome:?}"), format!("{:?}", view.get(KEYSPACE, key)));
+        Ok::<_, Error>(())
+    };
+    PointRead::run_together(keys.iter().map(|key| (read(key), key)), check).unwrap();
+    assert_eq!(failed, 2);
 }
