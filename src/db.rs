@@ -339,7 +339,8 @@ impl Db {
     /// # let db = strandline::Db::open(&dir)?;
     /// # futures_lite::future::block_on(async {
     /// db.put_async("tide", "high").await?;
-    /// assert!(db.snapshot_async().await.get(&db, "tide")?.is_some());
+    /// let snapshot = db.snapshot_async().await;
+    /// assert!(snapshot.get_async(&db, "tide").await?.is_some());
     /// # Ok::<_, strandline::Error>(()) })?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -422,6 +423,9 @@ impl Db {
     ///
     /// `body` first runs in the caller's task. After a conflict it runs on another thread, so it
     /// must own what it uses. If the future is dropped, the transaction commits once or not at all.
+    ///
+    /// The reads of `body` block if they need the disk. To avoid that, use
+    /// [`transaction_async`](Db::transaction_async) with [`Transaction::get_async`].
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

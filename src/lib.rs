@@ -47,7 +47,7 @@
 //! | seek, and change direction | [`Keyspace::cursor`] |
 //! | list keys without reading values | [`Iter::keys`], [`Iter::sizes`] |
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
-//! | use async code, on any runtime | [`Keyspace::put_async`], [`Db::transact_async`] |
+//! | use async code, on any runtime | [`Keyspace::get_async`], [`Keyspace::put_async`], [`Db::transact_async`] |
 //! | run your own state machine | `Machine`, with the feature `typed` |
 //! | run a task only on the leader | [`Db::leadership`] |
 //! | write any amount of data atomically | [`Db::ingest`] |

@@ -51,6 +51,8 @@ pub enum JobClass {
     Dedicated,
     /// Writes and syncs on behalf of callers that do not wait themselves.
     Commit,
+    /// Reads on behalf of callers that do not wait themselves.
+    Read,
     /// The upkeep of a log, such as preallocating segments.
     Log,
     /// Flushes of memtables.
@@ -59,10 +61,11 @@ pub enum JobClass {
     Compaction,
 }
 
-const CLASSES: [JobClass; 6] = [
+const CLASSES: [JobClass; 7] = [
     JobClass::Tick,
     JobClass::Dedicated,
     JobClass::Commit,
+    JobClass::Read,
     JobClass::Log,
     JobClass::Flush,
     JobClass::Compaction,
@@ -78,8 +81,8 @@ impl JobClass {
         match self {
             JobClass::Tick => 1,
             JobClass::Dedicated => usize::MAX,
-            // These threads mostly wait for the disk, which serves many fsyncs at once.
-            JobClass::Commit => cores.max(16),
+            // These threads mostly wait for the disk, which serves many requests at once.
+            JobClass::Commit | JobClass::Read => cores.max(16),
             // Each of these classes leaves half of the cores to the foreground.
             JobClass::Log | JobClass::Flush | JobClass::Compaction => (cores / 2).max(2),
         }
@@ -89,7 +92,7 @@ impl JobClass {
     fn patience(self) -> Duration {
         match self {
             JobClass::Tick | JobClass::Dedicated => Duration::from_millis(10),
-            JobClass::Commit | JobClass::Log => Duration::from_millis(100),
+            JobClass::Commit | JobClass::Read | JobClass::Log => Duration::from_millis(100),
             JobClass::Flush | JobClass::Compaction => Duration::from_secs(1),
         }
     }

@@ -17,7 +17,7 @@ use crate::store::Store;
 use crate::store::cleaning::orphans;
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Bytes, ChangeFeed, Error, Iter, KeyRange, KeyType, Position,
-    Readable, Result, Snapshot, ValueType, View,
+    Readable, Result, ValueType, View,
 };
 
 /// An ordered map from keys to values within a store. See [`Db::keyspace`](crate::Db::keyspace).
@@ -128,8 +128,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         Readable::get(self, key)
     }
 
-    /// Like [`get`](Keyspace::get), but does not block on the network. See
-    /// [`Db::snapshot_async`](crate::Db::snapshot_async).
+    /// Like [`get`](Keyspace::get), but does not block on the disk or the network. See
+    /// [`View::get_async`].
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -138,7 +138,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub async fn get_async(&self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
-        Snapshot::new_async(&self.store).await.get(self, key)
+        self.as_view().get_async(key).await
     }
 
     /// Returns the value of each of `keys`. See [`Readable::multi_get`].
@@ -155,9 +155,19 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         Readable::multi_get(self, keys)
     }
 
+    /// Like [`multi_get`](Keyspace::multi_get), but does not block. See [`View::get_async`].
+    pub async fn multi_get_async(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
+        self.as_view().multi_get_async(keys).await
+    }
+
     /// Returns whether `key` exists.
     pub fn contains_key(&self, key: impl AsKey<K>) -> Result<bool> {
         Readable::contains_key(self, key)
+    }
+
+    /// Like [`contains_key`](Keyspace::contains_key), but does not block. See [`View::get_async`].
+    pub async fn contains_key_async(&self, key: impl AsKey<K>) -> Result<bool> {
+        self.as_view().contains_key_async(key).await
     }
 
     /// Iterates over all pairs in key order, as of this moment.

@@ -1,9 +1,10 @@
 //! Consistent reads across keyspaces.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Read};
+use strandline_engine::{KeyspaceId, Read, Wanted};
 
 use super::iter::Scan;
 use super::view::Source;
@@ -11,6 +12,7 @@ use crate::keys::layout::Layout;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
+use crate::store::cold_reads::Lookups;
 use crate::store::mutation::is_internal;
 use crate::{
     AsKey, AsPrefix, Db, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result,
@@ -95,6 +97,15 @@ impl Snapshot {
         self.view(keyspace).get(key)
     }
 
+    /// Like [`get`](Self::get), but does not block on the disk. See [`View::get_async`].
+    pub async fn get_async<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+    ) -> Result<Option<V::Owned>> {
+        self.view(keyspace).get_async(key).await
+    }
+
     /// Iterates over all pairs of a keyspace.
     pub fn iter<K: KeyType, V: ValueType>(&self, keyspace: &Keyspace<K, V>) -> Iter<K, V> {
         self.view(keyspace).iter()
@@ -151,6 +162,17 @@ impl Snapshot {
         keys: &[impl AsRef<[u8]>],
     ) -> Result<Vec<Option<Value>>> {
         Ok(self.source(keyspace)?.multi_get(keyspace, keys)?)
+    }
+
+    pub(super) async fn rows_async(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[Cow<'_, [u8]>],
+        wanted: Wanted,
+        rows: &mut [Option<Value>],
+    ) -> Result<()> {
+        let view = self.source(keyspace)?;
+        self.store.look_up_async(Lookups { view, keyspace, keys, wanted }, rows).await
     }
 
     pub(super) fn scan(&self, keyspace: KeyspaceId, bounds: Bounds) -> Result<Scan> {

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use rpds::RedBlackTreeSetSync;
 use strandline_disk::canary;
-use strandline_engine::{Direction, KeyspaceId, Read};
+use strandline_engine::{Direction, KeyspaceId, Read, Wanted};
 
 use super::batch::Edit;
 use super::iter::Scan;
@@ -29,6 +29,7 @@ use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
+use crate::store::cold_reads::Lookups;
 #[cfg(feature = "typed")]
 use crate::store::mutation::command::Context;
 use crate::store::mutation::command::Obstacle;
@@ -333,6 +334,15 @@ impl Transaction {
         key: impl AsKey<K>,
     ) -> Result<Option<V::Owned>> {
         self.view(keyspace).get(key)
+    }
+
+    /// Like [`get`](Self::get), but does not block on the disk. See [`View::get_async`].
+    pub async fn get_async<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+    ) -> Result<Option<V::Owned>> {
+        self.view(keyspace).get_async(key).await
     }
 
     /// Iterates over all pairs of a keyspace.
@@ -654,6 +664,36 @@ impl Transaction {
             self.noting_errors(open.snapshot.view.multi_get(keyspace, &unwritten))?.into_iter();
         let mut next_stored = || stored.next().expect("each key has a result");
         Ok(written.into_iter().map(|value| value.unwrap_or_else(&mut next_stored)).collect())
+    }
+
+    pub(super) async fn rows_async(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[Cow<'_, [u8]>],
+        wanted: Wanted,
+        rows: &mut [Option<Value>],
+    ) -> Result<()> {
+        let open = self.source(keyspace)?;
+        let mut unwritten = Vec::new();
+        let mut places = Vec::new();
+        for (key, row) in keys.iter().zip(rows) {
+            if let Some(written) = self.written(open, keyspace, key) {
+                *row = written;
+            } else {
+                unwritten.push(Cow::Borrowed(&key[..]));
+                places.push(row);
+            }
+        }
+
+        let mut stored = vec![None; unwritten.len()];
+        let lookups = Lookups { view: &open.snapshot.view, keyspace, keys: &unwritten, wanted };
+        let outcome = open.store.look_up_async(lookups, &mut stored).await;
+        outcome.inspect_err(|error| self.note_error(error))?;
+
+        for (place, row) in places.into_iter().zip(stored) {
+            *place = row;
+        }
+        Ok(())
     }
 
     pub(super) fn has_row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {

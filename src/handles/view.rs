@@ -4,10 +4,11 @@
 //! engine's row from the source, hides it if it has expired, and decodes the value. In an expiring
 //! keyspace, a row holds the key's expiry time, or *deadline*, before the value.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use strandline_engine::KeyspaceId;
+use strandline_engine::{KeyspaceId, Wanted};
 
 use super::iter::Scan;
 use crate::keys::layout::Deadline;
@@ -57,19 +58,15 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// another.
     fn multi_get(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
         let view = self.as_view();
-        let layout = view.keyspace.layout();
         let id = view.id()?;
-        let keys = keys.iter().map(|key| Ok(layout.row_key(key.to_key()?)));
-        let keys = keys.collect::<Result<Vec<_>>>()?;
+        let keys = view.row_keys(keys)?;
 
         let rows = match view.source {
             Source::Latest => view.latest().rows(id, &keys)?,
             Source::Snapshot(snapshot) => snapshot.rows(id, &keys)?,
             Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
-        let now_ms = view.now_ms();
-        let pairs = keys.iter().zip(rows);
-        pairs.map(|(key, row)| view.decode(view.live(id, key, row, now_ms)?)).collect()
+        view.decode_all(&keys, rows, view.now_ms())
     }
 
     /// Returns whether `key` exists. Like [`Iter::keys`], this does not read a large value.
@@ -138,12 +135,20 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 }
 
 /// One keyspace within a snapshot or a transaction. Its methods are those of [`Readable`], which
-/// has an example.
+/// has an example, and the async forms of the point reads.
 #[derive(Debug)]
 pub struct View<'a, K = Bytes, V = Bytes> {
     keyspace: &'a Keyspace<K, V>,
     source: Source<'a>,
 }
+
+impl<K, V> Clone for View<'_, K, V> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<K, V> Copy for View<'_, K, V> {}
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Source<'a> {
@@ -162,6 +167,95 @@ impl<K: KeyType, V: ValueType> Readable<K, V> for View<'_, K, V> {
 impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     pub(crate) fn new(keyspace: &'a Keyspace<K, V>, source: Source<'a>) -> Self {
         Self { keyspace, source }
+    }
+
+    /// Like [`get`](Readable::get), but does not block on the disk or the network, on any runtime.
+    ///
+    /// If the value is in memory, the first poll returns it, once a replicated store has confirmed
+    /// that it is current. Otherwise a background thread reads it, together with the other reads
+    /// that wait at that time. One thread can thus keep hundreds of disk reads in flight.
+    ///
+    /// The future can be dropped at any time. In a transaction, the key may then count as read.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// db.put("tide", "high")?;
+    /// let snapshot = db.snapshot();
+    /// let view = snapshot.view(&db);
+    /// let both = futures_lite::future::try_zip(view.get_async("tide"), view.get_async("wind"));
+    /// let (tide, wind) = futures_lite::future::block_on(both)?;
+    /// assert!(tide.is_some() && wind.is_none());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Those of `get`. If the store is closed while the read waits, that is
+    /// [`Error::Closed`](crate::Error::Closed).
+    pub async fn get_async(self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
+        let keys = [self.keyspace.layout().row_key(key.to_key()?)];
+        let mut rows = [None];
+        let now_ms = self.rows_async(&keys, Wanted::Value, &mut rows).await?;
+        self.decode(self.live(self.id()?, &keys[0], rows[0].take(), now_ms)?)
+    }
+
+    /// Like [`multi_get`](Readable::multi_get), but does not block. See
+    /// [`get_async`](Self::get_async).
+    pub async fn multi_get_async(self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
+        let keys = self.row_keys(keys)?;
+        let mut rows = vec![None; keys.len()];
+        let now_ms = self.rows_async(&keys, Wanted::Value, &mut rows).await?;
+        self.decode_all(&keys, rows, now_ms)
+    }
+
+    /// Like [`contains_key`](Readable::contains_key), but does not block. See
+    /// [`get_async`](Self::get_async).
+    pub async fn contains_key_async(self, key: impl AsKey<K>) -> Result<bool> {
+        // The deadline of an expiring key is a part of its row.
+        let layout = self.keyspace.layout();
+        let wanted = if layout.expires() { Wanted::Value } else { Wanted::Presence };
+
+        let keys = [layout.row_key(key.to_key()?)];
+        let mut rows = [None];
+        let now_ms = self.rows_async(&keys, wanted, &mut rows).await?;
+        Ok(self.live(self.id()?, &keys[0], rows[0].take(), now_ms)?.is_some())
+    }
+
+    /// Fetches the row of each of `keys` into `rows`. Returns the time by which they expire.
+    async fn rows_async(
+        self,
+        keys: &[Cow<'_, [u8]>],
+        wanted: Wanted,
+        rows: &mut [Option<Value>],
+    ) -> Result<u64> {
+        let id = self.id()?;
+        let latest;
+        let snapshot = match self.source {
+            Source::Latest => {
+                latest = Snapshot::new_async(self.keyspace.store()).await;
+                &latest
+            }
+            Source::Snapshot(snapshot) => snapshot,
+            Source::Transaction(tx) => {
+                return tx.rows_async(id, keys, wanted, rows).await.map(|()| tx.now_ms());
+            }
+        };
+        snapshot.rows_async(id, keys, wanted, rows).await.map(|()| snapshot.now_ms())
+    }
+
+    fn row_keys<'k>(&self, keys: &'k [impl AsKey<K>]) -> Result<Vec<Cow<'k, [u8]>>> {
+        keys.iter().map(|key| Ok(self.keyspace.layout().row_key(key.to_key()?))).collect()
+    }
+
+    fn decode_all(
+        &self,
+        row_keys: &[Cow<'_, [u8]>],
+        rows: Vec<Option<Value>>,
+        now_ms: u64,
+    ) -> Result<Vec<Option<V::Owned>>> {
+        let id = self.id()?;
+        let pairs = row_keys.iter().zip(rows);
+        pairs.map(|(key, row)| self.decode(self.live(id, key, row, now_ms)?)).collect()
     }
 
     fn id(&self) -> Result<KeyspaceId> {

@@ -1,7 +1,7 @@
 //! The state that all handles of a store share, and whether they may still use it.
 //!
 //! Every `Db`, keyspace, snapshot, batch and transaction holds an `Arc<Store>`. Reads go straight
-//! to the engine. A write takes this path:
+//! to the engine, except for async ones that need the disk. A write takes this path:
 //!
 //! ```text
 //! blocking call -----------------+            +--> local: the engine's WAL, and the journal
@@ -16,6 +16,7 @@
 //! | [`writer`] | orders and validates all writes, and appends them to the local or the replicated log |
 //! | [`journal`] | copies unsynced writes to the page cache, so that they survive a killed process |
 //! | `replicated_log` | carries the writes of a replicated store through its Raft group |
+//! | [`cold_reads`] | runs the async reads that need the disk in background jobs |
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
@@ -24,6 +25,7 @@
 pub(crate) mod catch_up;
 pub(crate) mod cleaning;
 pub(crate) mod clock;
+pub(crate) mod cold_reads;
 mod fork;
 pub(crate) mod journal;
 pub(crate) mod mutation;
@@ -46,6 +48,7 @@ use strandline_engine::{KeyspaceId, Read, View};
 use self::catch_up::{Descriptors, Progress, Tail};
 use self::cleaning::purge;
 use self::clock::ClockWatch;
+use self::cold_reads::{ColdReads, Lookups};
 use self::fork::NotInherited;
 use self::journal::{Journal, PageCache};
 use self::mutation::{Action, Write, closure, lock, waiting};
@@ -74,6 +77,7 @@ pub(crate) struct Store {
     lifecycle: Arc<Lifecycle>,
     /// The reads that have dropped an unknown field of a typed value.
     losses: Arc<Losses>,
+    cold_reads: Arc<ColdReads>,
     durability: Durability,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -138,6 +142,7 @@ impl Store {
             access,
             lifecycle: Arc::new(Lifecycle::new()),
             losses: Arc::default(),
+            cold_reads: Arc::new(ColdReads::new()),
             durability: options.durability,
             disk,
             dir: dir.into(),
@@ -294,6 +299,45 @@ impl Store {
         }
     }
 
+    /// Puts the result of each of `lookups` into `rows`, without blocking on the disk.
+    pub(crate) async fn look_up_async(
+        &self,
+        lookups: Lookups<'_>,
+        rows: &mut [Option<Value>],
+    ) -> Result<()> {
+        let mut cold = Vec::new();
+        for (position, row) in rows.iter_mut().enumerate() {
+            let read = lookups.at(position);
+            *row = match read.run_without_waiting() {
+                Err(engine::Error::NotInMemory(_)) if self.is_deterministic() => read.run()?,
+                Err(engine::Error::NotInMemory(_)) => {
+                    cold.push(position);
+                    continue;
+                }
+                outcome => outcome?,
+            };
+        }
+        if cold.is_empty() {
+            return Ok(());
+        }
+
+        // The box keeps the future small for the reads that do not get here.
+        let outcome = Box::pin(self.cold_reads.run(lookups, &cold, rows)).await;
+
+        // If the store was closed meanwhile, its files may be gone, which is not corruption.
+        self.lifecycle.check().and(outcome)
+    }
+
+    /// Returns whether the store is part of a test whose I/O must happen in the same order in every
+    /// run, and therefore on the caller's thread.
+    fn is_deterministic(&self) -> bool {
+        #[cfg(feature = "simulation")]
+        if self.is_in_cluster_test() {
+            return true;
+        }
+        self.is_simulated
+    }
+
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         let writer = self.writer_unchecked();
@@ -440,6 +484,7 @@ impl Store {
         // The store is marked as closed first, so that no new call starts while its parts stop.
         let was_open = self.lifecycle.check().is_ok();
         self.lifecycle.close()?;
+        self.cold_reads.close();
         let Access::Writing { queue, writer, purger, .. } = &self.access else {
             return self.writer_unchecked().close();
         };
@@ -471,6 +516,10 @@ impl Drop for Store {
     fn drop(&mut self) {
         // After a fork, the files belong to the parent, and the threads do not exist.
         let is_forked = self.lifecycle.is_forked();
+        if is_forked {
+            std::mem::forget(Arc::clone(&self.cold_reads));
+        }
+
         match &self.access {
             Access::Writing { queue, writer, purger, .. } if is_forked => {
                 std::mem::forget((Arc::clone(queue), Arc::clone(writer), purger.clone()));

@@ -287,6 +287,16 @@ impl File for RealFile {
         read.map_err(|error| io_error("read", &self.path, offset, error))
     }
 
+    fn read_cached(&self, into: &mut [u8], offset: u64) -> bool {
+        !self.direct && platform::read_cached(&self.file, into, offset)
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        if !self.direct {
+            platform::prefetch(&self.file, offset, len);
+        }
+    }
+
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
         if !self.direct {
             return self.write_aligned(bytes, offset);

@@ -52,6 +52,9 @@ fn a_dropped_keyspace_is_readable_only_through_older_snapshots() {
         snapshot.get(&old, "io").map(drop),
         snapshot.view(&old).multi_get(&["io"]).map(drop),
         snapshot.iter(&old).next().transpose().map(drop),
+        block_on(snapshot.get_async(&old, "io")).map(drop),
+        block_on(tx.get_async(&old, "io")).map(drop),
+        block_on(old.contains_key_async("io")).map(drop),
         tx.get(&old, "io").map(drop),
         tx.iter(&old).next().transpose().map(drop),
     ];
@@ -61,11 +64,59 @@ fn a_dropped_keyspace_is_readable_only_through_older_snapshots() {
     );
 }
 
+fn sendable<T: Send>(future: T) -> T {
+    future
+}
+
+#[test]
+fn async_reads_agree_with_blocking_ones_in_every_source() {
+    let (place, db) = open();
+    let open_words = |db: &Db| db.expiring_keyspace::<u32, String>("words").unwrap();
+    let words = open_words(&db);
+    // The longer values go to a value file.
+    let word = |key: u32| key.to_string().repeat(key as usize * 5);
+    let mut batch = db.batch();
+    for key in 0..200 {
+        batch.put(&words, key, word(key)).unwrap();
+    }
+    batch.put_with_ttl(&words, 200, "expired", Duration::ZERO).unwrap();
+    batch.commit().unwrap();
+    words.compact_range(..).unwrap();
+    drop((words, db));
+
+    let db = place.open(&Db::options());
+    let words = open_words(&db);
+    let snapshot = db.snapshot();
+    let mut tx = db.transaction();
+    tx.put(&words, 3, "own").unwrap();
+    tx.delete(&words, 4).unwrap();
+    words.put(150, "later").unwrap();
+
+    let keys: Vec<u32> = (0..202).rev().collect();
+    let latest = block_on(sendable(words.multi_get_async(&keys))).unwrap();
+    assert_eq!(latest, words.multi_get(&keys).unwrap());
+    for view in [snapshot.view(&words), tx.view(&words)] {
+        let values = block_on(sendable(view.multi_get_async(&keys))).unwrap();
+        assert_eq!(values, view.multi_get(&keys).unwrap());
+        for (key, value) in keys.iter().zip(values) {
+            assert_eq!(block_on(sendable(view.contains_key_async(key))).unwrap(), value.is_some());
+            assert_eq!(block_on(sendable(view.get_async(key))).unwrap(), value);
+        }
+    }
+    assert_eq!(block_on(sendable(snapshot.get_async(&words, 150))).unwrap(), Some(word(150)));
+    assert_eq!(block_on(sendable(words.get_async(150))).unwrap().unwrap(), "later");
+    assert!(!block_on(sendable(words.contains_key_async(200))).unwrap());
+
+    // An async read alone is enough for a conflict.
+    let mut tx = db.transaction();
+    block_on(sendable(tx.get_async(&words, 7))).unwrap();
+    tx.put(&words, 8, "").unwrap();
+    words.delete(7).unwrap();
+    assert!(matches!(tx.commit(), Err(Error::Conflict)));
+}
+
 #[test]
 fn many_async_writes_complete_from_one_thread() {
-    fn sendable<T: Send>(future: T) -> T {
-        future
-    }
     let (place, db) = open();
     // The queue of async writes commits at most 1,024 together, so these need several passes.
     let mut writes: Vec<_> =
