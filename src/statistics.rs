@@ -94,7 +94,8 @@ pub struct Statistics {
     pub filter_false_positives: u64,
     /// How often a table had to be opened again for a read, because the process may not keep all
     /// tables open. If this grows about as fast as `cache_misses`, raise the limit on open files
-    /// (`ulimit -n`), of which the tables use up to half. The store never changes that limit itself.
+    /// (`ulimit -n`), of which the tables use up to half. The store never changes that limit
+    /// itself.
     ///
     /// The replicated stores of one node share this count.
     pub table_reopenings: u64,

@@ -264,7 +264,8 @@ impl Error {
 
     /// Whether the process has reached its limit on open files.
     pub(crate) fn is_out_of_descriptors(&self) -> bool {
-        matches!(self, Error::Io { source, .. } if Errno::from_io_error(source) == Some(Errno::MFILE))
+        let Error::Io { source, .. } = self else { return false };
+        Errno::from_io_error(source) == Some(Errno::MFILE)
     }
 
     fn io_advice(&self) -> String {

@@ -12,6 +12,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use super::DIRECTORY_MODE;
+use super::immutable::descriptors::with_descriptor;
 use crate::{Error, Result, io_error, platform};
 
 /// Returns the directory that contains `path`.
@@ -26,7 +27,8 @@ pub(crate) fn parent_of(path: &Path) -> &Path {
 
 /// Makes earlier changes to the entries of `dir` durable.
 pub(crate) fn sync(dir: &Path) -> Result<()> {
-    let file = fs::File::open(dir).map_err(|error| io_error("open directory", dir, 0, error))?;
+    let open = || fs::File::open(dir).map_err(|error| io_error("open directory", dir, 0, error));
+    let file = with_descriptor(open)?;
     platform::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error.into()))
 }
 

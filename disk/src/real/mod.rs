@@ -174,21 +174,22 @@ impl Disk for RealDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
-        // Only opening the directory can lack a descriptor, so no failed sync is repeated.
-        with_descriptor(|| directory::sync(&self.root.resolve(dir)?))
+        directory::sync(&self.root.resolve(dir)?)
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Lock>> {
-        let lock = lock_file::lock(&self.root.resolve(path)?)?;
+        let lock = with_descriptor(|| lock_file::lock(&self.root.resolve(path)?))?;
         Ok(Box::new(BoundLock { _lock: lock, _binding: self.root.bind() }))
     }
 
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        sync_method::write_queue(self.access.sync_method, &self.dir)
+        with_descriptor(|| sync_method::write_queue(self.access.sync_method, &self.dir))
     }
 
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        sync_method::event_queue(self.access.sync_method, self.is_probed, &self.dir)
+        with_descriptor(|| {
+            sync_method::event_queue(self.access.sync_method, self.is_probed, &self.dir)
+        })
     }
 
     fn io_budget(&self) -> Option<&Arc<IoBudget>> {

@@ -15,7 +15,8 @@ pub fn raise(clients_max: usize) {
     // The server can still run with the lower limit.
     let _ = setrlimit(Resource::Nofile, limit);
 
-    // Clients may connect at any time, so the tables must not borrow the descriptors meant for them.
+    // Clients may connect at any time, so the tables must not borrow the descriptors meant for
+    // them.
     strandline_disk::keep_to_descriptor_share();
     let clients = clients_at_most(clients_max);
     if clients < clients_max {

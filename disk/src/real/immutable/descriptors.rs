@@ -41,7 +41,8 @@ pub fn descriptor_share() -> usize {
 }
 
 /// Keeps the immutable files of this process within their [share](descriptor_share) from now on. A
-/// program calls this if it has planned for all other descriptors, as a server does for its clients.
+/// program calls this if it has planned for all other descriptors, as a server does for its
+/// clients.
 pub fn keep_to_descriptor_share() {
     MAY_BORROW.store(false, Ordering::Relaxed);
 }
