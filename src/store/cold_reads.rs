@@ -1,15 +1,15 @@
 //! Runs the async reads that need the disk, so that their callers' threads do not wait for it.
 //!
-//! An async read first looks its key up in memory, on the caller's thread. A *cold* read is one that
-//! misses there. It takes these steps:
+//! An async read first looks its key up in memory, on the caller's thread. A *cold* read is one
+//! that misses there. It takes these steps:
 //!
 //! 1. It joins the store's queue, with its view and a copy of its key, and wakes an idle job.
 //! 2. The job takes all queued reads, and runs them together like the keys of a multi-get. Their
 //!    disk reads are thus in flight at once, through io_uring where it is available.
 //! 3. The job sends each outcome to its future, which needs nothing from a runtime but its waker.
 //!
-//! The job owns all that a read uses, so a future can be dropped at any time. Each store has its own
-//! queue and jobs, so a disk that hangs delays other stores only briefly.
+//! The job owns all that a read uses, so a future can be dropped at any time. Each store has its
+//! own queue and jobs, so a disk that hangs delays other stores only briefly.
 
 use std::borrow::Cow;
 use std::convert::Infallible;

@@ -71,8 +71,9 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// Returns the weight from which this isolated table is left unread. Its first and last key stay
-    /// in memory, so if those are long, small tables cost more and are merged up to a larger size.
+    /// Returns the weight from which this isolated table is left unread. Its first and last key
+    /// stay in memory, so if those are long, small tables cost more and are merged up to a larger
+    /// size.
     fn unread_weight_min_of(&self, table: &TableMeta) -> u64 {
         let bounds_len = (excess_len(&table.smallest) + excess_len(&table.largest)) as u64;
         let usual = self.unread_weight_min;

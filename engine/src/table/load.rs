@@ -90,8 +90,8 @@ impl Miss {
         Miss::load_each(misses).into_iter().collect()
     }
 
-    /// Like [`load_all`](Miss::load_all), but returns an outcome for each miss. Of several misses of
-    /// the same data, only the first can get an error.
+    /// Like [`load_all`](Miss::load_all), but returns an outcome for each miss. Of several misses
+    /// of the same data, only the first can get an error.
     pub(crate) fn load_each(misses: &[Miss]) -> Vec<Result<()>> {
         let mut outcomes: Vec<_> = misses.iter().map(|_| Ok(())).collect();
         let mut seen = BTreeSet::new();

@@ -196,7 +196,8 @@ impl TableWriter {
         let keys_max = self.options.keys_max;
 
         // The block index is built, opened and verified as a whole, so its keys get as much memory
-        // as the hashes do. The size of the file does not bound them, because blocks are compressed.
+        // as the hashes do. The size of the file does not bound them, because blocks are
+        // compressed.
         let hashes_len_max = keys_max.saturating_mul(size_of::<u64>() as u64);
         self.index.keys_len() as u64 >= hashes_len_max.max(SEPARATORS_LEN_MIN)
             || self.filter.as_ref().is_some_and(|filter| filter.count() as u64 >= keys_max)

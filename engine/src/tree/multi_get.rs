@@ -76,8 +76,9 @@ impl<'a> PointRead<'a> {
         self.view.state().look_up(self.keyspace, self.key, self.view.index(), mode, self.wanted)
     }
 
-    /// Runs `reads` with their disk reads in flight together. Each comes with a tag, which is passed
-    /// to `finish` with its outcome as soon as that is known. A read that fails affects no other.
+    /// Runs `reads` with their disk reads in flight together. Each comes with a tag, which is
+    /// passed to `finish` with its outcome as soon as that is known. A read that fails affects no
+    /// other.
     ///
     /// # Errors
     ///
