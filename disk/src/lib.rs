@@ -81,7 +81,9 @@ pub use parallel::parallel_map;
 pub use platform::is_portable;
 pub use read::{ReadRequest, read_together, twice};
 pub use real::RealDisk;
-pub use real::immutable::descriptors::{descriptor_share, keep_to_descriptor_share};
+pub use real::immutable::descriptors::{
+    descriptor_share, give_back_descriptors_after, keep_to_descriptor_share,
+};
 pub use real::probe::{
     Mount, ProbeReport, ProbeResult, SyncMethodReport, durability_warning, probe,
 };

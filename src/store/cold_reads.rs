@@ -16,7 +16,8 @@ use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use async_channel::{Receiver, Sender};
+use async_channel::{Receiver, Sender, TrySendError};
+use event_listener::Event;
 use strandline_disk::is_portable;
 use strandline_disk::pool::{Job, JobClass, Next};
 use strandline_engine::{self as engine, KeyspaceId, PointRead, View, Wanted};
@@ -76,6 +77,8 @@ struct Shared {
     ///
     /// Invariant: once a request has been submitted, some job is not idle until it has been taken.
     idle: Mutex<Vec<usize>>,
+    /// Wakes the reads that wait for room in the queue.
+    room: Event,
 }
 
 impl ColdReads {
@@ -84,7 +87,11 @@ impl ColdReads {
         let (sender, requests) = async_channel::bounded(QUEUED_MAX);
         Self {
             requests: sender,
-            shared: Arc::new(Shared { requests, idle: Mutex::new((0..count).collect()) }),
+            shared: Arc::new(Shared {
+                requests,
+                idle: Mutex::new((0..count).collect()),
+                room: Event::new(),
+            }),
             jobs: (0..count).map(|_| OnceLock::new()).collect(),
         }
     }
@@ -120,13 +127,27 @@ impl ColdReads {
         let Lookups { view, keyspace, keys, wanted } = lookups;
         let (reply, outcome) = async_channel::bounded(1);
         let key = keys[position].to_vec();
-        let request = Request { view: Arc::clone(view), keyspace, key, wanted, reply };
+        let mut request = Request { view: Arc::clone(view), keyspace, key, wanted, reply };
 
-        // Nothing is awaited after the request is queued, so dropping the future cannot prevent the
-        // wake-up.
-        self.requests.send(request).await.map_err(|_| Error::Closed)?;
-        self.wake_idle_job()?;
-        Ok(outcome)
+        // A read listens before its last attempt, so that it cannot miss the room that a job makes.
+        let mut room = None;
+        loop {
+            let sent = self.requests.try_send(request);
+
+            // Nothing is awaited between queueing and waking, so a dropped future strands no read.
+            // A full queue needs a job too, in case that the earlier reads could not create one.
+            self.wake_idle_job()?;
+            request = match sent {
+                Ok(()) => return Ok(outcome),
+                Err(TrySendError::Closed(_)) => return Err(Error::Closed),
+                Err(TrySendError::Full(request)) => request,
+            };
+
+            match room.take() {
+                None => room = Some(self.shared.room.listen()),
+                Some(room) => room.await,
+            }
+        }
     }
 
     fn wake_idle_job(&self) -> Result<()> {
@@ -155,6 +176,7 @@ impl ColdReads {
     pub(super) fn close(&self) {
         self.requests.close();
         while self.shared.requests.try_recv().is_ok() {}
+        self.shared.room.notify(usize::MAX);
     }
 }
 
@@ -163,7 +185,13 @@ impl Shared {
         // Where the reads of a batch would only wait for each other, they are left to other jobs.
         let batch_len = if is_portable() { 1 } else { PointRead::IN_FLIGHT_MAX };
         let queued = std::iter::from_fn(|| self.requests.try_recv().ok()).take(batch_len);
-        let batch: Vec<_> = queued.filter(|request| !request.reply.is_closed()).collect();
+        let mut batch: Vec<_> = queued.collect();
+
+        // A read that is woken but not polled leaves its room unused. Once the queue is empty, all
+        // are therefore woken, or those behind it would wait for ever.
+        let woken = if self.requests.is_empty() { usize::MAX } else { batch.len() };
+        self.room.notify_additional(woken);
+        batch.retain(|request| !request.reply.is_closed());
 
         // A job that panics never runs again, and later reads would wait for it for ever.
         let _ = catch_unwind(AssertUnwindSafe(|| run_batch(batch)));
@@ -266,6 +294,17 @@ mod tests {
                 assert_eq!(block_on(read).unwrap().unwrap(), value(key));
             }
         }
+    }
+
+    #[test]
+    fn reads_that_nobody_polls_do_not_keep_a_later_one_waiting() {
+        let (_disk, db) = cold_store(Db::options());
+        let release = hold_jobs(&db);
+        let _unpolled: Vec<_> = (0..3 * QUEUED_MAX).map(|_| started(db.get_async([1]))).collect();
+        let later = started(db.get_async([3]));
+
+        release();
+        assert_eq!(block_on(later).unwrap().unwrap(), value(3));
     }
 
     #[test]

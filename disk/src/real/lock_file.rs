@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 
+use super::immutable::descriptors::is_exhaustion;
 use super::{FILE_MODE, orphaned_writes};
 use crate::{Error, Result, io_error};
 
@@ -83,9 +84,11 @@ pub(crate) fn lock(path: &Path) -> Result<LockFile> {
 /// because they may be in the same directory as a `LOCK`. Returns `None` if no directory was
 /// locked.
 fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
-    let parent = path.parent().filter(|_| path.ends_with("LOCK"));
-    let Some(directory) = parent.and_then(|parent| fs::File::open(parent).ok()) else {
-        return Ok(None);
+    let Some(parent) = path.parent().filter(|_| path.ends_with("LOCK")) else { return Ok(None) };
+    let directory = match fs::File::open(parent) {
+        Ok(directory) => directory,
+        Err(error) if is_exhaustion(&error) => return Err(io_error("open", parent, 0, error)),
+        Err(_) => return Ok(None),
     };
 
     match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
+use super::immutable::descriptors::is_exhaustion;
 use crate::{Result, io_error};
 
 /// The time after which the disk is considered hung.
@@ -85,10 +86,14 @@ pub(crate) fn wait(lock: &Path) -> Result<()> {
             continue;
         }
         // Some network file systems only lock files that are open for writing.
-        let opened = fs::OpenOptions::new().read(true).write(true).open(&path);
-        // The file was removed, is not ours or is unreadable. Any code that needs it will report
-        // that.
-        let Ok(file) = opened else { continue };
+        let file = match fs::OpenOptions::new().read(true).write(true).open(&path) {
+            Ok(file) => file,
+            // A later attempt could open this file, so it must not go unchecked.
+            Err(error) if is_exhaustion(&error) => return Err(failed(&path, error)),
+            // The file was removed, is not ours or is unreadable. Any code that needs it will
+            // report that.
+            Err(_) => continue,
+        };
         wait_for(&file, begun).map_err(|error| failed(&path, error.into()))?;
     }
     Ok(())

@@ -9,14 +9,15 @@
 //!
 //! The system gives a new file the lowest free number, so a number in the highest quarter shows
 //! that three quarters are in use. The files then give back all that they have borrowed. They also
-//! do so if a disk cannot open a file for lack of descriptors.
+//! do so if a disk cannot open a file, or a replica a connection, for lack of descriptors.
 
 use std::collections::VecDeque;
-use std::fs;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::{fs, io};
 
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 use crate::Result;
@@ -31,6 +32,9 @@ static OPEN: Mutex<OpenFiles> = Mutex::new(VecDeque::new());
 
 /// Whether a file in `OPEN` may have been dropped.
 static HAS_DROPPED: AtomicBool = AtomicBool::new(false);
+
+/// A thread holds this shared while it closes descriptors that it has removed from `OPEN`.
+static CLOSING: RwLock<()> = RwLock::new(());
 
 static MAY_BORROW: AtomicBool = AtomicBool::new(true);
 
@@ -47,12 +51,31 @@ pub fn keep_to_descriptor_share() {
     MAY_BORROW.store(false, Ordering::Relaxed);
 }
 
+/// Closes the descriptors that immutable files have borrowed, if `error` says that the process has
+/// none left. Call it when a socket cannot be opened or accepted, before the next attempt.
+pub fn give_back_descriptors_after(error: &io::Error) {
+    if is_exhaustion(error) {
+        give_back();
+    }
+}
+
+pub(in crate::real) fn is_exhaustion(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::MFILE)
+}
+
+fn give_back() {
+    close_beyond(lock_open(), descriptor_share());
+
+    // Another thread may have chosen the descriptors first, and not closed them yet.
+    drop(CLOSING.write());
+}
+
 /// Calls `open`, which needs a descriptor. If the process has none left, this closes the borrowed
 /// ones and calls it again.
 pub(in crate::real) fn with_descriptor<T>(mut open: impl FnMut() -> Result<T>) -> Result<T> {
     match open() {
         Err(error) if error.is_out_of_descriptors() => {
-            close_beyond(lock_open(), descriptor_share());
+            give_back();
             open()
         }
         other => other,
@@ -145,6 +168,7 @@ fn close_beyond(mut open: MutexGuard<'_, OpenFiles>, count_max: usize) {
     }
 
     // Closing a removed file frees its blocks, which is too slow for this lock.
+    let _closing = CLOSING.read();
     drop(open);
     drop(closed);
 }

@@ -149,6 +149,8 @@ pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixDatagram;
+
     use super::*;
     use crate::{Disk, OpenMode, RealDisk, SyncMethod, read_together};
 
@@ -202,6 +204,20 @@ mod tests {
         assert_eq!((held(), disk.reopenings()), (16, 0));
         read_all(&files);
         assert_eq!(disk.reopenings(), 60 - 16);
+
+        // A socket gets its descriptor at the second attempt.
+        let taken = take_free();
+        descriptors::give_back_descriptors_after(&UnixDatagram::unbound().unwrap_err());
+        UnixDatagram::unbound().unwrap();
+        drop(taken);
+        read_all(&files);
+
+        // Locking needs a fourth descriptor, to check each file for writes of an earlier process.
+        let mut taken = take_free();
+        taken.truncate(taken.len() - 3);
+        drop(disk.lock(&dir.path().join("LOCK")).unwrap());
+        drop(taken);
+        assert_eq!(held(), 16);
 
         // There are more files than descriptors. An idle ring of io_uring may hold one too.
         files.extend((60..200).map(create));

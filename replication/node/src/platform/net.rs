@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use socket2::{Domain, SockRef, Socket, Type};
+use strandline_disk::give_back_descriptors_after;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 
 use super::simulation::{Datagrams, Listener, Stream, installed};
@@ -115,7 +116,8 @@ impl TcpListener {
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match &self.0 {
             Real(listener) => {
-                let (stream, remote) = listener.accept().await?;
+                let (stream, remote) =
+                    listener.accept().await.inspect_err(give_back_descriptors_after)?;
                 Ok((TcpStream(Real(stream)), remote))
             }
             Simulated(listener) => {
@@ -164,7 +166,11 @@ impl TcpStream {
     /// Connects to `HOST:PORT`.
     pub async fn connect(address: &str) -> io::Result<TcpStream> {
         Ok(TcpStream(match installed() {
-            None => Real(tokio::net::TcpStream::connect(address).await?),
+            None => Real(
+                tokio::net::TcpStream::connect(address)
+                    .await
+                    .inspect_err(give_back_descriptors_after)?,
+            ),
             Some(simulation) => Simulated(simulation.connect(parse(address)?).await?),
         }))
     }
