@@ -50,8 +50,8 @@ pub struct BenchArgs {
 /// Flags of every benchmark.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CommonArgs {
-    /// Where to create the temporary directory. The default is the system's temporary directory,
-    /// or /var/tmp if only that is durable.
+    /// An existing directory, in which the temporary directory is created. The default is the
+    /// system's temporary directory, or /var/tmp if only that is durable.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// The sync method: io_uring, pwritev2, direct-fdatasync, buffered-fdatasync or fsync. The
@@ -125,11 +125,13 @@ fn parse_sync_method(name: &str) -> std::result::Result<SyncMethod, Error> {
 /// Runs a benchmark. Exits with 0 on success, 1 if data read back was wrong or corrupt, 2 for wrong
 /// usage, and 3 if it could not run.
 pub fn run(args: BenchArgs) -> ExitCode {
-    let outcome = interrupt::watch().and_then(|()| match &args.target {
+    let outcome = match &args.target {
         None => durability::run(&args.durability),
         Some(Target::Recovery(args)) => report_recovery(args),
-        Some(Target::RecoveryWriter(args)) => Err(recovery::write_and_wait(args)),
-    });
+        Some(Target::RecoveryWriter(args)) => {
+            interrupt::watch().and_then(|()| Err(recovery::write_and_wait(args)))
+        }
+    };
 
     // A wrong read ends the run without figures, but it is a result that a script wants to read.
     let common = match &args.target {
@@ -145,7 +147,10 @@ pub fn run(args: BenchArgs) -> ExitCode {
 }
 
 fn report_recovery(args: &recovery::RecoveryArgs) -> Result<bool> {
-    let mut facts = Session::run(&args.common, args.data_bytes(), |session| {
+    args.check()?;
+    interrupt::watch()?;
+
+    let mut facts = Session::run(&args.common, args.data(), |session| {
         session.expect(args.stored_mib.len());
         recovery::run(session, args)
     })?;

@@ -5,6 +5,7 @@
 //! on a full disk. After any other failure it is kept for inspection.
 
 use std::cell::{Cell, RefCell};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,6 +26,14 @@ const COPIES_OF_DATA: u64 = 3;
 const LEFT_FREE_MIN: u64 = 128 << 20;
 const LEFT_FREE_DIVISOR: u64 = 10;
 
+/// The data that the stores of a run are expected to hold.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Data {
+    pub bytes: u64,
+    /// The flags that would make it smaller.
+    pub flags: Option<&'static str>,
+}
+
 /// One run of a benchmark.
 pub(crate) struct Session {
     dir: PathBuf,
@@ -37,16 +46,21 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Runs `work` in a new directory, if there is room for stores with `data_bytes` of data.
+    /// Runs `work` in a new directory, if there is room for stores with that `data`.
     pub(crate) fn run<T>(
         common: &CommonArgs,
-        data_bytes: u64,
+        data: Data,
         work: impl FnOnce(&Session) -> Result<T>,
     ) -> Result<T> {
         let parent = common.dir();
-        let temp = temp_dir(Some(&parent), "bench")?;
-        let needed = data_bytes.saturating_mul(COPIES_OF_DATA).saturating_add(OVERHEAD_BYTES);
-        require_free_space(&parent, needed)?;
+        let temp = temp_dir(Some(&parent), "bench").map_err(explain_parent)?;
+        let needed = data.bytes.saturating_mul(COPIES_OF_DATA).saturating_add(OVERHEAD_BYTES);
+        require_free_space(&parent, needed).map_err(|error| match (error, data.flags) {
+            (Error::Refused { reason }, Some(flags)) => {
+                Error::Refused { reason: format!("{reason}, or lower {flags}") }
+            }
+            (error, _) => error,
+        })?;
 
         let free_bytes = free_bytes(temp.path())?;
         let session = Session {
@@ -63,7 +77,7 @@ impl Session {
             session.bar.enable_steady_tick(Duration::from_secs(1));
         }
 
-        let result = work(&session).map_err(classify);
+        let result = work(&session).map_err(|error| session.classify(error));
         session.bar.finish_and_clear();
 
         if session.is_kept.get() || result.as_ref().is_err_and(needs_inspection) {
@@ -126,6 +140,46 @@ impl Session {
     pub(crate) fn other_load(&self) -> OtherLoad {
         self.watcher.borrow().so_far()
     }
+
+    /// Turns corruption into a bad result, and a full disk into a refusal, because keeping the
+    /// directory would leave the disk full. After an interrupt, which also reaches a child process,
+    /// any failure other than a bad result is taken to be its consequence.
+    fn classify(&self, error: Error) -> Error {
+        let error = match error {
+            Error::Log(error) => Error::Library(error.into()),
+            Error::Store(error) => Error::Library(error.into()),
+            error => error,
+        };
+        match error {
+            Error::Library(strandline::Error::Corruption(cause)) => {
+                Error::Wrong { reason: cause.to_string() }
+            }
+            Error::Library(strandline::Error::DiskFull(cause)) => {
+                let advice = "free some space or choose another directory";
+                Error::Refused { reason: format!("the run was stopped: {cause}; {advice}") }
+            }
+            Error::Wrong { .. } => error,
+            // A child does not tell why it has failed, so look whether the disk is full.
+            Error::EarlyExit { .. } => self.check().err().unwrap_or(error),
+            error => interrupt::check().err().unwrap_or(error),
+        }
+    }
+}
+
+/// Explains why no directory can be created. The usual advice, to change the owner, is meant for
+/// the directory of a store, and would harm one such as /var/lib.
+fn explain_parent(error: Error) -> Error {
+    let Error::Path { path, source, .. } = error else { return error };
+    let path = path.display();
+    let advice = "use --dir to name an existing directory that you can write to";
+    match source.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => {
+            Error::Usage { reason: format!("{path} is missing or is not a directory; {advice}") }
+        }
+        _ => Error::Refused {
+            reason: format!("cannot create a directory in {path}: {source}; {advice}"),
+        },
+    }
 }
 
 fn free_bytes(dir: &Path) -> Result<u64> {
@@ -134,30 +188,8 @@ fn free_bytes(dir: &Path) -> Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Turns corruption into a bad result. After an interrupt, which also reaches a child process, any
-/// failure other than a bad result is taken to be its consequence.
-fn classify(error: Error) -> Error {
-    let error = match error {
-        Error::Log(error) => Error::Library(error.into()),
-        Error::Store(error) => Error::Library(error.into()),
-        error => error,
-    };
-    match error {
-        Error::Library(strandline::Error::Corruption(cause)) => {
-            Error::Wrong { reason: cause.to_string() }
-        }
-        Error::Wrong { .. } => error,
-        error => interrupt::check().err().unwrap_or(error),
-    }
-}
-
 fn needs_inspection(error: &Error) -> bool {
-    match error {
-        // Keeping the directory would leave the disk full.
-        Error::Library(strandline::Error::DiskFull(_)) => false,
-        Error::Wrong { .. } | Error::Library(_) | Error::EarlyExit { .. } => true,
-        _ => false,
-    }
+    matches!(error, Error::Wrong { .. } | Error::Library(_) | Error::EarlyExit { .. })
 }
 
 fn explain_inspection(dir: &Path) {
@@ -186,8 +218,22 @@ mod tests {
             (Err(strandline_disk::Error::Closed.into()), 1),
         ] {
             let parent = tempfile::tempdir().unwrap();
-            let _ = Session::run(&CommonArgs::in_dir(parent.path()), 0, |_| outcome);
+            let _ = Session::run(&CommonArgs::in_dir(parent.path()), Data::default(), |_| outcome);
             assert_eq!(parent.path().read_dir().unwrap().count(), kept);
         }
+    }
+
+    #[test]
+    fn a_child_that_fails_on_a_full_disk_does_not_keep_the_directory() {
+        let session = Session {
+            dir: std::env::temp_dir(),
+            free_bytes: 0,
+            free_bytes_min: u64::MAX,
+            bar: ProgressBar::hidden(),
+            watcher: RefCell::new(Watcher::new(Path::new("/"))),
+            is_kept: Cell::new(false),
+        };
+        let error = session.classify(Error::EarlyExit { output: String::new() });
+        assert!(!needs_inspection(&error) && error.to_string().contains("free some"), "{error}");
     }
 }

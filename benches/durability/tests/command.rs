@@ -1,6 +1,10 @@
 //! Runs the benchmark as a program of its own. No test asserts a time.
 
-use std::process::Command;
+use std::io::Write;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
+
+use strandline_toolkit::report::ReportFile;
 
 #[test]
 #[ignore = "slow"]
@@ -65,4 +69,63 @@ fn the_internal_writer_refuses_a_directory_of_the_user() {
     command.args("recovery-writer --count 1 --value-bytes 16 --generation 1 --dir".split(' '));
     assert_eq!(command.arg(temp.path()).output().unwrap().status.code(), Some(2));
     assert_eq!(temp.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_mistake_is_refused_before_the_run_with_advice_and_changes_nothing() {
+    let temp = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("missing", temp.path().join("link")).unwrap();
+    std::fs::write(temp.path().join("file"), "mine").unwrap();
+
+    for (flags, code, advice) in [
+        ("--report link", 2, "symbolic link"),
+        ("--report file", 2, "is not a report"),
+        ("--report missing/", 2, "names a directory"),
+        ("--report missing/page.html", 2, "existing directory"),
+        ("--baseline missing", 2, "--json"),
+        ("--dir missing", 2, "use --dir"),
+        ("--dir file", 2, "use --dir"),
+        ("--dir . --rate 1000000000 --batch 1000", 3, "lower --rate"),
+        ("--dir . --keys 1000000000000 --value-bytes 1000000", 3, "lower --keys"),
+        ("recovery --unflushed 1000000 --value-bytes 4096", 2, "lower --unflushed"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
+        let refused = command.args(flags.split(' ')).current_dir(temp.path()).output().unwrap();
+        assert_eq!(refused.status.code(), Some(code), "{flags}: {refused:?}");
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(advice), "{flags}: {refused:?}");
+    }
+
+    assert!(temp.path().join("link").is_symlink());
+    assert_eq!(temp.path().read_dir().unwrap().count(), 2);
+}
+
+#[test]
+fn a_report_replaces_a_report_but_not_a_file_that_appears_during_the_run() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("report.html");
+    for title in ["first", "second"] {
+        ReportFile::prepare(&path).unwrap().write(title, "", "").unwrap();
+    }
+
+    let report = ReportFile::prepare(&path).unwrap();
+    std::fs::write(&path, "mine").unwrap();
+    assert!(report.write("third", "", "").is_err());
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), "mine");
+    assert_eq!(temp.path().read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn a_signal_ends_the_wait_for_a_baseline() {
+    const SIGTERM: i32 = 15;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
+    command.args(["--baseline", "/dev/stdin"]).stdin(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+
+    // This is more than a pipe holds, so the child has begun to read when the write returns.
+    child.stdin.as_mut().unwrap().write_all(&vec![b' '; 2 << 20]).unwrap();
+    let kill = format!("kill -TERM {}", child.id());
+    assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+
+    // `wait` closes the pipe, so a child that has ignored the signal ends with an error.
+    assert_eq!(child.wait().unwrap().signal(), Some(SIGTERM));
 }

@@ -26,10 +26,10 @@ impl ReportFile {
     ///
     /// # Errors
     ///
-    /// Refuses to replace any file other than an earlier report.
+    /// Refuses to replace anything other than an earlier report. That includes a symbolic link.
     pub fn prepare(path: &Path) -> Result<ReportFile> {
-        if path.exists() && !is_report(path) {
-            let reason = format!("{} exists and is not a report; choose another", path.display());
+        if let Some(mistake) = mistake_in(path) {
+            let reason = format!("{} {mistake}; choose another file for --report", path.display());
             return Err(Error::Usage { reason });
         }
 
@@ -42,8 +42,20 @@ impl ReportFile {
     }
 
     /// Writes the page. `style` is added to the common style sheet, and `body` follows the title.
+    ///
+    /// # Errors
+    ///
+    /// Refuses to replace a file that has appeared during the run, unless it is a report.
     pub fn write(self, title: &str, style: &str, body: &str) -> Result<()> {
         let ReportFile { mut file, path } = self;
+        if let Some(mistake) = mistake_in(&path) {
+            let reason = format!(
+                "no report was written, because {} now {mistake}; choose another file for --report",
+                path.display()
+            );
+            return Err(Error::Refused { reason });
+        }
+
         let common_style = include_str!("page.css");
         let page = format!(
             "{PREAMBLE}<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
@@ -54,6 +66,27 @@ impl ReportFile {
         let written = file.write_all(page.as_bytes());
         let named = written.and_then(|()| Ok(file.persist(&path).map(drop)?));
         named.map_err(|source| Error::Path { operation: "write", path, source })
+    }
+}
+
+/// Says why no report may be written to `path`.
+fn mistake_in(path: &Path) -> Option<&'static str> {
+    // `file_name` ignores a final slash, but a rename does not.
+    let whole = path.as_os_str().as_encoded_bytes();
+    let is_file_name =
+        path.file_name().is_some_and(|name| whole.ends_with(name.as_encoded_bytes()));
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+
+    if path.is_symlink() {
+        Some("is a symbolic link")
+    } else if path.exists() && !is_report(path) {
+        Some("exists and is not a report")
+    } else if !is_file_name {
+        Some("names a directory")
+    } else if parent.is_some_and(|parent| !parent.is_dir()) {
+        Some("is not in an existing directory")
+    } else {
+        None
     }
 }
 

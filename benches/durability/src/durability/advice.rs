@@ -10,8 +10,8 @@ use strandline_toolkit::report::{count, duration};
 use super::results::{Machine, Results};
 use super::survey::{SCALED, SMALL_VALUE};
 use super::text::{self, percent};
+use crate::disk::DiskLimit;
 use crate::explain_warning;
-use crate::measure::Speed;
 use crate::measure::other_load::{BUSY_SHARE, OtherLoad};
 use crate::store::Row;
 use crate::store::limit::Limit;
@@ -21,6 +21,8 @@ use crate::workload::{Level, Workload};
 const SYNC_MICROS_MIN: f64 = 8.0;
 /// The highest 99th percentile of a sync that suits a WAL. etcd asks for the same.
 const SYNC_P99_MICROS_MAX: f64 = 10_000.0;
+/// Fewer syncs have no 99th percentile.
+const SYNCS_MIN: u64 = 100;
 /// A batch saves the fixed cost of a write, which matters only for writes below this size.
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
 /// A sync of writes from this size mostly waits for their transfer, which more threads only share.
@@ -39,7 +41,11 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    pub(super) fn of(machine: &Machine, syncs: &Speed, other_load: &OtherLoad) -> Verdict {
+    pub(super) fn of(machine: &Machine, disk: &DiskLimit, other_load: &OtherLoad) -> Verdict {
+        let syncs = &disk.serial;
+        let measured: u64 = disk.timeline.iter().map(|interval| interval.operations).sum();
+        let is_busy = other_load.keeps_processors_busy() || keeps_disk_busy(other_load, disk);
+
         let p50 = duration(syncs.p50_us);
         let p99 = duration(syncs.p99_us);
         let limit = duration(SYNC_P99_MICROS_MAX);
@@ -51,9 +57,12 @@ impl Verdict {
         } else if syncs.p50_us < SYNC_MICROS_MIN {
             let reason = format!("a sync of {p50} is too fast to be real");
             verdict(Some(false), format!("This disk does not suit a WAL: {reason}."))
+        } else if syncs.p99_us <= SYNC_P99_MICROS_MAX && measured < SYNCS_MIN {
+            let start = "The run was too short to tell whether this disk suits a WAL";
+            verdict(None, format!("{start}: it timed only {measured} syncs, so raise --seconds."))
         } else if syncs.p99_us <= SYNC_P99_MICROS_MAX {
             verdict(Some(true), format!("This disk suits a WAL, if it honours syncs: {times}."))
-        } else if other_load.keeps_processors_busy() && syncs.p50_us <= SYNC_P99_MICROS_MAX {
+        } else if is_busy && syncs.p50_us <= SYNC_P99_MICROS_MAX {
             let start = "The machine is too busy to tell whether this disk suits a WAL";
             verdict(None, format!("{start}: {times}, which should be {limit} or less."))
         } else {
@@ -61,6 +70,10 @@ impl Verdict {
             verdict(Some(false), format!("{start}: {times}, which should be {limit} or less."))
         }
     }
+}
+
+fn keeps_disk_busy(other_load: &OtherLoad, disk: &DiskLimit) -> bool {
+    other_load.disk_bytes_per_s >= BUSY_SHARE * disk.bytes_per_s
 }
 
 pub(super) fn warnings(results: &Results) -> Vec<String> {
@@ -123,7 +136,7 @@ fn other_load_warnings(results: &Results) -> Vec<String> {
         ));
     }
 
-    if load.disk_bytes_per_s >= BUSY_SHARE * results.measured.disk.bytes_per_s {
+    if keeps_disk_busy(load, &results.measured.disk) {
         warnings.push(format!(
             "Other programs, or the file system itself, read and wrote {} MiB/s on this disk \
              during the run.",
@@ -204,17 +217,15 @@ fn cost_of_durability(results: &Results) -> Option<Vec<String>> {
             (load.level, load.threads, load.value_bytes) == (level, 1, SMALL_VALUE)
         };
         let row = results.measured.rows.iter().find(|row| is_wanted(&row.workload))?;
-        Some(duration(row.speed.p50_us))
+        Some(row.speed.p50_us)
     };
 
     let local = format!(
-        "A durable write takes {}, and the disk alone needs {}. Level memory takes {}, but a power \
-         cut can then lose the last second of writes.",
-        latency(Level::Disk)?,
-        duration(results.measured.disk.serial.p50_us),
-        latency(Level::Memory)?,
+        "{} Level memory takes {}, but a power cut can then lose the last second of writes.",
+        compare_with_disk(latency(Level::Disk)?, results.measured.disk.serial.p50_us),
+        duration(latency(Level::Memory)?),
     );
-    let replicated = match latency(Level::Replicated) {
+    let replicated = match latency(Level::Replicated).map(duration) {
         Some(latency) => format!(
             "With three replicas a write takes {latency}. Here they share one disk and {} \
              processors, and have no network between them.",
@@ -223,6 +234,19 @@ fn cost_of_durability(results: &Results) -> Option<Vec<String>> {
         None => "To measure three replicas too, build with `--features replicated`.".into(),
     };
     Some(vec![local, replicated])
+}
+
+fn compare_with_disk(write_micros: f64, sync_micros: f64) -> String {
+    let write = duration(write_micros);
+    let sync = duration(sync_micros);
+    if write_micros >= sync_micros {
+        format!("A durable write takes {write}, and the disk alone needs {sync}.")
+    } else {
+        format!(
+            "A durable write takes {write}. The speed of the disk varies: measured alone, at \
+             other moments, it needed {sync}."
+        )
+    }
 }
 
 /// Says what limits a row, and what would help.
@@ -293,6 +317,23 @@ fn remedy(limit: Limit, workload: &Workload) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::measure::{Interval, Speed};
+
+    /// Returns a disk with a bandwidth of 100 MB/s, on which that many syncs were timed.
+    fn disk(p50_us: f64, p99_us: f64, operations: u64) -> DiskLimit {
+        DiskLimit {
+            serial: Speed { p50_us, p99_us, ..Speed::default() },
+            bytes_per_s: 100e6,
+            timeline: vec![Interval {
+                seconds: 1.0,
+                operations,
+                p50_us,
+                p99_us,
+                slowest_us: p99_us,
+            }],
+            ..DiskLimit::default()
+        }
+    }
 
     #[test]
     fn the_verdict_follows_the_mount_the_syncs_and_the_other_load() {
@@ -306,10 +347,26 @@ mod tests {
         ] {
             let durability_warning = drops_syncs.then(String::new);
             let machine = Machine { durability_warning, ..Machine::default() };
-            let syncs = Speed { p50_us, p99_us, ..Speed::default() };
             let load = OtherLoad { share_of_processors: other_share, ..OtherLoad::default() };
-            let verdict = Verdict::of(&machine, &syncs, &load);
+            let verdict = Verdict::of(&machine, &disk(p50_us, p99_us, 1000), &load);
             assert_eq!(verdict.suits_wal, expected, "{}", verdict.sentence);
         }
+    }
+
+    #[test]
+    fn few_syncs_or_a_disk_that_others_use_give_no_verdict() {
+        let machine = Machine::default();
+        let idle = OtherLoad::default();
+        assert_eq!(Verdict::of(&machine, &disk(5000.0, 6000.0, 25), &idle).suits_wal, None);
+
+        let shared = OtherLoad { disk_bytes_per_s: 50e6, ..idle };
+        assert_eq!(Verdict::of(&machine, &disk(1000.0, 30_000.0, 500), &shared).suits_wal, None);
+    }
+
+    /// Regression: a durable write took 155 us, although the disk "needed" 3.9 ms for it.
+    #[test]
+    fn a_write_that_is_faster_than_the_disk_is_explained() {
+        assert!(compare_with_disk(155.0, 3900.0).contains("varies"));
+        assert!(!compare_with_disk(155.0, 100.0).contains("varies"));
     }
 }

@@ -78,8 +78,10 @@ pub(super) struct Change {
 impl Baseline {
     /// Reads a baseline, and refuses it unless a run with `settings` can be compared with it.
     pub(super) fn read(path: &Path, settings: &Settings) -> Result<Baseline> {
-        let file = std::fs::File::open(path).map_err(Error::path("read", path))?;
         let refusal = |problem| Error::Usage { reason: format!("{} {problem}", path.display()) };
+        let file = std::fs::File::open(path).map_err(|error| {
+            refusal(format!("cannot be read ({error}); save a baseline with --json"))
+        })?;
         let baseline: Baseline =
             serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| {
                 refusal(format!("is not a baseline ({error}); save one with --json"))

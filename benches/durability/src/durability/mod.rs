@@ -20,10 +20,10 @@ use strandline::{Db, Options};
 use strandline_disk::probe;
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::report::ReportFile;
-use strandline_toolkit::{out, outln};
+use strandline_toolkit::{interrupt, out, outln};
 
 use crate::disk::DiskTest;
-use crate::session::Session;
+use crate::session::{Data, Session};
 use crate::store::{Load, Row, Store};
 use crate::workload::Workload;
 use crate::workload::flags::WorkloadArgs;
@@ -44,7 +44,7 @@ const OPERATIONS_PER_ROUND_MIN: u64 = 20;
 /// Flags of `bench` without a subcommand.
 #[derive(Debug, Args)]
 pub(super) struct DurabilityArgs {
-    /// The total time of all rounds in seconds.
+    /// The total time of all rounds, in whole seconds from 1 to 3600.
     #[arg(long, default_value_t = 15, value_parser = value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
     /// How often each figure is measured. The rounds share the time, and give the figure its range.
@@ -78,13 +78,16 @@ pub(super) fn run(args: &DurabilityArgs) -> Result<bool> {
     let settings = settings(args)?;
     let baseline =
         args.baseline.as_ref().map(|path| Baseline::read(path, &settings)).transpose()?;
+
+    // Until here a signal must end the process, because reading from a pipe can block for ever.
+    interrupt::watch()?;
     let page = args.report.as_deref().map(ReportFile::prepare).transpose()?;
 
     // Warn about a directory that is not durable even if the run fails. A tmpfs is often too small,
     // and the user should know that enlarging it would not make the results useful.
     let common = &args.common;
     let work = |session: &Session| measure(session, common, settings, baseline);
-    let results = Session::run(common, data_bytes(&settings), work);
+    let results = Session::run(common, data(&settings), work);
     let results = results.inspect_err(|_| common.warn_if_not_durable())?;
 
     // Print the results even if the page cannot be written.
@@ -116,9 +119,11 @@ fn settings(args: &DurabilityArgs) -> Result<Settings> {
     Ok(Settings { workload, seconds, rounds })
 }
 
-/// Returns the size of the data that the run is known to need.
-fn data_bytes(settings: &Settings) -> u64 {
-    let Some(workload) = settings.workload else { return TIMED_DATA_BYTES };
+/// Returns the data that the run is known to need.
+fn data(settings: &Settings) -> Data {
+    let Some(workload) = settings.workload else {
+        return Data { bytes: TIMED_DATA_BYTES, flags: None };
+    };
     let operations =
         workload.rate.filter(|_| workload.has_inserts()).unwrap_or(0) * settings.seconds;
     let inserts = operations * (100 - workload.read_percent) / 100;
@@ -126,7 +131,16 @@ fn data_bytes(settings: &Settings) -> u64 {
     // Each thread makes at least one write.
     let written = (inserts + workload.threads as u64).saturating_mul(workload.write_bytes());
     let stored = workload.keys.saturating_mul(workload.record_bytes());
-    stored.saturating_add(written.max(TIMED_DATA_BYTES)).saturating_mul(workload.level.copies())
+    let bytes = stored.saturating_add(written.max(TIMED_DATA_BYTES));
+
+    let flags = if written <= TIMED_DATA_BYTES.max(stored) {
+        (stored > 0).then_some("--keys or --value-bytes")
+    } else if inserts > 0 {
+        Some("--rate or --seconds")
+    } else {
+        Some("--threads, --batch or --value-bytes")
+    };
+    Data { bytes: bytes.saturating_mul(workload.level.copies()), flags }
 }
 
 fn measure(

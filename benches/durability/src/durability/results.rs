@@ -94,7 +94,7 @@ impl Results {
     ) -> Results {
         let figures = figures(&settings, &measured);
         let mut results = Results {
-            verdict: Verdict::of(&machine, &measured.disk.serial, &other_load),
+            verdict: Verdict::of(&machine, &measured.disk, &other_load),
             baseline: baseline.map(|baseline| baseline.compare(&figures)),
             machine,
             settings,

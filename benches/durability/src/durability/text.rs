@@ -75,21 +75,21 @@ fn machine(machine: &Machine) -> String {
     let Machine { version, processors, dir, file_system, sync_method, .. } = machine;
     let device = machine.device.as_ref().map(|name| format!(" on {name}")).unwrap_or_default();
     format!(
-        "{processors} processors; {dir} is {file_system}{device}; Strandline {version} syncs with \
-         {sync_method}"
+        "{}; {dir} is {file_system}{device}; Strandline {version} syncs with {sync_method}",
+        plural(*processors as u64, "processor"),
     )
 }
 
 fn disk(disk: &DiskLimit) -> String {
     let rate = |speed: &Speed| with_range(speed.ops_per_s, &speed.rounds.ops_per_s, count);
+    let mut parts = vec![format!("{} syncs/s one at a time", rate(&disk.serial))];
+    if disk.depth > 1 {
+        parts.push(format!("{} with {} at once", rate(&disk.concurrent), disk.depth));
+    }
+
     // A large write has 1 MiB.
-    format!(
-        "{} syncs/s one at a time, {} with {} at once, {} MiB/s in large writes",
-        rate(&disk.serial),
-        rate(&disk.concurrent),
-        disk.depth,
-        rate(&disk.large),
-    )
+    parts.push(format!("{} MiB/s in large writes", rate(&disk.large)));
+    parts.join(", ")
 }
 
 fn recovery(recovery: &Recovery) -> String {
@@ -127,7 +127,7 @@ fn workload(workload: &Workload) -> String {
     };
     parts.push(match workload.keys {
         0 => "an empty store".into(),
-        keys => format!("{} keys ({distribution})", HumanCount(keys)),
+        keys => format!("{} ({distribution})", plural(keys, "key")),
     });
     parts.join(", ")
 }
@@ -298,7 +298,11 @@ pub(super) fn work(preset: Preset) -> &'static str {
 }
 
 pub(super) fn threads(count: usize) -> String {
-    format!("{count} thread{}", if count == 1 { "" } else { "s" })
+    plural(count as u64, "thread")
+}
+
+fn plural(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", HumanCount(count), if count == 1 { "" } else { "s" })
 }
 
 pub(super) fn percent(share: f64) -> String {
@@ -334,4 +338,17 @@ fn split_lines(sentences: &str, width: usize) -> Vec<String> {
         }
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_of_a_kind_is_not_called_several() {
+        let one_key = workload(&Workload { keys: 1, ..Preset::Reads.workload() });
+        assert!(one_key.ends_with("1 key (uniform)"), "{one_key}");
+        assert!(!disk(&DiskLimit { depth: 1, ..DiskLimit::default() }).contains("at once"));
+        assert!(disk(&DiskLimit { depth: 8, ..DiskLimit::default() }).contains("with 8 at once"));
+    }
 }

@@ -4,9 +4,9 @@
 //! With a rate, operation `n` is due at `start + n / rate`, and the next free thread runs it. Its
 //! latency counts from that moment, so a stall delays all operations that fall due during it.
 //!
-//! The clock starts once all threads exist. A round is divided into *intervals*, each with its own
-//! histograms, which show latency over time. A thread records into histograms of its own, and adds
-//! them to those of an interval when that has ended.
+//! The clock starts once all threads are ready. A round is divided into *intervals*, each with its
+//! own histograms, which show latency over time. A thread records into histograms of its own, and
+//! adds them to those of an interval when that has ended.
 
 pub(crate) mod other_load;
 mod speed;
@@ -156,23 +156,35 @@ fn processor_time(clock: ClockId) -> Duration {
 /// An error of a worker or of `watch` stops all threads, and is returned.
 pub(crate) fn run<W: FnMut() -> Result<Kind> + Send>(
     plan: &Plan,
-    workers: Vec<W>,
+    mut workers: Vec<W>,
     watch: impl Fn() -> Result<()>,
 ) -> Result<Round> {
     let shared = &Shared::new(*plan);
+    // A thread without an operation would end at once, and that work would delay the others.
+    if plan.rate.is_some() {
+        workers.truncate(usize::try_from(shared.scheduled().max(1)).unwrap_or(usize::MAX));
+    }
+
     std::thread::scope(|scope| {
-        // Nothing is sent. The channel closes when the last thread has ended.
+        // Nothing is sent. The channels close when the last thread is ready, and when it has ended.
+        let (starting, ready) = mpsc::channel::<()>();
         let (alive, ended) = mpsc::channel::<()>();
         let spawn = |worker| {
+            let starting = starting.clone();
             let alive = alive.clone();
             let spawned = std::thread::Builder::new().spawn_scoped(scope, move || {
                 let _alive = alive;
+                drop(starting);
                 shared.work(worker).inspect_err(|_| shared.stop())
             });
             spawned.map_err(|source| Error::System { what: "a thread", source })
         };
         let threads = watch().and_then(|()| workers.into_iter().map(spawn).collect());
+        drop(starting);
         drop(alive);
+
+        // Otherwise the time in which threads start would count as latency of the store.
+        let _ = ready.recv();
 
         // The threads that exist must be released even if another could not be started.
         let threads: Result<Vec<_>> = threads.inspect_err(|_| shared.stop());
@@ -351,6 +363,8 @@ pub(crate) fn in_parallel<T: Send>(
 
 #[cfg(test)]
 mod tests {
+    use std::thread::ThreadId;
+
     use super::*;
 
     const FOR_EVER: Plan =
@@ -387,5 +401,29 @@ mod tests {
         };
         let watch = || if has_begun.load(Relaxed) { Err(Error::Interrupted) } else { Ok(()) };
         assert!(run(&Plan { rate: Some(1), ..FOR_EVER }, vec![worker; 3], watch).is_err());
+    }
+
+    /// Regression: 1,000 threads without an operation raised the median latency to 0.5 s.
+    #[test]
+    fn a_fixed_rate_starts_no_more_threads_than_it_has_operations() {
+        struct Witness<'a>(ThreadId, &'a AtomicU64);
+        impl Drop for Witness<'_> {
+            fn drop(&mut self) {
+                self.1.fetch_add(u64::from(std::thread::current().id() != self.0), Relaxed);
+            }
+        }
+
+        // A worker is dropped by the thread that has run it.
+        let started = AtomicU64::new(0);
+        let worker = |_| {
+            let witness = Witness(std::thread::current().id(), &started);
+            move || {
+                std::hint::black_box(&witness);
+                Ok(Kind::Read)
+            }
+        };
+        let plan = Plan { time: Duration::from_millis(2), rate: Some(1000), ..FOR_EVER };
+        run(&plan, (0..10).map(worker).collect(), || Ok(())).unwrap();
+        assert_eq!(started.load(Relaxed), 2);
     }
 }

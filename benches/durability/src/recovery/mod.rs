@@ -23,7 +23,7 @@ use strandline_engine::{Batch, Durability, Engine, EngineOptions, KeyspaceId, Op
 use strandline_toolkit::error::{EXIT_CANNOT, Error, Result};
 use strandline_toolkit::{interrupt, program};
 
-use crate::session::Session;
+use crate::session::{Data, Session};
 use crate::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};
 use data_set::{DataSet, Found, VALUE_HEADER_LEN};
 use facts::Facts;
@@ -36,6 +36,8 @@ const WRITTEN: &str = "written";
 const STORE: &str = "killed-store";
 /// A memtable large enough that nothing is flushed before the kill.
 const MEMTABLE_SIZE: usize = 1 << 30;
+/// What an entry takes in the memtable apart from its value, roughly.
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
 /// Flags of `bench recovery`.
 #[derive(Clone, Debug, Args)]
@@ -86,10 +88,24 @@ fn options(sync_method: Option<SyncMethod>) -> EngineOptions {
 }
 
 impl RecoveryArgs {
+    /// Refuses entries that would be flushed before the kill, and so would not be replayed.
+    pub(crate) fn check(&self) -> Result<()> {
+        let unflushed_max = MEMTABLE_SIZE as u64 / (self.value_bytes + ENTRY_OVERHEAD_BYTES);
+        if self.unflushed.iter().all(|unflushed| *unflushed <= unflushed_max) {
+            return Ok(());
+        }
+        let reason = format!(
+            "only {unflushed_max} entries of this size can stay unflushed; lower --unflushed or \
+             --value-bytes"
+        );
+        Err(Error::Usage { reason })
+    }
+
     /// Returns the size of the largest store.
-    pub(crate) fn data_bytes(&self) -> u64 {
+    pub(crate) fn data(&self) -> Data {
         let stored = self.stored_mib.iter().max().map_or(0, |mib| mib << 20);
-        stored + self.unflushed.iter().sum::<u64>() * self.value_bytes
+        let bytes = stored + self.unflushed.iter().sum::<u64>() * self.value_bytes;
+        Data { bytes, flags: Some("--stored-mib or --unflushed") }
     }
 }
 

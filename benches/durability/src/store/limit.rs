@@ -9,8 +9,8 @@
 //!
 //! 1. If the load keeps up with its fixed rate, that rate is the limit.
 //! 2. If the threads were throttled for 20% of their time, it is flushes or compaction.
-//! 3. If the store writes 85% of the disk's bandwidth, it is the disk. A high rate of syncs does
-//!    not count, because more writes can share each of them.
+//! 3. If the store writes 85% of the disk's bandwidth and the threads sleep for 20% of their time,
+//!    it is the disk. A high rate of syncs does not count, because more writes can share each.
 //! 4. If the process keeps the processors 85% busy, it is the processors. It is contention instead
 //!    if a key takes 2.5 times as much processor time as with one thread.
 //! 5. If the threads spend 80% of their time on useful work, it is the busy threads themselves.
@@ -28,6 +28,8 @@ use crate::measure::other_load::BUSY_SHARE;
 const THROTTLED_SHARE_MIN: f64 = 0.2;
 /// The processors or the disk are saturated from this share of their limit.
 const SATURATED_SHARE: f64 = 0.85;
+/// Threads that sleep less do not wait for the disk, however much the background work writes.
+const ASLEEP_SHARE_MIN: f64 = 0.2;
 /// The threads contend if `Evidence::cost_growth` reaches this. Two threads that merely share a
 /// physical core stay below it.
 const CONTENDED_COST_GROWTH: f64 = 2.5;
@@ -136,7 +138,9 @@ impl Limit {
             let is_for_flushes = time.throttled_by_flushes > time.throttled_by_compaction;
             return if is_for_flushes { Limit::Flushes } else { Limit::Compaction };
         }
-        if evidence.share_of_bandwidth >= SATURATED_SHARE {
+
+        let asleep = 1.0 - time.running - time.queued;
+        if evidence.share_of_bandwidth >= SATURATED_SHARE && asleep >= ASLEEP_SHARE_MIN {
             return Limit::Disk;
         }
 
@@ -234,6 +238,8 @@ mod tests {
             (2, [74, 6, 0, 0, 0, 0], 0.1, 0.8, 1.6, Limit::Contention),
             (2, [44, 17, 0, 0, 30, 0], 0.7, 0.6, 1.2, Limit::Wal),
             (1, [67, 2, 0, 0, 30, 0], 0.7, 0.5, 1.0, Limit::Wal),
+            // Regression: a thread that never waited was told to get a faster disk.
+            (1, [95, 5, 0, 0, 0, 0], 1.0, 0.5, 1.0, Limit::BusyThreads),
         ] {
             let time = shares(millis);
             let evidence = Evidence {

@@ -256,6 +256,7 @@ mod tests {
 
     use super::*;
     use crate::CommonArgs;
+    use crate::session::Data;
     use crate::workload::Preset;
 
     #[test]
@@ -265,13 +266,14 @@ mod tests {
             for value in [None, Some(records.value(1))] {
                 let workload = Workload { keys: 1, read_percent: 100, ..preset.workload() };
                 let parent = tempfile::tempdir().unwrap();
-                let result = Session::run(&CommonArgs::in_dir(parent.path()), 0, |session| {
-                    let store = Store::create(session, &Db::options(), Level::Memory, "store")?;
-                    if let Some(value) = value {
-                        store.leader().put(records.key(0), value)?;
-                    }
-                    Load::new(workload).run(&store, Duration::from_secs(3600), u64::MAX)
-                });
+                let result =
+                    Session::run(&CommonArgs::in_dir(parent.path()), Data::default(), |session| {
+                        let store = Store::create(session, &Db::options(), Level::Memory, "store")?;
+                        if let Some(value) = value {
+                            store.leader().put(records.key(0), value)?;
+                        }
+                        Load::new(workload).run(&store, Duration::from_secs(3600), u64::MAX)
+                    });
 
                 assert_eq!(result.unwrap_err().exit_code(), EXIT_BAD);
                 let kept = parent.path().read_dir().unwrap().next().unwrap().unwrap();
