@@ -59,6 +59,10 @@ pub struct FileSystem {
     /// Whether a direct write can complete after its process was killed, and overwrite data of the
     /// next process. With buffered writes, the page cache keeps the two in order.
     pub(crate) has_orphaned_writes: bool,
+    /// Whether a direct read can fail although a test read has succeeded. A FUSE server such as
+    /// LazyFS serves the test from its own cache. After a restart, it reads its backing file with
+    /// `O_DIRECT` into unaligned memory, which fails with `EINVAL`.
+    pub(crate) has_unreliable_direct_reads: bool,
 }
 
 impl FileSystem {
@@ -69,6 +73,9 @@ impl FileSystem {
             return Some(format!(
                 "on {name}, a direct write can complete after its process was killed"
             ));
+        }
+        if sync_method.is_direct() && self.has_unreliable_direct_reads {
+            return Some(format!("on {name}, a direct read can fail after a restart"));
         }
         let ignores_dsync = sync_method.relies_on_dsync() && !self.honors_dsync;
         ignores_dsync.then(|| format!("{name} is not known to honor RWF_DSYNC"))
@@ -109,6 +116,7 @@ fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
         in_memory: IN_MEMORY.contains(&magic),
         honors_dsync: is_known && !IGNORES_DSYNC.contains(&magic),
         has_orphaned_writes: HAS_ORPHANED_WRITES.contains(&magic),
+        has_unreliable_direct_reads: magic == FUSE,
     }
 }
 
@@ -188,9 +196,9 @@ mod tests {
         // The methods are io_uring, `pwritev2`, direct `fdatasync`, buffered `fdatasync` and
         // `fsync`. The first file system is ext4.
         assert_eq!(refused(0xef53), [false; 5]);
-        assert_eq!(refused(FUSE), [true, true, false, false, false]);
-        assert_eq!(refused(0x1234), refused(FUSE), "unknown");
-        for magic in [NFS, CIFS, SMB2] {
+        assert_eq!(refused(NINE_P), [true, true, false, false, false]);
+        assert_eq!(refused(0x1234), refused(NINE_P), "unknown");
+        for magic in [NFS, CIFS, SMB2, FUSE] {
             assert_eq!(refused(magic), [true, true, true, false, false]);
         }
     }

@@ -337,6 +337,7 @@ mod tests {
             in_memory: false,
             honors_dsync: true,
             has_orphaned_writes: false,
+            has_unreliable_direct_reads: false,
         }
     }
 
