@@ -30,14 +30,16 @@ pub fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> {
         .map_err(Error::path("create a directory in", &parent))
 }
 
-/// Refuses to start work that needs `bytes` in `dir` if its file system has less.
-pub fn require_free_space(dir: &Path, bytes: u64) -> Result<()> {
+/// Returns the free bytes in `dir`, or `None` if its file system reports no size, like LazyFS.
+pub fn free_space(dir: &Path) -> Result<Option<u64>> {
     let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from);
     let found = found.map_err(Error::path("find the free space of", dir))?;
-    let free = found.f_bavail.saturating_mul(found.f_frsize);
-    if free >= bytes {
-        return Ok(());
-    }
+    Ok((found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize)))
+}
+
+/// Refuses to start work that needs `bytes` in `dir` if its file system is known to have less.
+pub fn require_free_space(dir: &Path, bytes: u64) -> Result<()> {
+    let Some(free) = free_space(dir)?.filter(|free| *free < bytes) else { return Ok(()) };
 
     let dir = dir.display();
     let free = free >> 20;
@@ -79,6 +81,13 @@ pub fn quoted(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_system_without_a_size_is_not_taken_for_full() {
+        require_free_space(Path::new("/proc"), 1).unwrap();
+        require_free_space(&std::env::temp_dir(), u64::MAX).unwrap_err();
+    }
 
     #[test]
     fn names_a_missing_parent_directory() {
