@@ -71,6 +71,11 @@ impl State {
         self.with(a, self.pairs(b).cloned()).with(b, self.pairs(a).cloned())
     }
 
+    /// Iterates over the keyspaces that have keys.
+    fn filled(&self) -> impl Iterator<Item = (&String, &Rc<Pairs>)> {
+        self.keyspaces.iter().filter(|(_, pairs)| !pairs.is_empty())
+    }
+
     pub(crate) fn pairs(&self, keyspace: &str) -> Option<&Pairs> {
         self.keyspaces.get(keyspace).map(Rc::as_ref)
     }
@@ -335,10 +340,10 @@ impl Model {
             let missing = state.difference(found);
             let message = format!("{recovered}, but had acknowledged commit {required}: {missing}");
 
-            // A lost commit that changed no data is a separate kind of failure. Otherwise shrinking
-            // could turn a program that loses a key into one that only loses a position.
-            let kind =
-                if state == found { FailureKind::LostCommit } else { FailureKind::LostWrite };
+            // A lost commit that changed no key is a separate kind of failure. Otherwise shrinking
+            // could turn a program that loses a key into one that only loses an empty keyspace.
+            let has_same_keys = state.filled().eq(found.filled());
+            let kind = if has_same_keys { FailureKind::LostCommit } else { FailureKind::LostWrite };
             return Err(Failure::new(kind, message));
         }
         let Some(version) = at(position).filter(|version| version.state == *found) else {

@@ -115,6 +115,7 @@ fn a_disk_that_ignores_fsync_loses_a_write_in_a_few_steps() {
     });
     let (program, failure) = lost.expect("a write is lost");
     assert!(program.lines().len() <= 5, "{program}");
+    assert!(program.lines().iter().any(|line| line.contains("put ")), "{program}");
     assert!(!failure.message.contains("the contents are equal"), "{failure}");
     assert_eq!(run(&program, TIMEOUT).1, Some(failure));
 }
