@@ -238,6 +238,13 @@ pub fn purge(db: &Db) -> Result<()> {
     purge::step(&**db.store().writer()?, db.store().now_ms()).1
 }
 
+/// Returns the engine of a store, so that the crash fuzzer can back it up. With the feature `backup`
+/// instead, every program that shares the fuzzer's build would have to compile backups first.
+#[doc(hidden)]
+pub fn engine(db: &Db) -> Result<strandline_engine::Engine> {
+    Ok(db.store().engine()?.into_owned())
+}
+
 /// Returns the id for a new WAL on a simulated disk. A random one would make the bytes on disk
 /// differ between runs.
 pub(crate) fn log_id(dir: &Path) -> u64 {

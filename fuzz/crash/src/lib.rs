@@ -16,13 +16,18 @@
 //! ```
 //!
 //! The store starts no threads and reads no real clock, so the outcome depends only on the program.
+//!
+//! [`DiskCommand`] is the counterpart with real threads, a real directory and real kills. The module
+//! `disk` describes it.
 
 #![deny(clippy::print_stdout)]
 
 mod aim;
 pub mod campaign;
 mod choices;
+mod command;
 mod cursor;
+mod disk;
 mod execute;
 mod generate;
 mod handle;
@@ -40,6 +45,7 @@ use std::time::Duration;
 use strandline_disk::sync::lock;
 
 pub use choices::Choices;
+pub use command::DiskCommand;
 pub use execute::run_here;
 pub use outcome::{Failure, FailureKind, Tally};
 pub use program::Program;

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
+use crash_fuzzer::DiskCommand;
 use crash_fuzzer::campaign::{self, CampaignArgs};
 use strandline_toolkit::{error, interrupt};
 
@@ -10,13 +11,19 @@ const COMMAND: &str = "cargo run --release -p crash-fuzzer --";
 
 /// Attack crash recovery with random programs and faults on a simulated disk.
 #[derive(Parser)]
-#[command(version)]
+#[command(version, args_conflicts_with_subcommands = true)]
 struct Arguments {
+    #[command(subcommand)]
+    command: Option<DiskCommand>,
     #[command(flatten)]
     campaign: CampaignArgs,
 }
 
 fn main() -> ExitCode {
-    let args = Arguments::parse().campaign;
-    error::exit("fuzz", interrupt::watch().and_then(|()| campaign::run(&args, COMMAND)))
+    let args = Arguments::parse();
+    let outcome = interrupt::watch().and_then(|()| match &args.command {
+        Some(command) => command.run(COMMAND, &[]),
+        None => campaign::run(&args.campaign, COMMAND),
+    });
+    error::exit("fuzz", outcome)
 }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use crate::target::AimedCrash;
 
 /// A broken promise of the store.
@@ -22,11 +24,11 @@ impl Failure {
 }
 
 /// The promises that a program checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureKind {
     /// The store recovered without an acknowledged write.
     LostWrite,
-    /// The store recovered to an earlier commit than it had acknowledged, with the same contents.
+    /// The store recovered to an earlier commit than it had acknowledged, with the same keys.
     LostCommit,
     /// A read, a recovered state, a checkpoint or the change feed differs from the model.
     WrongAnswer,

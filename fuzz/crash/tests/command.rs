@@ -1,6 +1,12 @@
-//! Runs the fuzzer as a program of its own. The tests of `strandline fuzz` cover its flags.
+//! Runs the fuzzer as a program of its own. The tests of `strandline fuzz` cover the flags of the
+//! simulated disk, and `power_cut.py` runs `disk` under power cuts.
 
-use std::process::Command;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use serde_json::Value;
 
 #[test]
 fn the_printed_command_replays_a_loss() {
@@ -23,4 +29,148 @@ fn the_replay_of_a_crash_that_does_not_exist_fails() {
 
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("has no crash 999999"), "{output:?}");
+}
+
+/// A fuzzer in the background, which is killed at the end of the test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Running {
+    fn start(flags: &str, dir: Option<&Path>) -> Running {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_crash-fuzzer"));
+        command.args(flags.split(' ')).arg("--json");
+        if let Some(dir) = dir {
+            command.arg("--dir").arg(dir);
+        }
+        Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// Starts a witness, and returns its address too.
+    fn witness() -> (Running, String) {
+        let mut witness = Running::start("witness --listen 127.0.0.1:0", None);
+        let ready: Value = serde_json::from_str(&first_line(&mut witness.0.stdout)).unwrap();
+        (witness, ready["address"].as_str().unwrap().into())
+    }
+
+    /// Starts a run, and waits until its witness knows of writes.
+    fn witnessed(address: &str, dir: &Path) -> Running {
+        let mut run = Running::start(&format!("disk --mib 16 --witness {address}"), Some(dir));
+        let line = first_line(&mut run.0.stderr);
+        assert!(line.contains("cut the power"), "{line}");
+        run
+    }
+
+    /// Returns the exit code, the result and the errors. The child of a run shares its standard
+    /// error, so this also waits for the end of that child.
+    fn end(mut self) -> (Option<i32>, Value, String) {
+        let output = std::io::read_to_string(self.0.stdout.take().unwrap()).unwrap();
+        let errors = std::io::read_to_string(self.0.stderr.take().unwrap()).unwrap();
+        (self.0.wait().unwrap().code(), serde_json::from_str(&output).unwrap_or_default(), errors)
+    }
+
+    #[track_caller]
+    fn has_result(self, code: i32) -> Value {
+        let (found, result, errors) = self.end();
+        assert_eq!(found, Some(code), "{result} {errors}");
+        result
+    }
+
+    #[track_caller]
+    fn cannot_run(self, reason: &str) {
+        let (code, result, errors) = self.end();
+        assert!(code == Some(3) && errors.contains(reason), "{code:?} {result} {errors}");
+        assert!(result.is_null(), "an error has no verdict: {result}");
+    }
+}
+
+fn first_line(pipe: &mut Option<impl Read>) -> String {
+    let mut line = String::new();
+    BufReader::with_capacity(1, pipe.as_mut().unwrap()).read_line(&mut line).unwrap();
+    line
+}
+
+fn names_in(dir: &Path) -> Vec<String> {
+    dir.read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+#[test]
+fn a_run_on_a_real_disk_passes_and_leaves_other_files_alone() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    std::fs::write(dir.join("store"), "the user's").unwrap();
+
+    Running::start("disk --mib 16000000", Some(dir)).cannot_run("free some space");
+    let result = Running::start("disk --seconds 1", Some(dir)).has_result(0);
+    assert!(result["acknowledged"].as_u64() > Some(0) && result["kills"].as_u64() > Some(0));
+    assert_eq!(names_in(dir), ["store"]);
+    assert_eq!(std::fs::read_to_string(dir.join("store")).unwrap(), "the user's");
+}
+
+#[test]
+fn a_verification_gives_a_true_verdict_or_an_error() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = &temp.path().join("data");
+    let (_witness, address) = Running::witness();
+    let verify = |address: &str, dir: &Path| {
+        Running::start(&format!("disk --verify --witness {address}"), Some(dir))
+    };
+
+    let mut run = Running::witnessed(&address, dir);
+    run.0.kill().unwrap();
+    run.end();
+
+    Running::start("disk", Some(dir)).cannot_run("add --verify");
+    verify(&address, temp.path()).cannot_run("check --dir");
+    let (_restarted, other_address) = Running::witness();
+    verify(&other_address, dir).cannot_run("does not know this run");
+
+    let passed = verify(&address, dir).has_result(0);
+    assert!(passed["acknowledged"].as_u64() > Some(0) && passed["lost"] == 0, "{passed}");
+
+    // The store first loses its files, and then the whole directory vanishes.
+    let store = dir.join("strandline-fuzz-disk/store");
+    std::fs::remove_dir_all(&store).unwrap();
+    std::fs::create_dir(&store).unwrap();
+    for message in ["does not open", "has vanished"] {
+        let failed = verify(&address, dir).has_result(1);
+        assert!(failed["failure"]["message"].as_str().unwrap().contains(message), "{failed}");
+        assert!(failed["lost"] == passed["acknowledged"] && failed["oldest_lost_ms"].is_u64());
+        let _ = std::fs::remove_dir_all(dir);
+    }
+}
+
+#[test]
+fn a_run_cleans_up_after_a_signal_and_stops_without_its_witness() {
+    let temp = tempfile::tempdir().unwrap();
+    let [first, second] = ["first", "second"].map(|name| temp.path().join(name));
+    let (witness, address) = Running::witness();
+    let interrupted = Running::witnessed(&address, &first);
+    let abandoned = Running::witnessed(&address, &second);
+
+    let signal = format!("kill -TERM {}", interrupted.0.id());
+    assert!(Command::new("sh").args(["-c", &signal]).status().unwrap().success());
+    interrupted.cannot_run("interrupted");
+    Running::start(&format!("disk --verify --witness {address}"), Some(&first))
+        .cannot_run("knows no run");
+
+    drop(witness);
+    abandoned.cannot_run("does not answer");
+    assert_eq!(names_in(temp.path()), ["second"]);
+}
+
+#[test]
+fn the_witness_drops_a_stranger_that_sends_too_much() {
+    let (_witness, address) = Running::witness();
+    let mut stream = TcpStream::connect(&address).unwrap();
+    assert!((0..1000).any(|_| stream.write_all(&[b' '; 64 << 10]).is_err()));
+
+    let temp = tempfile::tempdir().unwrap();
+    Running::start(&format!("disk --verify --witness {address}"), Some(temp.path()))
+        .cannot_run("does not know this run");
 }

@@ -1,14 +1,17 @@
 //! `strandline fuzz`: injects faults, and checks that every acknowledged write survives them.
 //!
-//! Without a subcommand it runs the [`crash_fuzzer`] on a simulated disk. The [`cluster`] fuzzer
-//! attacks real server processes, briefly or as a soak test.
+//! Without a subcommand it runs the [`crash_fuzzer`] on a simulated disk, and `disk` runs it on a
+//! real one. The [`cluster`] fuzzer attacks real server processes, briefly or as a soak test.
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use crash_fuzzer::DiskCommand;
 use crash_fuzzer::campaign::{self, CampaignArgs};
 use strandline_cluster_fuzzer as cluster;
 use strandline_toolkit::{error, interrupt};
+
+const COMMAND: &str = "strandline fuzz";
 
 /// Flags of `fuzz`.
 #[derive(Debug, Args)]
@@ -22,6 +25,8 @@ pub(crate) struct FuzzArgs {
 
 #[derive(Debug, Subcommand)]
 enum Target {
+    #[command(flatten)]
+    Disk(DiskCommand),
     /// Check the history of real server processes under faults.
     Cluster(cluster::ClusterArgs),
     /// Do so for an hour with much data and backups, and chart the use of resources.
@@ -31,9 +36,10 @@ enum Target {
 /// Exits with 0 if everything survived, with 1 after a failure, and with 3 if it could not run.
 pub(crate) fn run(args: &FuzzArgs) -> ExitCode {
     let outcome = interrupt::watch().and_then(|()| match &args.target {
+        Some(Target::Disk(command)) => command.run(COMMAND, &["fuzz"]),
         Some(Target::Cluster(args)) => cluster::run(args),
         Some(Target::Soak(args)) => cluster::soak::run(args),
-        None => campaign::run(&args.campaign, "strandline fuzz"),
+        None => campaign::run(&args.campaign, COMMAND),
     });
     error::exit("fuzz", outcome)
 }

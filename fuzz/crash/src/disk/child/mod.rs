@@ -1,0 +1,396 @@
+//! The child process, which is the only one that opens the store.
+//!
+//! 1. It opens the store, and counts the writes of each writer.
+//! 2. It checks that none of the acknowledged ones is missing, and reads all that no earlier child
+//!    has checked.
+//! 3. It starts writers, a reader, a thread that compacts, and one that copies the store.
+//! 4. It works until it is killed, or is told to close the store.
+//!
+//! The first failure of any thread ends the process at once, which leaves the files as they are.
+
+mod options;
+mod store;
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+use std::thread::Scope;
+use std::time::{Duration, Instant};
+
+use strandline::{Db, Durability, Options};
+use strandline_backup::{Archiver, Embedded, Point, Progress, Restore, Target};
+use strandline_disk::RealDisk;
+use strandline_disk::random::Random;
+use strandline_engine::{EngineOptions, GroupId};
+use strandline_toolkit::error::{EXIT_CANNOT, Error};
+
+use self::options::pick;
+use self::store::{Access, Result, Store, require};
+use super::life::{Activity, BACKUP, COPY, Event, Job, Plan, STORE, Stop, Task};
+use super::workload::{BULK_WRITERS, Call, Counts, WRITERS, Writer};
+use crate::FailureKind;
+
+/// How long to wait for the child of a killed parent to release the store.
+const LOCK_WAIT: Duration = Duration::from_secs(10);
+/// Keeps a line within the size that a pipe writes atomically.
+const MESSAGE_CHARS_MAX: usize = 1000;
+
+/// Standard output without its lock, which would make the writers take turns.
+static OUTPUT: OnceLock<File> = OnceLock::new();
+/// Whether the parent has asked for the store to be closed.
+static SHOULD_CLOSE: AtomicBool = AtomicBool::new(false);
+
+/// Carries out the plan on standard input.
+pub(crate) fn run() -> strandline_toolkit::error::Result<bool> {
+    let line = std::io::stdin().lines().next().and_then(|line| line.ok()).unwrap_or_default();
+    let plan: Plan = serde_json::from_str(&line)
+        .map_err(|_| Error::Usage { reason: "only `fuzz disk` can start this command".into() })?;
+    let output = std::io::stdout().as_fd().try_clone_to_owned();
+    let output = output.map_err(|source| Error::System { what: "standard output", source })?;
+    OUTPUT.get_or_init(|| output.into());
+
+    std::panic::set_hook(Box::new(|panic| {
+        stop(Stop::Finding(FailureKind::Panic, panic.to_string().replace('\n', " ")));
+    }));
+
+    // Standard input ends when the parent dies, however it dies.
+    std::thread::spawn(|| {
+        for _ in std::io::stdin().lines().map_while(|line| line.ok()) {
+            SHOULD_CLOSE.store(true, SeqCst);
+        }
+        std::process::exit(EXIT_CANNOT.into());
+    });
+
+    #[cfg(any(feature = "canary", debug_assertions))]
+    if let Some(name) = &plan.canary {
+        strandline_disk::canary::switch_on(name);
+    }
+    live(&plan).unwrap_or_else(|reason| stop(reason));
+    send(&Event::Closed);
+    Ok(true)
+}
+
+fn send(event: &Event) {
+    let mut output = OUTPUT.get().expect("the output is set first");
+    if output.write_all(event.encode().as_bytes()).is_err() {
+        std::process::exit(EXIT_CANNOT.into());
+    }
+}
+
+fn stop(mut reason: Stop) -> ! {
+    let (Stop::Finding(_, message) | Stop::Obstacle(message)) = &mut reason;
+    *message = message.chars().take(MESSAGE_CHARS_MAX).collect();
+    send(&Event::Stopped(reason));
+    std::process::exit(EXIT_CANNOT.into());
+}
+
+fn live(plan: &Plan) -> Result {
+    if !plan.workload.is_of_this_version() {
+        let reason = "another version of this program began the run; use that version";
+        return Err(Stop::Obstacle(reason.into()));
+    }
+    let mut random = Random::new(plan.seed);
+    let is_unsynced = !plan.has_witness && random.chance(250);
+    let durability = if is_unsynced { Durability::Memory } else { Durability::Disk };
+    let options = options::choose(plan, durability, &mut random);
+
+    send(&Event::Opening);
+    let store = open(plan, options).map_err(|stop| stop.during("the store does not open"))?;
+    let counts = check_recovered(plan, &store, &mut random)
+        .map_err(|stop| stop.during("in the reopened store"))?;
+    send(&Event::Checked);
+
+    if let Task::Write(job) = plan.task {
+        let acknowledged = counts.map(AtomicU64::new);
+        let has_job = AtomicBool::new(job.is_some());
+        let life =
+            Life { plan, store: &store, durability, at_start: counts, acknowledged, has_job };
+        life.work(job, &mut random);
+    }
+    store.close().map_err(|stop| stop.during("the store does not close"))
+}
+
+fn open(plan: &Plan, options: Options) -> Result<Store> {
+    let options = options.create(plan.promised == Counts::default());
+    let started = Instant::now();
+    loop {
+        match options.open(plan.dir.join(STORE)) {
+            Err(strandline::Error::Locked(_)) if started.elapsed() < LOCK_WAIT => {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            opened => return Store::new(opened?, plan.workload),
+        }
+    }
+}
+
+fn check_recovered(plan: &Plan, store: &Store, random: &mut Random) -> Result<Counts> {
+    let view = store.view();
+    let counts = view.counts()?;
+    send(&Event::Recovered(Box::new(counts)));
+    require(&plan.promised, &counts)?;
+
+    if plan.task == Task::Verify {
+        view.check_all(&counts)?;
+        send(&Event::Done(Activity::FullCheck));
+    } else {
+        view.check_recent(&plan.checked, &counts, random)?;
+    }
+    Ok(counts)
+}
+
+/// What the threads share.
+struct Life<'a> {
+    plan: &'a Plan,
+    store: &'a Store,
+    /// The durability of single writes.
+    durability: Durability,
+    at_start: Counts,
+    acknowledged: [AtomicU64; WRITERS],
+    /// Whether the plan's job is still to be finished.
+    has_job: AtomicBool,
+}
+
+impl Life<'_> {
+    /// Returns once the store is to be closed, and every thread has ended. A thread that hangs
+    /// therefore keeps the child from ending, which the parent notices.
+    fn work(&self, job: Option<Job>, random: &mut Random) {
+        const SMALL_WRITERS: usize = WRITERS - BULK_WRITERS;
+        let mixes = [
+            (BULK_WRITERS, SMALL_WRITERS),
+            (BULK_WRITERS, 2),
+            (BULK_WRITERS, 0),
+            (0, SMALL_WRITERS),
+            (1, 1),
+        ];
+        let (bulk, small) = pick(random, &mixes);
+        let small = if self.plan.has_witness { SMALL_WRITERS } else { small };
+        let first = random.index(BULK_WRITERS);
+        let bulk_ids = (first..first + bulk).map(|id| id % BULK_WRITERS);
+
+        std::thread::scope(|scope| {
+            for id in bulk_ids.chain(BULK_WRITERS..BULK_WRITERS + small) {
+                let writer = self.plan.workload.writer(id);
+                spawn(scope, "while writing", random, move |random| self.write(&writer, random));
+            }
+            spawn(scope, "while reading", random, |random| self.read(random));
+            spawn(scope, "while compacting", random, |random| self.compact(random));
+            spawn(scope, "while copying", random, move |random| self.copy(job, random));
+        });
+
+        if let Some(error) = self.store.db().corruption().pop() {
+            stop(Stop::from(error).during("in the background"));
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        SHOULD_CLOSE.load(SeqCst) && !self.has_job.load(SeqCst)
+    }
+
+    /// Waits for a random time of up to `ms_max`. Returns whether the life goes on.
+    fn pause(&self, random: &mut Random, ms_max: u64) -> bool {
+        let end = Instant::now() + Duration::from_millis(random.below(ms_max));
+        while !self.is_over() && Instant::now() < end {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        !self.is_over()
+    }
+
+    fn acknowledged(&self) -> Counts {
+        self.acknowledged.each_ref().map(|count| count.load(SeqCst))
+    }
+
+    fn write(&self, writer: &Writer, mut random: Random) -> Result {
+        // A job's snapshot or checkpoint keeps overwritten data on the disk, so limit that data.
+        let first = self.at_start[writer.id()];
+        let end = if writer.is_bulk() { first + writer.ring_len() / 2 } else { u64::MAX };
+
+        for number in (first..end).take_while(|_| !self.is_over()) {
+            let write = writer.write(number);
+            let durability = match write.call {
+                Call::Ingestion => Durability::Disk,
+                Call::Batch | Call::Transaction if random.chance(200) => {
+                    pick(&mut random, &[Durability::Memory, Durability::Disk])
+                }
+                _ => self.durability,
+            };
+            self.store.write(writer, number, &write, durability, &mut random)?;
+
+            let count = number + 1;
+            let is_synced = durability == Durability::Disk;
+            self.acknowledged[writer.id()].store(count, SeqCst);
+            send(&Event::Acknowledged { writer: writer.id(), count, is_synced });
+            if write.call == Call::Ingestion {
+                send(&Event::Done(Activity::Ingestion));
+            }
+
+            if random.chance(100) {
+                self.store.read_back(writer, &write)?;
+            }
+            // Only the job keeps the life going now. At full speed, the writers would starve it.
+            if SHOULD_CLOSE.load(SeqCst) {
+                self.pause(&mut random, if writer.is_bulk() { 500 } else { 50 });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that snapshots are current, and that they show no part of a write.
+    fn read(&self, mut random: Random) -> Result {
+        while self.pause(&mut random, 40) {
+            let writer = self.plan.workload.writer(random.index(WRITERS));
+            let acknowledged = self.acknowledged[writer.id()].load(SeqCst);
+            let view = self.store.view();
+
+            // The snapshot must stay the same while flushes and compactions go on.
+            if random.chance(50) {
+                self.pause(&mut random, 500);
+            }
+            let count = view.count(&writer)?;
+            if count < acknowledged {
+                return Err(Stop::wrong(format!(
+                    "a snapshot has {count} writes of writer {}, but {acknowledged} were \
+                     acknowledged before it",
+                    writer.id()
+                )));
+            }
+
+            let access = pick(&mut random, &[Access::Forward, Access::Backward, Access::Lookups]);
+            for number in [count.saturating_sub(1), random.below(count.max(1))] {
+                view.check_block(&writer, writer.block_of(number), count, access)?;
+            }
+            view.check_accounts()?;
+            send(&Event::Done(Activity::Read));
+        }
+        Ok(())
+    }
+
+    /// Compacts a sixteenth of a writer's keys at a time.
+    fn compact(&self, mut random: Random) -> Result {
+        while self.pause(&mut random, 2000) && !SHOULD_CLOSE.load(SeqCst) {
+            let writer = self.plan.workload.writer(random.index(BULK_WRITERS));
+            let mut start = writer.prefix(random.below(writer.blocks()));
+            start.truncate("00/0".len());
+
+            self.store.keyspace(&writer).compact_range(start.clone()..start + "~")?;
+            send(&Event::Done(Activity::Compaction));
+        }
+        Ok(())
+    }
+
+    fn copy(&self, job: Option<Job>, mut random: Random) -> Result {
+        if let Some(job) = job {
+            self.pause(&mut random, 200);
+            self.run_job(job)?;
+            send(&Event::Done(Activity::FullCheck));
+            self.has_job.store(false, SeqCst);
+        }
+
+        // A checkpoint flushes the memtable, which should get full in other lives.
+        let takes_checkpoints = random.chance(500);
+        while takes_checkpoints && self.pause(&mut random, 500) {
+            self.checkpoint(|view, counts| view.check_recent(&self.at_start, counts, &mut random))?;
+        }
+        Ok(())
+    }
+
+    fn run_job(&self, job: Job) -> Result {
+        match job {
+            Job::Snapshot => {
+                let promised = self.acknowledged();
+                let view = self.store.view();
+                let counts = view.counts()?;
+                let checked = require(&promised, &counts).and_then(|()| view.check_all(&counts));
+                checked.map_err(|stop| stop.during("in a snapshot"))
+            }
+            Job::Checkpoint => self.checkpoint(|view, counts| view.check_all(counts)),
+            Job::Backup => self.back_up(),
+        }
+    }
+
+    fn checkpoint(&self, check: impl FnOnce(&store::View<'_>, &Counts) -> Result) -> Result {
+        let promised = self.acknowledged();
+        self.store.db().checkpoint(self.plan.dir.join(COPY))?;
+        self.check_copy(&promised, check).map_err(|stop| stop.during("in a checkpoint"))?;
+        send(&Event::Done(Activity::Checkpoint));
+        Ok(())
+    }
+
+    /// Takes a backup, in half of the lives also archives the log after it, and restores it.
+    fn back_up(&self) -> Result {
+        let url = self.plan.dir.join(BACKUP);
+        let archive = Target::open(&url.to_string_lossy())?.archive(STORE, GroupId::FIRST);
+        let engine = strandline::testing::engine(self.store.db())?;
+        let mut archiver = Archiver::new(Embedded(engine), archive.clone());
+        let progress = Progress::default();
+
+        let mut promised = self.acknowledged();
+        archiver.backup(&progress)?;
+        if self.plan.seed.is_multiple_of(2) {
+            // Only durable writes are archived.
+            promised = self.acknowledged();
+            self.store.db().sync()?;
+            archiver.archive_log()?;
+        }
+        drop(archiver);
+
+        let copy = self.plan.dir.join(COPY);
+        let disk = RealDisk::open(&copy, None).map_err(strandline::Error::from)?;
+        let restore = Restore::begin(Arc::new(disk), &copy)?;
+        restore.group(
+            &archive,
+            &Point::Latest,
+            EngineOptions::default(),
+            |_| Ok(None),
+            &progress,
+        )?;
+        restore.finish(None)?;
+        remove(&url)?;
+
+        let checked = self.check_copy(&promised, |view, counts| view.check_all(counts));
+        checked.map_err(|stop| stop.during("in a restored backup"))?;
+        send(&Event::Done(Activity::Backup));
+        Ok(())
+    }
+
+    /// Checks a checkpoint or a restored backup, and removes it if it is right.
+    fn check_copy(
+        &self,
+        promised: &Counts,
+        check: impl FnOnce(&store::View<'_>, &Counts) -> Result,
+    ) -> Result {
+        let path = self.plan.dir.join(COPY);
+        let options = Db::options().create(false);
+        let options = options.with_engine(|options| options.engine.block_cache_size = 8 << 20);
+        let copy = Store::new(options.open(&path)?, self.plan.workload)?;
+
+        let view = copy.view();
+        let counts = view.counts()?;
+        require(promised, &counts)?;
+        check(&view, &counts)?;
+
+        copy.close()?;
+        remove(&path)
+    }
+}
+
+/// Starts a thread with random numbers of its own. Its failure ends the process.
+fn spawn<'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    action: &'static str,
+    random: &mut Random,
+    work: impl FnOnce(Random) -> Result + Send + 'scope,
+) {
+    let random = Random::new(random.next_u64());
+    let body = move || work(random).unwrap_or_else(|reason| stop(reason.during(action)));
+    if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, body) {
+        stop(Stop::Obstacle(format!("cannot start a thread: {error}; raise the limit")));
+    }
+}
+
+fn remove(dir: &Path) -> Result {
+    let removed = std::fs::remove_dir_all(dir).map_err(Error::path("remove", dir));
+    removed.map_err(|error| Stop::Obstacle(error.to_string()))
+}

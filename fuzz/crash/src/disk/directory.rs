@@ -1,0 +1,231 @@
+//! The directory of a run, `DIR/strandline-fuzz-disk`. Nothing else in `DIR` is touched.
+//!
+//! | Entry | Contents |
+//! |---|---|
+//! | `run` | the random id of the run; it is locked while the run or its verification is going on |
+//! | `store` | the store |
+//! | `copy`, `backup` | a checkpoint or a restored backup, and a backup, while they are checked |
+//! | `passed` | exists if the store has passed its last check, so that a new run may replace it |
+//! | `probe` | a test of whether the disk still works |
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::quoted;
+
+use super::life::{BACKUP, COPY, STORE};
+
+const NAME: &str = "strandline-fuzz-disk";
+const RUN: &str = "run";
+const PASSED: &str = "passed";
+const PROBE: &str = "probe";
+
+/// How long a process that has just been killed may still hold the lock.
+const LOCK_WAIT: Duration = Duration::from_secs(1);
+const PROBE_WAIT: Duration = Duration::from_secs(60);
+
+pub(super) struct Directory {
+    path: PathBuf,
+    /// `None` if the file `run` is missing or corrupt.
+    id: Option<u64>,
+    /// Whether the run has created `DIR` too.
+    owns_parent: bool,
+    lock: Option<File>,
+}
+
+impl Directory {
+    /// Creates the directory durably in `parent`, or in a new temporary directory.
+    pub(super) fn create(parent: Option<&Path>) -> Result<Directory> {
+        let owns_parent = parent.is_none_or(|parent| !parent.exists());
+        let parent = match parent {
+            Some(parent) => parent.to_owned(),
+            None => strandline_toolkit::temp_dir(None, "fuzz")?.keep(),
+        };
+        let earlier = Directory::find(&parent)?;
+        let path = earlier.path.clone();
+        if path.symlink_metadata().is_ok() {
+            earlier.replace()?;
+        }
+
+        fs::create_dir_all(&parent).map_err(Error::path("create", &parent))?;
+        DirBuilder::new().mode(0o700).create(&path).map_err(Error::path("create", &path))?;
+        let id = RandomState::new().hash_one(&path);
+        let mut directory = Directory { path, id: Some(id), owns_parent, lock: None };
+        match directory.write_id(id) {
+            Ok(()) => Ok(directory),
+            Err(error) => {
+                let error = Error::path("write to", &directory.path)(error);
+                directory.remove().and(Err(error))
+            }
+        }
+    }
+
+    fn write_id(&mut self, id: u64) -> io::Result<()> {
+        let mut file = File::create_new(self.path.join(RUN))?;
+        file.lock()?;
+        writeln!(file, "{id:016x}")?;
+        file.sync_all()?;
+        self.lock = Some(file);
+
+        // The user may have just created the parents. If a power cut took one of them, an honest
+        // disk would be blamed.
+        let device = self.path.metadata()?.dev();
+        for dir in self.path.ancestors().filter_map(|dir| File::open(dir).ok()) {
+            if dir.metadata()?.dev() == device {
+                dir.sync_all()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an earlier run, unless it may still be needed.
+    fn replace(self) -> Result<()> {
+        if self.id.is_some() && self.path.join(PASSED).exists() {
+            return self.remove();
+        }
+        let reason = format!(
+            "{} exists already; after a power cut, add --verify to check it; otherwise remove it \
+             with `rm -r {}`, or choose another directory",
+            self.path.display(),
+            quoted(&self.path)
+        );
+        Err(Error::Refused { reason })
+    }
+
+    /// Locks the directory of an earlier run in `parent`. It need not exist.
+    pub(super) fn find(parent: &Path) -> Result<Directory> {
+        let path = resolve(parent).map_err(Error::path("find", parent))?.join(NAME);
+        if path.to_str().is_none() {
+            return Err(Error::Usage { reason: "choose a directory with a name in UTF-8".into() });
+        }
+        let run = path.join(RUN);
+        let file = match File::open(&run) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok(Directory { path, id: None, owns_parent: false, lock: None });
+            }
+            opened => opened.map_err(Error::path("open", &run))?,
+        };
+
+        let started = Instant::now();
+        while let Err(error) = file.try_lock() {
+            if let TryLockError::Error(error) = error {
+                return Err(Error::path("lock", &run)(error));
+            }
+            if started.elapsed() > LOCK_WAIT {
+                let path = path.display();
+                let reason =
+                    format!("another `fuzz disk` is using {path}; wait until it has ended");
+                return Err(Error::Refused { reason });
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+
+        let mut bytes = Vec::new();
+        (&file).take(17).read_to_end(&mut bytes).map_err(Error::path("read", &run))?;
+        let text = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix('\n'));
+        let id = text.and_then(|text| u64::from_str_radix(text, 16).ok());
+        Ok(Directory { path, id, owns_parent: false, lock: Some(file) })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn id(&self) -> Option<u64> {
+        self.id
+    }
+
+    /// Returns where the file system is mounted that holds the directory, or would hold it.
+    pub(super) fn mount_point(&self) -> PathBuf {
+        let mut existing =
+            self.path.ancestors().filter_map(|dir| Some((dir, dir.metadata().ok()?.dev())));
+        let Some((nearest, device)) = existing.next() else { return PathBuf::new() };
+        let outermost = existing.take_while(|(_, other)| *other == device).last();
+        outermost.map_or(nearest, |(dir, _)| dir).to_owned()
+    }
+
+    /// Returns the size of the store's files.
+    pub(super) fn store_bytes(&self) -> u64 {
+        size_of_tree(&self.path.join(STORE))
+    }
+
+    /// Removes the copies that a killed child has left.
+    pub(super) fn remove_copies(&self) -> Result<()> {
+        self.remove_entry(COPY).and_then(|()| self.remove_entry(BACKUP))
+    }
+
+    fn remove_entry(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        match if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(Error::path("remove", &path)),
+        }
+    }
+
+    pub(super) fn set_passed(&self, has_passed: bool) -> Result<()> {
+        let path = self.path.join(PASSED);
+        if has_passed {
+            fs::write(&path, "").map_err(Error::path("create", &path))
+        } else {
+            self.remove_entry(PASSED)
+        }
+    }
+
+    /// Fails if the disk no longer takes a synced write.
+    pub(super) fn probe(&self) -> io::Result<()> {
+        let path = self.path.join(PROBE);
+        let write = move || {
+            let mut file = File::create(&path)?;
+            let written = file.write_all(&vec![1; 1 << 20]).and_then(|()| file.sync_all());
+            drop(file);
+            written.and(fs::remove_file(&path))
+        };
+
+        let (sender, receiver) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(write()));
+        receiver.recv_timeout(PROBE_WAIT).unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+    }
+
+    /// Removes what the run has created. A file that somebody has added stays, with its directory.
+    pub(super) fn remove(mut self) -> Result<()> {
+        for name in [STORE, COPY, BACKUP, PROBE, PASSED] {
+            self.remove_entry(name)?;
+        }
+        // FUSE and NFS keep a hidden file in place of one that is removed while it is open.
+        self.lock = None;
+        self.remove_entry(RUN)?;
+
+        let parent = self.path.parent().filter(|_| self.owns_parent);
+        for dir in [self.path.as_path()].into_iter().chain(parent) {
+            match fs::remove_dir(dir) {
+                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
+                removed => removed.map_err(Error::path("remove", dir))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the canonical form of a path whose end need not exist.
+fn resolve(path: &Path) -> io::Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    match (path.canonicalize(), path.parent(), path.file_name()) {
+        (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
+            Ok(resolve(parent)?.join(name))
+        }
+        (resolved, ..) => resolved,
+    }
+}
+
+fn size_of_tree(dir: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => size_of_tree(&entry.path()),
+        found => found.map_or(0, |found| found.len()),
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
+}

@@ -1,0 +1,173 @@
+//! What the parent and a child tell each other.
+//!
+//! A *life* is one child process, from its start to its end. The parent writes a [`Plan`] to the
+//! child's standard input, and later perhaps an empty line, which tells it to close the store. The
+//! child writes one [`Event`] per line to its standard output.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::workload::{Counts, Workload};
+use crate::FailureKind;
+
+/// The entries of a run's directory that a child creates.
+pub(super) const STORE: &str = "store";
+pub(super) const COPY: &str = "copy";
+pub(super) const BACKUP: &str = "backup";
+
+/// What a child is to do.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub workload: Workload,
+    /// The directory of the run.
+    pub dir: PathBuf,
+    /// Decides the options of the store, and which threads run.
+    pub seed: u64,
+    /// The writes that the store must have.
+    pub promised: Counts,
+    /// The writes that earlier children have checked after a crash.
+    pub checked: Counts,
+    pub task: Task,
+    /// Whether the power may be cut, so that synced writes should be in flight at all times.
+    pub has_witness: bool,
+    pub canary: Option<String>,
+}
+
+impl Plan {
+    /// Returns the plan from which those of a run's lives are derived.
+    pub(super) fn first(workload: Workload, dir: &Path) -> Plan {
+        Plan {
+            workload,
+            dir: dir.to_owned(),
+            seed: 0,
+            promised: Counts::default(),
+            checked: Counts::default(),
+            task: Task::Verify,
+            has_witness: false,
+            canary: None,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Task {
+    /// Check every key, and close the store.
+    Verify,
+    /// Check the recent writes, and continue. The store is not closed before the job is done.
+    Write(Option<Job>),
+}
+
+/// A check of every key beside the writers, which takes longer as the store grows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Job {
+    Snapshot,
+    Checkpoint,
+    Backup,
+}
+
+/// Work that is counted for the report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Activity {
+    Ingestion,
+    Compaction,
+    Checkpoint,
+    Backup,
+    FullCheck,
+    Read,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Event {
+    /// The store is about to be opened.
+    Opening,
+    /// The store is open, and has these writes.
+    Recovered(Box<Counts>),
+    /// The writes since [`Plan::checked`] are right.
+    Checked,
+    /// A writer's writes up to `count` are acknowledged. If the last one `is_synced`, they must all
+    /// survive a power cut.
+    Acknowledged {
+        writer: usize,
+        count: u64,
+        is_synced: bool,
+    },
+    Done(Activity),
+    /// The last event of a child that has closed the store.
+    Closed,
+    /// The last event of a child that cannot continue.
+    Stopped(Stop),
+}
+
+impl Event {
+    /// Acknowledgements are frequent, so they are three numbers. The other events are JSON.
+    pub(super) fn encode(&self) -> String {
+        match self {
+            Event::Acknowledged { writer, count, is_synced } => {
+                format!("{writer} {count} {}\n", u8::from(*is_synced))
+            }
+            event => serde_json::to_string(event).expect("an event is plain data") + "\n",
+        }
+    }
+
+    pub(super) fn decode(line: &str) -> Option<Event> {
+        if !line.starts_with(|first: char| first.is_ascii_digit()) {
+            return serde_json::from_str(line).ok();
+        }
+        let (writer, rest) = line.split_once(' ')?;
+        let (count, is_synced) = rest.split_once(' ')?;
+        let is_synced = is_synced == "1";
+        Some(Event::Acknowledged {
+            writer: writer.parse().ok()?,
+            count: count.parse().ok()?,
+            is_synced,
+        })
+    }
+}
+
+/// The reason why a life ends early.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Stop {
+    /// The store is at fault, unless the disk has failed.
+    Finding(FailureKind, String),
+    /// Something else keeps the run from continuing, such as a full disk.
+    Obstacle(String),
+}
+
+impl Stop {
+    pub(super) fn wrong(message: String) -> Stop {
+        Stop::Finding(FailureKind::WrongAnswer, message)
+    }
+
+    /// Says what was being done when this happened.
+    pub(super) fn during(self, action: &str) -> Stop {
+        match self {
+            Stop::Finding(kind, message) => Stop::Finding(kind, format!("{action}: {message}")),
+            obstacle => obstacle,
+        }
+    }
+
+    fn disk_full() -> Stop {
+        Stop::Obstacle("the disk has filled up; free some space, or lower --mib".into())
+    }
+}
+
+impl From<strandline::Error> for Stop {
+    fn from(error: strandline::Error) -> Stop {
+        match error {
+            strandline::Error::DiskFull(_) => Stop::disk_full(),
+            strandline::Error::Locked(_) => Stop::Obstacle(error.to_string()),
+            _ => Stop::Finding(FailureKind::UnexpectedError, error.to_string()),
+        }
+    }
+}
+
+impl From<strandline_backup::Error> for Stop {
+    fn from(error: strandline_backup::Error) -> Stop {
+        match error {
+            strandline_backup::Error::Store(error) => strandline::Error::from(error).into(),
+            strandline_backup::Error::DiskFull { .. } => Stop::disk_full(),
+            _ => Stop::Finding(FailureKind::UnexpectedError, error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Starts a child, follows its events, and kills it.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use strandline_disk::sync::lock;
+use strandline_toolkit::error::{Error, Result};
+
+use super::life::{Activity, Event, Plan, Stop};
+use super::workload::{Counts, WRITERS};
+use crate::FailureKind;
+
+/// The interval at which the parent looks at a child.
+pub(super) const TICK: Duration = Duration::from_millis(1);
+/// How long a killed process may take to end its last I/O.
+const EXIT_WAIT: Duration = Duration::from_secs(120);
+const SIGKILL: i32 = 9;
+
+/// What the children of a run have reported.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ledger {
+    /// The writes that must survive a kill.
+    pub acknowledged: Counts,
+    /// The writes that must survive a power cut.
+    pub synced: Counts,
+    /// The writes that were read back after a crash.
+    pub checked: Counts,
+    pub acknowledgements: u64,
+    pub activities: BTreeMap<Activity, u64>,
+    pub life: LifeState,
+}
+
+/// What the latest child has reported.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LifeState {
+    pub is_opening: bool,
+    pub recovered: Option<Counts>,
+    pub is_writing: bool,
+    pub is_closed: bool,
+    pub stop: Option<Stop>,
+}
+
+impl Ledger {
+    fn record(&mut self, line: &str) {
+        match Event::decode(line) {
+            Some(Event::Opening) => self.life.is_opening = true,
+            Some(Event::Recovered(counts)) => self.life.recovered = Some(*counts),
+            Some(Event::Checked) => {
+                // A program may rely on what it has read, even if that write never returned.
+                self.checked = self.life.recovered.unwrap_or(self.checked);
+                self.acknowledged = self.checked;
+            }
+            Some(Event::Acknowledged { writer: writer @ 0..WRITERS, count, is_synced }) => {
+                self.life.is_writing = true;
+                self.acknowledgements += 1;
+                self.acknowledged[writer] = count;
+                if is_synced {
+                    self.synced[writer] = count;
+                }
+            }
+            Some(Event::Done(activity)) => *self.activities.entry(activity).or_default() += 1,
+            Some(Event::Closed) => self.life.is_closed = true,
+            Some(Event::Stopped(stop)) => drop(self.life.stop.get_or_insert(stop)),
+            Some(Event::Acknowledged { .. }) | None => {
+                let reason = format!("the child process has printed {line:?}; please report this");
+                self.life.stop.get_or_insert(Stop::Obstacle(reason));
+            }
+        }
+    }
+}
+
+/// A running child. Dropping it kills the child.
+pub(super) struct Process {
+    child: Child,
+    reader: JoinHandle<()>,
+}
+
+impl Process {
+    pub(super) fn start(
+        mut command: Command,
+        plan: &Plan,
+        ledger: &Arc<Mutex<Ledger>>,
+    ) -> Result<Process> {
+        lock(ledger).life = LifeState::default();
+        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let program = command.get_program().into();
+        let mut child = spawned.map_err(|source| Error::Spawn { program, source })?;
+
+        let output = child.stdout.take().expect("the output is piped");
+        let ledger = Arc::clone(ledger);
+        let reader = std::thread::spawn(move || follow(output, &ledger));
+        let mut process = Process { child, reader };
+        process.send(&serde_json::to_string(plan).expect("the directory's name is UTF-8"));
+        Ok(process)
+    }
+
+    fn send(&mut self, line: &str) {
+        // This fails only if the child has ended, which its output shows too.
+        let _ = writeln!(self.child.stdin.as_mut().expect("the input is piped"), "{line}");
+    }
+
+    pub(super) fn ask_to_close(&mut self) {
+        self.send("");
+    }
+
+    /// Returns whether the child has ended, and all its events are in the ledger.
+    pub(super) fn has_ended(&self) -> bool {
+        self.reader.is_finished()
+    }
+
+    /// Kills the child if it is still running, and waits until all its events are in the ledger.
+    pub(super) fn kill(&mut self) -> Result<ExitStatus> {
+        let failed = |source| Error::System { what: "the status of the child process", source };
+        self.child.kill().map_err(failed)?;
+
+        let started = Instant::now();
+        while started.elapsed() < EXIT_WAIT {
+            match self.child.try_wait().map_err(failed)? {
+                Some(status) if self.has_ended() => return Ok(status),
+                _ => std::thread::sleep(TICK),
+            }
+        }
+        let reason = "the killed child process does not end, so the disk hangs; check `dmesg`";
+        Err(Error::Refused { reason: reason.into() })
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+    }
+}
+
+fn follow(output: ChildStdout, ledger: &Mutex<Ledger>) {
+    let mut output = BufReader::with_capacity(64 << 10, output);
+    let mut line = String::new();
+    while output.read_line(&mut line).is_ok() && line.ends_with('\n') {
+        lock(ledger).record(line.trim_end());
+        line.clear();
+
+        // Let lines collect, instead of being woken for each write.
+        if output.buffer().is_empty() {
+            std::thread::sleep(TICK / 2);
+        }
+    }
+}
+
+/// Explains the end of a child that has neither closed the store nor said why it stops.
+pub(super) fn explain(status: ExitStatus, was_killed: bool) -> Option<Stop> {
+    match status.signal() {
+        Some(SIGKILL) if was_killed => None,
+        Some(SIGKILL) => Some(Stop::Obstacle(
+            "something else has killed the child process; check `dmesg` for a lack of memory"
+                .into(),
+        )),
+        _ => Some(Stop::Finding(FailureKind::Panic, format!("the child process died ({status})"))),
+    }
+}

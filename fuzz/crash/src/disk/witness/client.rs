@@ -1,0 +1,168 @@
+//! The side of the protocol that `fuzz disk` speaks.
+
+use std::io::{self, ErrorKind};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use strandline_disk::sync::lock;
+use strandline_toolkit::error::{Error, Result};
+
+use super::{Connection, Place, Record, Reply, Request, Run, SILENCE_MAX};
+use crate::disk::process::{Ledger, TICK};
+use crate::disk::workload::Counts;
+
+const HEARTBEAT: Duration = Duration::from_millis(20);
+/// A record has at most 1,024 samples of 33 numbers.
+const REPLY_LEN_MAX: usize = 1 << 20;
+
+pub(in crate::disk) struct Client {
+    address: String,
+    connection: Connection,
+}
+
+impl Client {
+    pub(in crate::disk) fn connect(address: &str) -> Result<Client> {
+        let connect = || {
+            let mut stream = Err(ErrorKind::AddrNotAvailable.into());
+            for resolved in address.to_socket_addrs()? {
+                stream = stream.or_else(|_| TcpStream::connect_timeout(&resolved, SILENCE_MAX));
+            }
+            Connection::new(stream?)
+        };
+        let connection = connect().map_err(|error| Error::Refused {
+            reason: format!(
+                "cannot reach the witness at {address}: {error}; check the address, and that \
+                 `fuzz witness` is running there"
+            ),
+        })?;
+        Ok(Client { address: address.into(), connection })
+    }
+
+    fn ask(&mut self, request: &Request, time: Duration) -> Result<Reply> {
+        let Client { address, connection } = self;
+        let reply = connection.send(request).and_then(|()| connection.receive(REPLY_LEN_MAX, time));
+        let reason = match reply {
+            Ok(Reply::Refused(reason)) => {
+                format!("the witness at {address} {}", reason.replace(char::is_control, " "))
+            }
+            Ok(reply) => return Ok(reply),
+            Err(error) => lost(address, &error),
+        };
+        Err(Error::Refused { reason })
+    }
+
+    fn tell(&mut self, request: &Request) -> Result<()> {
+        match self.ask(request, SILENCE_MAX)? {
+            Reply::Recorded => Ok(()),
+            _ => Err(self.wrong_reply()),
+        }
+    }
+
+    fn wrong_reply(&self) -> Error {
+        Error::Refused { reason: lost(&self.address, &ErrorKind::InvalidData.into()) }
+    }
+
+    pub(in crate::disk) fn fetch(mut self, id: Option<u64>, place: Place) -> Result<Record> {
+        // The witness first waits for the connection of the run to time out.
+        match self.ask(&Request::Fetch(id, place), 3 * SILENCE_MAX)? {
+            Reply::Record(record) => Ok(*record),
+            _ => Err(self.wrong_reply()),
+        }
+    }
+
+    /// Registers the run, and starts to report the synced writes in `ledger`.
+    pub(in crate::disk) fn begin(
+        mut self,
+        run: Run,
+        ledger: Arc<Mutex<Ledger>>,
+    ) -> Result<Reporter> {
+        self.tell(&Request::Begin(run))?;
+
+        let shared = Arc::new(Shared::default());
+        let state = Arc::clone(&shared);
+        let thread = std::thread::spawn(move || {
+            if let Err(error) = self.report(&ledger, &state) {
+                state.failure.get_or_init(|| error.to_string());
+            }
+            self
+        });
+        Ok(Reporter { shared, thread })
+    }
+
+    fn report(&mut self, ledger: &Mutex<Ledger>, shared: &Shared) -> Result<()> {
+        let mut reported = Counts::default();
+        let mut last_report = Instant::now();
+        loop {
+            let is_last = shared.should_stop.load(SeqCst);
+            let synced = lock(ledger).synced;
+            if synced != reported || last_report.elapsed() >= HEARTBEAT {
+                self.tell(&Request::Synced(Box::new(synced)))?;
+                shared.has_reported_writes.store(synced != Counts::default(), SeqCst);
+                reported = synced;
+                last_report = Instant::now();
+            }
+
+            if is_last {
+                return Ok(());
+            }
+            std::thread::sleep(TICK);
+        }
+    }
+}
+
+fn lost(address: &str, error: &io::Error) -> String {
+    format!(
+        "the witness at {address} does not answer: {error}; check the network, and that the same \
+         version of `fuzz witness` is running there"
+    )
+}
+
+#[derive(Default)]
+struct Shared {
+    should_stop: AtomicBool,
+    has_reported_writes: AtomicBool,
+    failure: OnceLock<String>,
+}
+
+impl Shared {
+    fn check(&self) -> Result<()> {
+        self.failure.get().map_or(Ok(()), |reason| Err(Error::Refused { reason: reason.clone() }))
+    }
+}
+
+/// Keeps the witness informed from a thread of its own, which never waits for the disk.
+pub(in crate::disk) struct Reporter {
+    shared: Arc<Shared>,
+    thread: JoinHandle<Client>,
+}
+
+impl Reporter {
+    /// Fails if the witness is lost.
+    pub(in crate::disk) fn check(&self) -> Result<()> {
+        self.shared.check()
+    }
+
+    pub(in crate::disk) fn has_reported_writes(&self) -> bool {
+        self.shared.has_reported_writes.load(SeqCst)
+    }
+
+    /// Tells the witness that the run has ended without a power cut.
+    pub(in crate::disk) fn finish(self) -> Result<()> {
+        self.stop()?.tell(&Request::Finish)
+    }
+
+    /// Makes the witness forget the run, which would otherwise take a removed store for a lost one.
+    pub(in crate::disk) fn discard(self) -> Result<()> {
+        self.stop()?.tell(&Request::Discard)
+    }
+
+    /// Sends the last writes.
+    pub(in crate::disk) fn stop(self) -> Result<Client> {
+        self.shared.should_stop.store(true, SeqCst);
+        let client = self.thread.join().expect("the reporter does not panic");
+        self.shared.check().map(|()| client)
+    }
+}

@@ -1,0 +1,98 @@
+//! The *witness*, which remembers on another machine what was acknowledged before a power cut.
+//!
+//! The protocol is lines of JSON over TCP, and each [`Request`] gets one [`Reply`].
+//!
+//! 1. A run sends `Begin`, which describes it.
+//! 2. On the same connection, it sends `Synced` whenever more writes are durable, and at least
+//!    every 20 ms. It sends a count only after the store has acknowledged it, so the witness may
+//!    know too few writes, but never too many.
+//! 3. If the power stays on, the run ends with `Finish`, or with `Discard` before it removes its
+//!    store.
+//! 4. `--verify` sends `Fetch` on a new connection, and gets the [`Record`].
+//!
+//! Both sides must be the same version of the program. Nothing is written to the witness's disk.
+
+mod client;
+mod record;
+mod server;
+
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub(super) use self::client::{Client, Reporter};
+pub(super) use self::record::{Place, Record, Run};
+
+pub(crate) use self::server::{WitnessArgs, serve};
+use super::workload::Counts;
+
+/// Each side gives a connection up if a message takes this long.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    Begin(Run),
+    Synced(Box<Counts>),
+    Finish,
+    Discard,
+    /// Asks for the run with this id. If the directory has lost its id, the place identifies it.
+    Fetch(Option<u64>, Place),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Reply {
+    Recorded,
+    Record(Box<Record>),
+    /// The reason, with what to do.
+    Refused(String),
+}
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn new(stream: TcpStream) -> io::Result<Connection> {
+        stream.set_nonblocking(false)?;
+        stream.set_nodelay(true)?;
+        stream.set_write_timeout(Some(SILENCE_MAX))?;
+        Ok(Connection(BufReader::new(stream)))
+    }
+
+    fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(message)?;
+        line.push(b'\n');
+        self.0.get_mut().write_all(&line)
+    }
+
+    /// Reads a message of at most `len_max` bytes, all of which must arrive within `time`.
+    fn receive<T: DeserializeOwned>(&mut self, len_max: usize, time: Duration) -> io::Result<T> {
+        let foreign = || io::Error::new(ErrorKind::InvalidData, "it speaks another protocol");
+        let started = Instant::now();
+        let mut line = Vec::new();
+
+        while line.last() != Some(&b'\n') {
+            let left = time.checked_sub(started.elapsed()).ok_or(ErrorKind::TimedOut)?;
+            self.0.get_ref().set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+            let bytes = match self.0.fill_buf() {
+                Ok([]) => return Err(io::Error::other("it has closed the connection")),
+                Ok(bytes) => bytes,
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) =>
+                {
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+
+            let len = bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |at| at + 1);
+            if line.len() + len > len_max {
+                return Err(foreign());
+            }
+            line.extend_from_slice(&bytes[..len]);
+            self.0.consume(len);
+        }
+        serde_json::from_slice(&line).map_err(|_| foreign())
+    }
+}

@@ -1,0 +1,129 @@
+//! What the witness knows of one run.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::disk::report::{Ages, beyond};
+use crate::disk::workload::{Counts, Workload};
+
+/// The samples are thinned out when there are more than this.
+const SAMPLES_MAX: usize = 1024;
+/// Thinning keeps this many samples for each doubling of the age. An age is then at most 6 % too
+/// low, and a year of samples shrinks to about 550.
+const SAMPLES_PER_DOUBLING: u64 = 16;
+
+/// A directory on a machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::disk) struct Place {
+    pub host: String,
+    pub dir: PathBuf,
+}
+
+impl Place {
+    pub(in crate::disk) fn here(dir: &Path) -> Place {
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        Place { host: host.trim().into(), dir: dir.into() }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::disk) struct Run {
+    pub id: u64,
+    pub place: Place,
+    /// Tells a directory that is lost from one whose file system is not mounted.
+    pub mount_point: PathBuf,
+    pub workload: Workload,
+}
+
+/// Times are in milliseconds since the run began, by the witness's clock.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::disk) struct Record {
+    pub run: Run,
+    /// Whether the run has ended without a power cut.
+    pub is_finished: bool,
+    /// The synced writes with the time of their report, oldest first.
+    samples: Vec<(u64, Counts)>,
+    last_report_ms: u64,
+}
+
+impl Record {
+    pub(super) fn new(run: Run) -> Record {
+        Record { run, is_finished: false, samples: Vec::new(), last_report_ms: 0 }
+    }
+
+    pub(super) fn add(&mut self, now_ms: u64, synced: &Counts) {
+        self.last_report_ms = now_ms;
+        if *synced == self.synced() {
+            return;
+        }
+        self.samples.push((now_ms, *synced));
+
+        // Keep the latest sample of each interval. The intervals grow with their age.
+        if self.samples.len() > SAMPLES_MAX {
+            self.samples.reverse();
+            self.samples.dedup_by_key(|(ms, _)| {
+                let shift = ((now_ms - *ms) / SAMPLES_PER_DOUBLING).max(1).ilog2();
+                (shift, *ms >> shift)
+            });
+            self.samples.reverse();
+        }
+    }
+
+    /// Returns the writes that must have survived.
+    pub(in crate::disk) fn synced(&self) -> Counts {
+        self.samples.last().map(|(_, synced)| *synced).unwrap_or_default()
+    }
+
+    pub(in crate::disk) fn acknowledged(&self) -> u64 {
+        beyond(&self.synced(), &Counts::default())
+    }
+
+    fn last_write_ms(&self) -> u64 {
+        self.samples.last().map_or(0, |(ms, _)| *ms)
+    }
+
+    /// Returns how long the run went on after its last synced write.
+    pub(in crate::disk) fn idle_ms(&self) -> u64 {
+        self.last_report_ms.saturating_sub(self.last_write_ms())
+    }
+
+    /// Returns the ages of the writes beyond those that the store has `kept`, if there are any.
+    pub(in crate::disk) fn ages(&self, kept: &Counts) -> Option<Ages> {
+        let age_at = |lost: u64| {
+            let (ms, _) = self.samples.iter().find(|(_, synced)| beyond(synced, kept) >= lost)?;
+            Some(self.last_write_ms().saturating_sub(*ms))
+        };
+        Some(Ages { oldest_ms: age_at(1)?, newest_ms: age_at(beyond(&self.synced(), kept))? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_run_needs_few_samples_and_gives_accurate_ages() {
+        let place = Place::here(Path::new("/"));
+        let run = Run { id: 1, place, mount_point: "/".into(), workload: Workload::new(1, 0) };
+        let mut record = Record::new(run);
+        // Writer 0 makes one write in each millisecond. Writer 1 stops 10 ms before the end.
+        let counts = |first: u64, second: u64| {
+            let mut counts = Counts::default();
+            counts[..2].copy_from_slice(&[first, second]);
+            counts
+        };
+        for ms in 1..=50_000 {
+            record.add(ms, &counts(ms, ms.min(49_990)));
+            assert!(record.samples.len() <= SAMPLES_MAX);
+        }
+
+        assert_eq!(record.ages(&record.synced()), None);
+        for lost in [1, 300, 4000, 40_000] {
+            let ages = record.ages(&counts(50_000, 49_990 - lost)).unwrap();
+            let age = lost + 9;
+            assert!((age - age / 16..=age).contains(&ages.oldest_ms), "{lost}: {ages:?}");
+            assert_eq!(ages.newest_ms, 10);
+        }
+    }
+}

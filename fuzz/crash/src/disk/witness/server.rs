@@ -1,0 +1,211 @@
+//! `fuzz witness`: keeps the records of runs in memory.
+//!
+//! It has no passwords. Only the connection that began a run can add to its record, so a stranger
+//! cannot change a verdict. A stranger can use up the connections and the records, whose number and
+//! size are bounded.
+
+use std::io;
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::json;
+use strandline_disk::sync::lock;
+use strandline_toolkit::error::{Error, Result};
+use strandline_toolkit::{interrupt, outln};
+
+use super::{Connection, Place, Record, Reply, Request, Run, SILENCE_MAX};
+
+const CONNECTIONS_MAX: usize = 64;
+/// A record takes up to 600 KiB.
+const RECORDS_MAX: usize = 64;
+/// A request has two paths, or 32 numbers.
+const REQUEST_LEN_MAX: usize = 16 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The flags of `fuzz witness`.
+#[derive(Debug, Args)]
+pub struct WitnessArgs {
+    /// The address to listen on. Anybody who can reach it can use the witness.
+    #[arg(long, value_name = "HOST:PORT", value_parser = crate::disk::address)]
+    listen: String,
+    /// Print one JSON object for each event.
+    #[arg(long)]
+    json: bool,
+}
+
+struct Entry {
+    record: Record,
+    is_connected: bool,
+}
+
+struct Witness {
+    /// The oldest run is first.
+    entries: Mutex<Vec<Entry>>,
+    prints_json: bool,
+}
+
+/// Runs a witness until it gets a signal.
+pub(crate) fn serve(args: &WitnessArgs) -> Result<bool> {
+    let listen = || {
+        let listener = TcpListener::bind(&args.listen)?;
+        listener.set_nonblocking(true)?;
+        Ok((listener.local_addr()?, listener))
+    };
+    let (address, listener) = listen().map_err(|error: io::Error| Error::Refused {
+        reason: format!(
+            "cannot listen on {}: {error}; choose an address of this machine and a free port",
+            args.listen
+        ),
+    })?;
+
+    let witness = Arc::new(Witness { entries: Mutex::default(), prints_json: args.json });
+    if args.json {
+        outln!("{}", json!({ "event": "ready", "address": address.to_string() }));
+    } else {
+        outln!(
+            "ready: listening on {address}; keep this running until you have verified the store"
+        );
+    }
+
+    while interrupt::check().is_ok() {
+        match listener.accept() {
+            // The thread of each connection holds one reference.
+            Ok((stream, _)) if Arc::strong_count(&witness) <= CONNECTIONS_MAX => {
+                let witness = Arc::clone(&witness);
+                // Any failure only closes this connection, which the other side reports.
+                let _ = std::thread::Builder::new().spawn(move || witness.answer(stream));
+            }
+            Ok(_) => {}
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+    Ok(true)
+}
+
+impl Witness {
+    fn answer(&self, stream: TcpStream) -> io::Result<()> {
+        let mut connection = Connection::new(stream)?;
+        let reply = match connection.receive(REQUEST_LEN_MAX, SILENCE_MAX)? {
+            Request::Fetch(id, place) => self.fetch(id, &place),
+            Request::Begin(run) => {
+                let id = run.id;
+                match self.begin(run) {
+                    Reply::Recorded => self.follow(id, &mut connection),
+                    refusal => refusal,
+                }
+            }
+            _ => return Ok(()),
+        };
+        connection.send(&reply)
+    }
+
+    fn begin(&self, run: Run) -> Reply {
+        let mut entries = lock(&self.entries);
+        if entries.iter().any(|entry| entry.record.run.id == run.id) {
+            return Reply::Refused("has a run with the same id; start again".into());
+        }
+
+        // A directory holds one run at a time, so the store of an earlier one is gone.
+        entries.retain(|entry| entry.is_connected || entry.record.run.place != run.place);
+        if entries.len() >= RECORDS_MAX {
+            let reason = format!("has {RECORDS_MAX} runs already; verify them, and restart it");
+            return Reply::Refused(reason);
+        }
+
+        let record = Record::new(run);
+        self.announce("began", &record);
+        entries.push(Entry { record, is_connected: true });
+        Reply::Recorded
+    }
+
+    /// Records the reports of a run until it ends. Returns the reply to its last request.
+    fn follow(&self, id: u64, connection: &mut Connection) -> Reply {
+        let started = Instant::now();
+        loop {
+            let sent = connection.send(&Reply::Recorded);
+            let request = sent.and_then(|()| connection.receive(REQUEST_LEN_MAX, SILENCE_MAX));
+            let mut entries = lock(&self.entries);
+            let index = entries.iter().position(|entry| entry.record.run.id == id);
+            let index = index.expect("the entry of a connected run stays");
+            let Entry { record, is_connected } = &mut entries[index];
+
+            if let Ok(Request::Synced(counts)) = &request {
+                record.add(started.elapsed().as_millis() as u64, counts);
+                continue;
+            }
+            *is_connected = false;
+            match request {
+                Ok(Request::Finish) => {
+                    record.is_finished = true;
+                    self.announce("finished", record);
+                }
+                Ok(Request::Discard) => self.announce("cancelled", &entries.remove(index).record),
+                _ => {
+                    self.announce("disconnected", record);
+                    return Reply::Refused("got no report in time; check the network".into());
+                }
+            }
+            return Reply::Recorded;
+        }
+    }
+
+    /// A run that is still connected may acknowledge more than a copy of its directory has, so this
+    /// waits until the connection has ended. After a power cut, only the timeout ends it.
+    fn fetch(&self, id: Option<u64>, place: &Place) -> Reply {
+        let started = Instant::now();
+        while started.elapsed() < SILENCE_MAX + Duration::from_secs(2) {
+            let entries = lock(&self.entries);
+            let at_place = entries.iter().rfind(|entry| entry.record.run.place == *place);
+            let found = match id {
+                Some(id) => entries.iter().find(|entry| entry.record.run.id == id),
+                None => at_place,
+            };
+            match found {
+                Some(entry) if entry.is_connected => {}
+                Some(entry) => return Reply::Record(Box::new(entry.record.clone())),
+                None => return Reply::Refused(unknown(id, at_place, entries.last())),
+            }
+
+            drop(entries);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Reply::Refused("still gets reports from this run; wait until it has ended".into())
+    }
+
+    fn announce(&self, event: &str, record: &Record) {
+        let Place { host, dir } = &record.run.place;
+        let acknowledged = record.acknowledged();
+        if self.prints_json {
+            let object =
+                json!({ "event": event, "host": host, "dir": dir, "acknowledged": acknowledged });
+            outln!("{object}");
+        } else {
+            // The debug format escapes what a stranger may have put into the names.
+            outln!("{event}: the run in {dir:?} on {host:?}, with {acknowledged} writes");
+        }
+    }
+}
+
+/// Explains why there is no record for a directory with this id.
+fn unknown(id: Option<u64>, at_place: Option<&Entry>, latest: Option<&Entry>) -> String {
+    match (id, at_place, latest) {
+        (Some(_), Some(Entry { record, .. }), _) => format!(
+            "knows another run in this directory; if this is the right witness and nobody has \
+             replaced the directory, the disk has lost that run with all its {} writes",
+            record.acknowledged()
+        ),
+        (None, _, Some(Entry { record, .. })) => {
+            let Place { host, dir } = &record.run.place;
+            let dir = dir.parent().unwrap_or(dir);
+            format!(
+                "knows no run in this directory, which holds none either; check --dir: its latest \
+                 run was in {dir:?} on {host:?}"
+            )
+        }
+        _ => "does not know this run, so there is no verdict; use the witness that the run has \
+              reported to; if that was restarted, repeat the test"
+            .into(),
+    }
+}
