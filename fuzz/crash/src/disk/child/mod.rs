@@ -35,6 +35,8 @@ use crate::FailureKind;
 
 /// How long to wait for the child of a killed parent to release the store.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
+/// Each bulk writer can have an ingestion under way when a backup begins, or begins again.
+const GAPS_MAX: usize = 4 * BULK_WRITERS;
 /// Keeps a line within the size that a pipe writes atomically.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
@@ -318,26 +320,39 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Takes a backup, in half of the lives also archives the log after it, and restores it.
+    /// Takes a backup, and in half of the lives also archives the log after it. Returns the writes
+    /// that the archive must have.
+    fn archive(&self, archiver: &mut Archiver) -> strandline_backup::Result<Counts> {
+        let mut promised = self.acknowledged();
+        archiver.backup(&Progress::default())?;
+        if self.plan.seed.is_multiple_of(2) {
+            promised = self.acknowledged();
+            archiver.archive_log()?;
+        }
+        Ok(promised)
+    }
+
+    /// Backs the store up, restores it, and checks every key of the result.
     fn back_up(&self) -> Result {
         let url = self.plan.dir.join(BACKUP);
         let archive = Target::open(&url.to_string_lossy())?.archive(STORE, GroupId::FIRST);
         let engine = strandline::testing::engine(self.store.db())?;
         let mut archiver = Archiver::new(Embedded(engine), archive.clone());
-        let progress = Progress::default();
 
-        let mut promised = self.acknowledged();
-        archiver.backup(&progress)?;
-        if self.plan.seed.is_multiple_of(2) {
-            // Only durable writes are archived.
-            promised = self.acknowledged();
-            self.store.db().sync()?;
-            archiver.archive_log()?;
-        }
+        // An ingestion that began before the archiver bypasses the log. The archiver then reports a
+        // gap, and asks for a new backup.
+        let mut gaps = 0;
+        let promised = loop {
+            match self.archive(&mut archiver) {
+                Err(strandline_backup::Error::Gap(_)) if gaps < GAPS_MAX => gaps += 1,
+                archived => break archived?,
+            }
+        };
         drop(archiver);
 
         let copy = self.plan.dir.join(COPY);
         let disk = RealDisk::open(&copy, None).map_err(strandline::Error::from)?;
+        let progress = Progress::default();
         let restore = Restore::begin(Arc::new(disk), &copy)?;
         restore.group(
             &archive,
