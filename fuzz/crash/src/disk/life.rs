@@ -56,6 +56,8 @@ pub(super) enum Task {
     Verify,
     /// Check the recent writes, and continue. The store is not closed before the job is done.
     Write(Option<Job>),
+    /// Check the recent writes, and then add data as fast as possible, with unsynced bulk writes.
+    Fill,
 }
 
 /// A check of every key beside the writers, which takes longer as the store grows.

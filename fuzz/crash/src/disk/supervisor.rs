@@ -27,6 +27,8 @@ use crate::FailureKind;
 /// store of 1 GiB, that is 120 s + 512 s.
 const PATIENCE: Duration = Duration::from_secs(120);
 const SLOWEST_RATE: u64 = 2 << 20;
+/// The share of the data's size that remains after compression.
+const STORED_SHARE: f64 = 0.7;
 /// The interval between lines of progress, if there is no terminal for a progress bar.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -47,6 +49,8 @@ pub(super) struct Supervisor<'a> {
     reporter: Option<&'a Reporter>,
     random: Random,
     patience: Duration,
+    /// The length of the run.
+    time: Duration,
     /// The time that the latest complete recovery took.
     recovery_time: Duration,
     report: Report,
@@ -72,6 +76,7 @@ impl<'a> Supervisor<'a> {
             reporter,
             random: Random::new(seed),
             patience: PATIENCE,
+            time: Duration::ZERO,
             recovery_time: Duration::from_millis(20),
             report: Report { seed, ..Report::default() },
             progress: Progress::new(is_quiet),
@@ -80,31 +85,40 @@ impl<'a> Supervisor<'a> {
 
     /// Crashes the store for this long, and then checks all of it.
     pub(super) fn crash_and_verify(mut self, time: Duration) -> Result<Report> {
-        let end = Instant::now() + time;
+        let start = Instant::now();
+        let end = start + time;
+        self.time = time;
         self.progress.bar.set_length(time.as_secs());
         let mut jobs = [Job::Backup, Job::Checkpoint, Job::Snapshot].into_iter().cycle();
-        let mut job_time = Duration::ZERO;
-        let mut next_job = Instant::now();
+        let mut job_seconds_per_byte = 0.0;
+        let mut next_job = start;
 
         // The first life makes sure that even the shortest run has writes and a crash.
         self.live(Task::Write(None), Ending::Kill, end)?;
         while self.report.finding.is_none() && Instant::now() < end {
-            let started = Instant::now();
-            if next_job <= started && started + job_time < end {
+            let now = Instant::now();
+            let bytes = self.directory.store_bytes().max(1) as f64;
+            if next_job <= now
+                && job_seconds_per_byte * bytes < end.saturating_duration_since(now).as_secs_f64()
+            {
                 self.live(Task::Write(jobs.next()), Ending::Close, end)?;
-                job_time = started.elapsed();
-                next_job = Instant::now() + 3 * job_time;
+                job_seconds_per_byte = now.elapsed().as_secs_f64() / bytes;
+                next_job = now + 4 * now.elapsed();
                 continue;
             }
 
-            let (job, ending) = match self.random.below(20) {
-                0..5 => (None, Ending::KillInRecovery),
-                5..7 => (None, Ending::Close),
-                7..9 => (None, Ending::KillWhileClosing),
-                9 => (Some(Job::Backup), Ending::Kill),
-                _ => (None, Ending::Kill),
+            // The store should reach its size in the first half of the run.
+            let share = (2.0 * (now - start).div_duration_f64(time)).min(1.0);
+            let is_behind = bytes < share * self.plan.workload.bytes() as f64 * STORED_SHARE;
+            let (task, ending) = match self.random.below(20) {
+                0..5 => (Task::Write(None), Ending::KillInRecovery),
+                5..7 => (Task::Write(None), Ending::Close),
+                7..9 => (Task::Write(None), Ending::KillWhileClosing),
+                9 => (Task::Write(Some(Job::Backup)), Ending::Kill),
+                10..16 if is_behind && self.reporter.is_none() => (Task::Fill, Ending::Kill),
+                _ => (Task::Write(None), Ending::Kill),
             };
-            self.live(Task::Write(job), ending, end)?;
+            self.live(task, ending, end)?;
         }
         self.verify()
     }
@@ -200,17 +214,19 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Returns 30 ms to 3 s, with as many short times as long ones on a logarithmic scale. With a
-    /// witness it is 5 to 15 s, because a power cut between two lives would prove little.
+    /// witness it is 5 to 15 s, because a power cut between two lives would prove little. A life that
+    /// fills the store gets up to a fortieth of the run.
     fn writing_time(&mut self) -> Duration {
         let fraction = self.fraction();
         Duration::from_secs_f64(match self.reporter {
             Some(_) => 5.0 + 10.0 * fraction,
+            None if self.plan.task == Task::Fill => self.time.as_secs_f64() * fraction / 40.0,
             None => 0.03 * 100_f64.powf(fraction),
         })
     }
 
     fn wait_until(&mut self, process: &Process, is_done: fn(&LifeState) -> bool) -> Result<bool> {
-        let allowance = Duration::from_secs(self.report.store_bytes / SLOWEST_RATE);
+        let allowance = Duration::from_secs(self.directory.store_bytes() / SLOWEST_RATE);
         self.wait(process, self.patience + allowance, is_done)
     }
 

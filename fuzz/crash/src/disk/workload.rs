@@ -64,6 +64,11 @@ impl Workload {
         self.seed
     }
 
+    /// Returns the size to which the keys and values grow.
+    pub(super) fn bytes(&self) -> u64 {
+        self.blocks * BYTES_PER_BLOCKS
+    }
+
     /// Returns whether this program derives the same writes as the one that made the workload.
     pub(super) fn is_of_this_version(&self) -> bool {
         self.blocks >= BLOCKS_MIN && self.fingerprint == self.hash_first_writes()

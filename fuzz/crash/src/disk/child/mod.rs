@@ -95,7 +95,7 @@ fn live(plan: &Plan) -> Result {
         return Err(Stop::Obstacle(reason.into()));
     }
     let mut random = Random::new(plan.seed);
-    let is_unsynced = !plan.has_witness && random.chance(250);
+    let is_unsynced = plan.task == Task::Fill || !plan.has_witness && random.chance(250);
     let durability = if is_unsynced { Durability::Memory } else { Durability::Disk };
     let options = options::choose(plan, durability, &mut random);
 
@@ -105,7 +105,8 @@ fn live(plan: &Plan) -> Result {
         .map_err(|stop| stop.during("in the reopened store"))?;
     send(&Event::Checked);
 
-    if let Task::Write(job) = plan.task {
+    if plan.task != Task::Verify {
+        let job = if let Task::Write(job) = plan.task { job } else { None };
         let acknowledged = counts.map(AtomicU64::new);
         let has_job = AtomicBool::new(job.is_some());
         let life =
@@ -167,7 +168,8 @@ impl Life<'_> {
             (0, SMALL_WRITERS),
             (1, 1),
         ];
-        let (bulk, small) = pick(random, &mixes);
+        let is_filling = self.plan.task == Task::Fill;
+        let (bulk, small) = if is_filling { (BULK_WRITERS, 0) } else { pick(random, &mixes) };
         let small = if self.plan.has_witness { SMALL_WRITERS } else { small };
         let first = random.index(BULK_WRITERS);
         let bulk_ids = (first..first + bulk).map(|id| id % BULK_WRITERS);
@@ -177,9 +179,11 @@ impl Life<'_> {
                 let writer = self.plan.workload.writer(id);
                 spawn(scope, "while writing", random, move |random| self.write(&writer, random));
             }
-            spawn(scope, "while reading", random, |random| self.read(random));
-            spawn(scope, "while compacting", random, |random| self.compact(random));
-            spawn(scope, "while copying", random, move |random| self.copy(job, random));
+            if !is_filling {
+                spawn(scope, "while reading", random, |random| self.read(random));
+                spawn(scope, "while compacting", random, |random| self.compact(random));
+                spawn(scope, "while copying", random, move |random| self.copy(job, random));
+            }
         });
 
         if let Some(error) = self.store.db().corruption().pop() {

@@ -9,7 +9,7 @@ use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 
 use super::store::DATA;
-use crate::disk::life::Plan;
+use crate::disk::life::{Plan, Task};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -20,6 +20,11 @@ pub(super) fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
 
 /// Caches and memtables are small, so that even a short run flushes, compacts and reads from files.
 pub(super) fn choose(plan: &Plan, durability: Durability, random: &mut Random) -> Options {
+    // Small memtables would spend the time on compaction.
+    if plan.task == Task::Fill {
+        return Db::options().durability(durability).memtable_size(32 * MIB);
+    }
+
     let mut options = Db::options()
         .durability(durability)
         .sync_interval(Duration::from_millis(pick(random, &[5, 100, 1000])))
