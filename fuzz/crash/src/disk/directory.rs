@@ -27,6 +27,7 @@ const PROBE: &str = "probe";
 
 /// How long a process that has just been killed may still hold the lock.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
+const CLOSE_WAIT: Duration = Duration::from_secs(10);
 const PROBE_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) struct Directory {
@@ -161,7 +162,7 @@ impl Directory {
 
     fn remove_entry(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        match if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
+        match if path.is_dir() { remove_tree(&path) } else { fs::remove_file(&path) } {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(Error::path("remove", &path)),
         }
@@ -196,7 +197,7 @@ impl Directory {
         for name in [STORE, COPY, BACKUP, PROBE, PASSED] {
             self.remove_entry(name)?;
         }
-        // FUSE and NFS keep a hidden file in place of one that is removed while it is open.
+        // On FUSE and NFS, an open file would keep the directory from being removed.
         self.lock = None;
         self.remove_entry(RUN)?;
 
@@ -208,6 +209,23 @@ impl Directory {
             }
         }
         Ok(())
+    }
+}
+
+/// Removes a directory whose files have just been closed. FUSE and NFS keep a hidden file in place of
+/// one that is removed while it is open, and they learn of the closing a moment later.
+pub(super) fn remove_tree(dir: &Path) -> io::Result<()> {
+    let started = Instant::now();
+    loop {
+        match fs::remove_dir_all(dir) {
+            Err(error)
+                if error.kind() == ErrorKind::DirectoryNotEmpty
+                    && started.elapsed() < CLOSE_WAIT =>
+            {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            removed => return removed,
+        }
     }
 }
 

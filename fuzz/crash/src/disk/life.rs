@@ -149,6 +149,14 @@ impl Stop {
         }
     }
 
+    /// Some errors of a full disk, such as those of a backup's target, have their cause only as text.
+    fn unexpected(message: String) -> Stop {
+        if message.contains("No space left on device") || message.contains("quota exceeded") {
+            return Stop::disk_full();
+        }
+        Stop::Finding(FailureKind::UnexpectedError, message)
+    }
+
     fn disk_full() -> Stop {
         Stop::Obstacle("the disk has filled up; free some space, or lower --mib".into())
     }
@@ -159,7 +167,7 @@ impl From<strandline::Error> for Stop {
         match error {
             strandline::Error::DiskFull(_) => Stop::disk_full(),
             strandline::Error::Locked(_) => Stop::Obstacle(error.to_string()),
-            _ => Stop::Finding(FailureKind::UnexpectedError, error.to_string()),
+            _ => Stop::unexpected(error.to_string()),
         }
     }
 }
@@ -169,7 +177,7 @@ impl From<strandline_backup::Error> for Stop {
         match error {
             strandline_backup::Error::Store(error) => strandline::Error::from(error).into(),
             strandline_backup::Error::DiskFull { .. } => Stop::disk_full(),
-            _ => Stop::Finding(FailureKind::UnexpectedError, error.to_string()),
+            _ => Stop::unexpected(error.to_string()),
         }
     }
 }

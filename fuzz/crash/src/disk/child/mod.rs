@@ -29,6 +29,7 @@ use strandline_toolkit::error::{EXIT_CANNOT, Error};
 
 use self::options::pick;
 use self::store::{Access, Result, Store, require};
+use super::directory::remove_tree;
 use super::life::{Activity, BACKUP, COPY, Event, Job, Plan, STORE, Stop, Task};
 use super::workload::{BULK_WRITERS, Call, Counts, WRITERS, Writer};
 use crate::FailureKind;
@@ -390,7 +391,9 @@ impl Life<'_> {
         require(promised, &counts)?;
         check(&view, &counts)?;
 
+        drop(view);
         copy.close()?;
+        drop(copy);
         remove(&path)
     }
 }
@@ -410,6 +413,6 @@ fn spawn<'scope>(
 }
 
 fn remove(dir: &Path) -> Result {
-    let removed = std::fs::remove_dir_all(dir).map_err(Error::path("remove", dir));
+    let removed = remove_tree(dir).map_err(Error::path("remove", dir));
     removed.map_err(|error| Stop::Obstacle(error.to_string()))
 }
