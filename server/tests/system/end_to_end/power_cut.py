@@ -1,26 +1,32 @@
 #!/usr/bin/env python3
-"""Cuts the power under real servers on real file systems, and verifies every acknowledged write.
+"""Cuts the power under real stores on real file systems, and verifies every acknowledged write.
 
-Each node has its own disk, which loses, tears and reorders the writes that were not flushed. In each
-round all nodes lose power under load, at once or one after the other, and sometimes again while they
-recover. Two controls must lose writes, or the test could not see a loss: level `memory`, and a disk
-that ignores flushes.
+Each store has its own disk, which loses, tears and reorders the writes that were not flushed. It
+loses power under load, and sometimes again during recovery. There are two kinds of load:
+
+- `strandline fuzz disk` with a witness runs on each file system.
+- One server and a cluster run on the first. The nodes lose power at once or one after the other.
+
+Three controls must lose writes, or the test could not see a loss: a disk that ignores flushes, ext4
+with `barrier=0`, and a server at level `memory`.
 
 It needs root, FUSE, loop devices and the mkfs of each file system.
 
-    power_cut.py --rounds 20 --writes-per-round 5000
+    power_cut.py --rounds 20 --writes-per-round 5000 --seconds-per-round 20
 """
 
 import collections
 import contextlib
+import json
 import os
 import random
 import shutil
+import subprocess
 import sys
 import threading
 import time
 
-from harness import PATIENT_FLAGS, CannotRun, Server, arguments, main, skip, wait_for
+from harness import BAD, CANNOT, GOOD, PATIENT_FLAGS, WAIT_MAX_S, CannotRun, Server, arguments, main, skip, wait_for
 from harness.disks import MKFS, Disk, make_mounts_private, run
 from harness.nodes import Cluster, Nodes
 from harness.writers import Writer, check, settle_unknown
@@ -33,15 +39,98 @@ FLAGS = (*PATIENT_FLAGS, "--maxmemory", "16mb")
 CONTROL_ROUNDS_MAX = 20
 
 
+def start(parsed, *words):
+    command = [parsed.binary, "fuzz", *words, "--json"]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def finish(process):
+    """Returns the exit code, and the verdict or the error."""
+    try:
+        output, errors = process.communicate(timeout=WAIT_MAX_S)
+    finally:
+        process.kill()
+    return process.returncode, json.loads(output) if output else errors
+
+
+def fuzz_round(parsed, disk, witness, rng, sabotage=None):
+    """Cuts the power under `fuzz disk`, and verifies the store. Returns like `finish`."""
+    words = ("disk", "--dir", f"{disk.path}/data", "--witness", witness)
+
+    def power_on():
+        disk.power_on(rng.getrandbits(32), 0 if sabotage else rng.choice((0, 0.5, 1)))
+
+    power_on()
+    fuzzer = start(parsed, *words, "--mib", "32", "--seed", str(rng.getrandbits(32)))
+    try:
+        line = fuzzer.stderr.readline()
+        assert "cut the power" in line, (line, finish(fuzzer))
+        if sabotage:
+            sabotage(disk)
+        time.sleep(rng.uniform(0.3, 1 if sabotage else parsed.seconds_per_round))
+    finally:
+        disk.cut_power()
+        outcome = finish(fuzzer)
+    assert outcome[0] == CANNOT, f"the fuzzer must not blame the store for a dead disk: {outcome}"
+    disk.unmount()
+
+    if not sabotage and rng.random() < 0.25:
+        power_on()
+        recovery = start(parsed, *words, "--verify")
+        time.sleep(rng.uniform(0, 0.15))
+        disk.cut_power()
+        outcome = finish(recovery)
+        assert outcome[0] != BAD, outcome
+        disk.unmount()
+
+    power_on()
+    return finish(start(parsed, *words, "--verify"))
+
+
+@contextlib.contextmanager
+def new_disk(directory, file_system):
+    disk = Disk(f"{directory}/fuzz/disk", file_system)
+    try:
+        yield disk
+    finally:
+        disk.unmount()
+    shutil.rmtree(f"{directory}/fuzz")
+
+
+def fuzz_scenario(parsed, directory, file_system, witness):
+    """Cuts the power under `fuzz disk` in each round. Returns the totals."""
+    rng = random.Random(f"{parsed.seed} {file_system}")
+    totals = collections.Counter(lost_or_wrong=0)
+    with new_disk(directory, file_system) as disk:
+        for _ in range(parsed.rounds):
+            code, verdict = fuzz_round(parsed, disk, witness, rng)
+            assert code == GOOD, f"{file_system}: {verdict}"
+            totals.update(cuts=1, acknowledged=verdict["acknowledged"])
+            disk.unmount()
+    return dict(totals)
+
+
+def fuzz_control(parsed, directory, witness, sabotage):
+    """Repeats a power cut until `fuzz disk` finds a loss, and returns that verdict."""
+    rng = random.Random(f"{parsed.seed} {sabotage.__name__}")
+    for _ in range(CONTROL_ROUNDS_MAX):
+        # A file system that has lost flushed writes may be too damaged for a verdict.
+        with new_disk(directory, "ext4") as disk, contextlib.suppress(CannotRun):
+            code, verdict = fuzz_round(parsed, disk, witness, rng, sabotage)
+            if code == BAD and verdict["lost"]:
+                return {"lost_or_wrong": verdict["lost"], **verdict}
+    return {"lost_or_wrong": 0}
+
+
 class Machines:
     """One server or a cluster, with a disk for each node."""
 
-    def __init__(self, binary, directory, count, rng, flags, ignores_flush):
+    def __init__(self, binary, directory, count, rng, flags):
         if count == 1:
             self.nodes = Nodes({1: Server(binary, f"{directory}/node-1", flags=flags)})
         else:
             self.nodes = Cluster(binary, directory, flags=flags, count=count)
-        self.random, self.ignores_flush = rng, ignores_flush
+        self.random = rng
         self.disks = {}
 
     def format(self, file_system):
@@ -51,8 +140,7 @@ class Machines:
 
     def mount(self):
         for disk in self.disks.values():
-            early_share = 0 if self.ignores_flush else self.random.choice((0, 0.5, 1))
-            disk.power_on(self.random.getrandbits(32), early_share, self.ignores_flush)
+            disk.power_on(self.random.getrandbits(32), self.random.choice((0, 0.5, 1)))
 
     def cut_power(self, gap_s=0.0):
         for server, disk in self.random.sample(list(self.disks.items()), len(self.disks)):
@@ -107,11 +195,11 @@ def one_round(machines, known, writes, totals):
             totals.update(lost_or_wrong=sum(check(client, writer.known.items())))
 
 
-def scenario(parsed, directory, file_system, count, rounds, flags=(), ignores_flush=False):
-    """Cuts the power `rounds` times, or until a write is lost. Returns the totals."""
+def scenario(parsed, directory, file_system, count, rounds, flags=()):
+    """Cuts the power under servers `rounds` times, or until a write is lost. Returns the totals."""
     rng = random.Random(f"{parsed.seed} {file_system} {count}")
     directory += "/machines"
-    machines = Machines(parsed.binary, directory, count, rng, [*FLAGS, *flags], ignores_flush)
+    machines = Machines(parsed.binary, directory, count, rng, [*FLAGS, *flags])
     known = [{} for _ in range(CONNECTIONS)]
     totals = collections.Counter(lost_or_wrong=0)
 
@@ -145,21 +233,31 @@ def run_all(parsed, directory):
     if not file_systems:
         skip("no file system can be mounted on a loop device over FUSE")
 
-    results = {}
-    for file_system in file_systems:
-        for count in map(int, parsed.nodes.split(",")):
-            name = f"{file_system}, {count} node{'s' * (count > 1)}"
-            results[name] = scenario(parsed, directory, file_system, count, parsed.rounds)
+    results, controls = {}, {}
+    witness = start(parsed, "witness", "--listen", "127.0.0.1:0")
+    try:
+        address = json.loads(witness.stdout.readline())["address"]
+        threading.Thread(target=witness.stdout.read, daemon=True).start()
+        for file_system in file_systems:
+            name = f"{file_system}, fuzz disk"
+            results[name] = fuzz_scenario(parsed, directory, file_system, address)
             print(name, results[name], file=sys.stderr)
 
-    controls = {}
-    for name, options in (
-        ("level memory", {"flags": ("--durability", "memory")}),
-        ("ignored flushes", {"ignores_flush": True}),
-    ):
-        # The lost keys of a control are expected, so they are not listed.
-        with open(os.devnull, "w") as nothing, contextlib.redirect_stderr(nothing):
-            controls[name] = scenario(parsed, directory, file_systems[0], 1, CONTROL_ROUNDS_MAX, **options)
+        if "ext4" in file_systems:
+            controls["ignored flushes"] = fuzz_control(parsed, directory, address, Disk.ignore_flushes)
+            controls["barrier=0"] = fuzz_control(parsed, directory, address, Disk.turn_barriers_off)
+    finally:
+        witness.kill()
+
+    for count in map(int, parsed.nodes.split(",")):
+        name = f"{file_systems[0]}, {count} node{'s' * (count > 1)}"
+        results[name] = scenario(parsed, directory, file_systems[0], count, parsed.rounds)
+        print(name, results[name], file=sys.stderr)
+
+    # The lost keys of a control are expected, so they are not listed.
+    with open(os.devnull, "w") as nothing, contextlib.redirect_stderr(nothing):
+        flags = ("--durability", "memory")
+        controls["level memory"] = scenario(parsed, directory, file_systems[0], 1, CONTROL_ROUNDS_MAX, flags)
 
     is_safe = not any(totals["lost_or_wrong"] for totals in results.values())
     sees_losses = all(totals["lost_or_wrong"] for totals in controls.values())
@@ -181,4 +279,5 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    main(work, arguments(__doc__, rounds=20, writes_per_round=5000, file_systems=",".join(MKFS), nodes="1,3"))
+    sizes = {"rounds": 20, "writes_per_round": 5000, "seconds_per_round": 20}
+    main(work, arguments(__doc__, **sizes, file_systems=",".join(MKFS), nodes="1,3"))

@@ -65,7 +65,7 @@ class Disk:
             image.truncate(SIZE)
         run(*MKFS[file_system], self.image)
 
-    def power_on(self, seed=0, early_share=0.0, ignores_flush=False):
+    def power_on(self, seed=0, early_share=0.0):
         """Mounts the file system. A part of `early_share` of the writes is stored before a flush."""
         with open("/dev/fuse", "r+b", buffering=0) as fuse:
             number = fuse.fileno()
@@ -73,7 +73,7 @@ class Disk:
             if LIBC.mount(b"disk", self.file.encode(), b"fuse", ctypes.c_ulong(0), options) != 0:
                 raise CannotRun(f"cannot mount FUSE: {os.strerror(ctypes.get_errno())}")
 
-            arguments = map(str, (number, self.image, seed, early_share, int(ignores_flush)))
+            arguments = map(str, (number, self.image, seed, early_share))
             self.process = subprocess.Popen(
                 [sys.executable, "-m", __name__, *arguments],
                 cwd=os.path.dirname(os.path.dirname(os.path.abspath(__file__))),
@@ -82,6 +82,14 @@ class Disk:
 
         # Unmounting also detaches a loop device that `mount` has set up.
         run("mount", "-t", self.file_system, "-o", "loop", self.file, self.path)
+
+    def ignore_flushes(self):
+        """Makes the disk confirm flushes without storing anything, until its power is cut."""
+        self.process.send_signal(signal.SIGUSR1)
+
+    def turn_barriers_off(self):
+        """Makes ext4 send no more flushes, until it is unmounted."""
+        run("mount", "-o", "remount,barrier=0", self.path)
 
     def cut_power(self):
         if self.process:
@@ -108,12 +116,12 @@ def is_busy(path):
 class Cache:
     """The contents of the disk as its user sees them, and the ranges that the image lacks."""
 
-    def __init__(self, image, seed, early_share, ignores_flush):
+    def __init__(self, image, seed, early_share):
         self.image = os.open(image, os.O_RDWR)
         self.contents = mmap.mmap(self.image, SIZE, flags=mmap.MAP_PRIVATE)
         self.dirty = []
         self.random = random.Random(seed)
-        self.early_share, self.ignores_flush = early_share, ignores_flush
+        self.early_share, self.ignores_flush = early_share, False
 
     def write(self, start, data):
         end = start + len(data)
@@ -126,8 +134,10 @@ class Cache:
             self.store(first, self.random.randrange(first, end, SECTOR) + SECTOR)
 
     def flush(self):
+        if self.ignores_flush:
+            return
         self.random.shuffle(self.dirty)
-        while self.dirty and not self.ignores_flush:
+        while self.dirty:
             self.store(*self.dirty.pop())
 
     def store(self, start, end):
@@ -158,6 +168,7 @@ class Cache:
 
 def serve(fuse, cache):
     LIBC.prctl(SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    signal.signal(signal.SIGUSR1, lambda *_: setattr(cache, "ignores_flush", True))
     while True:
         request = os.read(fuse, WRITE_MAX + 4096)
         _, opcode, unique = struct.unpack_from("=2IQ", request)
@@ -171,4 +182,4 @@ def serve(fuse, cache):
 
 
 if __name__ == "__main__":
-    serve(int(sys.argv[1]), Cache(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5])))
+    serve(int(sys.argv[1]), Cache(sys.argv[2], int(sys.argv[3]), float(sys.argv[4])))
