@@ -9,7 +9,7 @@ use strandline_toolkit::{error, interrupt};
 
 const COMMAND: &str = "cargo run --release -p crash-fuzzer --";
 
-/// Attack crash recovery with random programs and faults on a simulated disk.
+/// Attack crash recovery with random programs and faults on a simulated disk, or on a real one.
 #[derive(Parser)]
 #[command(version, args_conflicts_with_subcommands = true)]
 struct Arguments {

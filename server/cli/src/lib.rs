@@ -65,7 +65,7 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Measure what durability costs on this machine, and how throughput grows with threads.
     Bench(durability_bench::BenchArgs),
-    /// Attack crash recovery with random programs and faults on a simulated disk.
+    /// Attack crash recovery on a simulated disk, on a real one, or in a cluster.
     Fuzz(fuzz::FuzzArgs),
     /// Check the disk and the system, and recommend changes.
     Doctor(doctor::DoctorArgs),

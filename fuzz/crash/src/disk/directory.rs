@@ -171,10 +171,14 @@ impl Directory {
     pub(super) fn set_passed(&self, has_passed: bool) -> Result<()> {
         let path = self.path.join(PASSED);
         if has_passed {
-            fs::write(&path, "").map_err(Error::path("create", &path))
+            fs::write(&path, "").map_err(Error::path("create", &path))?;
         } else {
-            self.remove_entry(PASSED)
+            self.remove_entry(PASSED)?;
         }
+
+        // The power may be cut again before the next run begins.
+        let synced = File::open(&self.path).and_then(|dir| dir.sync_all());
+        synced.map_err(Error::path("sync", &self.path))
     }
 
     /// Fails if the disk no longer takes a synced write.

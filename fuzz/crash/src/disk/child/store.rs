@@ -92,6 +92,7 @@ impl Store {
                 ingestion.commit()?;
             }
         }
+
         Ok(())
     }
 
