@@ -238,8 +238,9 @@ pub fn purge(db: &Db) -> Result<()> {
     purge::step(&**db.store().writer()?, db.store().now_ms()).1
 }
 
-/// Returns the engine of a store, so that the crash fuzzer can back it up. With the feature `backup`
-/// instead, every program that shares the fuzzer's build would have to compile backups first.
+/// Returns the engine of a store, so that the crash fuzzer can back it up. With the feature
+/// `backup` instead, every program that shares the fuzzer's build would have to compile backups
+/// first.
 #[doc(hidden)]
 pub fn engine(db: &Db) -> Result<strandline_engine::Engine> {
     Ok(db.store().engine()?.into_owned())

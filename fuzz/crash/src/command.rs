@@ -23,8 +23,8 @@ pub enum DiskCommand {
 impl DiskCommand {
     /// Returns whether the result is good.
     ///
-    /// `command` is how the user starts the fuzzer, such as `strandline fuzz`. `arguments` are those
-    /// that this executable needs before a subcommand of the fuzzer, such as `fuzz`.
+    /// `command` is how the user starts the fuzzer, such as `strandline fuzz`. `arguments` are
+    /// those that this executable needs before a subcommand of the fuzzer, such as `fuzz`.
     pub fn run(&self, command: &str, arguments: &[&str]) -> Result<bool> {
         match self {
             DiskCommand::Disk(args) => {

@@ -17,8 +17,8 @@
 //!
 //! The store starts no threads and reads no real clock, so the outcome depends only on the program.
 //!
-//! [`DiskCommand`] is the counterpart with real threads, a real directory and real kills. The module
-//! `disk` describes it.
+//! [`DiskCommand`] is the counterpart with real threads, a real directory and real kills. The
+//! module `disk` describes it.
 
 #![deny(clippy::print_stdout)]
 

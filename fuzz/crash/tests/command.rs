@@ -1,6 +1,8 @@
 //! Runs the fuzzer as a program of its own. The tests of `strandline fuzz` cover the flags of the
 //! simulated disk, and `power_cut.py` runs `disk` under power cuts.
 
+#![allow(clippy::unwrap_used)]
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;

@@ -216,8 +216,8 @@ impl Directory {
     }
 }
 
-/// Removes a directory whose files have just been closed. FUSE and NFS keep a hidden file in place of
-/// one that is removed while it is open, and they learn of the closing a moment later.
+/// Removes a directory whose files have just been closed. FUSE and NFS keep a hidden file in place
+/// of one that is removed while it is open, and they learn of the closing a moment later.
 pub(super) fn remove_tree(dir: &Path) -> io::Result<()> {
     let started = Instant::now();
     loop {

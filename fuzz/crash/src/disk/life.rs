@@ -149,7 +149,8 @@ impl Stop {
         }
     }
 
-    /// Some errors of a full disk, such as those of a backup's target, have their cause only as text.
+    /// Some errors of a full disk, such as those of a backup's target, have their cause only as
+    /// text.
     fn unexpected(message: String) -> Stop {
         if message.contains("No space left on device") || message.contains("quota exceeded") {
             return Stop::disk_full();

@@ -267,8 +267,8 @@ fn doubt(record: &Record) -> Option<String> {
     }
     (idle_ms > IDLE_MS_MAX).then(|| {
         format!(
-            "no write was synced in the last {idle_ms} ms of the run, so the disk had time to empty \
-             its cache; repeat the test"
+            "no write was synced in the last {idle_ms} ms of the run, so the disk had time to \
+             empty its cache; repeat the test"
         )
     })
 }

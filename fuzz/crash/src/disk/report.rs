@@ -129,8 +129,8 @@ impl Report {
         outln!("FAILED: {kind}: {message}");
         if let Some(Ages { oldest_ms, newest_ms }) = self.ages {
             outln!(
-                "the {} lost writes were acknowledged between {} and {} ms before the last one that \
-                 the witness heard of",
+                "the {} lost writes were acknowledged between {} and {} ms before the last one \
+                 that the witness heard of",
                 HumanCount(*lost),
                 HumanCount(newest_ms),
                 HumanCount(oldest_ms)

@@ -214,8 +214,8 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Returns 30 ms to 3 s, with as many short times as long ones on a logarithmic scale. With a
-    /// witness it is 5 to 15 s, because a power cut between two lives would prove little. A life that
-    /// fills the store gets up to a fortieth of the run.
+    /// witness it is 5 to 15 s, because a power cut between two lives would prove little. A life
+    /// that fills the store gets up to a fortieth of the run.
     fn writing_time(&mut self) -> Duration {
         let fraction = self.fraction();
         Duration::from_secs_f64(match self.reporter {

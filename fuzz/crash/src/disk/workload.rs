@@ -33,8 +33,8 @@ pub(super) const SLOTS: usize = 1024;
 pub(super) const ACCOUNTS: usize = 64;
 
 const ROUNDS_PER_STEP: u64 = 3;
-/// The measured size of the keys and values in one block of each writer together.
-const BYTES_PER_BLOCKS: u64 = 7 << 20;
+/// The approximate size of the keys and values in one block of each writer together.
+const BYTES_PER_BLOCKS: u64 = 8 << 20;
 /// The three rounds of a step need three different blocks.
 const BLOCKS_MIN: u64 = 3;
 const VALUE_LEN_MAX: usize = 2 << 20;

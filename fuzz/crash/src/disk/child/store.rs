@@ -178,8 +178,8 @@ impl View<'_> {
     /// Returns how many writes of a writer the store has.
     ///
     /// The head gives a lower bound, and the single writes after it are found in their block. If
-    /// several counts fit, such as after the deletion of a missing key, this is the highest. If none
-    /// fits, it is the highest that the head allows, and a check of that block then fails.
+    /// several counts fit, such as after the deletion of a missing key, this is the highest. If
+    /// none fits, it is the highest that the head allows, and a check of that block then fails.
     pub(super) fn count(&self, writer: &Writer) -> Result<u64> {
         let head: u64 = number_in(self.snapshot.get(&self.store.heads, head_key(writer))?)?;
         let Some(last) = head.checked_sub(1) else { return Ok(0) };
