@@ -256,7 +256,8 @@ impl Batch {
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors).
     pub fn commit(self) -> Result<Position> {
-        Arc::clone(&self.store).commit(self.into_write())
+        let (store, write) = self.into_parts();
+        store.commit(write)
     }
 
     /// Like [`commit`](Batch::commit), but does not block. It works on any async runtime, and
@@ -281,7 +282,8 @@ impl Batch {
     ///
     /// The same as [`commit`](Batch::commit).
     pub async fn commit_async(self) -> Result<Position> {
-        Arc::clone(&self.store).commit_async(self.into_write()).await
+        let (store, write) = self.into_parts();
+        store.commit_async(write).await
     }
 
     /// Returns the encoded length, in bytes.
@@ -301,7 +303,12 @@ impl Batch {
     }
 
     pub(crate) fn into_write(self) -> Write {
-        let Self { ops, orphans_in, durability, .. } = self;
-        Write { durability, orphans_in, ..Write::durable(Action::Batch(ops)) }
+        self.into_parts().1
+    }
+
+    /// Cloning the store's handle instead would write to a counter that all threads share.
+    fn into_parts(self) -> (Arc<Store>, Write) {
+        let Self { store, ops, orphans_in, durability, .. } = self;
+        (store, Write { durability, orphans_in, ..Write::durable(Action::Batch(ops)) })
     }
 }

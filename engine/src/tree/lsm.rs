@@ -395,11 +395,12 @@ impl Tree {
     /// Returns the memtable into which a writer should insert the rows of its next entry: the
     /// active one, or the next one if that is full. Returns `None` if both are full.
     pub(crate) fn memtable_with_room(&self) -> Option<Arc<Memtable>> {
-        let size = self.memtable_size();
+        let state = self.state();
+        let size = self.memtable_size_in(&state);
         let with_room =
             |memtable: &Arc<Memtable>| (memtable.size() < size).then(|| Arc::clone(memtable));
 
-        with_room(&self.state().active).or_else(|| {
+        with_room(&state.active).or_else(|| {
             // The full memtable may have been sealed meanwhile.
             let mut next = self.next_memtable.lock().expect(STATE_LOCK);
             with_room(&self.state().active)
@@ -504,7 +505,7 @@ impl Tree {
     /// Returns whether the active memtable is large enough to be sealed.
     pub fn wants_seal(&self) -> bool {
         let state = self.state();
-        state.active.size() >= self.memtable_size()
+        state.active.size() >= self.memtable_size_in(&state)
             || state.range_tombstones.len() >= RANGE_TOMBSTONES_MAX
     }
 
@@ -512,12 +513,18 @@ impl Tree {
     /// reached twice its size limit or the limit on range tombstones.
     pub(crate) fn is_seal_overdue(&self) -> bool {
         let state = self.state();
-        state.active.size() / 2 >= self.memtable_size()
+        state.active.size() / 2 >= self.memtable_size_in(&state)
             || state.range_tombstones.len() >= RANGE_TOMBSTONES_MAX
     }
 
     /// Returns the size at which a memtable is sealed. The memory budget can change it at any time.
     pub(crate) fn memtable_size(&self) -> usize {
+        self.memtable_size_in(&self.state())
+    }
+
+    /// Like [`memtable_size`](Self::memtable_size), for a caller that has loaded the state. A load
+    /// takes two atomic operations, and each write needs this size several times.
+    pub(crate) fn memtable_size_in(&self, state: &State) -> usize {
         let count = self.options.sealed_max.saturating_add(1);
         let share = self.share.as_ref().map_or(usize::MAX, |share| share.memtable_size(count));
         let size = self.options.memtable_size.min(share);
@@ -527,7 +534,7 @@ impl Tree {
 
         // The WAL, the reserve and the garbage that compaction has yet to find each grow with the
         // memtable. In a small store they would take several times as much space as the data.
-        let version = &self.state().version;
+        let version = &state.version;
         let stored = version.bytes.iter().sum::<u64>() + version.values.usage().live();
         let fitting = usize::try_from(stored / STORED_PER_MEMTABLE).unwrap_or(usize::MAX);
         fitting.clamp(MEMTABLE_SIZE_SMALL.max(size / 2), size)

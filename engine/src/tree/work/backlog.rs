@@ -116,7 +116,7 @@ impl Tree {
     pub(crate) fn pressure(&self) -> (u32, ThrottleCause) {
         let state = self.state();
         let version = &state.version;
-        let memtable_size = self.memtable_size();
+        let memtable_size = self.memtable_size_in(&state);
 
         // After the budget has shrunk, the active memtable may be far too large. Only the next
         // write seals it, so it must not stall that write.
