@@ -11,7 +11,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`mutation`] | what a batch, transaction or command becomes, and how writes conflict |
+//! | [`mutation`] | what a batch, transaction or command becomes, and how writes conflict and are grouped |
 //! | [`queue`] | holds async writes until a background job commits them |
 //! | [`writer`] | orders and validates all writes, and appends them to the local or the replicated log |
 //! | [`journal`] | copies unsynced writes to the page cache, so that they survive a killed process |
@@ -395,7 +395,7 @@ impl Store {
                 if !write.is_empty() {
                     writer.engine().throttle(write.size());
                 }
-                writer.finish(writer.append(write)?)
+                writer.commit(write)
             }
         }
     }

@@ -27,6 +27,15 @@
 //! A local WAL gets only the writes of a valid transaction, as an ordinary batch. In a replicated
 //! store the history has only this process's writes, so the replicas check the reads once more.
 //!
+//! # Write groups
+//!
+//! When many threads make small blocking writes to a local store, one thread commits those of
+//! several (see [`groups`]). It takes the steps above once for all of them, and also compares each
+//! transaction with the earlier writes of the group. Each write still becomes an entry of its own.
+//!
+//! That thread appends only the writes that nothing stands against. It hands any other back to its
+//! own thread, which commits it as if there were no group, and so finds its own conflict or error.
+//!
 //! # Turns
 //!
 //! An optimistic transaction can starve. After a conflict it therefore runs again in a [`Turn`],
@@ -48,8 +57,10 @@
 //! writes while it holds `order` exclusively, and appends its batch. It therefore needs no
 //! validation. A replicated store proposes the command, and the leader runs it.
 //!
-//! Lock order: `order`, the log's lock, `history`, the wait queue in `turns`.
+//! Lock order: a permit of `groups`, `order`, the log's lock, `history`, `snapshots`, the wait
+//! queue in `turns`.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -68,7 +79,8 @@ use super::journal::Journal;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 use crate::store::mutation::command::{Command, Context, Effect, MachineSlot, PendingWrites};
-use crate::store::mutation::history::{Footprint, History, ReadSet, Watch};
+use crate::store::mutation::groups::{self, Groups, Limits, Role};
+use crate::store::mutation::history::{Footprint, History, ReadSet, Snapshots, Watch};
 use crate::store::mutation::ingestion_space::IngestionSpace;
 use crate::store::mutation::turns::{Claim, PlaceId, TURN_MIN, Turns};
 use crate::store::mutation::waiting::{self, PeriodicSync};
@@ -86,6 +98,18 @@ const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 /// A local command reads the pending writes from a copy. Once that copy has this many bytes, the
 /// command waits until they are visible instead.
 const PENDING_LEN_MAX: usize = 1 << 20;
+
+/// A larger write commits alone. It would gain little from a group, and delay the other members.
+const GROUPED_SIZE_MAX: usize = 4 << 10;
+
+/// Every leader of synced writes goes on to compete for the WAL while it waits for the disk, so few
+/// and large groups are best. One leader can append while the other inserts its rows.
+const SYNCED_LIMITS: Limits = Limits { permits: 2, group_len_max: 16 };
+
+/// A leader of unsynced writes also fills the journal and makes its writes visible, so more of them
+/// can work at once. Their groups are small, because each waits for the inserts of all earlier
+/// ones.
+const UNSYNCED_LIMITS: Limits = Limits { permits: 4, group_len_max: 4 };
 
 /// The term that a store without replication reports. The first leader in Raft has term 1.
 const LOCAL_TERM: u64 = 0;
@@ -121,6 +145,19 @@ pub(crate) enum Appended {
     Finished(Position),
 }
 
+/// How far the leader of a write group has taken one of its writes.
+#[derive(Clone, Copy)]
+enum Outcome {
+    /// It was not appended.
+    HandedBack,
+    /// It is in the WAL at this index, but the leader's wait for the group has failed.
+    Appended(Index),
+    /// It is visible, and as durable as requested.
+    Committed(Index),
+}
+
+type Permit<'a> = groups::Permit<'a, Footprint, Outcome>;
+
 /// The only path by which the library writes.
 pub(crate) struct Writer {
     /// `None` if the store runs without background threads.
@@ -130,7 +167,12 @@ pub(crate) struct Writer {
     /// Plain writes hold it shared. Transactions, commands and changes of keyspaces hold it
     /// exclusively, from their checks until they have their place in the log.
     order: RwLock<()>,
+    /// The writers at each level of durability. A group has only one level, so that it needs
+    /// either the journal or a sync.
+    synced_groups: Groups<Footprint, Outcome>,
+    unsynced_groups: Groups<Footprint, Outcome>,
     history: Mutex<History>,
+    snapshots: Mutex<Snapshots>,
     turns: Arc<Turns>,
     machine: Arc<MachineSlot>,
     /// The copy of the pending writes that local commands read. It is kept between commands, so
@@ -175,7 +217,10 @@ impl Writer {
             space: Arc::new(IngestionSpace::new(engine.clone())),
             engine,
             order: RwLock::default(),
+            synced_groups: Groups::new(SYNCED_LIMITS),
+            unsynced_groups: Groups::new(UNSYNCED_LIMITS),
             history: Mutex::default(),
+            snapshots: Mutex::default(),
             turns,
             machine,
             pending: Mutex::default(),
@@ -286,6 +331,13 @@ impl Writer {
         self.order.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Locks `order` for writes that are all `plain`, or for others.
+    fn lock_order(&self, is_plain: bool) -> impl Sized {
+        // With the exclusive lock, no write can enter the log between the caller's checks and its
+        // append. Plain writes have read nothing, so they need not exclude each other.
+        (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()))
+    }
+
     pub(crate) fn check_writable(&self) -> Result<()> {
         if matches!(self.log, Log::ReadOnly) { Err(Error::ReadOnly) } else { Ok(()) }
     }
@@ -298,8 +350,23 @@ impl Writer {
         Err(Error::KeyspaceDropped { name: Layout::decode(&name).name().into() })
     }
 
+    fn check_keyspaces_of(&self, batch: &engine::Batch) -> Result<()> {
+        batch.ops().try_for_each(|op| self.check_keyspace(op.keyspace))
+    }
+
     /// Validates a write and appends it, without waiting for the disk.
     pub(crate) fn append(&self, write: Arc<Write>) -> Result<Appended> {
+        self.append_with(write, None)
+    }
+
+    /// Like [`append`](Self::append). `first` has a permit and the footprint for the first attempt.
+    /// The permit ends with it, so that a write that waits for a turn delays no write to other
+    /// keys.
+    fn append_with(
+        &self,
+        write: Arc<Write>,
+        mut first: Option<(Permit<'_>, Footprint)>,
+    ) -> Result<Appended> {
         self.machine.check_outside_command()?;
         if write.is_empty() {
             return self.confirm_reads(write);
@@ -317,7 +384,7 @@ impl Writer {
 
         let mut turn = None;
         loop {
-            if let Some(appended) = self.try_append(&write, respects_claims)? {
+            if let Some(appended) = self.try_append(&write, respects_claims, first.take())? {
                 return Ok(appended);
             }
 
@@ -347,14 +414,16 @@ impl Writer {
 
     /// Validates and appends a write. Returns `None` if it `respects_claims` and would change a
     /// key that another transaction has claimed to read.
-    fn try_append(&self, write: &Arc<Write>, respects_claims: bool) -> Result<Option<Appended>> {
-        let footprint = Footprint::of(write);
+    fn try_append(
+        &self,
+        write: &Arc<Write>,
+        respects_claims: bool,
+        first: Option<(Permit<'_>, Footprint)>,
+    ) -> Result<Option<Appended>> {
+        let (permit, footprint) = first.unzip();
+        let footprint = footprint.unwrap_or_else(|| Footprint::of(write));
         let credits = orphans::credits_of(write);
-        let is_plain = write.reads.is_none() && !is_catalogue(write);
-
-        // With the exclusive lock, no write can enter the log between the checks below and the
-        // append. Plain writes have read nothing, so they need not exclude each other.
-        let order = (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()));
+        let order = self.lock_order(write.reads.is_none() && !is_catalogue(write));
 
         if let Some(reads) = &write.reads
             && let Some(other) = self.conflict(reads)
@@ -367,7 +436,7 @@ impl Writer {
         {
             // The history has forgotten writes that this transaction must be checked against.
             // Repeating its reads can take long, so other writes must go on meanwhile.
-            drop(order);
+            drop((order, permit));
             if !self.read_again(reads)? {
                 // The change was found in a view, so it is visible already.
                 return Ok(Some(Appended::Conflict { wait_for: None }));
@@ -375,7 +444,7 @@ impl Writer {
 
             // Writes may have arrived while the lock was released, so validation starts again.
             assert!(reads.watch.get().is_some(), "a transaction repeats its reads only once");
-            return self.try_append(write, respects_claims);
+            return self.try_append(write, respects_claims, None);
         }
 
         // The history lacks the writes of other nodes. If this replica has already applied one that
@@ -412,11 +481,7 @@ impl Writer {
         // The engine ignores writes to a dropped keyspace, so they must be refused here. A drop
         // holds `order` exclusively, so none can come between this check and the append.
         match &write.action {
-            Action::Batch(batch) => {
-                for op in batch.ops() {
-                    self.check_keyspace(op.keyspace)?;
-                }
-            }
+            Action::Batch(batch) => self.check_keyspaces_of(batch)?,
             Action::DropKeyspace(keyspace) => {
                 assert_ne!(*keyspace, KeyspaceId::DEFAULT, "the default keyspace is never dropped");
                 self.check_keyspace(*keyspace)?;
@@ -429,21 +494,15 @@ impl Writer {
             _ => {}
         }
 
-        // This runs under the log's lock, which keeps the history in log order.
-        let record = |sequence| {
-            lock(&self.history).record(sequence, footprint, self.visible());
-            for (keyspace, credit) in credits {
-                self.orphans.request(keyspace, sequence, credit);
-            }
-        };
-
+        let mut _forgotten = None;
+        let record = |sequence| _forgotten = self.record(sequence, footprint, credits);
         if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
             let pending =
                 self.engine.append_batch(batch, write.durability, |index| record(index.0))?;
 
             // The batch has its index and is in the history, so later transactions will see it.
             drop(order);
-            let index = self.prepare(journal, pending, batch.as_entry(), write.durability)?;
+            let index = self.prepare(journal, pending, &[batch], write.durability)?;
             return Ok(Appended::Local(index, Arc::clone(write)));
         }
 
@@ -454,6 +513,24 @@ impl Writer {
             return Ok(Appended::Finished(self.finish(appended)?));
         }
         Ok(appended)
+    }
+
+    /// Notes a write that has been appended. The caller holds the log's lock, which keeps the
+    /// history in log order. It should drop the result, a forgotten write, after that lock.
+    fn record(
+        &self,
+        sequence: u64,
+        footprint: Footprint,
+        credits: BTreeMap<KeyspaceId, usize>,
+    ) -> Option<Footprint> {
+        // `visible` is read under the lock, so a transaction that is not counted yet will get a
+        // snapshot that includes those writes.
+        let oldest = || lock(&self.snapshots).oldest(self.visible());
+        let forgotten = lock(&self.history).record(sequence, footprint, oldest);
+        for (keyspace, credit) in credits {
+            self.orphans.request(keyspace, sequence, credit);
+        }
+        forgotten
     }
 
     /// Fails if the engine would ignore any of `command`. The caller holds `order` exclusively.
@@ -473,24 +550,26 @@ impl Writer {
         }
     }
 
-    /// Does the part of a local batch that needs no lock: it records the entry in the journal if it
-    /// will not wait for a sync, and then lets the engine apply it.
+    /// Does the part of local batches that needs no lock: it records their entries in the journal
+    /// if they will not wait for a sync, and then lets the engine apply them. Returns the last
+    /// index.
     fn prepare(
         &self,
         journal: &Journal,
-        mut pending: PendingBatch<'_>,
-        entry: &[u8],
+        mut pending: PendingBatch<'_, impl Borrow<engine::Batch>>,
+        batches: &[&engine::Batch],
         durability: Durability,
     ) -> Result<Index> {
         if durability == Durability::Memory {
             // The journal comes before `finish`, so that a visible write survives the death of the
             // process. If the journal fails, the entry is already in the WAL and cannot be
             // withdrawn, so it must be synced before it becomes visible.
-            if !journal.record(&self.engine, pending.index(), entry) {
+            let entries = batches.iter().map(|batch| batch.as_entry());
+            if !journal.record(&self.engine, pending.index(), entries.clone()) {
                 pending.require_disk();
             }
             if let Some(sync) = &self.periodic_sync {
-                sync.cover(entry.len());
+                sync.cover(entries.map(<[u8]>::len).sum());
             }
         }
         Ok(pending.finish()?)
@@ -655,6 +734,142 @@ fn is_catalogue(write: &Write) -> bool {
     matches!(write.action, Action::CreateKeyspace(_) | Action::DropKeyspace(_) | Action::Entry(_))
 }
 
+/// Write groups.
+impl Writer {
+    /// Appends a write and [finishes](Self::finish) it, perhaps with those of other threads.
+    pub(crate) fn commit(&self, write: Arc<Write>) -> Result<Position> {
+        // A replicated store has its proposer to combine writes. A thread that has a turn is exempt
+        // from some claims, which a leader would not know.
+        let is_small = write.batch().is_some() && write.size() <= GROUPED_SIZE_MAX;
+        let journal = match &self.log {
+            Log::Local(journal) if is_small && !write.is_empty() && !self.has_turn() => journal,
+            _ => return self.finish(self.append(write)?),
+        };
+
+        // The footprint is built here, where all threads work in parallel. A permit ends before
+        // `finish`, so that later writers can share its fsync.
+        let outcome = match self.groups(write.durability).join(Footprint::of(&write)) {
+            Role::Alone(permit, footprint) => {
+                return self.finish(self.append_with(write, Some((permit, footprint)))?);
+            }
+            Role::Leader(permit, footprints, leader) => {
+                // The members need not wait while the forgotten writes are freed.
+                let mut forgotten = Vec::with_capacity(footprints.len());
+                leader.answer(self.commit_group(journal, footprints, permit, &mut forgotten))
+            }
+            // A leader may have appended the write before it panicked, so it must not be repeated.
+            Role::Member(outcome) => outcome.ok_or(Error::Unknown)?,
+        };
+
+        match outcome {
+            Outcome::HandedBack => self.finish(self.append(write)?),
+            Outcome::Appended(index) => self.finish(Appended::Local(index, write)),
+            Outcome::Committed(index) => Ok(Position(index.0)),
+        }
+    }
+
+    fn groups(&self, durability: Durability) -> &Groups<Footprint, Outcome> {
+        match durability {
+            Durability::Disk => &self.synced_groups,
+            Durability::Memory => &self.unsynced_groups,
+        }
+    }
+
+    /// Commits the batches of a group as far as it can, and returns the outcome of each.
+    fn commit_group(
+        &self,
+        journal: &Journal,
+        footprints: Vec<Footprint>,
+        permit: Permit<'_>,
+        forgotten: &mut Vec<Footprint>,
+    ) -> Vec<Outcome> {
+        let write_of = |footprint: &Footprint| footprint.write().expect("its thread waits");
+        let writes: Vec<_> = footprints.iter().map(write_of).collect();
+        let appended = self.append_group(journal, &writes, footprints, forgotten);
+        drop(permit);
+
+        let mut outcomes = vec![Outcome::HandedBack; writes.len()];
+        let Some(&(member, last)) = appended.last() else { return outcomes };
+
+        // Entries become durable and visible in log order, so one wait covers all. If it fails, the
+        // first ones may still have succeeded, and each thread must find out for itself.
+        let is_committed = canary!("library/group-acknowledged-without-waiting")
+            || self.finish(Appended::Local(last, Arc::clone(&writes[member]))).is_ok();
+        for (member, index) in appended {
+            outcomes[member] =
+                if is_committed { Outcome::Committed(index) } else { Outcome::Appended(index) };
+        }
+        outcomes
+    }
+
+    /// Appends those batches of a group that can be appended at once. Returns the position in
+    /// `writes` and the index of each, in log order. `candidates` has the footprint of each write,
+    /// and `forgotten` receives those that the history gives up.
+    fn append_group(
+        &self,
+        journal: &Journal,
+        writes: &[Arc<Write>],
+        candidates: Vec<Footprint>,
+        forgotten: &mut Vec<Footprint>,
+    ) -> Vec<(usize, Index)> {
+        let mut members = Vec::with_capacity(writes.len());
+        let mut footprints = Vec::with_capacity(writes.len());
+        let mut batches = Vec::with_capacity(writes.len());
+
+        // As for a single write, the lock is held from the checks until the history has the writes.
+        let order = self.lock_order(writes.iter().all(|write| write.reads.is_none()));
+        for (member, (write, footprint)) in writes.iter().zip(candidates).enumerate() {
+            let batch = write.batch().expect("only batches join a group");
+            if self.is_valid_after(write, &footprints)
+                && !self.turns.blocks(&footprint)
+                && self.check_keyspaces_of(batch).is_ok()
+            {
+                members.push(member);
+                footprints.push(footprint);
+                batches.push(batch);
+            }
+        }
+        if members.is_empty() {
+            return Vec::new();
+        }
+
+        let durability = writes[0].durability;
+        let record = |first: Index| {
+            for ((sequence, footprint), member) in (first.0..).zip(footprints).zip(&members) {
+                let credits = orphans::credits_of(&writes[*member]);
+                forgotten.extend(self.record(sequence, footprint, credits));
+            }
+        };
+
+        // After an error nothing is appended. The error need not apply to all: a full disk refuses
+        // a put, but takes a deletion.
+        let Ok(pending) = self.engine.append_batches(&batches, durability, record) else {
+            return Vec::new();
+        };
+        drop(order);
+
+        // The batches are in the WAL whatever happens now. This fails only if the store has
+        // stopped, which `finish` reports for each batch that was not applied.
+        let indexes = (pending.index().0..).map(Index);
+        let _ = self.prepare(journal, pending, &batches, durability);
+        members.into_iter().zip(indexes).collect()
+    }
+
+    /// Returns whether the reads of a write, if it has any, are known to be valid after all writes
+    /// in the log and the `earlier` ones of its group. The caller holds `order`.
+    fn is_valid_after(&self, write: &Write, earlier: &[Footprint]) -> bool {
+        let Some(reads) = &write.reads else { return true };
+
+        // The earlier writes of the group are not in the history yet, and no snapshot has them.
+        let is_changed_in_group = earlier.iter().any(|footprint| reads.set.intersects(footprint))
+            && !canary!("library/conflict-in-group-ignored");
+        !is_changed_in_group
+            && self.conflict(reads).is_none()
+            && !self.must_read_again(reads)
+            && !self.has_expired(write)
+    }
+}
+
 /// Commands.
 impl Writer {
     pub(crate) fn machine(&self) -> &MachineSlot {
@@ -748,15 +963,17 @@ impl Writer {
     pub(crate) fn begin_visible(&self) -> (Layered, u64) {
         // The view is taken under the lock. Otherwise the history could forget a write that follows
         // the view before it knows of this transaction.
-        let mut history = lock(&self.history);
+        let mut snapshots = lock(&self.snapshots);
         let (view, sequence) = self.view();
-        history.begin(sequence);
+        snapshots.begin(sequence);
+        drop(snapshots);
         (Layered { view, overlay: Overlay::default() }, sequence)
     }
 
     /// Like [`begin`](Self::begin), but the snapshot includes the pending writes.
     pub(crate) fn begin_speculative(&self) -> Result<(Layered, u64)> {
-        let mut history = lock(&self.history);
+        // The history forgets nothing under its lock, which is held until the snapshot is counted.
+        let history = lock(&self.history);
         let (view, visible) = self.view();
         let last = history.last().max(visible);
 
@@ -766,7 +983,7 @@ impl Writer {
             self.wait_until_visible(last)?;
             return Ok(self.begin_visible());
         };
-        history.begin(last);
+        lock(&self.snapshots).begin(last);
         drop(history);
 
         let mut snapshot = Layered { view, overlay: Overlay::default() };
@@ -845,7 +1062,7 @@ impl Writer {
     }
 
     pub(crate) fn end_transaction(&self, sequence: u64) {
-        lock(&self.history).end(sequence);
+        lock(&self.snapshots).end(sequence);
     }
 
     /// Returns a turn that has not been requested yet. It joins the wait queue when it is first
@@ -1063,5 +1280,288 @@ mod tests {
         assert!(writer.validate_if_old(&kept).unwrap());
         assert!(!writer.must_read_again(kept.reads.as_ref().unwrap()));
         writer.finish(writer.append(kept).unwrap()).unwrap();
+    }
+}
+
+#[cfg(test)]
+mod group_tests {
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Fault;
+
+    use super::*;
+    use crate::keys::range::Bounds;
+    use crate::testing::TestDisk;
+    use crate::{Db, Keyspace};
+
+    type Commit<'a> = Box<dyn FnOnce() -> Result<Position> + Send + 'a>;
+
+    fn open(disk: &Arc<SimulatedDisk>, durability: Durability) -> Db {
+        TestDisk::new(disk.clone()).open_with("/db", &Db::options().durability(durability)).unwrap()
+    }
+
+    fn put(db: &Db, keyspace: &Keyspace, key: &str) -> Commit<'static> {
+        let mut batch = db.batch();
+        batch.put(keyspace, key, "").unwrap();
+        Box::new(|| batch.commit())
+    }
+
+    /// Begins a transaction that reads one key and writes another.
+    fn transaction(db: &Db, read: &str, written: &str) -> Commit<'static> {
+        let mut tx = db.transaction();
+        tx.get(db, read).and_then(|_| tx.put(db, written, "")).unwrap();
+        Box::new(|| tx.commit())
+    }
+
+    fn keys(db: &Db) -> Vec<String> {
+        db.iter().map(|pair| String::from_utf8(pair.unwrap().0).unwrap()).collect()
+    }
+
+    /// Takes all permits but `left`.
+    fn take_permits(writer: &Writer, durability: Durability, left: usize) -> impl Sized {
+        let limits = if durability == Durability::Disk { SYNCED_LIMITS } else { UNSYNCED_LIMITS };
+        (left..limits.permits)
+            .map(|_| writer.groups(durability).join(Footprint::of_ops([])))
+            .collect::<Vec<_>>()
+    }
+
+    /// Makes the commits wait in one group, in this order, and calls `meanwhile` before they go on.
+    /// A commit that panics counts as `Forked`, which none of them can return.
+    fn in_one_group<const N: usize>(
+        db: &Db,
+        commits: [Commit<'_>; N],
+        meanwhile: impl FnOnce(),
+    ) -> [Result<Position>; N] {
+        let writer = db.store().writer().unwrap();
+        let groups = writer.groups(db.store().durability());
+        std::thread::scope(|scope| {
+            let permits = take_permits(&writer, db.store().durability(), 0);
+            let threads = commits.map(|commit| {
+                let before = groups.len();
+                let thread = scope.spawn(commit);
+                while groups.len() == before {
+                    assert!(!thread.is_finished(), "the write joins the group");
+                    std::thread::yield_now();
+                }
+                thread
+            });
+
+            meanwhile();
+            drop(permits);
+            threads.map(|thread| thread.join().unwrap_or(Err(Error::Forked)))
+        })
+    }
+
+    #[test]
+    fn each_write_of_a_group_is_a_commit_of_its_own_and_survives_a_crash() {
+        for durability in [Durability::Disk, Durability::Memory] {
+            let disk = SimulatedDisk::new(1);
+            let db = open(&disk, durability);
+            let commits = [put(&db, &db, "a"), transaction(&db, "x", "b"), put(&db, &db, "c")];
+            let positions = in_one_group(&db, commits, || ()).map(Result::unwrap);
+            assert_eq!(positions, [1, 2, 3].map(Position));
+            assert_eq!(keys(&db), ["a", "b", "c"]);
+
+            if durability == Durability::Disk {
+                disk.power_cut()
+            } else {
+                disk.kill()
+            }
+            drop(db);
+            let db = open(&disk, durability);
+            assert_eq!(keys(&db), ["a", "b", "c"]);
+
+            let mut feed = db.changes(Position(0)).unwrap();
+            for position in positions {
+                let commit = feed.try_next().unwrap().unwrap();
+                assert_eq!((commit.position, commit.changes.len()), (position, 1));
+            }
+        }
+    }
+
+    #[test]
+    fn a_transaction_conflicts_with_an_earlier_write_of_its_group_but_not_with_a_later_one() {
+        let db = open(&SimulatedDisk::new(1), Durability::Disk);
+        let commits = [("a", "b"), ("b", "a"), ("a", "c"), ("d", "a")]
+            .map(|(read, written)| transaction(&db, read, written));
+
+        // The third is valid, because the second is not committed.
+        let outcomes = in_one_group(&db, commits, || ());
+        assert!(matches!(outcomes, [Ok(_), Err(Error::Conflict), Ok(_), Ok(_)]), "{outcomes:?}");
+    }
+
+    #[test]
+    fn each_write_of_a_group_gets_its_own_error() {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk, Durability::Disk);
+        let dropped = db.keyspace("dropped").unwrap();
+        let expiring: Keyspace = db.expiring_keyspace("expiring").unwrap();
+        expiring.put_with_ttl("key", "", Duration::from_secs(60)).unwrap();
+
+        // These keys exceed the 8 MiB of the history, so it forgets the write to `forgotten`.
+        let old = transaction(&db, "forgotten", "old");
+        let mut batch = db.batch();
+        batch.put(&db, "forgotten", "").unwrap();
+        for _ in 0..=128 {
+            batch.delete(&db, vec![0; engine::KEY_LEN_MAX]).unwrap();
+        }
+        batch.commit().unwrap();
+
+        let outdated = transaction(&db, "changed", "outdated");
+        db.put("changed", "").unwrap();
+        let mut late = db.transaction();
+        late.get(&expiring, "key").and_then(|_| late.put(&db, "late", "")).unwrap();
+
+        let late = Box::new(|| late.commit());
+        let commits = [put(&db, &dropped, "key"), old, outdated, late, put(&db, &db, "valid")];
+        let [refused, conflicts @ .., valid] = in_one_group(&db, commits, || {
+            db.drop_keyspace(&dropped).unwrap();
+            disk.advance_clock(Duration::from_secs(61));
+        });
+        assert!(matches!(refused, Err(Error::KeyspaceDropped { .. })), "{refused:?}");
+        assert!(conflicts.iter().all(|outcome| matches!(outcome, Err(Error::Conflict))));
+        valid.unwrap();
+        assert_eq!(keys(&db), ["changed", "forgotten", "valid"]);
+    }
+
+    #[test]
+    fn a_full_disk_refuses_the_puts_of_a_group_but_takes_its_deletions() {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk, Durability::Disk);
+        db.put("old", "").unwrap();
+
+        let mut deletion = db.batch();
+        deletion.delete(&db, "old").unwrap();
+        let outcomes =
+            in_one_group(&db, [put(&db, &db, "a"), Box::new(|| deletion.commit())], || {
+                disk.set_capacity(Some(disk.used()));
+                db.store().engine().unwrap().reserve().unwrap().measure();
+            });
+        assert!(matches!(outcomes, [Err(Error::DiskFull(_)), Ok(_)]), "{outcomes:?}");
+        assert!(keys(&db).is_empty());
+    }
+
+    #[test]
+    fn a_group_that_the_journal_refuses_is_synced() {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk, Durability::Memory);
+        db.put("a", "").unwrap();
+
+        let fail = || disk.fail_at(disk.operations() + 1, Fault::ShortWrite);
+        let outcomes = in_one_group(&db, ["b", "c"].map(|key| put(&db, &db, key)), fail);
+        assert!(outcomes.iter().all(Result::is_ok));
+        disk.power_cut();
+        drop(db);
+        assert_eq!(keys(&open(&disk, Durability::Memory)), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn no_write_of_a_group_succeeds_if_the_disk_fails_or_the_store_is_closed() {
+        for durability in [Durability::Disk, Durability::Memory] {
+            let disk = SimulatedDisk::new(1);
+            let db = open(&disk, durability);
+            let fail = || disk.fail_at(disk.operations() + 1, Fault::Kill);
+            let outcomes = in_one_group(&db, ["a", "b"].map(|key| put(&db, &db, key)), fail);
+            assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
+
+            let db = open(&SimulatedDisk::new(1), durability);
+            let close = || db.clone().close().unwrap();
+            let outcomes = in_one_group(&db, ["a", "b"].map(|key| put(&db, &db, key)), close);
+            assert!(matches!(outcomes, [Err(Error::Closed), Err(Error::Closed)]), "{outcomes:?}");
+        }
+    }
+
+    #[test]
+    fn the_members_of_a_leader_that_panics_learn_that_their_outcome_is_unknown() {
+        let db = open(&SimulatedDisk::new(1), Durability::Disk);
+        let writer = db.store().writer().unwrap();
+
+        // The leader panics on this write, because it is not a batch.
+        let fatal = Box::new(|| {
+            let write = Arc::new(Write::durable(Action::CreateKeyspace("name".into())));
+            drop(writer.groups(Durability::Disk).join(Footprint::of(&write)));
+            Ok(Position(0))
+        });
+        let outcomes = in_one_group(&db, [put(&db, &db, "a"), put(&db, &db, "b"), fatal], || ());
+        assert!(matches!(outcomes, [Err(Error::Forked), Err(Error::Unknown), _]), "{outcomes:?}");
+
+        assert_eq!(writer.groups(Durability::Disk).len(), 0);
+        db.put("later", "").unwrap();
+    }
+
+    #[test]
+    fn writes_that_wait_for_a_turn_delay_no_other_write() {
+        let db = open(&SimulatedDisk::new(1), Durability::Disk);
+        let writer = db.store().writer().unwrap();
+        let reads = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(b"claimed"))].into_iter());
+        let turn = writer.turn(Reach::ThisProcess);
+        turn.take(&Claim { reads, ..Claim::default() }, Duration::from_secs(3600)).unwrap();
+
+        // The last commit ends the turn, so the first can only follow it.
+        let free = put(&db, &db, "free");
+        let last = Box::new(move || free().inspect(|_| drop(turn)));
+        let positions = in_one_group(&db, [put(&db, &db, "claimed"), last], || ());
+        assert_eq!(positions.map(Result::unwrap), [2, 1].map(Position));
+    }
+
+    #[test]
+    fn many_threads_lose_no_update_and_get_distinct_positions() {
+        const THREADS: usize = 24;
+        const ROUNDS: usize = 20;
+        let db = Db::temporary().unwrap();
+        let writer = db.store().writer().unwrap();
+        let levels = [Durability::Disk, Durability::Memory];
+
+        // With one permit left, groups form on two cores too.
+        let _permits = levels.map(|level| take_permits(&writer, level, 1));
+        let increment = |key: u8, durability| loop {
+            let mut tx = db.transaction();
+            tx.set_durability(durability);
+            let len = tx.get(&db, [key]).unwrap().map_or(0, |value| value.len());
+            tx.put(&db, [key], vec![0; len + 1]).unwrap();
+            match tx.commit() {
+                Err(Error::Conflict) => {}
+                outcome => return outcome.unwrap(),
+            }
+        };
+        let run = |thread: usize| {
+            let step = |round| increment(((thread + round) % 10) as u8, levels[thread % 2]);
+            (0..ROUNDS).map(step).collect::<Vec<_>>()
+        };
+
+        let mut positions = std::thread::scope(|scope| {
+            let threads: [_; THREADS] = std::array::from_fn(|n| scope.spawn(move || run(n)));
+            threads.map(|thread| thread.join().unwrap()).concat()
+        });
+        positions.sort_unstable();
+        assert!(positions.into_iter().eq((1..=THREADS * ROUNDS).map(|n| Position(n as u64))));
+        assert_eq!(db.iter().map(|pair| pair.unwrap().1.len()).sum::<usize>(), THREADS * ROUNDS);
+    }
+
+    /// A canary affects its whole process, so this test runs in a process of its own.
+    #[test]
+    #[cfg(debug_assertions)]
+    fn the_canaries_of_groups_are_caught() {
+        const IS_CHILD: &str = "STRANDLINE_TEST_CANARIES";
+        if std::env::var_os(IS_CHILD).is_none() {
+            let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+            let output = child.arg("the_canaries_of_groups").env(IS_CHILD, "1").output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+            return;
+        }
+
+        let canaries: [(&str, fn()); 2] = [
+            (
+                "library/group-acknowledged-without-waiting",
+                each_write_of_a_group_is_a_commit_of_its_own_and_survives_a_crash,
+            ),
+            (
+                "library/conflict-in-group-ignored",
+                a_transaction_conflicts_with_an_earlier_write_of_its_group_but_not_with_a_later_one,
+            ),
+        ];
+        for (canary, test) in canaries {
+            canary::switch_on(canary);
+            assert!(std::panic::catch_unwind(test).is_err(), "{canary} is not caught");
+        }
     }
 }

@@ -9,7 +9,12 @@
 //! inserting the rows, while one *applier* at a time makes them visible in log order. An unsynced
 //! write is *early*: it is applied before it is durable, and must first be copied to the *journal*,
 //! a file that survives the process. A *canary* is a deliberate bug that a model must detect.
+//!
+//! [`groups_model`] checks how the library's writers hand their writes to each other.
 
+#[path = "../../../src/store/mutation/groups.rs"]
+mod groups;
+mod groups_model;
 #[expect(dead_code, reason = "sealing is left to the engine's own tests")]
 #[path = "../../src/engine/pipeline.rs"]
 mod pipeline;
@@ -30,19 +35,22 @@ struct Index(u64);
 enum Writer {
     Synced,
     Unsynced,
+    /// Two unsynced writes that are appended together.
+    Pair,
     /// An unsynced write that the journal refuses.
     Refused,
     /// An unsynced write whose thread panics before it has prepared anything.
     Abandoned,
 }
 
-use Writer::{Abandoned, Refused, Synced, Unsynced};
+use Writer::{Abandoned, Pair, Refused, Synced, Unsynced};
 
 /// The writers of each model, and the canaries that it must detect.
 const MODELS: &[(&[Writer], &[&str])] = &[
     (&[Unsynced, Unsynced, Unsynced], &["engine/early-while-prepared"]),
     (&[Synced, Synced, Synced], &["engine/applied-while-prepared"]),
     (&[Synced, Unsynced, Unsynced], &[]),
+    (&[Pair, Synced], &[]),
     (&[Refused, Unsynced], &["engine/early-without-journal"]),
     (&[Abandoned, Unsynced, Synced], &[]),
 ];
@@ -72,20 +80,29 @@ impl Store {
     /// Follows `Engine::write`, with the library's journal.
     fn write(&self, writer: Writer) {
         let mut last = self.last.lock().expect("nothing has panicked");
-        *last += 1;
+        let count = if writer == Pair { 2 } else { 1 };
+        let first = Index(*last + 1);
+        *last += count as u64;
         let index = Index(*last);
-        let early = (writer != Synced).then(Vec::new);
-        let preparation = self.pipeline.add_batch(index, early, Some(()), self.applied());
+        let early = if writer == Synced { Vec::new() } else { vec![Vec::new(); count] };
+        let preparation =
+            self.pipeline.add_batches((first, index), early, Some(()), self.applied());
         drop(last);
         if writer == Abandoned {
             // Returning drops the preparation unfinished, as a panic would.
             return;
         }
 
-        let entry = &self.entries[index.0 as usize];
-        let is_early = writer == Unsynced;
-        entry.is_in_journal.store(is_early, Ordering::Relaxed);
-        preparation.finish(is_early, |()| entry.has_rows.store(true, Ordering::Relaxed));
+        let entries = &self.entries[first.0 as usize..=index.0 as usize];
+        let is_early = matches!(writer, Unsynced | Pair);
+        for entry in entries {
+            entry.is_in_journal.store(is_early, Ordering::Relaxed);
+        }
+        preparation.finish(is_early, |()| {
+            for entry in entries {
+                entry.has_rows.store(true, Ordering::Relaxed);
+            }
+        });
 
         if writer != Synced {
             self.pipeline.wait_until_prepared(index);
@@ -156,15 +173,15 @@ fn run(writers: &'static [Writer]) {
 }
 
 /// Runs a model with a canary switched on, in a child process, and checks that it is detected.
-fn check_canary(model: usize, bug: &str) {
+fn check_canary(model: &str, bug: &str, detections: &[&str]) {
     let program = std::env::current_exe().expect("the executable exists");
     let mut command = Command::new(program);
-    command.args([model.to_string(), bug.to_string()]).env("RUST_BACKTRACE", "0");
+    command.args([model, bug]).env("RUST_BACKTRACE", "0");
     let found = command.output().expect("the child process starts");
 
     let stderr = String::from_utf8_lossy(&found.stderr);
     let is_detected =
-        !found.status.success() && DETECTIONS.iter().any(|words| stderr.contains(words));
+        !found.status.success() && detections.iter().any(|words| stderr.contains(words));
     assert!(is_detected, "canary {bug} was not detected: {stderr}");
     println!("canary {bug} was detected");
 }
@@ -174,6 +191,9 @@ fn main() {
     // With arguments, this is the child process of `check_canary`.
     if let [model, bug] = &arguments[..] {
         canary::switch_on(bug);
+        if model == "groups" {
+            return groups_model::run();
+        }
         return run(MODELS[model.parse::<usize>().expect("the number of a model")].0);
     }
 
@@ -181,7 +201,13 @@ fn main() {
         run(writers);
         println!("{writers:?}: passed");
         for bug in *canaries {
-            check_canary(model, bug);
+            check_canary(&model.to_string(), bug, &DETECTIONS);
         }
+    }
+
+    groups_model::run();
+    println!("write groups: passed");
+    for (bug, detection) in groups_model::CANARIES {
+        check_canary("groups", bug, &[detection]);
     }
 }

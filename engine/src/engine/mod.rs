@@ -14,6 +14,7 @@
 //! In a *standalone* store, the engine appends entries and decides when they are committed. In a
 //! *replica*, Raft does both, through the methods in [`replicated`].
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 
 use strandline_disk::{Mount, SyncMethod};
@@ -318,10 +319,33 @@ impl Engine {
         durability: Durability,
         then: impl FnOnce(Index),
     ) -> Result<PendingBatch<'a>> {
-        assert!(!batch.is_empty(), "an empty batch has no entry");
-        self.check_space(&[batch.as_entry()])?;
+        self.append_batches(std::slice::from_ref(batch), durability, then)
+    }
+
+    /// Like [`append_batch`](Engine::append_batch) for each of `batches`, but takes each lock once.
+    /// They get consecutive indexes, and `then` is called with the first. Each is an entry of its
+    /// own, so a crash may leave only the first few.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`write`](Engine::write). None of the batches has then been appended.
+    ///
+    /// # Panics
+    ///
+    /// If there is no batch, or one is empty.
+    pub fn append_batches<'a, B: Borrow<Batch>>(
+        &'a self,
+        batches: &'a [B],
+        durability: Durability,
+        then: impl FnOnce(Index),
+    ) -> Result<PendingBatch<'a, B>> {
+        assert!(!batches.is_empty(), "there is a first index");
+        assert!(batches.iter().all(|batch| !batch.borrow().is_empty()), "a batch has an entry");
+        let entries: Vec<_> = batches.iter().map(|batch| batch.borrow().as_entry()).collect();
+
+        self.check_space(&entries)?;
         self.admit()?;
-        PendingBatch::append(self, batch, durability, then)
+        PendingBatch::append(self, batches, &entries, durability, then)
     }
 
     /// Appends entries atomically and returns the index of the last one. Each payload is an encoded

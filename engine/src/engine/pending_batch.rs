@@ -3,36 +3,39 @@
 //! `Engine::append_batch` does the serial step: under the WAL's lock, the batch gets its index and
 //! a place in the [`super::pipeline`]. In `finish`, the writer then inserts its own rows, which
 //! stay invisible. The applier, the thread that applies committed entries in log order, later only
-//! has to make them visible.
+//! has to make them visible. `Engine::append_batches` does the same for several batches at once.
 //!
 //! A batch at level `Memory` is *early*: it is applied before it is durable. The applier cannot
 //! read it from the WAL yet, so the pipeline gets a copy.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 
 use super::pipeline::Preparation;
 use crate::memtable::Memtable;
 use crate::{Batch, Durability, Engine, Index, OpKind, Result};
 
-/// A batch that has its place in the log. [`Engine::append_batch`] returns it.
+/// A batch that has its place in the log. [`Engine::append_batch`] returns it. One that
+/// [`Engine::append_batches`] returns stands for all those batches.
 ///
 /// No later write becomes visible until this is finished or dropped. Its owner must therefore not
 /// write to the store or wait for it in the meantime. If it is dropped, the batch takes effect once
 /// it is durable.
 #[must_use = "later writes wait until it is finished"]
-pub struct PendingBatch<'a> {
+pub struct PendingBatch<'a, B = Batch> {
     engine: &'a Engine,
-    batch: &'a Batch,
+    batches: &'a [B],
     durability: Durability,
     was_wal_full: bool,
     preparation: Preparation<'a, Arc<Memtable>>,
 }
 
-impl<'a> PendingBatch<'a> {
-    /// Appends a batch that has been admitted.
+impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
+    /// Appends batches that have been admitted. `entries` has the entry of each.
     pub(super) fn append(
         engine: &'a Engine,
-        batch: &'a Batch,
+        batches: &'a [B],
+        entries: &[&[u8]],
         durability: Durability,
         then: impl FnOnce(Index),
     ) -> Result<Self> {
@@ -40,25 +43,29 @@ impl<'a> PendingBatch<'a> {
         let pipeline = engine.inner.committer.pipeline();
 
         // Range deletions are not stored in the memtable but in the tree's `State`, which only the
-        // applier may replace. Without a memtable here, the applier inserts all rows of the batch.
-        let has_range = batch.ops().any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
+        // applier may replace. Without a memtable here, the applier inserts all rows.
+        let mut ops = batches.iter().flat_map(|batch| batch.borrow().ops());
+        let has_range = ops.any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
         let memtable = if has_range { None } else { tree.memtable_with_room() };
-        let early = (durability == Durability::Memory).then(|| batch.as_entry().to_vec());
+        let early = if durability == Durability::Memory { entries } else { &[] };
+        let early = early.iter().map(|entry| entry.to_vec()).collect();
 
         // The batch enters the pipeline under the WAL's lock. That keeps the pipeline in log order,
         // and the applier cannot reach the entry before its item exists.
         let mut preparation = None;
-        let (_, was_wal_full) = engine.append_to_wal(&[batch.as_entry()], |index| {
-            then(index);
-            preparation = Some(pipeline.add_batch(index, early, memtable, tree.applied()));
+        let (_, was_wal_full) = engine.append_to_wal(entries, |last| {
+            let first = Index(last.0 + 1 - entries.len() as u64);
+            then(first);
+            preparation =
+                Some(pipeline.add_batches((first, last), early, memtable, tree.applied()));
         })?;
         let preparation = preparation.expect("the WAL has accepted the batch");
-        Ok(Self { engine, batch, durability, was_wal_full, preparation })
+        Ok(Self { engine, batches, durability, was_wal_full, preparation })
     }
 
-    /// Returns the index of the batch.
+    /// Returns the index of the batch, or that of the first one.
     pub fn index(&self) -> Index {
-        self.preparation.index()
+        self.preparation.first()
     }
 
     /// Raises the level of the batch to [`Durability::Disk`].
@@ -66,32 +73,36 @@ impl<'a> PendingBatch<'a> {
         self.durability = Durability::Disk;
     }
 
-    /// Inserts the rows on this thread, and returns the index. The rows become visible when the
-    /// batch is committed, which at [`Durability::Memory`] is usually before this returns.
+    /// Inserts the rows on this thread, and returns the last index. The rows become visible when
+    /// the batch is committed, which at [`Durability::Memory`] is usually before this returns.
     ///
     /// # Errors
     ///
     /// If the store has stopped. The batch is then in the WAL, but could not be applied.
     pub fn finish(self) -> Result<Index> {
-        let Self { engine, batch, durability, was_wal_full, preparation } = self;
-        let index = preparation.index();
+        let Self { engine, batches, durability, was_wal_full, preparation } = self;
+        let first = preparation.first();
+        let last = preparation.last();
         let is_early = durability == Durability::Memory;
 
-        preparation
-            .finish(is_early, |memtable| engine.inner.tree.insert_into(memtable, index, batch));
+        preparation.finish(is_early, |memtable| {
+            for (index, batch) in (first.0..).map(Index).zip(batches) {
+                engine.inner.tree.insert_into(memtable, index, batch.borrow());
+            }
+        });
         // Making room syncs the WAL, whose hook waits until this entry is prepared. Doing so any
         // earlier would deadlock.
         if was_wal_full {
             engine.make_room_in_wal();
         }
         if is_early {
-            engine.apply_early(index)?;
+            engine.apply_early(last)?;
         }
-        Ok(index)
+        Ok(last)
     }
 }
 
-impl std::fmt::Debug for PendingBatch<'_> {
+impl<B: Borrow<Batch>> std::fmt::Debug for PendingBatch<'_, B> {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_struct("PendingBatch").field("index", &self.index()).finish_non_exhaustive()
     }

@@ -23,6 +23,8 @@
 //! therefore visible only when it and all earlier ones are complete. A thread that prepares an
 //! entry must not wait for the WAL or for the applier, because they may be waiting for it.
 //!
+//! A writer may also take consecutive batches through these steps together.
+//!
 //! An entry at level `Memory` is *early*: it is committed as soon as all earlier entries are. The
 //! applier cannot read it from the WAL yet, so its item has a copy.
 //!
@@ -106,23 +108,25 @@ impl<M: Clone> Pipeline<M> {
         }
     }
 
-    /// Adds a batch that the caller is going to prepare. The caller holds the WAL's lock.
+    /// Adds the batches from `first` to `last`, which the caller is going to prepare. The caller
+    /// holds the WAL's lock.
     ///
-    /// `early` is a copy of the entry if it is at level `Memory`. `memtable` is the one that the
-    /// caller proposes to insert into, and `applied` is the tree's applied index.
-    pub(crate) fn add_batch(
+    /// `early` has a copy of each entry if they are at level `Memory`, and is empty otherwise.
+    /// `memtable` is the one that the caller proposes to insert into, and `applied` is the tree's
+    /// applied index.
+    pub(crate) fn add_batches(
         &self,
-        index: Index,
-        early: Option<Vec<u8>>,
+        (first, last): (Index, Index),
+        early: Vec<Vec<u8>>,
         mut memtable: Option<M>,
         applied: Index,
     ) -> Preparation<'_, M> {
         let mut queue = self.lock();
         // A gap in the indexes of batches means that another kind of entry was appended in between.
-        if index.0 != queue.last_batch.0 + 1 {
-            queue.last_other = Index(index.0 - 1);
+        if first.0 != queue.last_batch.0 + 1 {
+            queue.last_other = Index(first.0 - 1);
         }
-        queue.last_batch = index;
+        queue.last_batch = last;
 
         // Another kind of entry may drop a keyspace. Until it is applied, the writer cannot know
         // which of its rows belong in the memtable, so it leaves inserting them to the applier.
@@ -130,19 +134,25 @@ impl<M: Clone> Pipeline<M> {
             memtable = None;
         }
 
-        let preparation = Preparation {
-            pipeline: self,
-            index,
+        let mut early = early.into_iter();
+        queue.items.extend((first.0..=last.0).map(|index| QueueItem {
+            index: Index(index),
+            early: early.next(),
             memtable: memtable.clone(),
             is_inserted: false,
-            stays_early: false,
-        };
-        let item = QueueItem { index, early, memtable, is_inserted: false, is_prepared: false };
-        queue.items.push_back(item);
+            is_prepared: false,
+        }));
         if self.first_unprepared.load(Ordering::Relaxed) == ALL_PREPARED {
-            self.first_unprepared.store(index.0, Ordering::Release);
+            self.first_unprepared.store(first.0, Ordering::Release);
         }
-        preparation
+        Preparation {
+            pipeline: self,
+            first,
+            last,
+            memtable,
+            is_inserted: false,
+            stays_early: false,
+        }
     }
 
     /// Waits until no entry up to `index`, which must have been appended, is being prepared.
@@ -208,25 +218,30 @@ impl<M: Clone> Pipeline<M> {
     }
 }
 
-/// A batch that is being prepared. No later entry is applied while this exists.
+/// Consecutive batches that are being prepared. No later entry is applied while this exists.
 ///
-/// If it is dropped unfinished, as by a panic, the entry is applied from the WAL once it is
+/// If it is dropped unfinished, as by a panic, the entries are applied from the WAL once they are
 /// durable.
 pub(crate) struct Preparation<'a, M: Clone> {
     pipeline: &'a Pipeline<M>,
-    index: Index,
+    first: Index,
+    last: Index,
     memtable: Option<M>,
     is_inserted: bool,
     stays_early: bool,
 }
 
 impl<M: Clone> Preparation<'_, M> {
-    pub(crate) fn index(&self) -> Index {
-        self.index
+    pub(crate) fn first(&self) -> Index {
+        self.first
     }
 
-    /// Calls `insert` if the entry has a memtable, and hands the entry to the applier. Unless it
-    /// `stays_early`, it is committed only when it is durable.
+    pub(crate) fn last(&self) -> Index {
+        self.last
+    }
+
+    /// Calls `insert` if the entries have a memtable, and hands them to the applier. Without
+    /// `stays_early`, they are committed only when they are durable.
     pub(crate) fn finish(mut self, stays_early: bool, insert: impl FnOnce(&M)) {
         if let Some(memtable) = &self.memtable {
             insert(memtable);
@@ -237,22 +252,23 @@ impl<M: Clone> Preparation<'_, M> {
 }
 
 impl<M: Clone> Drop for Preparation<'_, M> {
-    /// Marks the entry as prepared. This runs at the end of `finish` too.
+    /// Marks the entries as prepared. This runs at the end of `finish` too.
     fn drop(&mut self) {
         let pipeline = self.pipeline;
         let mut queue = pipeline.lock();
-        let position = queue.items.binary_search_by_key(&self.index, |item| item.index);
+        let position = queue.items.binary_search_by_key(&self.first, |item| item.index);
         let position = position.expect("an item stays until it is prepared");
 
-        let item = &mut queue.items[position];
-        item.is_prepared = true;
-        item.is_inserted = self.is_inserted;
-        if !self.stays_early && !canary!("engine/early-without-journal") {
-            item.early = None;
+        for item in queue.items.range_mut(position..).take_while(|item| item.index <= self.last) {
+            item.is_prepared = true;
+            item.is_inserted = self.is_inserted;
+            if !self.stays_early && !canary!("engine/early-without-journal") {
+                item.early = None;
+            }
         }
         // If an earlier entry is still being prepared, its writer advances `first_unprepared` past
-        // this one.
-        if pipeline.first_unprepared.load(Ordering::Relaxed) != self.index.0 {
+        // these.
+        if pipeline.first_unprepared.load(Ordering::Relaxed) != self.first.0 {
             return;
         }
 

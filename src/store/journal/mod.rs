@@ -11,8 +11,8 @@
 //! pairs of files, and a writer uses the first pair that is free. A pair alternates between its two
 //! files. Each is overwritten from its start once all its entries are durable in the WAL.
 //!
-//! Each write adds the record of an entry and an empty *end record*, which the next write
-//! overwrites:
+//! Each write adds the records of one or more entries and an empty *end record*, which the next
+//! write overwrites:
 //!
 //! ```text
 //! after entry 7:  | entry 5 | entry 7 | end |  stale bytes of an earlier use ...
@@ -195,12 +195,16 @@ impl Journal {
         self.dir.join(format!("{PREFIX}{VERSION}-{:08x}-{salt:08x}-{}", cache.0, 2 * pair + half))
     }
 
-    /// Records an entry that has its index in the WAL, but is not applied yet. Returns `false` if
-    /// that was not possible, in which case the caller must wait for a sync. This never waits for
-    /// the WAL, which may be waiting for this entry.
-    pub(super) fn record(&self, engine: &engine::Engine, index: Index, entry: &[u8]) -> bool {
-        assert!(!entry.is_empty(), "only an end record has no entry");
-        let (number, mut pair) = self.free_pair(index);
+    /// Records entries that have the indexes from `first` on in the WAL, but are not applied yet.
+    /// Returns `false` if that was not possible, in which case the caller must wait for a sync.
+    /// This never waits for the WAL, which may be waiting for these entries.
+    pub(super) fn record<'a>(
+        &self,
+        engine: &engine::Engine,
+        first: Index,
+        entries: impl IntoIterator<Item = &'a [u8]>,
+    ) -> bool {
+        let (number, mut pair) = self.free_pair(first);
         let pair = &mut *pair;
 
         // Switching overwrites the other file. Until the WAL has synced its entries, that file has
@@ -219,8 +223,8 @@ impl Journal {
             return false;
         }
 
-        let record = Record { index, applied: engine.applied(), previous: pair.previous, entry };
-        self.write(number, pair, record).is_ok()
+        let entries = (first.0..).map(Index).zip(entries);
+        self.write(number, pair, engine.applied(), entries).is_ok()
     }
 
     /// Locks the first pair that is free, so that a lone writer uses only one.
@@ -232,7 +236,14 @@ impl Journal {
         })
     }
 
-    fn write(&self, number: usize, pair: &mut FilePair, record: Record<'_>) -> Result<()> {
+    /// Adds the records of `entries` to the pair's current file, with one system call.
+    fn write<'a>(
+        &self,
+        number: usize,
+        pair: &mut FilePair,
+        applied: Index,
+        entries: impl IntoIterator<Item = (Index, &'a [u8])>,
+    ) -> Result<()> {
         assert!(!pair.is_closed, "no file is created once the directory may be unlocked");
         let half = &mut pair.halves[pair.current];
         let file = match &mut half.file {
@@ -242,13 +253,22 @@ impl Journal {
             }
         };
 
+        // A write that is cut short leaves only its first bytes, so no record can prove an entry
+        // of the same write that is missing.
+        let mut previous = pair.previous;
+        for (index, entry) in entries {
+            assert!(!entry.is_empty(), "only an end record has no entry");
+            Record { index, applied, previous, entry }.encode(self.salt, &mut pair.record);
+            half.highest = half.highest.max(index);
+            previous = index;
+        }
+        let len = pair.record.len();
+
         // An end record follows, and the next write replaces it. Without it, corruption of the last
         // entry would look like a write that the process did not finish. The end record has the
         // highest index in the file, so that recovery can tell whether an unreadable page may hide
         // a needed entry.
-        half.highest = half.highest.max(record.index);
-        let end = Record { index: half.highest, previous: record.index, entry: &[], ..record };
-        record.encode(self.salt, &mut pair.record);
+        let end = Record { index: half.highest, applied, previous, entry: &[] };
         end.encode(self.salt, &mut pair.record);
 
         let written = file.write_at(&pair.record, half.len);
@@ -258,10 +278,10 @@ impl Journal {
         // The offset advances even after an error, because a failed write may have reached the
         // file. If the next write overwrote its entry but not its end record, that record would
         // prove an entry that is missing.
-        half.len += (RECORD_HEADER_LEN + record.entry.len()) as u64;
+        half.len += len as u64;
         half.has_failed = written.is_err();
         written?;
-        pair.previous = record.index;
+        pair.previous = previous;
         Ok(())
     }
 
@@ -597,7 +617,8 @@ mod tests {
         let journal =
             Journal { disk: disk.mount(), dir: "/db".into(), cache: CACHE, salt: 7, pairs };
         for index in [12, 10, 11] {
-            assert!(journal.record(&db.store().engine().unwrap(), Index(index), &[1; PAGE_LEN]));
+            let engine = db.store().engine().unwrap();
+            assert!(journal.record(&engine, Index(index), [&[1; PAGE_LEN][..]]));
         }
 
         let path = journal.path(0, 0);
@@ -673,7 +694,7 @@ mod tests {
             let mut batch = engine::Batch::new();
             batch.put(engine::KeyspaceId::DEFAULT, b"key", &[value as u8]).unwrap();
             let pending = engine.append_batch(&batch, Durability::Memory, |_| ()).unwrap();
-            assert!(journal.record(&engine, pending.index(), batch.as_entry()));
+            assert!(journal.record(&engine, pending.index(), [batch.as_entry()]));
             pending.finish().unwrap();
         }
         let names = disk.list("/db".as_ref()).unwrap();
@@ -714,13 +735,7 @@ mod tests {
 
             let mut pair = FilePair::default();
             let mut write = |index: u64, entry: &[u8]| {
-                let record = Record {
-                    index: Index(index),
-                    applied: Index(0),
-                    previous: pair.previous,
-                    entry,
-                };
-                journal.write(0, &mut pair, record)
+                journal.write(0, &mut pair, Index(0), [(Index(index), entry)])
             };
             write(1, b"a").unwrap();
             disk.fail_at(disk.operations() + 1, Fault::Eio);

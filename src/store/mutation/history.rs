@@ -10,6 +10,10 @@
 //! write that is *pending*: appended, but not visible yet. It lives only in memory, because a
 //! transaction does not survive a restart.
 //!
+//! The open transactions are counted in [`Snapshots`], which has a lock of its own. Every
+//! transaction takes that lock twice, and the thread that appends must not queue behind them all.
+//! The history therefore keeps some writes that nobody needs, and asks only now and then.
+//!
 //! Its memory is bounded, so it may have forgotten writes that a slow transaction needs. That
 //! transaction then starts a [`Watch`], which checks each further write just before the history
 //! forgets it. It also repeats its reads in a new view, which covers the writes that were forgotten
@@ -36,6 +40,9 @@ use crate::keys::range::Bounds;
 /// transactions that needed them repeat their reads.
 const SIZE_MAX: usize = 8 << 20;
 
+/// The history forgets nothing while it has no more bytes than this, which is about 100 puts.
+const SIZE_MIN: usize = 32 << 10;
+
 /// The memory charged for a write besides its keys.
 const WRITE_OVERHEAD: usize = 256;
 
@@ -44,10 +51,43 @@ const WRITE_OVERHEAD: usize = 256;
 const PENDING_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 256 << 10;
 
+/// 2^64 divided by the golden ratio.
+const FIBONACCI: u64 = 0x9E37_79B9_7F4A_7C15;
+
+/// A Bloom filter over a set of keys, in which each key sets one bit in each of two words. Two sets
+/// can share a key only if they share a bit in both words.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct KeyFilter([u64; 2]);
+
+impl KeyFilter {
+    const FULL: Self = Self([u64::MAX; 2]);
+
+    /// `None` stands for a range, which may have any key.
+    fn add(&mut self, key: Option<&[u8]>) {
+        let Some(key) = key.filter(|_| *self != Self::FULL) else { return *self = Self::FULL };
+
+        // Fibonacci hashing, whose high bits are the best. Every write pays for this, and a
+        // collision costs only an exact comparison.
+        let mix = |hash: u64, word: u64| (hash.rotate_left(5) ^ word).wrapping_mul(FIBONACCI);
+        let (words, rest) = key.as_chunks();
+        let hash = words.iter().map(|word| u64::from_le_bytes(*word)).fold(0, mix);
+        let hash = mix(hash, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+
+        self.0[0] |= 1 << (hash >> 58);
+        self.0[1] |= 1 << (hash >> 52 & 63);
+    }
+
+    fn may_overlap(self, other: Self) -> bool {
+        self.0[0] & other.0[0] != 0 && self.0[1] & other.0[1] != 0
+    }
+}
+
 /// The keys that one write changes.
 pub(crate) struct Footprint {
     /// Stored compactly, as a batch of deletions.
     keys: engine::Batch,
+    /// Lets a validation skip most writes without reading `keys`, which another core has written.
+    filter: KeyFilter,
     /// The write itself, which its caller keeps alive while it is pending.
     write: Weak<Write>,
 }
@@ -69,15 +109,22 @@ impl Footprint {
     /// Returns the footprint of the operations of one batch.
     pub(crate) fn of_ops<'a>(ops: impl IntoIterator<Item = Op<'a>>) -> Self {
         let mut keys = engine::Batch::new();
+        let mut filter = KeyFilter::default();
         for op in ops {
             let kind = if matches!(op.kind, OpKind::Put(_)) { OpKind::Delete } else { op.kind };
+            filter.add((kind == OpKind::Delete).then_some(op.key));
             keys.push(Op { kind, ..op }).expect("the keys of a valid batch fit in a batch");
         }
-        Self { keys, write: Weak::new() }
+        Self { keys, filter, write: Weak::new() }
     }
 
     pub(crate) fn of_keyspace(keyspace: KeyspaceId) -> Self {
         Self::of_ops([Op { keyspace, key: &[], kind: OpKind::DeleteRange { end: None } }])
+    }
+
+    /// Returns the write, unless its caller has dropped it.
+    pub(crate) fn write(&self) -> Option<Arc<Write>> {
+        self.write.upgrade()
     }
 
     pub(crate) fn size(&self) -> usize {
@@ -97,7 +144,10 @@ impl Footprint {
 
 /// The keys that a transaction has read, as sorted ranges that do not overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReadSet(Vec<(KeyspaceId, Bounds)>);
+pub(crate) struct ReadSet {
+    ranges: Vec<(KeyspaceId, Bounds)>,
+    filter: KeyFilter,
+}
 
 impl ReadSet {
     pub(crate) fn new(ranges: impl Iterator<Item = (KeyspaceId, Bounds)>) -> Self {
@@ -117,15 +167,25 @@ impl ReadSet {
             ranges.is_sorted_by(|a, b| a.0 < b.0 || !a.1.ends_after(&b.1.start)),
             "the ranges are sorted and do not overlap"
         );
-        Self(ranges)
+        Self::of_sorted(ranges)
+    }
+
+    fn of_sorted(ranges: Vec<(KeyspaceId, Bounds)>) -> Self {
+        let mut filter = KeyFilter::default();
+        for (_, Bounds { start, end }) in &ranges {
+            let is_one_key =
+                end.as_ref().and_then(|end| end.strip_suffix(&[0])) == Some(&start[..]);
+            filter.add(is_one_key.then_some(&start[..]));
+        }
+        Self { ranges, filter }
     }
 
     pub(crate) fn ranges(&self) -> &[(KeyspaceId, Bounds)] {
-        &self.0
+        &self.ranges
     }
 
     pub(crate) fn size(&self) -> usize {
-        self.0.iter().map(|(_, bounds)| size_of::<Bounds>() + bounds.key_bytes()).sum()
+        self.ranges.iter().map(|(_, bounds)| size_of::<Bounds>() + bounds.key_bytes()).sum()
     }
 
     /// Returns one range for each keyspace, from the start of its first range to the end of its
@@ -136,35 +196,36 @@ impl ReadSet {
             let (_, last) = &ranges[ranges.len() - 1];
             (*keyspace, Bounds { start: first.start.clone(), end: last.end.clone() })
         };
-        Self(self.0.chunk_by(|a, b| a.0 == b.0).map(hull).collect())
+        Self::of_sorted(self.ranges.chunk_by(|a, b| a.0 == b.0).map(hull).collect())
     }
 
     /// Finds the keyspaces in which this set has a range that no single range of `other` contains.
     /// Returns a set that covers each of those keyspaces completely.
     pub(crate) fn keyspaces_beyond(&self, other: &ReadSet) -> Self {
         let is_beyond = |(keyspace, bounds): &&(KeyspaceId, Bounds)| {
-            let Some((_, around)) = other.0[other.touched(*keyspace, &bounds.start, None)].first()
+            let Some((_, around)) =
+                other.ranges[other.touched(*keyspace, &bounds.start, None)].first()
             else {
                 return true;
             };
             let is_longer = |end: &Vec<u8>| bounds.ends_after(end);
             around.start > bounds.start || around.end.as_ref().is_some_and(is_longer)
         };
-        Self::new(self.0.iter().filter(is_beyond).map(|(id, _)| (*id, Bounds::default())))
+        Self::new(self.ranges.iter().filter(is_beyond).map(|(id, _)| (*id, Bounds::default())))
     }
 
     pub(crate) fn overlaps(&self, other: &ReadSet) -> bool {
-        if self.0.len() > other.0.len() {
+        if self.ranges.len() > other.ranges.len() {
             return other.overlaps(self);
         }
-        self.0.iter().any(|(keyspace, Bounds { start, end })| {
+        self.ranges.iter().any(|(keyspace, Bounds { start, end })| {
             !other.touched(*keyspace, start, end.as_deref()).is_empty()
         })
     }
 
     /// Returns whether two states have the same pairs in these ranges.
     pub(crate) fn is_alike_in(&self, old: &dyn Read, new: &dyn Read) -> engine::Result<bool> {
-        for (keyspace, bounds) in &self.0 {
+        for (keyspace, bounds) in &self.ranges {
             let mut found = bounds.pairs(new, *keyspace);
             for pair in bounds.pairs(old, *keyspace) {
                 if found.next().transpose()? != Some(pair?) {
@@ -179,7 +240,8 @@ impl ReadSet {
     }
 
     pub(crate) fn intersects(&self, footprint: &Footprint) -> bool {
-        self.changed_by(footprint).any(|positions| !positions.is_empty())
+        self.filter.may_overlap(footprint.filter)
+            && self.changed_by(footprint).any(|positions| !positions.is_empty())
     }
 
     /// Returns, for each operation of a write, the positions of the ranges that it changes.
@@ -193,7 +255,7 @@ impl ReadSet {
                 let first = self.first_from(op.keyspace, op.key);
                 let has_key =
                     |(id, bounds): &(_, Bounds)| *id == op.keyspace && bounds.contains(op.key);
-                first..first + usize::from(self.0.get(first).is_some_and(has_key))
+                first..first + usize::from(self.ranges.get(first).is_some_and(has_key))
             }
         })
     }
@@ -201,7 +263,7 @@ impl ReadSet {
     /// Returns the positions of the ranges that have a key from `start` up to `end`.
     fn touched(&self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>) -> Range<usize> {
         let first = self.first_from(keyspace, start);
-        let count = self.0[first..].partition_point(|(id, bounds)| {
+        let count = self.ranges[first..].partition_point(|(id, bounds)| {
             *id == keyspace && end.is_none_or(|end| &bounds.start[..] < end)
         });
         first..first + count
@@ -209,7 +271,7 @@ impl ReadSet {
 
     /// Returns the position of the first range that does not lie before `key`.
     fn first_from(&self, keyspace: KeyspaceId, key: &[u8]) -> usize {
-        self.0.partition_point(|(id, bounds)| {
+        self.ranges.partition_point(|(id, bounds)| {
             *id < keyspace || *id == keyspace && !bounds.ends_after(key)
         })
     }
@@ -240,26 +302,17 @@ impl Watch {
     }
 }
 
-/// The footprints of recent writes, and the open transactions that need them.
+/// The number of open transactions with each snapshot.
 #[derive(Default)]
-pub(crate) struct History {
-    /// Every write after `forgotten`, in log order.
-    writes: VecDeque<(u64, Footprint)>,
-    size: usize,
-    /// The sequence number of the last write that was removed from `writes`.
-    forgotten: u64,
-    /// The number of open transactions with each snapshot.
-    snapshots: BTreeMap<u64, usize>,
-    watches: Vec<Weak<Watch>>,
-}
+pub(crate) struct Snapshots(BTreeMap<u64, usize>);
 
-impl History {
+impl Snapshots {
     pub(crate) fn begin(&mut self, snapshot: u64) {
-        *self.snapshots.entry(snapshot).or_default() += 1;
+        *self.0.entry(snapshot).or_default() += 1;
     }
 
     pub(crate) fn end(&mut self, snapshot: u64) {
-        if let Entry::Occupied(mut count) = self.snapshots.entry(snapshot) {
+        if let Entry::Occupied(mut count) = self.0.entry(snapshot) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -267,23 +320,56 @@ impl History {
         }
     }
 
+    /// Returns the last write that all open and all future snapshots include, if the writes up to
+    /// `visible` are visible.
+    pub(crate) fn oldest(&self, visible: u64) -> u64 {
+        // A pending write is needed even if no transaction is open, because the snapshot of the
+        // next one will not include it.
+        self.0.keys().next().map_or(visible, |oldest| visible.min(*oldest))
+    }
+}
+
+/// The footprints of recent writes.
+#[derive(Default)]
+pub(crate) struct History {
+    /// Every write after `forgotten`, in log order.
+    writes: VecDeque<(u64, Footprint)>,
+    size: usize,
+    /// The sequence number of the last write that was removed from `writes`.
+    forgotten: u64,
+    /// An earlier result of [`Snapshots::oldest`]. No transaction needs the writes up to it.
+    unneeded: u64,
+    watches: Vec<Weak<Watch>>,
+}
+
+impl History {
     /// Returns the sequence number of the last write.
     pub(crate) fn last(&self) -> u64 {
         self.writes.back().map_or(self.forgotten, |(sequence, _)| *sequence)
     }
 
-    /// Adds a write. It then forgets the writes that are `visible` and that all open snapshots
-    /// include, and as many further ones as `SIZE_MAX` requires.
-    pub(crate) fn record(&mut self, sequence: u64, footprint: Footprint, visible: u64) {
+    /// Adds a write. Beyond `SIZE_MIN`, it then forgets the writes that no transaction needs, and
+    /// as many further ones as `SIZE_MAX` requires. `oldest` calls [`Snapshots::oldest`].
+    ///
+    /// It usually forgets one write, and returns the last that it has forgotten. Freeing memory
+    /// that another core has allocated is slow, so the caller should drop that without its locks.
+    pub(crate) fn record(
+        &mut self,
+        sequence: u64,
+        footprint: Footprint,
+        oldest: impl FnOnce() -> u64,
+    ) -> Option<Footprint> {
         assert!(sequence > self.last(), "writes are recorded in log order");
         self.size += footprint.size();
         self.writes.push_back((sequence, footprint));
 
-        // A pending write is kept even if no transaction is open, because the snapshot of the next
-        // one will not include it.
-        let oldest = self.snapshots.keys().next().map_or(visible, |oldest| visible.min(*oldest));
+        if self.size > SIZE_MIN && self.writes[0].0 > self.unneeded {
+            self.unneeded = oldest();
+        }
+
+        let mut last = None;
         while let Some((sequence, footprint)) = self.writes.front()
-            && (*sequence <= oldest || self.size > SIZE_MAX)
+            && (*sequence <= self.unneeded && self.size > SIZE_MIN || self.size > SIZE_MAX)
         {
             // This is the last moment at which a slow transaction can be checked against the write.
             self.watches.retain(|watch| {
@@ -291,9 +377,10 @@ impl History {
             });
             self.size -= footprint.size();
             self.forgotten = *sequence;
-            self.writes.pop_front();
+            last = self.writes.pop_front();
         }
         assert_eq!(self.size == 0, self.writes.is_empty(), "the size is that of the kept writes");
+        last.map(|(_, footprint)| footprint)
     }
 
     /// Returns the last write after `snapshot` that has changed something in `reads`, among those
@@ -326,7 +413,7 @@ impl History {
         let mut pending = Vec::new();
         let mut size = 0;
         for (_, footprint) in self.after(visible) {
-            let write = footprint.write.upgrade()?;
+            let write = footprint.write()?;
             size += write.size();
             let is_small = pending.len() < PENDING_MAX && size <= PENDING_SIZE_MAX;
             if !is_small || !matches!(write.action, Action::Batch(_)) {
@@ -348,11 +435,50 @@ impl History {
 mod tests {
     use super::*;
 
+    fn deletion(key: &[u8]) -> Footprint {
+        Footprint::of_ops([Op { keyspace: KeyspaceId::DEFAULT, key, kind: OpKind::Delete }])
+    }
+
+    #[test]
+    fn the_filters_hide_no_conflict() {
+        let keyspace = KeyspaceId::DEFAULT;
+        let keys: [&[u8]; 6] = [b"", b"\0", b"a", b"a\0", b"a\0\0", b"b\0"];
+        let ends = || keys.map(Some).into_iter().chain([None]);
+        let ranges = || keys.into_iter().flat_map(|start| ends().map(move |end| (start, end)));
+        let range_deletions =
+            ranges().filter(|(key, end)| end.is_none_or(|end| *key < end)).map(|(key, end)| {
+                Footprint::of_ops([Op { keyspace, key, kind: OpKind::DeleteRange { end } }])
+            });
+
+        for footprint in keys.map(deletion).into_iter().chain(range_deletions) {
+            for (start, end) in ranges() {
+                let bounds = Bounds { start: start.to_vec(), end: end.map(<[u8]>::to_vec) };
+                let reads = ReadSet::new([(keyspace, bounds)].into_iter());
+                let is_changed = reads.changed_by(&footprint).any(|found| !found.is_empty());
+                assert_eq!(reads.intersects(&footprint), is_changed, "{reads:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_writes_after_an_open_snapshot_are_kept_until_it_ends() {
+        let mut history = History::default();
+        let mut snapshots = Snapshots::default();
+        snapshots.begin(500);
+        for sequence in 1..=1000 {
+            history.record(sequence, deletion(b"key"), || snapshots.oldest(sequence - 1));
+        }
+        assert_eq!(history.forgotten(), 500);
+
+        snapshots.end(500);
+        history.record(1001, deletion(b"key"), || snapshots.oldest(1000));
+        assert!(history.size <= SIZE_MIN);
+    }
+
     #[test]
     fn a_watch_notices_a_write_to_its_reads_that_is_forgotten() {
         let keyspace = KeyspaceId::DEFAULT;
         let mut history = History::default();
-        history.begin(1);
         let watches = [b"a", b"b", b"c"].map(|key| {
             let reads = ReadSet::new([(keyspace, Bounds::of_key(key))].into_iter());
             let watch = Arc::new(Watch::new(1, reads));
@@ -365,8 +491,7 @@ mod tests {
         let long_key = vec![0; engine::KEY_LEN_MAX];
         let ballast = std::iter::repeat_n(&long_key[..], SIZE_MAX / long_key.len() + 1);
         for (sequence, key) in (1..).zip([&b"a"[..], b"b"].into_iter().chain(ballast)) {
-            let footprint = Footprint::of_ops([Op { keyspace, key, kind: OpKind::Delete }]);
-            history.record(sequence, footprint, 0);
+            history.record(sequence, deletion(key), || 0);
         }
 
         assert!(history.size <= SIZE_MAX && history.forgotten() > 2);

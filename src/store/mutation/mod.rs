@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`history`] | the keys of recent writes, against which transactions are validated |
+//! | [`groups`] | lets one thread commit the small writes of several |
 //! | [`turns`] | the wait queue that keeps a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
 //! | `closure` | whether the current thread is inside the closure of a transaction |
@@ -25,6 +26,7 @@ use history::{ReadSet, Watch};
 
 pub(crate) mod closure;
 pub(crate) mod command;
+pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod ingestion_space;
 pub(crate) mod turns;
