@@ -96,7 +96,8 @@ pub enum Error {
     #[error("the request was not executed: {0}")]
     Unavailable(String),
     /// A replicated store could not find out in time whether the write was committed. It takes
-    /// effect at most once, and never after a later write through this `Db`.
+    /// effect at most once, and never after a later write through this `Db`. A local store returns
+    /// this only if a thread has panicked while it committed this write along with its own.
     #[error("the write may or may not take effect; once a later write succeeds, read to find out")]
     Unknown,
     /// This node no longer belongs to the replicated store. Use another node.

@@ -150,7 +150,7 @@ pub(crate) enum Appended {
 enum Outcome {
     /// It was not appended.
     HandedBack,
-    /// It is in the WAL at this index, but the leader's wait for the group has failed.
+    /// It is in the WAL at this index, and its own thread has to wait for it.
     Appended(Index),
     /// It is visible, and as durable as requested.
     Committed(Index),
@@ -785,16 +785,17 @@ impl Writer {
     ) -> Vec<Outcome> {
         let write_of = |footprint: &Footprint| footprint.write().expect("its thread waits");
         let writes: Vec<_> = footprints.iter().map(write_of).collect();
-        let appended = self.append_group(journal, &writes, footprints, forgotten);
-        drop(permit);
+        let appended = self.append_group(journal, &writes, footprints, permit, forgotten);
 
         let mut outcomes = vec![Outcome::HandedBack; writes.len()];
         let Some(&(member, last)) = appended.last() else { return outcomes };
 
         // Entries become durable and visible in log order, so one wait covers all. If it fails, the
-        // first ones may still have succeeded, and each thread must find out for itself.
+        // first ones may still have succeeded, and each thread must find out for itself. They also
+        // do so if a write was handed back, because its retry can then still share their fsync.
         let is_committed = canary!("library/group-acknowledged-without-waiting")
-            || self.finish(Appended::Local(last, Arc::clone(&writes[member]))).is_ok();
+            || appended.len() == writes.len()
+                && self.finish(Appended::Local(last, Arc::clone(&writes[member]))).is_ok();
         for (member, index) in appended {
             outcomes[member] =
                 if is_committed { Outcome::Committed(index) } else { Outcome::Appended(index) };
@@ -810,6 +811,7 @@ impl Writer {
         journal: &Journal,
         writes: &[Arc<Write>],
         candidates: Vec<Footprint>,
+        permit: Permit<'_>,
         forgotten: &mut Vec<Footprint>,
     ) -> Vec<(usize, Index)> {
         let mut members = Vec::with_capacity(writes.len());
@@ -817,7 +819,8 @@ impl Writer {
         let mut batches = Vec::with_capacity(writes.len());
 
         // As for a single write, the lock is held from the checks until the history has the writes.
-        let order = self.lock_order(writes.iter().all(|write| write.reads.is_none()));
+        let is_plain = writes.iter().all(|write| write.reads.is_none());
+        let order = self.lock_order(is_plain);
         for (member, (write, footprint)) in writes.iter().zip(candidates).enumerate() {
             let batch = write.batch().expect("only batches join a group");
             if self.is_valid_after(write, &footprints)
@@ -847,6 +850,10 @@ impl Writer {
             return Vec::new();
         };
         drop(order);
+
+        // Transactions are limited by the exclusive lock, so the next group should take it at once.
+        // Plain writes are limited by the steps below, so they keep their permit for those.
+        let _permit = is_plain.then_some(permit);
 
         // The batches are in the WAL whatever happens now. This fails only if the store has
         // stopped, which `finish` reports for each batch that was not applied.

@@ -319,7 +319,14 @@ impl Engine {
         durability: Durability,
         then: impl FnOnce(Index),
     ) -> Result<PendingBatch<'a>> {
-        self.append_batches(std::slice::from_ref(batch), durability, then)
+        assert!(!batch.is_empty(), "an empty batch has no entry");
+        PendingBatch::append(
+            self,
+            std::slice::from_ref(batch),
+            &[batch.as_entry()],
+            durability,
+            then,
+        )
     }
 
     /// Like [`append_batch`](Engine::append_batch) for each of `batches`, but takes each lock once.
@@ -342,9 +349,6 @@ impl Engine {
         assert!(!batches.is_empty(), "there is a first index");
         assert!(batches.iter().all(|batch| !batch.borrow().is_empty()), "a batch has an entry");
         let entries: Vec<_> = batches.iter().map(|batch| batch.borrow().as_entry()).collect();
-
-        self.check_space(&entries)?;
-        self.admit()?;
         PendingBatch::append(self, batches, &entries, durability, then)
     }
 

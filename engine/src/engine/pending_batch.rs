@@ -31,7 +31,7 @@ pub struct PendingBatch<'a, B = Batch> {
 }
 
 impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
-    /// Appends batches that have been admitted. `entries` has the entry of each.
+    /// Admits and appends batches. `entries` has the entry of each.
     pub(super) fn append(
         engine: &'a Engine,
         batches: &'a [B],
@@ -39,6 +39,9 @@ impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
         durability: Durability,
         then: impl FnOnce(Index),
     ) -> Result<Self> {
+        engine.check_space(entries)?;
+        engine.admit()?;
+
         let tree = &engine.inner.tree;
         let pipeline = engine.inner.committer.pipeline();
 
@@ -47,8 +50,11 @@ impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
         let mut ops = batches.iter().flat_map(|batch| batch.borrow().ops());
         let has_range = ops.any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
         let memtable = if has_range { None } else { tree.memtable_with_room() };
+
+        // The copies are made before the WAL is locked. A single batch needs no list for them.
         let early = if durability == Durability::Memory { entries } else { &[] };
-        let early = early.iter().map(|entry| entry.to_vec()).collect();
+        let mut copies = early.iter().map(|entry| entry.to_vec());
+        let early = copies.next().into_iter().chain(copies.collect::<Vec<_>>());
 
         // The batch enters the pipeline under the WAL's lock. That keeps the pipeline in log order,
         // and the applier cannot reach the entry before its item exists.

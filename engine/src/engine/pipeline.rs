@@ -117,7 +117,7 @@ impl<M: Clone> Pipeline<M> {
     pub(crate) fn add_batches(
         &self,
         (first, last): (Index, Index),
-        early: Vec<Vec<u8>>,
+        early: impl IntoIterator<Item = Vec<u8>>,
         mut memtable: Option<M>,
         applied: Index,
     ) -> Preparation<'_, M> {
