@@ -785,7 +785,8 @@ impl Writer {
     ) -> Vec<Outcome> {
         let write_of = |footprint: &Footprint| footprint.write().expect("its thread waits");
         let writes: Vec<_> = footprints.iter().map(write_of).collect();
-        let appended = self.append_group(journal, &writes, footprints, permit, forgotten);
+        let appended = self.append_group(journal, &writes, footprints, forgotten);
+        drop(permit);
 
         let mut outcomes = vec![Outcome::HandedBack; writes.len()];
         let Some(&(member, last)) = appended.last() else { return outcomes };
@@ -811,7 +812,6 @@ impl Writer {
         journal: &Journal,
         writes: &[Arc<Write>],
         candidates: Vec<Footprint>,
-        permit: Permit<'_>,
         forgotten: &mut Vec<Footprint>,
     ) -> Vec<(usize, Index)> {
         let mut members = Vec::with_capacity(writes.len());
@@ -819,8 +819,7 @@ impl Writer {
         let mut batches = Vec::with_capacity(writes.len());
 
         // As for a single write, the lock is held from the checks until the history has the writes.
-        let is_plain = writes.iter().all(|write| write.reads.is_none());
-        let order = self.lock_order(is_plain);
+        let order = self.lock_order(writes.iter().all(|write| write.reads.is_none()));
         for (member, (write, footprint)) in writes.iter().zip(candidates).enumerate() {
             let batch = write.batch().expect("only batches join a group");
             if self.is_valid_after(write, &footprints)
@@ -850,10 +849,6 @@ impl Writer {
             return Vec::new();
         };
         drop(order);
-
-        // Transactions are limited by the exclusive lock, so the next group should take it at once.
-        // Plain writes are limited by the steps below, so they keep their permit for those.
-        let _permit = is_plain.then_some(permit);
 
         // The batches are in the WAL whatever happens now. This fails only if the store has
         // stopped, which `finish` reports for each batch that was not applied.
