@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -55,7 +55,11 @@ impl Running {
 
     /// Starts a witness, and returns its address too.
     fn witness() -> (Running, String) {
-        let mut witness = Running::start("witness --listen 127.0.0.1:0", None);
+        Running::witness_on("127.0.0.1")
+    }
+
+    fn witness_on(host: &str) -> (Running, String) {
+        let mut witness = Running::start(&format!("witness --listen {host}:0"), None);
         let ready: Value = serde_json::from_str(&first_line(&mut witness.0.stdout)).unwrap();
         (witness, ready["address"].as_str().unwrap().into())
     }
@@ -107,7 +111,8 @@ fn a_run_on_a_real_disk_passes_and_leaves_other_files_alone() {
     let dir = temp.path();
     std::fs::write(dir.join("store"), "the user's").unwrap();
 
-    Running::start("disk --mib 16000000", Some(dir)).cannot_run("free some space");
+    Running::start("disk --mib 16000000", Some(&dir.join("new/data")))
+        .cannot_run("free some space");
     let result = Running::start("disk --seconds 1", Some(dir)).has_result(0);
     assert!(result["acknowledged"].as_u64() > Some(0) && result["kills"].as_u64() > Some(0));
     assert_eq!(names_in(dir), ["store"]);
@@ -134,6 +139,25 @@ fn a_verification_gives_a_true_verdict_or_an_error() {
 
     let passed = verify(&address, dir).has_result(0);
     assert!(passed["acknowledged"].as_u64() > Some(0) && passed["lost"] == 0, "{passed}");
+    if cfg!(target_os = "linux") {
+        assert!(passed["warnings"].to_string().contains("has not restarted"), "{passed}");
+    }
+
+    // A new run must refuse before it removes the store, and nothing may write through a link.
+    let mine = dir.join("strandline-fuzz-disk/mine");
+    std::fs::write(&mine, "the user's").unwrap();
+    Running::start("disk", Some(dir)).cannot_run("has not created");
+    let link = dir.join("strandline-fuzz-disk/store/link");
+    std::os::unix::fs::symlink(&mine, &link).unwrap();
+    verify(&address, dir).cannot_run("has not created");
+
+    let mark = dir.join("strandline-fuzz-disk/passed");
+    std::fs::remove_file(&link).unwrap();
+    std::fs::remove_file(&mark).unwrap();
+    std::fs::hard_link(&mine, &mark).unwrap();
+    std::fs::hard_link(&mine, dir.join("strandline-fuzz-disk/probe")).unwrap();
+    std::fs::hard_link(&mine, temp.path().join("mine")).unwrap();
+    verify(&address, dir).has_result(0);
 
     // The store first loses its files, and then the whole directory vanishes.
     let store = dir.join("strandline-fuzz-disk/store");
@@ -143,8 +167,60 @@ fn a_verification_gives_a_true_verdict_or_an_error() {
         let failed = verify(&address, dir).has_result(1);
         assert!(failed["failure"]["message"].as_str().unwrap().contains(message), "{failed}");
         assert!(failed["lost"] == passed["acknowledged"] && failed["oldest_lost_ms"].is_u64());
+        let blames_user = failed["warnings"].to_string().contains("if you have removed");
+        assert_eq!(blames_user, message == "has vanished", "{failed}");
         let _ = std::fs::remove_dir_all(dir);
     }
+    assert_eq!(std::fs::read_to_string(temp.path().join("mine")).unwrap(), "the user's");
+}
+
+#[test]
+fn a_run_from_another_address_does_not_replace_a_record() {
+    // IPv4 and IPv6 give this machine two addresses.
+    if TcpListener::bind("[::1]:0").is_err() {
+        return;
+    }
+    let (_witness, address) = Running::witness_on("[::]");
+    let (_, port) = address.rsplit_once(':').unwrap();
+    let [ours, theirs] = ["127.0.0.1", "[::1]"].map(|host| format!("{host}:{port}"));
+
+    let temp = tempfile::tempdir().unwrap();
+    let [dir, aside] = ["data", "aside"].map(|name| temp.path().join(name));
+    let verify =
+        |address: &str| Running::start(&format!("disk --verify --witness {address}"), Some(&dir));
+    let crash = |address: &str| {
+        let mut run = Running::witnessed(address, &dir);
+        run.0.kill().unwrap();
+        run.end();
+    };
+    let bring_back = || {
+        std::fs::remove_dir_all(&dir).unwrap();
+        std::fs::rename(&aside, &dir).unwrap();
+    };
+
+    crash(&ours);
+    std::fs::rename(&dir, &aside).unwrap();
+    verify(&theirs).cannot_run("only from the address");
+    crash(&theirs);
+    bring_back();
+    verify(&ours).has_result(0);
+
+    // The machine gets a new address, and its disk then goes back to the verified run.
+    std::fs::rename(&dir, &aside).unwrap();
+    crash(&theirs);
+    bring_back();
+    verify(&theirs).cannot_run("knows another run");
+}
+
+#[test]
+fn a_low_limit_on_open_files_is_no_finding() {
+    let temp = tempfile::tempdir().unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"ulimit -n 14 && exec "$0" disk --json --mib 16 --dir "$1""#]);
+    command.arg(env!("CARGO_BIN_EXE_crash-fuzzer")).arg(temp.path());
+
+    let run = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    Running(run).cannot_run("Too many open files");
 }
 
 #[test]

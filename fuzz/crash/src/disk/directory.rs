@@ -24,6 +24,8 @@ const NAME: &str = "strandline-fuzz-disk";
 const RUN: &str = "run";
 const PASSED: &str = "passed";
 const PROBE: &str = "probe";
+/// The entries other than `run`.
+const ENTRIES: [&str; 5] = [STORE, COPY, BACKUP, PROBE, PASSED];
 
 /// How long a process that has just been killed may still hold the lock.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -34,15 +36,15 @@ pub(super) struct Directory {
     path: PathBuf,
     /// `None` if the file `run` is missing or corrupt.
     id: Option<u64>,
-    /// Whether the run has created `DIR` too.
-    owns_parent: bool,
+    /// How many directories above this one the run has created, beginning with `DIR`.
+    created_parents: usize,
     lock: Option<File>,
 }
 
 impl Directory {
     /// Creates the directory durably in `parent`, or in a new temporary directory.
     pub(super) fn create(parent: Option<&Path>) -> Result<Directory> {
-        let owns_parent = parent.is_none_or(|parent| !parent.exists());
+        let is_temporary = parent.is_none();
         let parent = match parent {
             Some(parent) => parent.to_owned(),
             None => strandline_toolkit::temp_dir(None, "fuzz")?.keep(),
@@ -53,10 +55,12 @@ impl Directory {
             earlier.replace()?;
         }
 
+        let missing = path.ancestors().skip(1).take_while(|dir| !dir.exists()).count();
+        let created_parents = missing + usize::from(is_temporary);
         fs::create_dir_all(&parent).map_err(Error::path("create", &parent))?;
         DirBuilder::new().mode(0o700).create(&path).map_err(Error::path("create", &path))?;
         let id = RandomState::new().hash_one(&path);
-        let mut directory = Directory { path, id: Some(id), owns_parent, lock: None };
+        let mut directory = Directory { path, id: Some(id), created_parents, lock: None };
         match directory.write_id(id) {
             Ok(()) => Ok(directory),
             Err(error) => {
@@ -86,6 +90,13 @@ impl Directory {
 
     /// Removes an earlier run, unless it may still be needed.
     fn replace(self) -> Result<()> {
+        let entries = fs::read_dir(&self.path).map_err(Error::path("read", &self.path))?;
+        let mut names = entries.flatten().map(|entry| entry.file_name());
+        if let Some(name) = names.find(|name| name != RUN && ENTRIES.iter().all(|own| name != own))
+        {
+            return Err(foreign(&self.path.join(name)));
+        }
+
         if self.id.is_some() && self.path.join(PASSED).exists() {
             return self.remove();
         }
@@ -104,10 +115,15 @@ impl Directory {
         if path.to_str().is_none() {
             return Err(Error::Usage { reason: "choose a directory with a name in UTF-8".into() });
         }
+        // Opening the store changes its files, and would follow a link to those of the user.
+        if let Some(link) = find_special_file(&path) {
+            return Err(foreign(&link));
+        }
+
         let run = path.join(RUN);
         let file = match File::open(&run) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(Directory { path, id: None, owns_parent: false, lock: None });
+                return Ok(Directory { path, id: None, created_parents: 0, lock: None });
             }
             opened => opened.map_err(Error::path("open", &run))?,
         };
@@ -130,7 +146,7 @@ impl Directory {
         (&file).take(17).read_to_end(&mut bytes).map_err(Error::path("read", &run))?;
         let text = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix('\n'));
         let id = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-        Ok(Directory { path, id, owns_parent: false, lock: Some(file) })
+        Ok(Directory { path, id, created_parents: 0, lock: Some(file) })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -170,10 +186,9 @@ impl Directory {
 
     pub(super) fn set_passed(&self, has_passed: bool) -> Result<()> {
         let path = self.path.join(PASSED);
+        self.remove_entry(PASSED)?;
         if has_passed {
-            fs::write(&path, "").map_err(Error::path("create", &path))?;
-        } else {
-            self.remove_entry(PASSED)?;
+            File::create_new(&path).map_err(Error::path("create", &path))?;
         }
 
         // The power may be cut again before the next run begins.
@@ -185,7 +200,9 @@ impl Directory {
     pub(super) fn probe(&self) -> io::Result<()> {
         let path = self.path.join(PROBE);
         let write = move || {
-            let mut file = File::create(&path)?;
+            // An earlier probe may have been interrupted.
+            let _ = fs::remove_file(&path);
+            let mut file = File::create_new(&path)?;
             let written = file.write_all(&vec![1; 1 << 20]).and_then(|()| file.sync_all());
             drop(file);
             written.and(fs::remove_file(&path))
@@ -198,15 +215,14 @@ impl Directory {
 
     /// Removes what the run has created. A file that somebody has added stays, with its directory.
     pub(super) fn remove(mut self) -> Result<()> {
-        for name in [STORE, COPY, BACKUP, PROBE, PASSED] {
+        for name in ENTRIES {
             self.remove_entry(name)?;
         }
         // On FUSE and NFS, an open file would keep the directory from being removed.
         self.lock = None;
         self.remove_entry(RUN)?;
 
-        let parent = self.path.parent().filter(|_| self.owns_parent);
-        for dir in [self.path.as_path()].into_iter().chain(parent) {
+        for dir in self.path.ancestors().take(1 + self.created_parents) {
             match fs::remove_dir(dir) {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
                 removed => removed.map_err(Error::path("remove", dir))?,
@@ -214,6 +230,26 @@ impl Directory {
         }
         Ok(())
     }
+}
+
+fn foreign(path: &Path) -> Error {
+    let reason = format!(
+        "`fuzz disk` has not created {}; move it elsewhere, or choose another directory",
+        path.display()
+    );
+    Error::Refused { reason }
+}
+
+/// Returns an entry of the tree that is neither a regular file nor a directory, such as a link.
+fn find_special_file(path: &Path) -> Option<PathBuf> {
+    let found = path.symlink_metadata().ok()?;
+    if found.is_dir() {
+        return fs::read_dir(path)
+            .ok()?
+            .flatten()
+            .find_map(|entry| find_special_file(&entry.path()));
+    }
+    (!found.is_file()).then(|| path.to_owned())
 }
 
 /// Removes a directory whose files have just been closed. FUSE and NFS keep a hidden file in place

@@ -149,11 +149,15 @@ impl Stop {
         }
     }
 
-    /// Some errors of a full disk, such as those of a backup's target, have their cause only as
-    /// text.
+    /// Tells the limits of the machine from the faults of the store. Some errors, such as those of
+    /// a backup's target, have their cause only as text.
     fn unexpected(message: String) -> Stop {
         if message.contains("No space left on device") || message.contains("quota exceeded") {
             return Stop::disk_full();
+        }
+        let limits = ["Too many open files", "Cannot allocate memory", "Permission denied"];
+        if limits.iter().any(|limit| message.contains(limit)) {
+            return Stop::Obstacle(message);
         }
         Stop::Finding(FailureKind::UnexpectedError, message)
     }

@@ -172,8 +172,13 @@ fn prepare(
     let Some(address) = &args.witness else { return Ok((mib, plan, None)) };
 
     let id = directory.id().expect("a new directory has an id");
-    let run = Run { id, place: Place::here(dir), mount_point: directory.mount_point(), workload };
+    let mount_point = directory.mount_point();
+    let run = Run { id, place: Place::here(dir), mount_point, boot_id: boot_id(), workload };
     Ok((mib, plan, Some(Client::connect(address)?.begin(run, Arc::clone(ledger))?)))
+}
+
+fn boot_id() -> Option<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }
 
 /// Ends a run that has no verdict, and returns its error.
@@ -231,7 +236,9 @@ fn verify(
         let message = format!("the store {} has vanished", store.display());
         let finding =
             Finding::new(FailureKind::LostWrite, message, &synced, Some(Counts::default()));
-        Report { seed: record.run.workload.seed(), finding: Some(finding), ..Report::default() }
+        let seed = record.run.workload.seed();
+        let warnings = vec!["if you have removed the store, its disk is not to blame".into()];
+        Report { seed, finding: Some(finding), warnings, ..Report::default() }
     };
 
     report.is_verification = true;
@@ -239,7 +246,7 @@ fn verify(
     report.ages = report.finding.as_ref().and_then(|finding| record.ages(&finding.kept?));
     report.warnings.extend(strandline_disk::durability_warning(dir));
     if report.finding.is_none() {
-        report.warnings.extend(doubt(&record));
+        report.warnings.extend(doubts(&record));
     }
     Ok(report)
 }
@@ -259,16 +266,27 @@ fn check_verifiable(directory: &Directory, record: &Record) -> Result<()> {
     Err(Error::Refused { reason })
 }
 
-/// Returns the reason why a store that has passed says little about its disk, if there is one.
-fn doubt(record: &Record) -> Option<String> {
-    let idle_ms = record.idle_ms();
+/// Returns the reasons why a store that has passed says little about its disk.
+fn doubts(record: &Record) -> Vec<String> {
     if record.is_finished {
-        return Some("the run had ended by itself, so this says nothing about power cuts".into());
+        return vec!["the run had ended by itself, so this says nothing about power cuts".into()];
     }
-    (idle_ms > IDLE_MS_MAX).then(|| {
-        format!(
+
+    let mut doubts = Vec::new();
+    if record.run.boot_id.is_some() && record.run.boot_id == boot_id() {
+        doubts.push(
+            "this machine has not restarted since the run, so this says nothing about power cuts, \
+             unless you have cut off only the disk or its file system"
+                .into(),
+        );
+    }
+
+    let idle_ms = record.idle_ms();
+    if idle_ms > IDLE_MS_MAX {
+        doubts.push(format!(
             "no write was synced in the last {idle_ms} ms of the run, so the disk had time to \
              empty its cache; repeat the test"
-        )
-    })
+        ));
+    }
+    doubts
 }

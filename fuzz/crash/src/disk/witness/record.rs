@@ -33,6 +33,8 @@ pub(in crate::disk) struct Run {
     pub place: Place,
     /// Tells a directory that is lost from one whose file system is not mounted.
     pub mount_point: PathBuf,
+    /// Changes when the machine restarts. It is `None` if the system does not have one.
+    pub boot_id: Option<String>,
     pub workload: Workload,
 }
 
@@ -105,7 +107,8 @@ mod tests {
     #[test]
     fn a_long_run_needs_few_samples_and_gives_accurate_ages() {
         let place = Place::here(Path::new("/"));
-        let run = Run { id: 1, place, mount_point: "/".into(), workload: Workload::new(1, 0) };
+        let workload = Workload::new(1, 0);
+        let run = Run { id: 1, place, mount_point: "/".into(), boot_id: None, workload };
         let mut record = Record::new(run);
         // Writer 0 makes one write in each millisecond. Writer 1 stops 10 ms before the end.
         let counts = |first: u64, second: u64| {

@@ -1,11 +1,15 @@
 //! `fuzz witness`: keeps the records of runs in memory.
 //!
-//! It has no passwords. Only the connection that began a run can add to its record, so a stranger
-//! cannot change a verdict. A stranger can use up the connections and the records, whose number and
-//! size are bounded.
+//! It has no passwords, but a stranger at another IP address cannot change a verdict:
+//!
+//! - Only the connection that began a run can add to its record.
+//! - Only the address of a run can replace a record that is still to be verified, or get it without
+//!   its id. Anybody can claim a host name and a directory, and cloned machines share them.
+//!
+//! A stranger can use up the connections and the records, whose number and size are bounded.
 
 use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -37,7 +41,23 @@ pub struct WitnessArgs {
 
 struct Entry {
     record: Record,
+    /// Where the run has connected from.
+    address: IpAddr,
     is_connected: bool,
+    /// Whether `--verify` has asked for the record.
+    is_fetched: bool,
+}
+
+impl Entry {
+    /// Returns whether a new run in `place` takes over from this one. A machine may get another
+    /// address when it restarts. Its old record must still go, or a disk that loses the new run and
+    /// brings the old directory back would pass.
+    fn is_replaced_by(&self, place: &Place, address: IpAddr) -> bool {
+        let is_done = self.is_fetched || self.record.is_finished;
+        !self.is_connected
+            && self.record.run.place == *place
+            && (self.address == address || is_done)
+    }
 }
 
 struct Witness {
@@ -86,12 +106,13 @@ pub(crate) fn serve(args: &WitnessArgs) -> Result<bool> {
 
 impl Witness {
     fn answer(&self, stream: TcpStream) -> io::Result<()> {
+        let address = stream.peer_addr()?.ip();
         let mut connection = Connection::new(stream)?;
         let reply = match connection.receive(REQUEST_LEN_MAX, SILENCE_MAX)? {
-            Request::Fetch(id, place) => self.fetch(id, &place),
+            Request::Fetch(id, place) => self.fetch(id, &place, address),
             Request::Begin(run) => {
                 let id = run.id;
-                match self.begin(run) {
+                match self.begin(run, address) {
                     Reply::Recorded => self.follow(id, &mut connection),
                     refusal => refusal,
                 }
@@ -101,14 +122,14 @@ impl Witness {
         connection.send(&reply)
     }
 
-    fn begin(&self, run: Run) -> Reply {
+    fn begin(&self, run: Run, address: IpAddr) -> Reply {
         let mut entries = lock(&self.entries);
         if entries.iter().any(|entry| entry.record.run.id == run.id) {
             return Reply::Refused("has a run with the same id; start again".into());
         }
 
         // A directory holds one run at a time, so the store of an earlier one is gone.
-        entries.retain(|entry| entry.is_connected || entry.record.run.place != run.place);
+        entries.retain(|entry| !entry.is_replaced_by(&run.place, address));
         if entries.len() >= RECORDS_MAX {
             let reason = format!("has {RECORDS_MAX} runs already; verify them, and restart it");
             return Reply::Refused(reason);
@@ -116,7 +137,7 @@ impl Witness {
 
         let record = Record::new(run);
         self.announce("began", &record);
-        entries.push(Entry { record, is_connected: true });
+        entries.push(Entry { record, address, is_connected: true, is_fetched: false });
         Reply::Recorded
     }
 
@@ -129,7 +150,7 @@ impl Witness {
             let mut entries = lock(&self.entries);
             let index = entries.iter().position(|entry| entry.record.run.id == id);
             let index = index.expect("the entry of a connected run stays");
-            let Entry { record, is_connected } = &mut entries[index];
+            let Entry { record, is_connected, .. } = &mut entries[index];
 
             if let Ok(Request::Synced(counts)) = &request {
                 record.add(started.elapsed().as_millis() as u64, counts);
@@ -153,19 +174,21 @@ impl Witness {
 
     /// A run that is still connected may acknowledge more than a copy of its directory has, so this
     /// waits until the connection has ended. After a power cut, only the timeout ends it.
-    fn fetch(&self, id: Option<u64>, place: &Place) -> Reply {
+    fn fetch(&self, id: Option<u64>, place: &Place, address: IpAddr) -> Reply {
         let started = Instant::now();
         while started.elapsed() < SILENCE_MAX + Duration::from_secs(2) {
-            let entries = lock(&self.entries);
-            let at_place = entries.iter().rfind(|entry| entry.record.run.place == *place);
-            let found = match id {
-                Some(id) => entries.iter().find(|entry| entry.record.run.id == id),
-                None => at_place,
-            };
+            let mut entries = lock(&self.entries);
+            let found = entries.iter_mut().rfind(|entry| match id {
+                Some(id) => entry.record.run.id == id,
+                None => entry.record.run.place == *place && entry.address == address,
+            });
             match found {
                 Some(entry) if entry.is_connected => {}
-                Some(entry) => return Reply::Record(Box::new(entry.record.clone())),
-                None => return Reply::Refused(unknown(id, at_place, entries.last())),
+                Some(entry) => {
+                    entry.is_fetched = true;
+                    return Reply::Record(Box::new(entry.record.clone()));
+                }
+                None => return Reply::Refused(unknown(id, place, &entries)),
             }
 
             drop(entries);
@@ -189,14 +212,22 @@ impl Witness {
 }
 
 /// Explains why there is no record for a directory with this id.
-fn unknown(id: Option<u64>, at_place: Option<&Entry>, latest: Option<&Entry>) -> String {
-    match (id, at_place, latest) {
+fn unknown(id: Option<u64>, place: &Place, entries: &[Entry]) -> String {
+    let at_place = entries.iter().rfind(|entry| entry.record.run.place == *place);
+
+    match (id, at_place, entries.last()) {
         (Some(_), Some(Entry { record, .. }), _) => format!(
             "knows another run in this directory; if this is the right witness and nobody has \
              replaced the directory, the disk has lost that run with all its {} writes",
             record.acknowledged()
         ),
-        (None, _, Some(Entry { record, .. })) => {
+        (None, Some(Entry { record, address, .. }), _) => format!(
+            "knows a run in this directory only from the address {address}; if that was this \
+             machine and the disk is mounted, it has lost files of that run, which had {} writes; \
+             verify from that address to get a verdict",
+            record.acknowledged()
+        ),
+        (None, None, Some(Entry { record, .. })) => {
             let Place { host, dir } = &record.run.place;
             let dir = dir.parent().unwrap_or(dir);
             format!(
