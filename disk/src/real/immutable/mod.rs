@@ -217,9 +217,9 @@ mod tests {
         taken.truncate(taken.len() - 3);
         drop(disk.lock(&dir.path().join("LOCK")).unwrap());
         drop(taken);
-        assert_eq!(held(), 16);
+        assert!((16..=17).contains(&held()), "the share, and perhaps an idle ring of io_uring");
 
-        // There are more files than descriptors. An idle ring of io_uring may hold one too.
+        // There are more files than descriptors.
         files.extend((60..200).map(create));
         assert!((64..=65).contains(&held()));
         read_all(&files);
