@@ -57,12 +57,14 @@ fn slowed(seed: u64, lag_bytes_max: Option<u64>) -> (u32, u64) {
     seen
 }
 
+/// With this seed, the slow disk never pauses for two election timeouts. The leader would then stop
+/// waiting for it, as `the_leader_waits_for_a_voter_that_stalls_briefly` shows.
 #[test]
 fn a_lag_limit_makes_the_leader_wait_for_a_slow_voter() {
-    let (refused, lag) = slowed(3, None);
+    let (refused, lag) = slowed(4, None);
     assert_eq!(refused, 0);
     assert!(lag > 2 * BOUND, "without a limit the lag keeps growing: {lag}");
-    let (refused, lag) = slowed(3, Some(BOUND));
+    let (refused, lag) = slowed(4, Some(BOUND));
     assert!(refused > 10, "{refused}");
     assert!(lag <= BOUND + (2 << 10), "{lag}");
 }

@@ -10,7 +10,7 @@ use crate::common::{Cluster, group_file, remove_files};
 /// A table that the leader never reads is corrupt. Only the rejected snapshot reveals it.
 #[test]
 fn a_leader_scrubs_its_tables_after_a_rejected_snapshot() {
-    let mut cluster = cluster(63);
+    let mut cluster = cluster(62);
     fill(&mut cluster);
     let (leader, id) = cluster.elect_with_follower();
     cluster.crash(id, true);
@@ -25,6 +25,8 @@ fn a_leader_scrubs_its_tables_after_a_rejected_snapshot() {
     cluster.disk(leader).flip_bit(&path, 4 * len);
     cluster.open(leader).unwrap();
     let other = cluster.elect();
+    let noticed = cluster.status(leader).state_corruption;
+    assert_eq!(noticed, None, "with this seed, no compaction reads the corrupt table");
     cluster.transfer(other, leader);
     // The follower rejects the snapshot. The leader must then find its own corruption, and have its
     // state replaced.

@@ -99,8 +99,11 @@ fn the_receiver_survives_a_crash_at_every_operation() {
 /// The receiver crashes twice, and each time resumes from its staged files.
 #[test]
 fn a_crashed_receiver_resumes_the_transfer() {
-    // With this size, each flush writes one table, and compaction moves it without combining it.
-    let mut cluster = cluster_with(2, |options| options.db.engine.table_size = 80 << 10);
+    // With these sizes the snapshot has few files, and the rounds below transfer most of them.
+    let mut cluster = cluster_with(2, |options| {
+        options.db.engine.memtable_size = 54 << 10;
+        options.db.engine.table_size = 160 << 10;
+    });
     let (leader, away) = left_behind(&mut cluster);
     let mut sent = 0;
     for (rounds, power_cut) in [(7, false), (4, true)] {
