@@ -156,6 +156,17 @@ enum Outcome {
     Committed(Index),
 }
 
+/// A write of a group that its leader still intends to append.
+struct Member<'a> {
+    /// Its position in the group.
+    position: usize,
+    write: &'a Write,
+    batch: &'a engine::Batch,
+    footprint: Footprint,
+    /// See [`Writer::append_in_order`].
+    credits: BTreeMap<KeyspaceId, usize>,
+}
+
 type Permit<'a> = groups::Permit<'a, Footprint, Outcome>;
 
 /// The only path by which the library writes.
@@ -495,7 +506,9 @@ impl Writer {
         }
 
         let mut _forgotten = None;
-        let record = |sequence| _forgotten = self.record(sequence, footprint, credits);
+        let record = |sequence| {
+            _forgotten = self.record(&mut lock(&self.history), sequence, footprint, credits);
+        };
         if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
             let pending =
                 self.engine.append_batch(batch, write.durability, |index| record(index.0))?;
@@ -519,6 +532,7 @@ impl Writer {
     /// history in log order. It should drop the result, a forgotten write, after that lock.
     fn record(
         &self,
+        history: &mut History,
         sequence: u64,
         footprint: Footprint,
         credits: BTreeMap<KeyspaceId, usize>,
@@ -526,7 +540,7 @@ impl Writer {
         // `visible` is read under the lock, so a transaction that is not counted yet will get a
         // snapshot that includes those writes.
         let oldest = || lock(&self.snapshots).oldest(self.visible());
-        let forgotten = lock(&self.history).record(sequence, footprint, oldest);
+        let forgotten = history.record(sequence, footprint, oldest);
         for (keyspace, credit) in credits {
             self.orphans.request(keyspace, sequence, credit);
         }
@@ -814,32 +828,46 @@ impl Writer {
         candidates: Vec<Footprint>,
         forgotten: &mut Vec<Footprint>,
     ) -> Vec<(usize, Index)> {
+        // What the writes mean for each other is checked before the lock, which limits the rate of
+        // all transactions. The earlier writes of the group are in no snapshot and not in the history.
         let mut members = Vec::with_capacity(writes.len());
-        let mut footprints = Vec::with_capacity(writes.len());
-        let mut batches = Vec::with_capacity(writes.len());
-
-        // As for a single write, the lock is held from the checks until the history has the writes.
-        let order = self.lock_order(writes.iter().all(|write| write.reads.is_none()));
-        for (member, (write, footprint)) in writes.iter().zip(candidates).enumerate() {
+        for (position, (write, footprint)) in writes.iter().zip(candidates).enumerate() {
             let batch = write.batch().expect("only batches join a group");
-            if self.is_valid_after(write, &footprints)
-                && !self.turns.blocks(&footprint)
-                && self.check_keyspaces_of(batch).is_ok()
-            {
-                members.push(member);
-                footprints.push(footprint);
-                batches.push(batch);
+            let is_changed_in_group = write.reads.as_ref().is_some_and(|reads| {
+                members.iter().any(|earlier: &Member<'_>| reads.set.intersects(&earlier.footprint))
+            });
+            if !is_changed_in_group || canary!("library/conflict-in-group-ignored") {
+                let credits = orphans::credits_of(write);
+                members.push(Member { position, write, batch, footprint, credits });
             }
         }
+
+        // As for a single write, the lock is held from the checks until the history has the writes.
+        let is_plain = members.iter().all(|member| member.write.reads.is_none());
+        let order = self.lock_order(is_plain);
+        if !is_plain {
+            let history = lock(&self.history);
+            members.retain(|member| {
+                let Some(reads) = &member.write.reads else { return true };
+                reads.conflict_in(&history).is_none() && !reads.is_older_than(&history)
+            });
+        }
+        members.retain(|member| {
+            !self.has_expired(member.write)
+                && !self.turns.blocks(&member.footprint)
+                && self.check_keyspaces_of(member.batch).is_ok()
+        });
         if members.is_empty() {
             return Vec::new();
         }
 
         let durability = writes[0].durability;
+        let (positions, batches): (Vec<_>, Vec<_>) =
+            members.iter().map(|member| (member.position, member.batch)).unzip();
         let record = |first: Index| {
-            for ((sequence, footprint), member) in (first.0..).zip(footprints).zip(&members) {
-                let credits = orphans::credits_of(&writes[*member]);
-                forgotten.extend(self.record(sequence, footprint, credits));
+            let mut history = lock(&self.history);
+            for (sequence, Member { footprint, credits, .. }) in (first.0..).zip(members) {
+                forgotten.extend(self.record(&mut history, sequence, footprint, credits));
             }
         };
 
@@ -854,21 +882,7 @@ impl Writer {
         // stopped, which `finish` reports for each batch that was not applied.
         let indexes = (pending.index().0..).map(Index);
         let _ = self.prepare(journal, pending, &batches, durability);
-        members.into_iter().zip(indexes).collect()
-    }
-
-    /// Returns whether the reads of a write, if it has any, are known to be valid after all writes
-    /// in the log and the `earlier` ones of its group. The caller holds `order`.
-    fn is_valid_after(&self, write: &Write, earlier: &[Footprint]) -> bool {
-        let Some(reads) = &write.reads else { return true };
-
-        // The earlier writes of the group are not in the history yet, and no snapshot has them.
-        let is_changed_in_group = earlier.iter().any(|footprint| reads.set.intersects(footprint))
-            && !canary!("library/conflict-in-group-ignored");
-        !is_changed_in_group
-            && self.conflict(reads).is_none()
-            && !self.must_read_again(reads)
-            && !self.has_expired(write)
+        positions.into_iter().zip(indexes).collect()
     }
 }
 
@@ -1019,18 +1033,14 @@ impl Writer {
 
     /// Returns a write that is known to have changed what a transaction has read.
     fn conflict(&self, reads: &Reads) -> Option<u64> {
-        let history = lock(&self.history);
-        history.conflict(reads.sequence, &reads.set).or_else(|| reads.watch.get()?.conflict())
+        reads.conflict_in(&lock(&self.history))
     }
 
     /// Returns whether the history has forgotten writes that a transaction has not been checked
     /// against yet. A replicated store never needs this, because its replicas compare the reads by
     /// value.
     fn must_read_again(&self, reads: &Reads) -> bool {
-        reads.watch.get().is_none()
-            && self.is_local()
-            && lock(&self.history).forgotten() > reads.sequence
-            && !canary!("library/forgotten-writes-ignored")
+        self.is_local() && reads.is_older_than(&lock(&self.history))
     }
 
     /// Does the slow part of validating a transaction that is older than the history, so that

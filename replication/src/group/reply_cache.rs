@@ -153,7 +153,12 @@ impl ReplyCache {
                 // of 128, request 200 after request 199 deletes the replies up to number 72.
                 let old_floor = highest.saturating_sub(SESSION_WINDOW);
                 let new_floor = request.number.saturating_sub(SESSION_WINDOW);
-                if new_floor > old_floor {
+                if new_floor == old_floor + 1 {
+                    // This is the usual case. A scan for the one reply would nearly double the time
+                    // of a small request, and a tombstone is harmless if the reply is already gone.
+                    changes
+                        .delete(self.keyspace, &key(Request { number: new_floor, ..request }))?;
+                } else if new_floor > old_floor {
                     self.delete(request.session, old_floor, new_floor, changes)?;
                 }
                 Ok(RequestState::New)

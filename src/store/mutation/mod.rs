@@ -15,6 +15,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
+use strandline_disk::canary;
 pub(crate) use strandline_disk::sync::lock;
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
@@ -22,7 +23,7 @@ use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
 use crate::Durability;
 use crate::keys::layout::{Deadline, RESERVED_PREFIX};
 use crate::keys::overlay::Layered;
-use history::{ReadSet, Watch};
+use history::{History, ReadSet, Watch};
 
 pub(crate) mod closure;
 pub(crate) mod command;
@@ -102,6 +103,21 @@ pub(crate) struct Reads {
     /// The keys that were read and a hash of their values, for the other replicas to check.
     #[cfg(feature = "replicated")]
     pub proof: Vec<u8>,
+}
+
+impl Reads {
+    /// Returns a write that is known to have changed what was read.
+    pub(crate) fn conflict_in(&self, history: &History) -> Option<u64> {
+        history.conflict(self.sequence, &self.set).or_else(|| self.watch.get()?.conflict())
+    }
+
+    /// Returns whether `history` has forgotten writes that these reads have not been checked
+    /// against.
+    pub(crate) fn is_older_than(&self, history: &History) -> bool {
+        self.watch.get().is_none()
+            && history.forgotten() > self.sequence
+            && !canary!("library/forgotten-writes-ignored")
+    }
 }
 
 impl Write {

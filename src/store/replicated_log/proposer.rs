@@ -8,7 +8,7 @@
 //!
 //! 1. *Queued.* `push` gives it a sequence number, and returns a `Ticket`.
 //! 2. *Proposed.* The thread that waits for the ticket proposes all queued writes as one attempt of
-//!    the [`Session`]. If several earlier writes are still in flight, they stay queued for now.
+//!    the [`Session`]. If more writes are in flight than queued, they may stay queued for now.
 //! 3. *Finished.* The write has an outcome. The group's thread that learns of it wakes the writer
 //!    directly.
 //! 4. *Settled.* This node has applied the write too, so that it is visible here. The wait for that
@@ -232,6 +232,11 @@ impl Proposer {
 
     /// Returns false if there was nothing to submit.
     fn submit_attempt(&self) -> bool {
+        // Under load most writers have nothing to submit, and should not sleep behind one that has.
+        if lock(&self.queue.state).next_attempt().is_empty() {
+            return false;
+        }
+
         let mut token = lock(&self.last_token);
         let mut state = lock(&self.queue.state);
         let positions = state.next_attempt();
@@ -495,12 +500,18 @@ impl State {
         assert!(room.start <= self.jobs.len(), "each request in flight has its write");
         let end = room.end.min(self.jobs.len()).min(if self.singles > 0 { 1 } else { usize::MAX });
 
+        // Every writer asks, so the usual answer under load must not take a pass over the queue.
+        if !self.session.is_worth_attempt(end.saturating_sub(room.start)) {
+            return 0..0;
+        }
+
         let mut size = 0;
         let fits = |position: &usize| {
             size += self.jobs[*position].write.size();
             *position == room.start || size <= ATTEMPT_SIZE
         };
-        room.start..room.start + (room.start..end).take_while(fits).count()
+        let count = (room.start..end).take_while(fits).count();
+        if self.session.is_worth_attempt(count) { room.start..room.start + count } else { 0..0 }
     }
 
     /// Returns for how long the first job has waited without any reply from the group.

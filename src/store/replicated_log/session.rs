@@ -26,8 +26,7 @@ use strandline_replication::group::{Completion, Failure, NodeId, Refusal, SESSIO
 
 use super::format::{FOLLOWING_REQUEST, Outcome, REQUEST, Reply, opening_entry, request_prefix};
 
-/// A further attempt starts only while fewer than this many requests are in flight. Under more
-/// load, requests wait and then share one attempt, which takes less processor time.
+/// An attempt of any size starts while fewer than this many requests are in flight.
 const OVERLAP_MAX: usize = 4;
 
 /// The numbering of one process's requests.
@@ -96,7 +95,7 @@ impl Session {
     /// range.
     pub(crate) fn room(&self) -> Range<usize> {
         let is_opening = self.next.is_none() && !self.attempts.is_empty();
-        if is_opening || self.setback.is_some() || self.sent >= OVERLAP_MAX {
+        if is_opening || self.setback.is_some() {
             return 0..0;
         }
 
@@ -104,6 +103,16 @@ impl Session {
         // new ones are then known to have had no effect. Otherwise the limit is the number of
         // requests for which the replicas cache replies.
         self.sent..if self.uncertain > 0 { self.uncertain } else { SESSION_WINDOW as usize }
+    }
+
+    /// Returns whether an attempt with `count` requests should start now, or wait for more.
+    ///
+    /// Requests that share an attempt take less processor time. But with only one attempt in
+    /// flight, the leader, the network and the followers take turns, and most requests wait for two
+    /// round trips. So an attempt also starts once it has as many requests as are in flight. With
+    /// 32 writers, two attempts of 16 then overlap, and neither is smaller than it would have been.
+    pub(crate) fn is_worth_attempt(&self, count: usize) -> bool {
+        self.sent < OVERLAP_MAX || count >= self.sent
     }
 
     /// Starts an attempt with the entry that opens the session, unless that is open. `token` must be
@@ -307,6 +316,19 @@ mod tests {
         garbled.replies = garbled.replies.repeat(2);
         assert_eq!(session.finish_attempt(garbled), []);
         assert_eq!(session.give_up(), 2);
+    }
+
+    #[test]
+    fn under_load_an_attempt_starts_once_it_is_as_large_as_those_in_flight() {
+        let mut session = Session::new(NodeId(1), 7);
+        session.begin_opening(1).unwrap();
+        session.finish_attempt(completion(1, &Ok(Outcome::Done)));
+        assert!(session.is_worth_attempt(1));
+
+        session.begin_attempt(2, 16);
+        assert!(!session.is_worth_attempt(15));
+        assert!(session.is_worth_attempt(16));
+        assert_eq!(session.room(), 16..SESSION_WINDOW as usize);
     }
 
     #[test]
