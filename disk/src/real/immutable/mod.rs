@@ -246,6 +246,11 @@ mod tests {
         let file = file_with(dir.path(), "table", &vec![7; 1 << 20]);
         let descriptor = file.file().unwrap();
         descriptor.sync_all().unwrap();
+
+        // The count includes the pages of this program that the thread faults in, so the code that
+        // is measured runs once beforehand.
+        file.read_at(&mut [0; 4096], 0).unwrap();
+        fetched();
         rustix::fs::fadvise(&descriptor, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 
         // The kernel would read ahead from the start of a file.
