@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::pin::Pin;
+use std::time::Duration;
 
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::error::{CommandError, Failure};
@@ -38,6 +39,20 @@ pub(crate) struct Wait {
     pub(crate) local: Option<bool>,
     /// The timeout, or 0 to wait forever.
     pub(crate) timeout_ms: u64,
+}
+
+impl Wait {
+    /// Returns the timeout, if there is one.
+    pub(crate) fn timeout(self) -> Option<Duration> {
+        (self.timeout_ms > 0).then(|| Duration::from_millis(self.timeout_ms))
+    }
+
+    /// Returns the wait that remains after `waited`.
+    pub(crate) fn after(self, waited: Duration) -> Wait {
+        let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+        let left_ms = self.timeout_ms.saturating_sub(waited_ms).max(1);
+        Wait { timeout_ms: left_ms.min(self.timeout_ms), ..self }
+    }
 }
 
 /// The connection's next action after a connection or administration command.

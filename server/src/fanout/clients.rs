@@ -15,7 +15,7 @@ use super::{all_peers, change_all, complete, run_on};
 use crate::clients::commands::client;
 use crate::clients::state::Task;
 use crate::clients::state::tracking::{self, RemoteTarget};
-use crate::clients::{Context, Result};
+use crate::clients::{Context, Result, coded_error};
 use crate::core::Core;
 use crate::core::routing::peers::{ask, running_peers};
 use crate::peers::{requests, serve, serve_async};
@@ -29,7 +29,8 @@ type Keys = Option<Vec<Vec<u8>>>;
 requests! {
     /// Executes this `CLIENT KILL` of the client `caller`, and asks for the number of clients.
     struct KillClients { words: Vec<Vec<u8>>, caller: u64 } -> usize;
-    /// Executes this `CLIENT UNBLOCK`, and asks whether the client was blocked if the node has it.
+    /// Executes this `CLIENT UNBLOCK`, and asks whether it has ended a wait if the node has the
+    /// client.
     struct Unblock { words: Vec<Vec<u8>> } -> Option<bool>;
     /// Replaces the pause.
     struct Pause { timeout_ms: u64, includes_reads: bool } -> ();
@@ -53,7 +54,11 @@ pub(super) fn attach(core: &Arc<Core>, node: &Node) {
         Ok(killed.map_err(|failure| failure.to_string())?.count)
     });
     serve_async(node, core, |core, _, Unblock { words }| async move {
-        client::unblock(&core, command_of(&words)?.args()).map_err(|failure| failure.to_string())
+        let unblocking = client::unblock(&core, command_of(&words)?.args());
+        let Some(unblocking) = unblocking.map_err(|failure| failure.to_string())? else {
+            return Ok(None);
+        };
+        unblocking.await.map(Some)
     });
     serve(node, core, |core, _, Pause { timeout_ms, includes_reads }| {
         core.pause.set(timeout_ms, includes_reads);
@@ -83,16 +88,16 @@ pub(crate) async fn kill(context: &Context<'_>, args: Args<'_>, reply: &mut Repl
     killed.write(args, reply)
 }
 
-/// `CLIENT UNBLOCK` on the node of the client. Returns whether that was blocked.
+/// `CLIENT UNBLOCK` on the node of the client. Returns whether it has ended a wait.
 pub(crate) async fn unblock(core: &Core, args: Args<'_>) -> Result<bool> {
-    if let Some(was_blocked) = client::unblock(core, args)? {
-        return Ok(was_blocked);
+    if let Some(unblocking) = client::unblock(core, args)? {
+        return unblocking.await.map_err(coded_error);
     }
 
     let request = Unblock { words: words_of(args) };
     let answers = run_on(core, all_peers(core), &request).await;
     match answers.received.iter().find_map(|(_, found)| *found) {
-        Some(was_blocked) => Ok(was_blocked),
+        Some(is_ended) => Ok(is_ended),
         None => complete(answers).map(|_| false),
     }
 }

@@ -356,7 +356,9 @@ impl Forwarder {
             }
             retry.get_or_insert_with(|| Retry::within(core.job_timeout()));
             if is_blocking {
-                calls[0].request.resume(began.elapsed());
+                for call in &mut calls {
+                    call.request.resume(began.elapsed());
+                }
             }
         }
 

@@ -4,7 +4,6 @@
 //! therefore wraps the command in `INSLOT`, which directs it to one group and reports the slots that
 //! the group had. It continues until the reported slots cover the whole database.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,12 +11,12 @@ use strandline_client::split_array;
 use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_redis::commands::{Command, functions, table};
 use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
-use strandline_redis::resp::{Args, parse_integer};
+use strandline_redis::resp::Args;
 use strandline_replication::cluster::SlotSet;
 
 use super::forward::{Cluster, Forwarder, NO_MEMORY};
 use super::merge::{Merger, Shape};
-use super::request::Request;
+use super::request::{Request, deadline_of_wait};
 use super::resp::{
     OK, array, bulk, changed_library, combine_function_replies, confirm_libraries, encode,
     encode_error, integer, scan_page, sum,
@@ -26,11 +25,7 @@ use super::resp::{
 /// The number of times that moving slots may force a command to start again.
 const RESTARTS_MAX: usize = 100;
 
-/// The time that a group gets for `WAIT` after others have used up the timeout. It must also copy
-/// the writes that other clients have made meanwhile.
-const WAIT_GRACE: Duration = Duration::from_millis(200);
-
-/// The most groups that one command visits at a time.
+/// The most groups that a command other than `WAIT` visits at a time.
 const VISITS_MAX: usize = 16;
 
 const UNSETTLED: &str = "TRYAGAIN slots kept moving while the command visited the shards";
@@ -53,7 +48,7 @@ pub(super) enum Gather {
     Flush,
     /// `FUNCTION` changes the libraries of every group, and reads those of one.
     Functions,
-    /// `WAIT` and `WAITAOF` return the lowest counts. The groups share the timeout.
+    /// `WAIT` and `WAITAOF` return the lowest counts. All groups wait at the same time.
     Wait,
 }
 
@@ -78,9 +73,17 @@ impl Gather {
         args: Args<'_>,
     ) -> Vec<u8> {
         let is_write = self == Self::Flush || self == Self::Functions && functions::is_change(args);
-        let countdown = (self == Self::Wait).then(Countdown::start);
-        let mut visitor =
-            Visitor { forwarder, cluster, args, is_read: !is_write, countdown, compared: None };
+        let is_wait = self == Self::Wait;
+        let deadline = is_wait.then(|| deadline_of_wait(args)).flatten();
+        let mut visitor = Visitor {
+            forwarder,
+            cluster,
+            args,
+            is_read: !is_write,
+            is_wait,
+            deadline,
+            compared: None,
+        };
         let result = match self {
             Self::Scan => visitor.scan().await,
             Self::Functions if is_write => visitor.change_functions().await,
@@ -105,56 +108,15 @@ impl Gather {
     }
 }
 
-/// Shares the timeout of `WAIT` or `WAITAOF` among the groups, if they are not all asked at once.
-struct Countdown {
-    started: Instant,
-    /// The lowest counts so far, in the order of the command's arguments.
-    counts: [i64; 2],
-}
-
-impl Countdown {
-    fn start() -> Self {
-        Self { started: Instant::now(), counts: [i64::MAX; 2] }
-    }
-
-    fn note(&mut self, reply: &[u8]) {
-        let parts = split_array(reply).unwrap_or_else(|| vec![reply]);
-        for (lowest, count) in self.counts.iter_mut().zip(parts.into_iter().filter_map(integer)) {
-            *lowest = count.min(*lowest);
-        }
-    }
-
-    /// Returns the command for the next group. It waits for no more copies than an earlier group
-    /// has, because they would not change the reply. The node reports an invalid argument.
-    fn next_command<'a>(&self, args: Args<'a>) -> Vec<Cow<'a, [u8]>> {
-        let mut words: Vec<_> = args.from(0).map(Cow::Borrowed).collect();
-        let [_, wanted @ .., timeout] = &mut words[..] else { return words };
-
-        for (word, lowest) in wanted.iter_mut().zip(self.counts) {
-            if parse_integer(word).is_some_and(|wanted| wanted > lowest) {
-                *word = lowest.to_string().into_bytes().into();
-            }
-        }
-
-        // A timeout of 0 means none, and stays as it is.
-        if let Some(ms) = parse_integer(timeout).filter(|ms| *ms > 0) {
-            let elapsed = self.started.elapsed();
-            let left = Duration::from_millis(ms.unsigned_abs()).saturating_sub(elapsed);
-            let is_first = self.counts[0] == i64::MAX;
-            let least = if is_first { Duration::from_millis(1) } else { WAIT_GRACE };
-            *timeout = left.max(least).as_millis().to_string().into_bytes().into();
-        }
-        words
-    }
-}
-
 /// Executes one command on several groups.
 struct Visitor<'a> {
     forwarder: &'a mut Forwarder,
     cluster: &'a Cluster,
     args: Args<'a>,
     is_read: bool,
-    countdown: Option<Countdown>,
+    /// Whether the command is `WAIT` or `WAITAOF`, and the end of its timeout.
+    is_wait: bool,
+    deadline: Option<Instant>,
     /// The library whose digest the groups are asked for, instead of executing the command.
     compared: Option<Vec<u8>>,
 }
@@ -180,24 +142,25 @@ impl Visitor<'_> {
     }
 
     fn request(&self, slot: u16) -> Request {
-        let words = match &self.countdown {
-            Some(countdown) => countdown.next_command(self.args),
-            None => self.args.from(0).map(Cow::Borrowed).collect(),
-        };
+        let args = self.args;
         let number = slot.to_string();
         let wrapper = [b"inslot", number.as_bytes()];
         let bytes = match &self.compared {
-            Some(name) => encode([wrapper[0], b"digest", wrapper[1], &words[0], &words[1], name]),
-            None => encode(wrapper.into_iter().chain(words.iter().map(|word| &word[..]))),
+            Some(name) => encode([wrapper[0], b"digest", wrapper[1], args.at(0), args.at(1), name]),
+            None => encode(wrapper.into_iter().chain(args.from(0))),
         };
 
-        let is_read = self.is_read;
-        let is_blocking = self.countdown.is_some();
-        Request { is_read, is_blocking, ..Request::write(slot, bytes) }
+        let Self { is_read, is_wait: is_blocking, deadline, .. } = *self;
+        let mut request = Request { is_read, is_blocking, deadline, ..Request::write(slot, bytes) };
+        // A slot that has moved is visited after a part of the timeout has passed.
+        if deadline.is_some() {
+            request.resume(Duration::ZERO);
+        }
+        request
     }
 
     /// Decodes the reply of the group of `slot`.
-    fn accept(&mut self, slot: u16, reply: Vec<u8>) -> Result<(Vec<u8>, SlotSet)> {
+    fn accept(&self, slot: u16, reply: Vec<u8>) -> Result<(Vec<u8>, SlotSet)> {
         let is_read = self.is_read;
         let visited = split_array(&reply).and_then(|parts| {
             // A write has had its effect even if the slot has left meanwhile.
@@ -205,12 +168,7 @@ impl Visitor<'_> {
                 reported_slots(parts.first()?).filter(|slots| slots.contains(slot) || !is_read)?;
             Some((parts.get(1)?.to_vec(), slots))
         });
-        let (reply, slots) = visited.ok_or(reply)?;
-
-        if let Some(countdown) = &mut self.countdown {
-            countdown.note(&reply);
-        }
-        Ok((reply, slots))
+        visited.ok_or(reply)
     }
 
     /// Returns the slots that `WAIT` leaves out. This client cannot have written to a slot that the
@@ -218,7 +176,7 @@ impl Visitor<'_> {
     fn skipped_slots(&self) -> SlotSet {
         let routing = self.cluster.core.routing();
         let database = routing.database(&self.cluster.caller.database);
-        let database = database.filter(|_| self.countdown.is_some());
+        let database = database.filter(|_| self.is_wait);
         let assigned =
             database.map(|database| database.slots.assigned()).filter(|slots| !slots.is_empty());
         assigned.map(|slots| slots.complement()).unwrap_or_default()
@@ -241,8 +199,7 @@ impl Visitor<'_> {
         slots
     }
 
-    /// Returns the replies of groups that together covered each slot exactly once. Up to
-    /// [`VISITS_MAX`] groups are visited at a time.
+    /// Returns the replies of groups that together covered each slot exactly once.
     async fn visit_all(&mut self) -> Result<Vec<Vec<u8>>> {
         let mut visited = VecDeque::new();
         let mut replies = Vec::new();
@@ -261,7 +218,8 @@ impl Visitor<'_> {
                 // A write that the first group refuses has had no effect. And after a restart, the
                 // map may be too old to tell the groups apart.
                 let is_alone = restarts > 0 || !self.is_read && covered.is_empty();
-                let slots = self.next_slots(open, if is_alone { 1 } else { VISITS_MAX });
+                let count_max = if self.is_wait { usize::MAX } else { VISITS_MAX };
+                let slots = self.next_slots(open, if is_alone { 1 } else { count_max });
                 visited = self.visit_together(&slots).await.into();
             }
 
@@ -274,7 +232,7 @@ impl Visitor<'_> {
                 if is_partial { partial() } else { refusal }
             })?;
             // A slot that is visited twice would change a sum or a list, but not the lowest count.
-            if self.is_read && self.countdown.is_none() && !slots.is_disjoint(&covered) {
+            if self.is_read && !self.is_wait && !slots.is_disjoint(&covered) {
                 replies = Vec::new();
                 covered = SlotSet::default();
                 restarts += 1;
@@ -361,8 +319,6 @@ fn number(text: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_redis::clients::OwnedArgs;
-
     use super::*;
 
     #[test]
@@ -372,22 +328,5 @@ mod tests {
         let chosen: Vec<u8> = (0..8).map(|random| choose_key(&replies, random)[4]).collect();
         assert_eq!(chosen, b"abbbabbb");
         assert_eq!(choose_key(&replies[..1], 7), b"_\r\n");
-    }
-
-    #[test]
-    fn a_group_after_the_timeout_gets_time_to_match_the_earlier_ones() {
-        for (command, reply, expected) in [
-            ("wait 2 0", ":1\r\n", "wait 1 0"),
-            ("wait 2 1", ":1\r\n", "wait 1 200"),
-            ("waitaof 1 1 1", "*2\r\n:0\r\n:2\r\n", "waitaof 0 1 200"),
-            ("wait x -1", ":1\r\n", "wait x -1"),
-        ] {
-            let args = OwnedArgs::new(command.split(' ').map(str::as_bytes));
-            let mut countdown = Countdown::start();
-            assert_eq!(countdown.next_command(args.args()).join(&b' '), command.as_bytes());
-
-            countdown.note(reply.as_bytes());
-            assert_eq!(countdown.next_command(args.args()).join(&b' '), expected.as_bytes());
-        }
     }
 }

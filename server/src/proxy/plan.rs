@@ -10,7 +10,7 @@ use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
 use strandline_redis::resp::{Args, parse_unsigned};
 
 use super::gather::Gather;
-use super::request::Request;
+use super::request::{Request, deadline_of_wait};
 use super::resp::{encode, encode_error, for_each_request};
 use super::transaction::{self, may_notify};
 use crate::core::routing::{Division, Slots};
@@ -184,8 +184,11 @@ impl Plan {
             return Self::Tail { slot, args: OwnedArgs::new(args.from(0)), keys: keys.clone() };
         }
 
-        let is_blocking = blocking.is_some() || Gather::of(command) == Some(Gather::Wait);
-        let request = Request { is_blocking, ..Request::of(command, slot, encode(args.from(0))) };
+        let is_wait = Gather::of(command) == Some(Gather::Wait);
+        let is_blocking = blocking.is_some() || is_wait;
+        let deadline = is_wait.then(|| deadline_of_wait(args)).flatten();
+        let request =
+            Request { is_blocking, deadline, ..Request::of(command, slot, encode(args.from(0))) };
         if command.has(Trait::Watches) { Self::Watch(request) } else { Self::Single(request) }
     }
 

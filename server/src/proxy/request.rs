@@ -21,8 +21,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use strandline_node::GroupId;
-use strandline_node::platform::clock::{self, Randomness};
+use strandline_node::platform::clock::{self, Instant, Randomness};
+use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command};
+use strandline_redis::resp::{Args, parse_integer};
 
 use super::lane::{End, Stamp};
 use super::resp::{encode, encode_error, for_each_request};
@@ -44,6 +46,8 @@ pub(super) struct Request {
     /// Whether executing it twice is harmless.
     pub(super) is_read: bool,
     pub(super) is_blocking: bool,
+    /// For `WAIT` and `WAITAOF`, the end of the timeout that is their last argument.
+    pub(super) deadline: Option<Instant>,
     /// Whether it is a transaction that must go to the lane with the client's watch.
     pub(super) is_watched: bool,
 }
@@ -65,6 +69,10 @@ impl Request {
     pub(super) fn resume(&mut self, waited: Duration) {
         let mut resumed = None;
         for_each_request(&self.bytes, |args| {
+            if let Some(deadline) = self.deadline {
+                resumed = Some(wait_until(args, deadline));
+                return;
+            }
             let request = BlockingRequest::parse(CommandId::of(args.at(0)).command(), args);
             resumed = request.map(|request| request.resume(args, waited));
         });
@@ -73,6 +81,20 @@ impl Request {
             self.bytes = encode(command.args().from(0));
         }
     }
+}
+
+/// Returns the end of the timeout of a `WAIT` or `WAITAOF` that begins now. There is none for 0,
+/// and for an invalid argument, which the lane reports.
+pub(super) fn deadline_of_wait(args: Args<'_>) -> Option<Instant> {
+    let timeout_ms = parse_integer(args.at(args.len() - 1)).filter(|ms| *ms > 0)?;
+    Instant::now().checked_add(Duration::from_millis(timeout_ms.unsigned_abs()))
+}
+
+/// Replaces the last argument by the milliseconds until `deadline`.
+fn wait_until(args: Args<'_>, deadline: Instant) -> OwnedArgs {
+    let left = deadline.saturating_duration_since(Instant::now());
+    let left_ms = left.as_micros().div_ceil(1000).max(1).to_string();
+    OwnedArgs::new(args.from(0).take(args.len() - 1).chain([left_ms.as_bytes()]))
 }
 
 /// The final outcome of a request.

@@ -11,6 +11,7 @@
 //! keys, and is woken after an event on one of them is visible. The client then reads again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
@@ -56,16 +57,28 @@ struct Signal {
     delivery: Option<Delivery>,
     interrupt: Option<Interrupt>,
     waker: Option<Waker>,
+    /// Whether the interrupt has ended the wait, once that is decided.
+    is_interrupted: Option<bool>,
+    /// Wakes the client that has sent the interrupt.
+    interrupter: Option<Waker>,
 }
 
 impl Waiter {
-    /// Ends the wait. Returns false if the client has already been served or interrupted.
-    pub fn interrupt(&self, interrupt: Interrupt) -> bool {
-        self.wake(|signal| {
-            let is_waiting = signal.delivery.is_none() && signal.interrupt.is_none();
+    /// Asks the client to end its wait, and returns whether it has done so. The leader may serve
+    /// the client first, or another interrupt may have come earlier.
+    pub async fn interrupt(&self, interrupt: Interrupt) -> bool {
+        let is_first = self.wake(|signal| {
+            let is_first = signal.interrupt.is_none();
             signal.interrupt.get_or_insert(interrupt);
-            is_waiting
-        })
+            is_first
+        });
+
+        let decided = poll_fn(|context| {
+            let mut signal = lock(&self.0);
+            signal.interrupter = Some(context.waker().clone());
+            signal.is_interrupted.map_or(Poll::Pending, Poll::Ready)
+        });
+        is_first && decided.await
     }
 
     fn wake<T>(&self, change: impl FnOnce(&mut Signal) -> T) -> T {
@@ -221,14 +234,26 @@ impl Ticket {
         lock(&self.waiter.0).delivery.take()
     }
 
-    /// Returns the way in which another client has ended the wait, if one has.
+    /// Returns the way in which another client wants to end the wait, if one does.
     pub fn interrupt(&self) -> Option<Interrupt> {
         lock(&self.waiter.0).interrupt
+    }
+
+    /// Tells that client whether this one gets the reply that it has asked for. Only the first call
+    /// counts, and dropping the ticket says no.
+    pub fn conclude(&self, is_interrupted: bool) {
+        let mut signal = lock(&self.waiter.0);
+        signal.is_interrupted.get_or_insert(is_interrupted);
+        if let Some(interrupter) = signal.interrupter.take() {
+            interrupter.wake();
+        }
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        self.conclude(false);
+
         let mut registry = lock(&self.waiters.0);
         registry.all.remove(&self.id);
         let readers = &mut registry.readers[self.database];

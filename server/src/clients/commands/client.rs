@@ -83,7 +83,15 @@ pub(crate) fn client(
         }
         ("no-touch", 3) => on_or_off(args.at(2)).map(|_| reply.ok())?,
         ("reply", 3) => set_reply_mode(context, args).map(|()| reply.ok())?,
-        ("unblock", 3 | 4) => reply.integer(i64::from(unblock(context.core, args)? == Some(true))),
+        ("unblock", 3 | 4) => {
+            let Some(unblocking) = unblock(context.core, args)? else {
+                reply.integer(0);
+                return Ok(Next::Continue);
+            };
+            return Ok(Next::reply_later(unblocking, |reply, is_ended| {
+                reply.integer(is_ended.into())
+            }));
+        }
         ("tracking", 3..) => return tracking::tracking(feeds, context, args, None, reply),
         ("caching", 3) => tracking::caching(context, args).map(|()| reply.ok())?,
         ("trackinginfo", 2) => tracking::describe(context, reply),
@@ -143,9 +151,15 @@ fn on_or_off(argument: &[u8]) -> Result<bool, CommandError> {
     }
 }
 
-/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. Returns whether the client was blocked, if this node has
-/// it.
-pub(crate) fn unblock(core: &Core, args: Args<'_>) -> Result<Option<bool>> {
+const STILL_WITHDRAWING: &str =
+    "UNKNOWN the wait is being withdrawn from its leader, which may still serve the client";
+
+/// `CLIENT UNBLOCK id [TIMEOUT | ERROR]`. If this node has the client, returns a future that
+/// interrupts its wait, and says whether that has ended it.
+pub(crate) fn unblock(
+    core: &Core,
+    args: Args<'_>,
+) -> Result<Option<impl Future<Output = Result<bool, String>> + use<>>> {
     let interrupt = match args.len() {
         4 if args.is(3, "error") => Interrupt::Error,
         4 if !args.is(3, "timeout") => {
@@ -156,7 +170,13 @@ pub(crate) fn unblock(core: &Core, args: Args<'_>) -> Result<Option<bool>> {
     let id = u64::try_from(numbers::integer(args.at(2))?).ok();
     let Some(client) = id.and_then(|id| core.clients.get(id)) else { return Ok(None) };
     let waiter = client.activity().waiter.clone();
-    Ok(Some(waiter.is_some_and(|waiter| waiter.interrupt(interrupt))))
+    let patience = core.job_timeout();
+
+    Ok(Some(async move {
+        let Some(waiter) = waiter else { return Ok(false) };
+        let ended = tokio::time::timeout(patience, waiter.interrupt(interrupt)).await;
+        ended.map_err(|_| STILL_WITHDRAWING.to_owned())
+    }))
 }
 
 /// A test for the type of a client.

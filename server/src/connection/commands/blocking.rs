@@ -89,6 +89,15 @@ enum End {
     Leave,
 }
 
+impl From<Interrupt> for End {
+    fn from(interrupt: Interrupt) -> Self {
+        match interrupt {
+            Interrupt::Timeout => End::Timeout,
+            Interrupt::Error => End::Error(UNBLOCKED.into()),
+        }
+    }
+}
+
 fn deadline_after(timeout_ms: u64) -> Option<Instant> {
     (timeout_ms > 0).then(|| Instant::now().checked_add(Duration::from_millis(timeout_ms)))?
 }
@@ -151,9 +160,16 @@ pub(in crate::connection) async fn await_delivery(
     connection.client.activity().waiter = None;
     connection.state.route.stop_waiting();
 
-    match (wait.ticket.take_delivery(), end) {
+    // `CLIENT UNBLOCK` ends only a wait that has certainly taken nothing. That includes one which
+    // would otherwise be proposed again, as after an empty delivery.
+    let delivery = wait.ticket.take_delivery();
+    let is_unserved = delivery.as_ref().map_or(is_settled, |delivery| delivery.reply.is_empty());
+    let interrupt = wait.ticket.interrupt().filter(|_| is_unserved);
+    wait.ticket.conclude(interrupt.is_some());
+
+    match (delivery.filter(|_| interrupt.is_none()), interrupt.map(End::from).or(end)) {
         (Some(delivery), _) => accept_delivery(connection, &delivery, term),
-        (None, end) if !is_settled => {
+        (None, end) if !is_unserved => {
             // The proxy gets the element from its receipt, so it must not be put back too.
             lanes::break_if_stamped(connection).await;
 
@@ -249,8 +265,7 @@ fn reason_to_end(
     connection.client.activity().allowed_version = login.users_version();
 
     match ticket.interrupt() {
-        Some(Interrupt::Error) => Some(End::Error(UNBLOCKED.into())),
-        Some(Interrupt::Timeout) => Some(End::Timeout),
+        Some(interrupt) => Some(interrupt.into()),
         None if must_leave(connection) => Some(End::Leave),
         None => deadline.filter(|deadline| Instant::now() >= *deadline).map(|_| End::Timeout),
     }
@@ -453,12 +468,21 @@ async fn await_entries(
         }
 
         let end = reason_to_end(connection, ticket, command, deadline);
+        if let Some(interrupt) = ticket.interrupt() {
+            ticket.conclude(true);
+            return match interrupt {
+                Interrupt::Timeout => Ok(Some(connection.encode_reply(|reply| reply.null_array()))),
+                Interrupt::Error => Err(Miss::denied(UNBLOCKED)),
+            };
+        }
         if let Some(End::Error(text)) = end {
             return Err(Miss::denied(text));
         }
         if let Some(End::Leave) = end {
             if forwarding::may_borrow_proxy(connection) {
-                return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
+                return Ok(Some(
+                    forwarding::forward_read(connection, ticket, command, deadline).await,
+                ));
             }
             connection.leave().await;
         }
@@ -469,7 +493,9 @@ async fn await_entries(
                 lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
             }
             if forwarding::may_borrow_proxy(connection) {
-                return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
+                return Ok(Some(
+                    forwarding::forward_read(connection, ticket, command, deadline).await,
+                ));
             }
             return Err(Miss::denied(CLOSED));
         }
@@ -478,7 +504,9 @@ async fn await_entries(
             connection.read_together(&[(connection.state.database, command.args())], false).await;
         if let Some(closed) = closed {
             if !connection.state.route.is_sharded() && !connection.state.is_proxied {
-                return Ok(Some(forwarding::forward_read(connection, command, deadline).await));
+                return Ok(Some(
+                    forwarding::forward_read(connection, ticket, command, deadline).await,
+                ));
             }
             connection.wait_until_open(closed).await?;
             continue;

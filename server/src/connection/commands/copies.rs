@@ -1,16 +1,31 @@
 //! `WAIT` and `WAITAOF`, which wait until enough replicas have a client's writes.
 
+use std::time::Duration;
+
 use strandline_node::Copies;
+use strandline_node::platform::clock::Instant;
 
 use super::lanes;
 use crate::clients::Wait;
 use crate::connection::Connection;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::ONLY_ONE_SHARD;
+use crate::core::Core;
 use crate::core::routing::{Miss, Need};
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
+
+/// A proxy gives its groups this much more than the timeout to report their counts.
+pub(super) const GRACE: Duration = Duration::from_millis(200);
+/// It adds this many round trips: to open a lane, to confirm a read, and two to count the copies.
+const GRACE_ROUND_TRIPS: u32 = 4;
+
+/// Returns the time at which a proxy stops waiting for groups that do not answer, if there is one.
+pub(super) fn deadline_of_proxy(core: &Core, wait: Wait) -> Option<Instant> {
+    let round_trip = core.round_trips().values().max().copied().unwrap_or_default();
+    Instant::now().checked_add(wait.timeout()? + GRACE + round_trip * GRACE_ROUND_TRIPS)
+}
 
 /// Waits for copies of `writes`, and returns the encoded reply to `WAIT` or `WAITAOF`.
 pub(in crate::connection) async fn count_copies(
@@ -24,7 +39,7 @@ pub(in crate::connection) async fn count_copies(
     let must_stop = || shutdown.is_asked() || shutdown.is_removed() || lanes::is_let_go(connection);
     let stream = &connection.stream;
     let counting =
-        writes.wait(&connection.server, store, wanted, wait.timeout_ms, stream, must_stop);
+        writes.wait(&connection.server, store, wanted, wait.timeout(), stream, must_stop);
     let copies = tokio::select! {
         biased;
         copies = counting => copies,
@@ -65,6 +80,7 @@ pub(in crate::connection) async fn count_copies_for_proxy(
 
     let found = connection.state.route.find(&connection.server, 0, Need::Replica);
     connection.enter(found?, None);
+    let began = Instant::now();
     connection.confirm_read().await?;
-    count_copies(connection, wait, &LastWrites::default()).await
+    count_copies(connection, wait.after(began.elapsed()), &LastWrites::default()).await
 }

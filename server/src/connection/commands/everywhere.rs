@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use strandline_node::platform::clock::Instant;
 use strandline_redis::commands::{Command, Handler, functions, table};
 use strandline_redis::encoding::key;
 use strandline_redis::executor::OPCODE_COMMAND;
@@ -46,7 +47,7 @@ impl From<Miss> for Unfinished {
 }
 
 /// Returns whether a command counts copies, which `INSLOT` does for one group.
-fn is_wait(command: &Command) -> bool {
+pub(super) fn is_wait(command: &Command) -> bool {
     matches!(command.name, "wait" | "waitaof")
 }
 
@@ -232,10 +233,12 @@ async fn wait_in_slot(
 
     // After the confirmation, this replica has applied every earlier write to the slots that it
     // owns, whichever leader or group took it. Later moves therefore do not matter.
+    let began = Instant::now();
     connection.enter(store.clone(), None);
     connection.confirm_read().await?;
     let covered = settled_slots(&store, slot).ok_or_else(|| Miss::moving(slot))?;
 
+    let wait = wait.after(began.elapsed());
     let counted = copies::count_copies(connection, wait, &LastWrites::default()).await?;
     Ok(with_slots(connection, &covered.open, &counted))
 }

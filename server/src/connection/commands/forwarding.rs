@@ -16,17 +16,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_client::{IMPORT_LIBRARY, split_array};
-use strandline_node::Failure;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::task;
+use strandline_node::{Copies, Failure};
 use strandline_redis::clients::{Interrupt, OwnedArgs, Ticket, Waiters};
 use strandline_redis::commands::{BlockingRequest, Command, Trait};
 use strandline_redis::resp::Args;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::sync::mpsc;
+use tokio::time::sleep_until;
 
-use super::{blocking, messages, transaction};
-use crate::clients::ReplyMode;
+use super::{blocking, copies, messages, transaction};
+use crate::clients::{ReplyMode, Wait};
+use crate::cluster::roles::parse_wait;
 use crate::connection::batch::{ReadyReplies, Role};
 use crate::connection::event_loop::Inbox;
 use crate::connection::{Connection, Step, admission};
@@ -345,12 +347,15 @@ fn with_ready_replies(connection: &Connection, reply: &[u8], ready: &ReadyReplie
     })
 }
 
-/// Continues a blocking read with a borrowed proxy, and returns its reply.
+/// Continues a blocking read with a borrowed proxy, and returns its reply. The proxy waits under
+/// another ticket than `ticket`.
 pub(super) async fn forward_read(
     connection: &mut Connection,
+    ticket: &Ticket,
     command: &OwnedArgs,
     deadline: Option<Instant>,
 ) -> Vec<u8> {
+    ticket.conclude(false);
     let number = connection.state.database;
     Box::pin(forward_borrowed(connection, number, &[blocking::resume(command, deadline)])).await
 }
@@ -494,6 +499,10 @@ async fn forward_and_merge(connection: &mut Connection, mut proxy: Box<Proxy>, o
 enum Recall {
     /// The client gets this reply instead.
     Reply(Vec<u8>),
+    /// Another client has sent `CLIENT UNBLOCK`.
+    Unblock(Interrupt),
+    /// `WAIT` has reached its timeout without an answer from every group.
+    Timeout,
     /// The client must reconnect to another node.
     Leave,
 }
@@ -516,6 +525,10 @@ async fn forward_blocking(
     let is_counting = proxy.is_counting_copies();
     let linger = if is_counting { connection.server.write_timeout() } else { Duration::ZERO };
     let mut closes_at = None;
+
+    let server = connection.server.clone();
+    let wait = is_counting.then(|| parse_wait(&server, command.args()).ok()).flatten();
+    let deadline = wait.and_then(|wait| copies::deadline_of_proxy(&server, wait));
 
     let mut forwarding = Box::pin(forward_whole(proxy, cluster));
     let mut recall = None;
@@ -544,6 +557,9 @@ async fn forward_blocking(
             () = connection.state.session.message_ready() => {}
             () = connection.state.invalidation_ready(&connection.client) => {}
             () = connection.count_while_blocked() => connection.evict_blocked().await,
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                recall = Some(Recall::Timeout);
+            }
             () = tokio::time::sleep(blocking::CHECK_INTERVAL) => {}
         }
         if !connection.take_messages().await || connection.send().await.is_err() {
@@ -579,7 +595,24 @@ async fn forward_blocking(
             unreachable!("a closed connection does not continue")
         }
         Some(Recall::Reply(instead)) if is_unserved => instead,
+        Some(Recall::Timeout) => reply_to_timeout(connection, wait),
+        Some(Recall::Unblock(interrupt)) if is_unserved => {
+            ticket.conclude(true);
+            match interrupt {
+                Interrupt::Timeout => reply_to_timeout(connection, wait),
+                Interrupt::Error => encode_error(blocking::UNBLOCKED),
+            }
+        }
         _ => reply.expect("only a recalled command has no reply"),
+    }
+}
+
+/// Returns the reply to a command whose time is up. If it is a `wait` for copies, some group has
+/// confirmed none, and the lowest count is the reply.
+fn reply_to_timeout(connection: &Connection, wait: Option<Wait>) -> Vec<u8> {
+    match wait {
+        Some(wait) => copies::encode_copies(connection, wait, Copies::default()),
+        None => connection.encode_reply(|reply| reply.null_array()),
     }
 }
 
@@ -603,12 +636,7 @@ fn reason_to_recall(
     }
     connection.client.activity().allowed_version = login.users_version();
 
-    Some(Recall::Reply(match ticket.interrupt()? {
-        Interrupt::Timeout if BlockingRequest::parse(command, args).is_some() => {
-            connection.encode_reply(|reply| reply.null_array())
-        }
-        _ => encode_error(blocking::UNBLOCKED),
-    }))
+    ticket.interrupt().map(Recall::Unblock)
 }
 
 async fn await_close(connection: &Connection) {

@@ -11,9 +11,11 @@ use strandline_redis::resp::Args;
 
 use super::{encode_failure, lanes};
 use crate::cluster::commands;
+use crate::cluster::roles::parse_wait;
 use crate::cluster::users::{self, Change};
 use crate::config::Deployment;
 use crate::connection::{Connection, Step};
+use crate::core::Core;
 use crate::core::auth::CONFIRMATION_POLL;
 use crate::core::routing::{Miss, NO_REPLICA};
 use crate::core::{Absence, CommandId};
@@ -63,6 +65,7 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
         state.uses_forward_port() || command.runs_script() || command.flags.contains(&"blocking");
     let is_patient = is_job && command.has_data() && !state.is_proxied;
     let limit = if is_patient { server.job_timeout() } else { server.write_timeout() };
+    let limit = (limit * 2 / 3).min(own_timeout(server, command, input.args()));
     let is_starting = absence.is_none()
         && !server.users.were_confirmed()
         && server.started.elapsed() < FIRST_CONFIRMATION_MAX;
@@ -71,13 +74,20 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
     {
         return Some(step);
     }
-    if may_wait && (is_starting || time_waited(connection) < limit * 2 / 3) {
+    if may_wait && (is_starting || time_waited(connection) < limit) {
         connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
         return Some(Step::AwaitUsers);
     }
 
     let text = absence.map_or(UNCONFIRMED.into(), |absence| format!("CLUSTERDOWN {absence}"));
     refuse(connection, id, &text)
+}
+
+/// Returns the time after which `WAIT` or `WAITAOF` must reply. Other commands have no such limit.
+fn own_timeout(core: &Core, command: &Command, args: Args<'_>) -> Duration {
+    let is_wait = super::everywhere::is_wait(command) && command.takes(args.len());
+    let timeout = is_wait.then(|| parse_wait(core, args).ok()?.timeout()).flatten();
+    timeout.map_or(Duration::MAX, |timeout| timeout.max(super::copies::GRACE))
 }
 
 /// Returns whether the users that the node has may decide about the current request.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use strandline_node::platform::clock::Instant;
 use strandline_node::{Copies, GroupId, LogId};
+use tokio::time::timeout_at;
 
 use crate::core::{Core, Store};
 use crate::net::socket::Stream;
@@ -27,14 +28,14 @@ impl LastWrites {
     }
 
     /// Waits until there are `wanted` copies of the writes and of everything applied so far. A
-    /// client without writes waits for its `current` store. A `timeout_ms` of 0 means no timeout.
-    /// `must_stop` ends the wait early. Returns `None` if no leader could be asked.
+    /// client without writes waits for its `current` store. `must_stop` ends the wait early.
+    /// Returns `None` if no leader could be asked.
     pub(crate) async fn wait(
         &self,
         core: &Core,
         current: Option<&Arc<Store>>,
         wanted: Copies,
-        timeout_ms: u64,
+        timeout: Option<Duration>,
         stream: &Stream,
         must_stop: impl Fn() -> bool,
     ) -> Option<Copies> {
@@ -49,16 +50,22 @@ impl LastWrites {
             store.group().drive();
             *write = write.max(LogId { index: store.engine().applied(), term: 0 });
         }
-        let mut deadline =
-            (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
+        let mut deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut known = None;
+        let mut is_first = true;
         loop {
             // A replica that has left this node learns nothing more about the others.
             if writes.iter().any(|(store, _)| store.group().is_removed()) {
                 return None;
             }
 
-            known = copies(&writes).await.or(known);
+            // The first answer is awaited even if the timeout is shorter than a round trip.
+            let answer = match deadline.filter(|_| !std::mem::take(&mut is_first)) {
+                Some(deadline) => timeout_at(deadline, copies(&writes)).await.ok().flatten(),
+                None => copies(&writes).await,
+            };
+            known = answer.or(known);
+
             let has_come = |copies: Copies| {
                 copies.replicas >= wanted.replicas && (copies.on_leader || !wanted.on_leader)
             };
