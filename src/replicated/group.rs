@@ -52,6 +52,9 @@ pub struct Status {
     /// The nodes that have stopped with [`Error::Diverged`](crate::Error::Diverged), in any store of
     /// the cluster, and the description of each conflict.
     pub diverged: Vec<(u64, String)>,
+    /// With TLS, the earliest expiry among the certificates that this node uses: those of its chain
+    /// and of all its authorities. Replace the files before then.
+    pub certificate_expiry: Option<std::time::SystemTime>,
 }
 
 impl std::fmt::Debug for Group {
@@ -108,6 +111,7 @@ impl Group {
             failure: host.failure().map(|error| error.to_string()),
             impaired: impaired.into_iter().map(|(id, reason)| (id.0, reason)).collect(),
             diverged: host.node().diverged().into_iter().map(|(id, text)| (id.0, text)).collect(),
+            certificate_expiry: host.node().certificate_expiry(),
         })
     }
 

@@ -325,6 +325,13 @@ impl Node {
         self.inner.network.peers.mismatches()
     }
 
+    /// The earliest expiry among the certificates of the node's chain and of its authorities, or
+    /// `None` without TLS.
+    pub fn certificate_expiry(&self) -> Option<std::time::SystemTime> {
+        let expires_s = self.inner.network.peers.certificate_expiry_s()?;
+        std::time::UNIX_EPOCH.checked_add(std::time::Duration::from_secs(expires_s))
+    }
+
     /// The counts of the heartbeat datagrams that were sent, accepted and rejected.
     pub fn datagram_stats(&self) -> DatagramStats {
         self.inner.network.peers.datagram_stats()

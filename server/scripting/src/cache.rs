@@ -93,6 +93,11 @@ impl Cache {
         self.loaded_len + self.evictable_len
     }
 
+    /// Returns the bytes of the loaded scripts, and their limit.
+    pub(crate) fn loaded_len(&self) -> (usize, usize) {
+        (self.loaded_len, self.len_max())
+    }
+
     pub(crate) fn set_len_max(&mut self, len: usize) {
         self.len_max = Some(len.min(LEN_MAX));
         self.evict();

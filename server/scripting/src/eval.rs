@@ -124,6 +124,11 @@ impl Scripts {
         lock(&self.cache).held_len()
     }
 
+    /// Returns the bytes of the scripts of `SCRIPT LOAD`, and the size at which it refuses more.
+    pub fn loaded_len(&self) -> (usize, usize) {
+        lock(&self.cache).loaded_len()
+    }
+
     /// Limits the cache to `len` bytes, if that is less than its own limit.
     pub fn limit_cache(&self, len: usize) {
         lock(&self.cache).set_len_max(len);

@@ -41,6 +41,10 @@ mod without_lua {
             0
         }
 
+        pub(crate) fn loaded_len(&self) -> (usize, usize) {
+            (0, 0)
+        }
+
         pub(crate) fn limit_cache(&self, _: usize) {}
 
         pub(crate) fn limit_heap(&self, _: usize) {}

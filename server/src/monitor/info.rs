@@ -371,6 +371,8 @@ fn storage(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::R
         ("compaction_written_bytes", sum(|engine| engine.compaction_written_bytes)),
         ("block_cache_hits", sum(|engine| engine.reads.block_cache_hits)),
         ("block_cache_misses", sum(|engine| engine.reads.block_cache_misses)),
+        // The groups of a node share this counter.
+        ("table_reopenings", all.first().map_or(0, |engine| engine.table_reopenings)),
         ("filter_checks", sum(|engine| engine.reads.filter_checks)),
         ("filter_rejections", sum(|engine| engine.reads.filter_rejections)),
         ("filter_false_positives", sum(|engine| engine.reads.filter_false_positives)),

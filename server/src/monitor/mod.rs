@@ -11,10 +11,13 @@
 
 pub mod alerts;
 mod backlogs;
+#[cfg(feature = "tls")]
+mod certificates;
 mod executors;
 pub mod history;
 pub mod http;
 pub(crate) mod info;
+mod limits;
 mod mode;
 mod ports;
 mod readiness;
@@ -37,16 +40,18 @@ use crate::config::{AuthClients, Config};
 use crate::core::events::{Event, Mode, Record};
 use crate::error;
 use crate::monitor::history::Totals;
-use crate::monitor::state::{Certificate, Monitor};
+use crate::monitor::state::Monitor;
 use crate::net::tls::ClientTls;
 use alerts::Channel;
 use backlogs::Backlogs;
+use limits::Limits;
 use status::{Snapshot, exchange};
 use watcher::Watcher;
 
 /// The interval between two looks at the node.
 const TICK: Duration = Duration::from_millis(250);
 /// The certificate files are read once in this many ticks.
+#[cfg(feature = "tls")]
 const CERTIFICATE_TICKS: u64 = 40;
 
 /// The resources of the monitor thread.
@@ -100,6 +105,7 @@ impl Setup {
                 task::spawn(ports::watch(monitor.clone()));
                 task::spawn(readiness::watch(monitor.clone()));
                 task::spawn(executors::watch(monitor.core.clone()));
+                task::spawn(limits::measure_functions(monitor.clone()));
                 task::spawn(announce(monitor.clone(), own_events));
 
                 tokio::select! {
@@ -133,6 +139,7 @@ async fn watch(monitor: &Arc<Monitor>) {
     let mut is_serving = false;
     let mut reachable = 1;
     let mut backlogs = Backlogs::default();
+    let mut limits = Limits::default();
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for tick in 0_u64.. {
@@ -146,13 +153,18 @@ async fn watch(monitor: &Arc<Monitor>) {
             readiness::serve(monitor, node);
             is_serving = true;
         }
+        #[cfg(feature = "tls")]
         if tick.is_multiple_of(CERTIFICATE_TICKS) {
-            let certificates = certificates(&monitor.core.config().clone());
+            let config = monitor.core.config().clone();
+            let previous = monitor.observed().certificates.clone();
+            let certificates = certificates::read(&config, &previous, clock::now_ms());
             monitor.observed().certificates = certificates;
         }
         if tick.is_multiple_of(backlogs::TICKS.into()) {
             let backlogs = backlogs.read(monitor);
             monitor.observed().backlogs = backlogs;
+            let limits = limits.read(monitor);
+            monitor.observed().limits = limits;
         }
         let totals = Totals::of(&monitor.core, &monitor.overload);
         monitor.observed().history.record(totals);
@@ -163,8 +175,8 @@ async fn watch(monitor: &Arc<Monitor>) {
         let snapshot = Snapshot::local(monitor);
         // The alert should name a prefix by the time that it is sent.
         let is_about_keys = |event: &Event| {
-            event.is_advisory()
-                && !matches!(event, Event::ZoneRequired { .. } | Event::DiskNotDurable { .. })
+            use Event::{DiskFilling, ExecutorBusy, SpreadStalled};
+            matches!(event, DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. })
         };
         if snapshot.problems.iter().any(|problem| is_about_keys(&problem.event)) {
             status::sample::start(monitor);
@@ -222,28 +234,4 @@ fn report_logins(monitor: &Monitor, node: u64) {
     for node in [0, node] {
         events.emit_change(Event::LoginsNoLongerFailing { node });
     }
-}
-
-/// Returns the expiry of the configured certificates. It skips unreadable files, because the code
-/// that loads them for TLS reports those.
-#[cfg(feature = "tls")]
-fn certificates(config: &Config) -> Vec<Certificate> {
-    let paths = [
-        &config.tls_cert_file,
-        &config.tls_ca_cert_file,
-        &config.cluster_tls_cert,
-        &config.cluster_tls_ca,
-    ];
-    let paths: std::collections::BTreeSet<_> =
-        paths.into_iter().filter_map(Option::as_deref).collect();
-    let read = |path| {
-        let expires_s = strandline_node::transport::tls::expiry(path)?;
-        Some(Certificate { path: path.display().to_string(), expires_s })
-    };
-    paths.into_iter().filter_map(read).collect()
-}
-
-#[cfg(not(feature = "tls"))]
-fn certificates(_: &Config) -> Vec<Certificate> {
-    Vec::new()
 }

@@ -24,6 +24,13 @@ use crate::sync::lock;
 /// A connection thread that has not run for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
+/// A certificate is reported this many days before it expires.
+const CERTIFICATE_DAYS_MIN: i64 = 14;
+const DAY_S: i64 = 86_400;
+
+/// A limit is reported when this much of it is used.
+const LIMIT_PERCENT_MAX: u64 = 80;
+
 /// The features that the monitor reports on, and what it has observed.
 #[derive(Debug)]
 pub struct Monitor {
@@ -53,6 +60,9 @@ pub(crate) struct Observed {
     /// The start of the probe of the disk, while one is running.
     pub(crate) probing_since: Option<Instant>,
     pub(crate) backlogs: Vec<Backlog>,
+    pub(crate) limits: Vec<Limit>,
+    /// The bytes of the function libraries in the replica that has the most.
+    pub(crate) functions_len: usize,
     /// The last sample of each replica's keys, and whether a new one is being taken.
     pub(crate) samples: BTreeMap<GroupId, KeySample>,
     pub(crate) is_sampling: bool,
@@ -156,11 +166,54 @@ pub struct Backlog {
     pub is_stalled: bool,
 }
 
-/// A certificate file.
+/// A certificate in a file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Certificate {
     /// The path from the settings.
     pub path: String,
     /// The Unix time at which it expires.
     pub expires_s: u64,
+    /// Its position from 1, if the file has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<usize>,
+}
+
+impl Certificate {
+    /// Returns the whole days that are left at the Unix time `now_ms`, or a negative number.
+    pub(crate) fn days_left(&self, now_ms: u64) -> i64 {
+        (self.expires_s.cast_signed() - (now_ms / 1000).cast_signed()).div_euclid(DAY_S)
+    }
+
+    /// Returns whether it should be replaced now.
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
+        self.days_left(now_ms) < CERTIFICATE_DAYS_MIN
+    }
+}
+
+/// The use of something that refuses new entries when it is full.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Limit {
+    /// What is limited, such as `clients`.
+    pub name: String,
+    /// The amount in use.
+    pub used: u64,
+    /// The most that is accepted.
+    pub max: u64,
+    /// Whether it belongs to the whole cluster, so that all nodes measure the same.
+    pub is_shared: bool,
+}
+
+impl Limit {
+    pub(crate) fn own(name: &str, used: usize, max: usize) -> Self {
+        Self { name: name.into(), used: used as u64, max: max as u64, is_shared: false }
+    }
+
+    pub(crate) fn shared(name: &str, used: usize, max: usize) -> Self {
+        Self { is_shared: true, ..Self::own(name, used, max) }
+    }
+
+    /// Returns whether so much is used that the operator should act.
+    pub(crate) fn is_near(&self) -> bool {
+        self.used > 0 && self.used.saturating_mul(100) >= self.max.saturating_mul(LIMIT_PERCENT_MAX)
+    }
 }

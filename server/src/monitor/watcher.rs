@@ -2,7 +2,7 @@
 //!
 //! | condition | begun by | ended by |
 //! |---|---|---|
-//! | a dead node, a quorum, a zone | the *reporter* | the same node, or the reporter if it is down |
+//! | a dead node, a quorum, a zone, a limit of the cluster | the *reporter* | the same node, or the reporter if it is down |
 //! | a lagging or missing replica | the group's leader | the group's leader |
 //! | anything about one node | that node | that node, or the reporter if it was removed |
 //!
@@ -107,6 +107,7 @@ impl Watcher {
             | Event::SpreadResumed { .. }
             | Event::DiskLow { .. }
             | Event::DiskNoLongerLow { .. }
+            | Event::LimitNoLongerNear { .. }
             | Event::DiskSlow { .. }
             | Event::DiskRecovered { .. } => HOLD_TREND,
             Event::QuorumRestored { .. } | Event::DiskSpaceAvailable { .. } => HOLD_NODE,
@@ -117,6 +118,7 @@ impl Watcher {
     fn may_begin(&self, event: &Event, snapshot: &Snapshot) -> bool {
         let has_started = match event {
             Event::NodeDown { node, .. } => self.seen.contains(node),
+            Event::LimitNear { node: None, .. } => true,
             Event::QuorumLost { .. } | Event::ZoneRequired { .. } => !self.seen.is_empty(),
             Event::CopiesMissing { group, .. } => return leads(snapshot, *group) == Some(true),
             // A local snapshot has no other problem that another node should report.
@@ -170,7 +172,10 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
     let is_down = |id| snapshot.node(id).is_some_and(|node| !node.is_up);
     let is_removed = |id| snapshot.map_version.is_some() && snapshot.node(id).is_none();
     match record.event {
-        Event::NodeDown { .. } | Event::QuorumLost { .. } | Event::ZoneRequired { .. } => {
+        Event::NodeDown { .. }
+        | Event::QuorumLost { .. }
+        | Event::ZoneRequired { .. }
+        | Event::LimitNear { node: None, .. } => {
             let is_orphan = is_down(record.reporter) || is_removed(record.reporter);
             record.reporter == own || is_orphan && is_reporter(snapshot)
         }
@@ -203,7 +208,7 @@ fn abandoned_backup(record: &Record, snapshot: &Snapshot) -> Option<Event> {
 mod tests {
     use super::*;
     use crate::core::events::Events;
-    use crate::monitor::state::Certificate;
+    use crate::monitor::state::{Certificate, Limit};
     use crate::monitor::status::*;
 
     /// Five nodes that share their events at once.
@@ -287,7 +292,15 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 11] = [
+        let faults: [(Fault, _); 13] = [
+            (
+                |own, _| own.limits.push(Limit::own("clients", 8, 10)),
+                "limit-near limit-no-longer-near",
+            ),
+            (
+                |own, _| own.limits.push(Limit::shared("nodes", 8, 10)),
+                "limit-near limit-no-longer-near",
+            ),
             (
                 |own, _| own.backlogs.push(Backlog { is_stalled: true, ..Backlog::default() }),
                 "backlog-stalled backlog-resumed",
@@ -324,7 +337,11 @@ mod tests {
             for tick in 0..120 {
                 let mut own = NodeReport::default();
                 own.replicas.push(ReplicaReport::default());
-                own.certificates.push(Certificate { path: "a.pem".into(), expires_s: 1 << 40 });
+                own.certificates.push(Certificate {
+                    path: "a.pem".into(),
+                    expires_s: 1 << 40,
+                    position: None,
+                });
                 let mut member = Member { node: 2, ..Member::default() };
                 if tick < 60 {
                     fault(&mut own, &mut member);

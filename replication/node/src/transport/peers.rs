@@ -329,6 +329,15 @@ impl Peers {
         self.shared.failures.mismatches()
     }
 
+    /// The Unix time at which the first certificate expires, if the node has any.
+    pub(crate) fn certificate_expiry_s(&self) -> Option<u64> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.shared.identity.security.tls {
+            return tls.expires_s();
+        }
+        None
+    }
+
     /// Adopts a new list of nodes. Connects to new and moved nodes, and disconnects from removed
     /// ones.
     pub fn update(&self, nodes: Arc<NodeList>) {

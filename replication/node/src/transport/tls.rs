@@ -27,7 +27,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::TlsStage;
 use crate::platform::net::TcpStream;
 pub use certificates::make as make_certificates;
-pub use expiry::expiry;
+pub use expiry::expiries;
 use files::{Reloading, read_authorities, read_certificates, read_key};
 
 /// The name in the certificate of every node.
@@ -74,8 +74,17 @@ pub enum Error {
 /// A node's certificate and the authorities that it trusts for peer connections.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    configs: Arc<Reloading<(Arc<ClientConfig>, Arc<ServerConfig>)>>,
+    configs: Arc<Reloading<Configs>>,
     stage: TlsStage,
+}
+
+/// What one version of a node's files amounts to.
+#[derive(Clone)]
+struct Configs {
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+    /// The Unix time at which the first of the certificates expires.
+    expires_s: Option<u64>,
 }
 
 impl Tls {
@@ -102,7 +111,8 @@ impl Tls {
                 .with_protocol_versions(versions)?
                 .with_client_cert_verifier(ClientAuth::Required(authority.clone()).verifier()?)
                 .with_single_cert(chain, key)?;
-            Ok((Arc::new(client), Arc::new(server)))
+            let expires_s = expiries(certificate).into_iter().chain(expiries(authority)).min();
+            Ok(Configs { client: Arc::new(client), server: Arc::new(server), expires_s })
         });
         Ok(Tls { configs: Arc::new(configs?), stage: TlsStage::Complete })
     }
@@ -113,19 +123,24 @@ impl Tls {
         Tls { stage, ..self }
     }
 
+    /// Returns the Unix time at which the first of the certificates in use expires.
+    pub(super) fn expires_s(&self) -> Option<u64> {
+        self.configs.get().expires_s
+    }
+
     pub(super) fn stage(&self) -> TlsStage {
         self.stage
     }
 
     /// Performs the client handshake and verifies that the other end is a node.
     pub(super) async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        Ok(TlsConnector::from(self.configs.get().0).connect(node_name(), stream).await?.into())
+        Ok(TlsConnector::from(self.configs.get().client).connect(node_name(), stream).await?.into())
     }
 
     /// Performs the server handshake. The caller must check the peer's identity with
     /// [`is_from_node`].
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        Ok(TlsAcceptor::from(self.configs.get().1).accept(stream).await?.into())
+        Ok(TlsAcceptor::from(self.configs.get().server).accept(stream).await?.into())
     }
 }
 

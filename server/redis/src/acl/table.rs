@@ -66,6 +66,11 @@ impl UserTable {
         self.users.keys().map(String::as_str)
     }
 
+    /// Returns the name, the used amount and the maximum of each limit of the table.
+    pub fn usage(&self) -> Vec<(&'static str, usize, usize)> {
+        vec![("user-bytes", self.text().len(), TABLE_LEN_MAX)]
+    }
+
     /// Returns the settings of the cluster.
     pub fn settings(&self) -> &StoredSettings {
         &self.settings

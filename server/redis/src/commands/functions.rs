@@ -80,6 +80,16 @@ pub fn find(rows: &dyn Read, name: &[u8]) -> Result<Option<Function>> {
     rows.get(ELEMENTS, &key)?.map(|value| decode(&value)).transpose()
 }
 
+/// Returns the bytes that count towards [`LEN_MAX`].
+///
+/// # Errors
+///
+/// If the rows cannot be read.
+pub fn stored_len(rows: &dyn Read) -> strandline_engine::Result<usize> {
+    let rows = rows.range(ELEMENTS, Range::prefix(key::FUNCTIONS_PREFIX));
+    rows.map(|row| row.map(|(key, value)| key.len() + value.len())).sum()
+}
+
 /// Returns the code of a library that a function names.
 ///
 /// # Errors

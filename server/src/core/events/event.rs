@@ -103,10 +103,27 @@ pub enum Event {
     BackupGap { group: u64, after_index: u64 },
     /// New writes can be restored again, or the group is no longer backed up.
     BackupGapEnded { group: u64 },
-    /// A certificate expires soon, or has expired if `days_left` is negative.
-    CertificateExpiring { node: u64, path: String, days_left: i64 },
+    /// A certificate expires soon, or has expired if `days_left` is negative. It has a `position`,
+    /// from 1, if its file has several.
+    CertificateExpiring {
+        node: u64,
+        path: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        position: Option<usize>,
+        days_left: i64,
+    },
     /// The certificate has been replaced.
-    CertificateRenewed { node: u64, path: String },
+    CertificateRenewed {
+        node: u64,
+        path: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        position: Option<usize>,
+    },
+    /// Something will soon be full, and then refuse new entries. Without a `node`, it belongs to
+    /// the whole cluster.
+    LimitNear { node: Option<u64>, limit: String, used: u64, max: u64 },
+    /// That is no longer so.
+    LimitNoLongerNear { node: Option<u64>, limit: String },
     /// Many logins fail on a node. `address` is the source of the last one.
     LoginsFailing { node: u64, address: String },
     /// They no longer do.
@@ -205,6 +222,7 @@ impl Event {
             | Event::BackupFailed { .. }
             | Event::BackupOverdue { .. }
             | Event::BackupGap { .. }
+            | Event::LimitNear { .. }
             | Event::CertificateExpiring { .. } => Severity::Warning,
             // The causes of the other modes have their own events.
             Event::ModeChanged { mode: Mode::Shedding, .. } => Severity::Warning,
@@ -222,6 +240,7 @@ impl Event {
                 | SpreadStalled { .. }
                 | ZoneRequired { .. }
                 | DiskNotDurable { .. }
+                | LimitNear { .. }
         )
     }
 
@@ -287,9 +306,15 @@ impl Event {
             BackupGap { group, .. } | BackupGapEnded { group } => {
                 format!("backup-gap/group-{group}")
             }
-            CertificateExpiring { node, path, .. } | CertificateRenewed { node, path } => {
-                format!("certificate/node-{node}/{path}")
-            }
+            CertificateExpiring { node, path, position, .. }
+            | CertificateRenewed { node, path, position } => match position {
+                Some(position) => format!("certificate/node-{node}/{path}#{position}"),
+                None => format!("certificate/node-{node}/{path}"),
+            },
+            LimitNear { node, limit, .. } | LimitNoLongerNear { node, limit } => match node {
+                Some(node) => format!("limit/node-{node}/{limit}"),
+                None => format!("limit/cluster/{limit}"),
+            },
             LeaderChanged { .. } | Test => return None,
         })
     }
@@ -318,7 +343,10 @@ impl Event {
             StorageFailed { group, node, .. } => StorageRecovered { group, node },
             ExecutorStalled { group, node } => ExecutorResumed { group, node },
             CorruptionFound { group, node, .. } => CorruptionRepaired { group, node },
-            CertificateExpiring { node, path, .. } => CertificateRenewed { node, path },
+            CertificateExpiring { node, path, position, .. } => {
+                CertificateRenewed { node, path, position }
+            }
+            LimitNear { node, limit, .. } => LimitNoLongerNear { node, limit },
             _ => return None,
         })
     }
@@ -399,7 +427,17 @@ impl Event {
             Event::LoginsFailing { .. } => {
                 "See the node's log and `ACL LOG`. Correct the client's password, or block it."
             }
-            Event::CertificateExpiring { .. } => "Replace the file. No restart is needed.",
+            Event::CertificateExpiring { .. } => {
+                "Replace it, or remove it from the file if nothing needs it. No restart is needed, \
+                 but the log says if the new files are invalid."
+            }
+            Event::LimitNear { limit, .. } => match limit.as_str() {
+                "clients" => {
+                    "Look for a connection leak, or raise `maxclients` and the limit on open files."
+                }
+                "replicas" => "Add nodes, or use fewer databases, groups or copies.",
+                _ => "Remove what is no longer needed. At the limit, additions are refused.",
+            },
             _ => return None,
         })
     }
@@ -408,6 +446,17 @@ impl Event {
 /// Names a node in a description. A standalone server is node 0.
 fn name(node: &u64) -> String {
     if *node == 0 { "this server".into() } else { format!("node {node}") }
+}
+
+/// Names the node or the cluster that has a limit.
+fn owner(node: &Option<u64>) -> String {
+    node.as_ref().map_or("the cluster".into(), name)
+}
+
+/// Names a certificate in a description.
+fn certificate(node: &u64, path: &str, position: &Option<usize>) -> String {
+    let position = position.map_or(String::new(), |position| format!("{position} in "));
+    format!("certificate {position}{path} of {}", name(node))
 }
 
 impl fmt::Display for Event {
@@ -540,14 +589,20 @@ impl fmt::Display for Event {
             BackupGapEnded { group } => {
                 write!(out, "the gap in the log archive of group {group} has ended")
             }
-            CertificateExpiring { node, path, days_left: ..0 } => {
-                write!(out, "certificate {path} of {} has expired", name(node))
+            CertificateExpiring { node, path, position, days_left: ..0 } => {
+                write!(out, "{} has expired", certificate(node, path, position))
             }
-            CertificateExpiring { node, path, days_left } => {
-                write!(out, "certificate {path} of {} expires in {days_left} days", name(node))
+            CertificateExpiring { node, path, position, days_left } => {
+                write!(out, "{} expires in {days_left} days", certificate(node, path, position))
             }
-            CertificateRenewed { node, path } => {
-                write!(out, "certificate {path} of {} has been renewed", name(node))
+            CertificateRenewed { node, path, position } => {
+                write!(out, "{} has been renewed", certificate(node, path, position))
+            }
+            LimitNear { node, limit, used, max } => {
+                write!(out, "{} is near its limit on {limit}, with {used} of {max}", owner(node))
+            }
+            LimitNoLongerNear { node, limit } => {
+                write!(out, "{} is no longer near its limit on {limit}", owner(node))
             }
             Test => out.write_str("this is a test of the alert channels"),
         }

@@ -14,6 +14,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use strandline_engine::{Stats, ThrottleCause};
 
+use crate::connection::descriptors::clients_at_most;
 use crate::core::Store;
 use crate::core::events::{Event, Mode};
 use crate::core::stats::histogram::{BOUNDS_US, Histogram};
@@ -110,7 +111,13 @@ impl Metrics {
         self.gauge("disk_free_bytes", own.disk_free_bytes, "Free space in that file system.");
         self.counter("slow_commands", own.slow_commands, "Commands over slowlog-log-slower-than.");
         self.gauge("connections", own.clients, "Open client connections.");
-        self.gauge("connections_max", monitor.core.config().maxclients, "maxclients.");
+        self.gauge("connections_max", clients_at_most(monitor.core.config().maxclients),
+            "maxclients, or as many as the limit on open files allows.");
+
+        // The groups of a node share this counter.
+        let store = monitor.core.stores().into_iter().next();
+        self.counter("table_reopenings", store.map_or(0, |one| one.engine().stats().0.table_reopenings),
+            "Reads that had to open their table again, for lack of descriptors.");
 
         if let Some(backup) = &snapshot.backup {
             self.gauge("backup_last_success_timestamp_seconds", backup.last_backup_ms / 1000,
@@ -140,10 +147,18 @@ impl Metrics {
             self.gauge("mode", mode == own.mode, "Whether the node is in this mode.");
         }
 
-        for certificate in &own.certificates {
+        let limits = monitor.observed().limits.clone();
+        for limit in &limits {
+            self.with(&[("limit", &limit.name)]);
+            self.gauge("limit_used", limit.used, "The use of something that can become full.");
+            self.gauge("limit_max", limit.max, "The amount at which it refuses more.");
+        }
+
+        for of_file in own.certificates.chunk_by(|one, next| one.path == next.path) {
+            let certificate = &of_file[0];
             self.with(&[("path", &certificate.path)]);
             self.gauge("certificate_expiry_timestamp_seconds", certificate.expires_s,
-                "Time at which a certificate expires.");
+                "Time at which the first certificate of a file expires.");
         }
 
         let primary = own.primary.iter().map(|link| ("primary", link));

@@ -9,16 +9,13 @@ use strandline_replication::cluster::SLOT_COUNT;
 use super::{Backlog, Member, NodeReport, NodeStatus, Snapshot, growth};
 use crate::core::events::{Event, Mode, Record, Severity};
 use crate::core::stores::Fault;
-use crate::monitor::state::Monitor;
+use crate::monitor::state::{Certificate, Limit, Monitor};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
 const LAG_BYTES_MAX: u64 = 16 << 20;
 /// A disk is low if less than a tenth is free, and less than this or the size of the node's data.
 /// The second condition keeps a small store on a large shared disk quiet.
 const DISK_FREE_MIN: u64 = 256 << 20;
-/// A certificate is reported this many days before it expires.
-const CERTIFICATE_DAYS_MIN: i64 = 14;
-const DAY_S: i64 = 86_400;
 
 /// A condition that needs attention now. It becomes an event only if it lasts.
 #[derive(Clone, Debug, Serialize)]
@@ -90,6 +87,7 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
     events.extend(growth::find(snapshot));
     events.extend(required_zones(snapshot));
     events.extend(disks_without_syncs(snapshot));
+    events.extend(near_limits(snapshot));
 
     events.sort_by_key(|event| (std::cmp::Reverse(event.severity()), event.is_advisory()));
     events.into_iter().map(|event| explain(event, snapshot)).collect()
@@ -100,7 +98,22 @@ pub(super) fn without_key_names(snapshot: &Snapshot) -> Vec<Problem> {
     let events = snapshot.problems.iter().map(|problem| problem.event.clone());
     let events = events.filter(|event| !event.is_advisory()).chain(growth::find(snapshot));
     let events = events.chain(required_zones(snapshot)).chain(disks_without_syncs(snapshot));
-    events.map(|event| explain(event, snapshot)).collect()
+    events.chain(near_limits(snapshot)).map(|event| explain(event, snapshot)).collect()
+}
+
+/// Finds the limits that are nearly reached. One of the whole cluster is listed only once.
+fn near_limits(snapshot: &Snapshot) -> Vec<Event> {
+    let mut events = Vec::new();
+    for NodeStatus { id, report, .. } in &snapshot.nodes {
+        let limits = report.iter().flat_map(|report| &report.limits).cloned();
+        for Limit { name: limit, used, max, is_shared } in limits {
+            if !is_shared || *id == snapshot.node_id {
+                let node = (!is_shared || *id == 0).then_some(*id);
+                events.push(Event::LimitNear { node, limit, used, max });
+            }
+        }
+    }
+    events
 }
 
 /// Finds the nodes whose mounts drop syncs. A proxy has no data to lose.
@@ -216,13 +229,10 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         events.push(Event::ModeChanged { node, mode: report.mode, previous: Mode::Normal, cause });
     }
 
-    for certificate in &report.certificates {
-        let left_s = certificate.expires_s.cast_signed() - (now_ms / 1000).cast_signed();
-        let days_left = left_s.div_euclid(DAY_S);
-        if days_left < CERTIFICATE_DAYS_MIN {
-            let path = certificate.path.clone();
-            events.push(Event::CertificateExpiring { node, path, days_left });
-        }
+    for certificate in report.certificates.iter().filter(|one| one.is_due(now_ms)) {
+        let days_left = certificate.days_left(now_ms);
+        let Certificate { path, position, .. } = certificate.clone();
+        events.push(Event::CertificateExpiring { node, path, position, days_left });
     }
 }
 

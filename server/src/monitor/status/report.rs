@@ -21,7 +21,7 @@ use crate::core::events::Mode;
 use crate::core::trials::Finding;
 use crate::monitor::history::Sample;
 use crate::monitor::ports;
-use crate::monitor::state::{Backlog, Certificate, Monitor};
+use crate::monitor::state::{Backlog, Certificate, Limit, Monitor};
 use crate::replicaof::Link;
 
 /// A shorter silence of a peer may be a pause, and not a broken link.
@@ -59,8 +59,11 @@ pub struct NodeReport {
     pub activity: Sample,
     /// The time that a sync takes, if the disk is slow.
     pub slow_sync_ms: Option<u64>,
-    /// The certificates that the node presents.
+    /// For each of its files, the certificate that expires first, and then all others that are due.
     pub certificates: Vec<Certificate>,
+    /// The limits that it has nearly reached.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub limits: Vec<Limit>,
     /// The nodes that it does not reach at their addresses for clients, each with the error.
     pub unreachable: BTreeMap<u64, String>,
     /// Whether it has yet to check the address of a node.
@@ -262,6 +265,7 @@ impl NodeReport {
             activity: observed.history.last(),
             slow_sync_ms: observed.history.slow_sync_ms(),
             certificates: observed.certificates.clone(),
+            limits: observed.limits.iter().filter(|limit| limit.is_near()).cloned().collect(),
             backlogs: observed.backlogs.clone(),
             unreachable: unreachable.collect(),
             is_checking_addresses: targets.iter().any(|one| !observed.ports.contains_key(one)),

@@ -1,5 +1,5 @@
-//! Reads the expiry time of a certificate. `rustls` checks it but does not expose it. The server's
-//! monitor needs it to warn before a certificate expires.
+//! Reads the expiry times of certificates. `rustls` checks them but does not expose them. The
+//! server's monitor and the library's status need them to warn before a certificate expires.
 
 use std::path::Path;
 
@@ -8,10 +8,11 @@ use super::files::read_certificates;
 /// The tag of a certificate's optional version.
 const EXPLICIT_VERSION: u8 = 0xa0;
 
-/// Returns the Unix time at which the first certificate in a PEM file expires, or `None` if the
-/// file cannot be read or parsed.
-pub fn expiry(path: &Path) -> Option<u64> {
-    not_after(read_certificates("certificate", path).ok()?.first()?)
+/// Returns the Unix time at which each certificate in a PEM file expires, in their order. A chain
+/// or a bundle of authorities has several. The list is empty if the file cannot be read or parsed.
+pub fn expiries(path: &Path) -> Vec<u64> {
+    let certificates = read_certificates("certificate", path).unwrap_or_default();
+    certificates.iter().filter_map(|certificate| not_after(certificate)).collect()
 }
 
 /// Finds `tbsCertificate.validity.notAfter` (RFC 5280, section 4.1).
@@ -45,7 +46,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             make_certificates(dir.path(), "node-1", &[], now_s).unwrap();
             let path = dir.path().join("node-1.pem");
-            assert_eq!(expiry(&path), Some(now_s + 730 * 86_400));
+            assert_eq!(expiries(&path), [now_s + 730 * 86_400]);
             let der = read_certificates("certificate", &path).unwrap().remove(0);
             assert!((0..der.len()).all(|len| not_after(&der[..len]).is_none()));
         }
