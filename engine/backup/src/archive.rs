@@ -119,7 +119,7 @@ impl Catalog {
     }
 
     /// Returns whether the clock has gone back since the oldest backup.
-    pub(crate) fn has_several_eras(&self) -> bool {
+    pub fn has_several_eras(&self) -> bool {
         self.backups.first().is_some_and(|oldest| oldest.0.era != self.present().0)
     }
 }
@@ -209,6 +209,15 @@ impl Archive {
         self.store.url()
     }
 
+    /// Returns the archives of all groups of the same store, in the order of the groups.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Target`].
+    pub fn of_all_groups(&self) -> Result<Vec<Archive>> {
+        Ok(self.store.groups_among(&self.store.list("")?))
+    }
+
     /// Returns the time of the newest backup that `group` of the same store has, with one listing.
     ///
     /// # Errors
@@ -270,8 +279,7 @@ impl Archive {
     /// Fails if another group of the store is backed up with another key. A restore needs one key
     /// for all groups, and a node that lacks the key must not go on writing plain objects.
     pub(crate) fn check_key_of_other_groups(&self) -> Result<()> {
-        let archives = self.store.groups_among(&self.store.list("")?);
-        for other in archives.iter().filter(|other| other.group != self.group) {
+        for other in self.of_all_groups()?.iter().filter(|other| other.group != self.group) {
             other.check_key()?;
         }
         Ok(())

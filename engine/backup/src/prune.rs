@@ -94,6 +94,47 @@ impl Archive {
         Ok(pruned)
     }
 
+    /// Deletes the whole archive. The caller must know that its group has been removed, and that no
+    /// restore needs it any more. A dry run changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] while a backup or a restore is running, or [`Error::Target`].
+    #[doc(hidden)]
+    pub fn prune_all(&self, is_dry_run: bool, progress: &Progress) -> Result<Pruned> {
+        let mut lease =
+            (!is_dry_run).then(|| Lease::take(self, Holder::Prune, progress)).transpose()?;
+        let mut pruned = Pruned::default();
+
+        // As in `prune`, the manifests are durably gone before anything that they need.
+        for dir in [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, LEASES] {
+            let mut names = self.target.list(dir)?;
+            names.retain(|name| dir != LEASES || lease::has_expired(name));
+            pruned.objects += names.len();
+            if dir == BACKUPS {
+                let stems = names.iter().filter_map(|name| name.strip_suffix(".json"));
+                pruned.expired = stems.map(str::to_owned).collect();
+            }
+
+            let Some(lease) = &mut lease else { continue };
+            progress.expect(names.len() as u64);
+            for name in names {
+                lease.keep(progress)?;
+                self.target.delete(&format!("{dir}/{name}"))?;
+                progress.advance(1)?;
+            }
+            self.target.sync(dir)?;
+        }
+
+        if let Some(lease) = lease {
+            drop(lease);
+            for dir in [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, LEASES, ""] {
+                self.target.remove_empty_dir(dir)?;
+            }
+        }
+        Ok(pruned)
+    }
+
     /// Returns the keys of the objects that none of the `kept` backups needs, other than manifests.
     fn unused_objects(&self, catalog: &Catalog, kept: &[&Backup]) -> Result<Vec<String>> {
         let chunks: BTreeSet<&str> =

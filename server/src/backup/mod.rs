@@ -9,10 +9,12 @@
 //! |---|---|
 //! | `schedule` | with `backup-to`, one thread per group takes backups, archives the log and prunes |
 //! | `job` | `BGSAVE` and `BACKUP CREATE` back up all groups now, on whichever nodes have them |
+//! | `removed` | decides when the backups of a removed group expire |
 //! | `restore` | restores all groups into one directory, and makes them agree on their slots |
 
 pub(crate) mod commands;
 pub(crate) mod job;
+pub mod removed;
 pub mod restore;
 mod schedule;
 pub mod state;
@@ -207,11 +209,33 @@ fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
 
     let archive = archiver.archive();
     let group = archiver.archive().group().0;
-    match archive.prune(keep + usize::from(needs_spare), false, &Progress::default()) {
+    let pruned = archive.prune(keep + usize::from(needs_spare), false, &Progress::default());
+    match pruned.and_then(|_| prune_removed_groups(backups, archive, keep)) {
         // The next backup prunes again.
-        Ok(_) | Err(Error::Busy { .. }) => {}
+        Ok(()) | Err(Error::Busy { .. }) => {}
         Err(error) => tracing::warn!(group, %error, "old backups were not pruned"),
     }
+}
+
+/// Deletes the expired backups of the removed groups, if `own` is the archive of the cluster's
+/// first group. One group is enough, and this reads the manifests of all.
+fn prune_removed_groups(backups: &Backups, own: &Archive, keep: usize) -> backup::Result<()> {
+    let groups = groups(backups);
+    if backups.core.node().is_none() || groups.first() != Some(&own.group()) {
+        return Ok(());
+    }
+    let archives = own.of_all_groups()?;
+    if archives.iter().all(|archive| groups.contains(&archive.group())) {
+        return Ok(());
+    }
+
+    let counts = removed::backups_to_keep(&archives, keep, false)?;
+    for archive in archives.iter().filter(|archive| !groups.contains(&archive.group())) {
+        if let Some(count) = counts.get(&archive.group()) {
+            removed::prune(archive, *count, false, &Progress::default())?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether all other groups are archived up to the newest backup of `archiver`.

@@ -40,6 +40,13 @@ use strandline_replication::group::round_entry;
 
 use super::PROGRAM;
 
+/// The archives record a change of the layout up to this much later.
+const LAYOUT_LAG_MS: u64 = Archiver::LOG_INTERVAL.as_secs() * 1500;
+/// The search for a time that can be restored goes back by this much, and then doubles the distance
+/// up to about 20 minutes.
+const SEARCH_STEP_MS: u64 = 10;
+const SEARCH_DOUBLINGS_MAX: u32 = 18;
+
 /// The result of a restore.
 #[derive(Debug)]
 pub struct Outcome {
@@ -113,6 +120,65 @@ pub fn run_keeping(
     point: &Point,
     progress: &Progress,
 ) -> Result<Outcome> {
+    match (restore_point(kept, archives, dir, point, progress), point) {
+        (Err(Error::NoBackup(reason)), Point::Time(time_ms)) if archives.len() > 1 => {
+            // A failure of the search must not hide the reason.
+            let covered = covered_time_before(archives, *time_ms).ok().flatten();
+            let advice = covered.map(|time_ms| {
+                format!("; all groups are archived at the earlier time {}", format_time(time_ms))
+            });
+            Err(Error::NoBackup(reason + &advice.unwrap_or_default()))
+        }
+        (result, _) => result,
+    }
+}
+
+/// Returns a time shortly before `time_ms` that the archives of all groups cover.
+fn covered_time_before(archives: &[Archive], time_ms: u64) -> Result<Option<u64>> {
+    let catalogs = archives.iter().map(|archive| Ok((archive.group(), archive.catalog()?)));
+    let catalogs = catalogs.collect::<Result<BTreeMap<_, _>>>()?;
+    let covers = |group, time_ms| {
+        catalogs.get(&group).is_some_and(|catalog| {
+            let span = |backup: &Backup| backup.time_ms()..=catalog.archived_until(backup).1;
+            catalog.backups.iter().any(|backup| span(backup).contains(&time_ms))
+        })
+    };
+
+    // Each candidate has the time by which its layout may lag. A backup records the exact one.
+    let distances_ms = (0..SEARCH_DOUBLINGS_MAX).map(|doublings| SEARCH_STEP_MS << doublings);
+    let steps = distances_ms.filter_map(|distance_ms| time_ms.checked_sub(distance_ms));
+    let backups = catalogs.values().filter_map(|catalog| {
+        catalog.backups.iter().map(Backup::time_ms).filter(|backup_ms| *backup_ms < time_ms).max()
+    });
+    let candidates: BTreeMap<u64, u64> =
+        steps.map(|at_ms| (at_ms, LAYOUT_LAG_MS)).chain(backups.map(|at_ms| (at_ms, 0))).collect();
+
+    for (at_ms, lag_ms) in candidates.into_iter().rev() {
+        let Some(layout) = Layout::at(archives, &Point::Time(at_ms))? else { break };
+        if !layout.groups().all(|(group, _)| covers(group, at_ms)) {
+            continue;
+        }
+
+        // A group that is not listed yet may already have had slots of one that is.
+        let later = Layout::at(archives, &Point::Time(at_ms + lag_ms))?;
+        let is_listed = |id: &u64| database_of(&layout, GroupId(*id)).is_some();
+        let has_grown = |database: &DatabaseLayout| {
+            database.groups.keys().any(is_listed) && !database.groups.keys().all(is_listed)
+        };
+        if !later.iter().flat_map(|later| later.databases.values()).any(has_grown) {
+            return Ok(Some(at_ms));
+        }
+    }
+    Ok(None)
+}
+
+fn restore_point(
+    kept: Kept,
+    archives: &[Archive],
+    dir: &Path,
+    point: &Point,
+    progress: &Progress,
+) -> Result<Outcome> {
     let layout = Layout::at(archives, point)?;
     let (wanted, absence) = match &layout {
         Some(layout) => select(archives, layout, point)?,
@@ -146,8 +212,8 @@ pub fn run_keeping(
     // A change of the users is dated only when the log is next archived. Users that are slightly too
     // new are better than data without the password that has protected it.
     if let Point::Time(time_ms) = point {
-        let lag_ms = Archiver::LOG_INTERVAL.as_secs() * 1500;
-        if let Some(later) = Layout::at(archives, &Point::Time(time_ms.saturating_add(lag_ms)))? {
+        let later = Layout::at(archives, &Point::Time(time_ms.saturating_add(LAYOUT_LAG_MS)))?;
+        if let Some(later) = later {
             layout.users = later.users;
         }
     }

@@ -136,4 +136,12 @@ impl Objects for Directory {
     fn sync(&self, dir: &str) -> Outcome<()> {
         self.run(dir, |disk, dir, _| found(disk.sync_dir(dir)).map(drop))
     }
+
+    fn remove_empty_dir(&self, dir: &str) -> Outcome<()> {
+        self.run(dir, |_, dir, _| {
+            // A `Disk` cannot remove directories, and one that stays is harmless.
+            let _ = std::fs::remove_dir(dir);
+            Ok(())
+        })
+    }
 }

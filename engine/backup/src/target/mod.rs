@@ -40,6 +40,10 @@ trait Objects: Debug + Send + Sync {
     /// Makes the current contents of `dir` durable, including deletions and the objects of a writer
     /// that was killed.
     fn sync(&self, dir: &str) -> Outcome<()>;
+    /// Removes `dir` if it is empty. An object store has no empty directories.
+    fn remove_empty_dir(&self, _dir: &str) -> Outcome<()> {
+        Ok(())
+    }
 }
 
 /// A directory or an S3 prefix that holds backups. Clones share their connections.
@@ -188,6 +192,10 @@ impl Target {
 
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
         self.objects.delete(&self.key(name)).map_err(self.failed("delete", name))
+    }
+
+    pub(crate) fn remove_empty_dir(&self, dir: &str) -> Result<()> {
+        self.objects.remove_empty_dir(&self.key(dir)).map_err(self.failed("delete", dir))
     }
 
     pub(crate) fn sync(&self, dir: &str) -> Result<()> {

@@ -5,6 +5,7 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
 use strandline_node::backup::{self, Archive, Backup, Catalog, Layout, Point, Progress, Verified};
+use strandline_server::backup::removed;
 use strandline_toolkit::error::Result;
 use strandline_toolkit::outln;
 
@@ -153,9 +154,21 @@ fn problems_of_store(results: &[(Archive, Verified)]) -> Result<Vec<String>> {
 
 pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
     let PruneArgs { target, keep, dry_run } = args;
-    let results = for_each_archive(target, "pruning", |archive, progress| {
-        archive.prune(*keep, *dry_run, progress)
+    let results = with_progress("pruning", target.json, |progress| {
+        let mut results = Vec::new();
+        for archives in target.open()?.stores()? {
+            let counts = removed::backups_to_keep(&archives, *keep, true)?;
+            for archive in archives {
+                let pruned = match counts.get(&archive.group()) {
+                    Some(count) => removed::prune(&archive, *count, *dry_run, progress)?,
+                    None => archive.prune(*keep, *dry_run, progress)?,
+                };
+                results.push((archive, pruned));
+            }
+        }
+        Ok(results)
     })?;
+
     let mut archives = Vec::new();
     for (archive, pruned) in results {
         let url = archive.url();

@@ -7,6 +7,7 @@ use clap::Args;
 use serde_json::json;
 use strandline_backup::format_time;
 use strandline_node::backup::{Point, Restored};
+use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::cluster::joining::Part;
 use strandline_server::backup::restore::{self, Kept, Outcome};
 use strandline_server::config::quoted;
@@ -60,8 +61,11 @@ pub(crate) struct DrillArgs {
 pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
     let (outcome, seconds) = restore_into(&args.source, &args.dir, args.part.unwrap_or(Kept::All))?;
     if print(&args.source, &outcome, seconds) {
-        let serve = format!("strandline serve --dir {}", quoted(&args.dir));
         let Some(layout) = &outcome.layout else { return Ok(true) };
+        let is_sharded = layout.databases.get(DEFAULT_DATABASE).is_some_and(|one| one.is_sharded);
+        let flags = if is_sharded { " --cluster-enabled yes" } else { "" };
+        let serve = format!("strandline serve --dir {}{flags}", quoted(&args.dir));
+
         if let Some(Part { state, number, count }) = layout.share.as_ref().map(|share| share.part) {
             outln!(
                 "this is part {number}/{count} of the state {state:08x}; when all parts are \
