@@ -86,14 +86,16 @@ impl Server {
     ///
     /// The error of the first invalid change.
     pub fn change_config(&self, changes: &[(String, String)]) -> Result<(), ConfigError> {
-        let sets_masterauth = changes
-            .iter()
-            .any(|(name, _)| config::find(name).is_some_and(|found| found.name == "masterauth"));
+        let sets = |wanted| {
+            changes.iter().any(|(name, _)| config::find(name).is_some_and(|one| one.name == wanted))
+        };
         let mut has_new_target = false;
 
         self.core.replace_config(changes, |current, changed| {
-            if sets_masterauth {
-                self.replicaof.save_masterauth(&changed.masterauth)?;
+            let user = sets("masteruser").then(|| changed.get("masteruser"));
+            let password = sets("masterauth").then_some(&*changed.masterauth);
+            if user.or(password).is_some() {
+                self.replicaof.save_login(user, password)?;
             }
             self.overload.configure(changed);
             has_new_target = current.backup_to != changed.backup_to;

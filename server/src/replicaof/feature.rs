@@ -54,12 +54,16 @@ impl Replicaof {
         }
     }
 
-    /// Saves the password of the primary. A replica uses the saved one, so a change of `masterauth`
-    /// fails if this does.
-    pub(crate) fn save_masterauth(&self, password: &str) -> Result<(), ConfigError> {
+    /// Saves a new user or password for the primary. A replica uses the saved ones, so a change of
+    /// `masteruser` or `masterauth` fails if this does.
+    pub(crate) fn save_login(
+        &self,
+        user: Option<&str>,
+        password: Option<&str>,
+    ) -> Result<(), ConfigError> {
         let Some(store) = self.store() else { return Ok(()) };
-        store.replication().set_password(password).map_err(|error| ConfigError::Invalid {
-            name: "masterauth",
+        store.replication().set_login(user, password).map_err(|error| ConfigError::Invalid {
+            name: if password.is_some() { "masterauth" } else { "masteruser" },
             value: String::new(),
             expected: format!("it cannot be saved: {error}; nothing has changed"),
             origin: Origin::Command,

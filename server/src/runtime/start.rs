@@ -197,7 +197,7 @@ fn bind(config: &Config, kept: Vec<Listener>) -> Result<Vec<Listener>> {
 }
 
 fn start_standalone(
-    config: Config,
+    mut config: Config,
     listeners: Vec<Listener>,
     open: impl FnOnce(&Path) -> Result<StandaloneStore>,
 ) -> Result<RunningServer> {
@@ -206,7 +206,14 @@ fn start_standalone(
     let last = Index(store.engine().log().last().0);
     let state = if last.0 == 0 { "open, and empty" } else { "open" };
     tracing::info!(dir = &*config.dir.to_string_lossy(), sync_method = %store.sync_method(), "the store is {state}");
-    let began = store.replication().begin(last, &config.replicaof, &config.masterauth);
+
+    let replication = store.replication();
+    let user = config.get("masteruser");
+    let began = replication.begin(last, &config.replicaof, user, &config.masterauth);
+    if user.is_empty() && !replication.user().is_empty() {
+        config.set("masteruser", &replication.user(), crate::config::Origin::Command)?;
+    }
+
     let core = Core::new(store.role().clone(), Some(store.store().clone()), None, config);
     serve(Server::new(core, Replicaof::of(store), None), listeners, |_| Ok(began?))
 }

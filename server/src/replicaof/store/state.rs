@@ -148,6 +148,12 @@ impl ReplicationState {
         lock(&self.inner).file.get().password.clone()
     }
 
+    /// Returns the last user that was given for a primary, or an empty string.
+    pub fn user(&self) -> String {
+        let inner = lock(&self.inner);
+        inner.unsaved.as_ref().unwrap_or(inner.file.get()).user.clone()
+    }
+
     /// Returns the timeline history of the log.
     pub fn history(&self) -> Arc<TimelineHistory> {
         lock(&self.inner).history.clone()
@@ -296,17 +302,28 @@ impl ReplicationState {
         Ok(())
     }
 
-    /// Changes the primary's password, and retries the connection at once.
+    /// Changes the user or the password for the primary, and retries the connection at once.
     ///
     /// # Errors
     ///
     /// If the state file cannot be saved.
-    pub fn set_password(&self, password: &str) -> Result<()> {
+    pub fn set_login(&self, user: Option<&str>, password: Option<&str>) -> Result<()> {
+        if user.is_some() {
+            self.save_deferred()?;
+        }
+
         let mut inner = lock(&self.inner);
-        if inner.file.get().follows.is_none() || inner.file.get().password == password {
+        let mut content = inner.file.get().clone();
+        if let Some(user) = user {
+            user.clone_into(&mut content.user);
+        }
+        if let Some(password) = password.filter(|_| content.follows.is_some()) {
+            password.clone_into(&mut content.password);
+        }
+        if content == *inner.file.get() {
             return Ok(());
         }
-        let content = Content { password: password.to_owned(), ..inner.file.get().clone() };
+
         inner.save(content)?;
         self.changed.notify_all();
         Ok(())

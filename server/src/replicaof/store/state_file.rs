@@ -16,7 +16,9 @@ use crate::config::{Target, quoted};
 pub const STATE_FILE: &str = "replication-state";
 
 const MAGIC: [u8; 4] = *b"SLST";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
+/// The version without the field `user`. It is still written if that field is empty.
+const VERSION_WITHOUT_USER: u16 = 1;
 const HEADER_LEN: usize = 32;
 /// The longest text field. A host name has at most 253 bytes, but a password can be longer.
 const TEXT_LEN_MAX: usize = 4096;
@@ -53,6 +55,8 @@ pub struct Content {
     pub setting: String,
     /// The password of the primary.
     pub password: String,
+    /// The user on the primary, or an empty string for `default`.
+    pub user: String,
     /// The timelines of the log, or of the staged checkpoint if there is one.
     pub history: TimelineHistory,
 }
@@ -119,6 +123,9 @@ pub fn inspect(disk: &dyn Disk, path: &Path) -> Result<String, Error> {
     text.push_str(&format!("follows      {follows}\n"));
     text.push_str(&format!("setting      {}\n", content.setting));
     text.push_str(&format!("password     {} bytes\n", content.password.len()));
+    if !content.user.is_empty() {
+        text.push_str(&format!("user         {}\n", content.user));
+    }
     if let Some(index) = content.copy {
         text.push_str(&format!("full sync    at index {index}, replaces the log and state\n"));
     }
@@ -196,9 +203,9 @@ impl StateFile {
     /// If the disk fails. The content in memory is then unchanged, and the file has either the old
     /// or the new content.
     pub fn save(&mut self, content: Content) -> Result<(), Error> {
-        if content.password.len() > TEXT_LEN_MAX {
+        if content.password.len().max(content.user.len()) > TEXT_LEN_MAX {
             // The decoder would reject the file.
-            let reason = format!("a password has at most {TEXT_LEN_MAX} bytes");
+            let reason = format!("a password or a user has at most {TEXT_LEN_MAX} bytes");
             return Err(Error::Malformed { what: "password", offset: 0, reason });
         }
         self.save_failed = true;
@@ -220,7 +227,10 @@ impl StateFile {
 fn encode(content: &Content) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_LEN];
     bytes[0..4].copy_from_slice(&MAGIC);
-    bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
+    let user = Some(content.user.as_str()).filter(|user| !user.is_empty());
+    let version = if user.is_some() { VERSION } else { VERSION_WITHOUT_USER };
+    bytes[4..6].copy_from_slice(&version.to_le_bytes());
+
     let flag = |is_on: bool, flag: u8| if is_on { flag } else { 0 };
     bytes[6] = flag(content.follows.is_some(), FOLLOWS)
         | flag(content.copy.is_some(), HAS_FULL_SYNC)
@@ -231,7 +241,7 @@ fn encode(content: &Content) -> Vec<u8> {
     bytes[16..32].copy_from_slice(&content.node.to_le_bytes());
     bytes.extend_from_slice(&content.copy.unwrap_or_default().0.to_le_bytes());
     let host = content.follows.as_ref().map_or("", |target| target.host.as_str());
-    for text in [host, &content.setting, &content.password] {
+    for text in [host, &content.setting, &content.password].into_iter().chain(user) {
         let len = u32::try_from(text.len()).expect("texts are bounded");
         bytes.extend_from_slice(&len.to_le_bytes());
         bytes.extend_from_slice(text.as_bytes());
@@ -268,8 +278,8 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     }
 
     let version = u16::from_le_bytes([header[4], header[5]]);
-    if version != VERSION {
-        let reason = format!("format version {version} is not the supported version {VERSION}");
+    if !(VERSION_WITHOUT_USER..=VERSION).contains(&version) {
+        let reason = format!("format version {version} is not supported; the newest is {VERSION}");
         return Err((4, reason));
     }
     let flags = header[6];
@@ -283,6 +293,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let host = rest.text()?;
     let setting = rest.text()?;
     let password = rest.text()?;
+    let user = if version == VERSION_WITHOUT_USER { String::new() } else { rest.text()? };
 
     let count = usize::try_from(rest.number(4)?).unwrap_or(usize::MAX);
     if count > TIMELINES_MAX {
@@ -305,7 +316,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let copy = (flags & HAS_FULL_SYNC != 0).then_some(copy);
     let hands_over = flags & HANDS_OVER != 0;
     let had_replica = flags & HAD_REPLICA != 0;
-    Ok(Content { node, follows, hands_over, had_replica, copy, setting, password, history })
+    Ok(Content { node, follows, hands_over, had_replica, copy, setting, password, user, history })
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -360,6 +371,7 @@ mod tests {
             copy: Some(Index(77)),
             setting: "db.example 6379".into(),
             password: "tide".into(),
+            user: String::new(),
             history: TimelineHistory::from_list(list).unwrap(),
         }
     }
@@ -435,9 +447,7 @@ mod tests {
         assert_eq!(state_file(disk).unwrap().get(), &content(1));
     }
 
-    #[test]
-    fn the_golden_file_is_read_and_written() {
-        let golden = include_str!("../../../testdata/format/v1/replication-state.txt");
+    fn bytes_of(golden: &str) -> Vec<u8> {
         let mut bytes = Vec::new();
         for line in golden.lines().filter(|line| line.starts_with(' ')) {
             let digits = line.split_whitespace().last().unwrap();
@@ -445,6 +455,20 @@ mod tests {
                 bytes.push(u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
             }
         }
+        bytes
+    }
+
+    #[test]
+    fn the_golden_file_with_a_user_is_read_and_written() {
+        let bytes = bytes_of(include_str!("../../../testdata/format/v2/replication-state.txt"));
+        let content = Content { user: "ann".into(), ..content(2) };
+        assert_eq!(decode(&bytes).unwrap(), content);
+        assert_eq!(encode(&content), bytes);
+    }
+
+    #[test]
+    fn the_golden_file_is_read_and_written() {
+        let bytes = bytes_of(include_str!("../../../testdata/format/v1/replication-state.txt"));
         assert_eq!(decode(&bytes).unwrap(), content(2));
         // The golden file sets a flag that `encode` never writes, so the flags and checksum differ.
         let written = encode(&content(2));

@@ -32,7 +32,7 @@ impl Node {
         let process = disk.mount();
         let replication = ReplicationState::new(fixture::state_file(process.clone()).unwrap());
         let db = fixture::engine(process).unwrap();
-        replication.begin(Index(db.log().last().0), "", "").unwrap();
+        replication.begin(Index(db.log().last().0), "", "", "").unwrap();
         Self { disk, db, replication }
     }
 

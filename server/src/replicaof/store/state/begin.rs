@@ -22,7 +22,7 @@ impl ReplicationState {
     /// # Errors
     ///
     /// If the state file cannot be saved.
-    pub fn begin(&self, last: Index, setting: &str, password: &str) -> Result<()> {
+    pub fn begin(&self, last: Index, setting: &str, user: &str, password: &str) -> Result<()> {
         let mut inner = lock(&self.inner);
         let mut content = inner.file.get().clone();
         if content.setting != setting && !setting.is_empty() {
@@ -30,6 +30,11 @@ impl ReplicationState {
             content.hands_over = false;
         }
         setting.clone_into(&mut content.setting);
+
+        // A new password without a user is meant for the user `default`.
+        if !user.is_empty() || !password.is_empty() && password != content.password {
+            user.clone_into(&mut content.user);
+        }
         if !password.is_empty() {
             password.clone_into(&mut content.password);
         }

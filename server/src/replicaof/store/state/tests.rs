@@ -9,7 +9,7 @@ use super::*;
 
 fn open(disk: &Arc<SimulatedDisk>, last: u64, setting: &str) -> ReplicationState {
     let replication = ReplicationState::new(crate::fixture::state_file(disk.clone()).unwrap());
-    replication.begin(Index(last), setting, "").unwrap();
+    replication.begin(Index(last), setting, "", "").unwrap();
     replication
 }
 
