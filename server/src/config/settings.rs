@@ -444,7 +444,7 @@ table! {
     startup("snapshot-rate", Bytes, "52428800", "Snapshot bytes sent per second.")
         .needs(Need::CLUSTER) => snapshot_rate: u64,
     startup("lag-bytes-max", Bytes, "0",
-        "Follower lag at which writes are throttled. 0 disables it.")
+        "Follower lag at which writes get `THROTTLED`. With 0, lag only slows them down.")
         .needs(Need::CLUSTER) => lag_bytes_max: u64;
 
     "Sharding":
@@ -552,7 +552,7 @@ const UNSUPPORTED: &[Setting] = &[
         .needs(Need::CLUSTER),
     unsupported("cluster-announce-client-tls-port", PORT, "0", "Use `cluster-announce-port`.")
         .needs(Need::CLUSTER),
-    unsupported("tls-auto-reload-interval", COUNT, "0", "Send SIGHUP to reload the certificates.")
+    unsupported("tls-auto-reload-interval", COUNT, "0", "The next handshake uses changed files.")
         .needs(Need::TLS),
     unsupported("rdma-port", PORT, "0", "Clients connect with TCP or a Unix socket."),
     unsupported("socket-mark-id", COUNT, "0", "Mark the packets with a firewall rule."),

@@ -50,6 +50,7 @@ fn logged_words(command: &Command, args: Args<'_>) -> Option<Vec<usize>> {
         "client" => is_one_of(&["kill", "pause"]),
         "cluster" => {
             is_one_of(&["meet", "forget", "reset", "replicate", "failover"])
+                || is_one_of(&["addslots", "addslotsrange"])
                 || is_one_of(&["delslots", "delslotsrange", "flushslots", "setslot"])
         }
         "database" => is_one_of(&["create", "drop", "nodes", "balance", "spread", "gather"]),
@@ -105,8 +106,8 @@ mod tests {
         "backup", "database", "follow", "member", "sentinel",
         // These neither return nor remove data.
         "acl|dryrun", "acl|getuser", "acl|list", "acl|log", "acl|users", "client|list",
-        "client|no-evict", "client|unblock", "client|unpause", "cluster|addslots",
-        "cluster|addslotsrange", "cluster|bumpepoch", "cluster|replicas", "cluster|saveconfig",
+        "client|no-evict", "client|unblock", "client|unpause",
+        "cluster|bumpepoch", "cluster|replicas", "cluster|saveconfig",
         "cluster|set-config-epoch", "cluster|slaves", "config|get", "info", "lastsave",
         "latency|doctor", "latency|histogram", "latency|history", "latency|latest",
         "latency|reset", "module|list", "pfselftest", "replconf", "role", "slowlog|get",

@@ -7,6 +7,9 @@ use clap::Args;
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::outln;
 
+/// The default name. A certificate with another name may be meant for a client.
+const NODE: &str = "node";
+
 /// Generate a certificate authority and a TLS certificate for the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct CertificatesArgs {
@@ -14,7 +17,7 @@ pub(crate) struct CertificatesArgs {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The name of the certificate's files. All nodes can use the same certificate.
-    #[arg(long, default_value = "node", value_parser = parse_name)]
+    #[arg(long, default_value = NODE, value_parser = parse_name)]
     name: String,
     /// The host names and IP addresses with which clients reach the nodes.
     #[arg(long, value_name = "NAME", num_args = 1..)]
@@ -49,11 +52,21 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
     }
     let dir = args.dir.display();
     let name = &args.name;
+    if name == NODE {
+        outln!(
+            "start the nodes with: --cluster-tls-cert {dir}/{name}.pem --cluster-tls-key \
+             {dir}/{name}.key --cluster-tls-ca {dir}/authority.pem"
+        );
+        outln!("keep {dir}/authority.key secret: anyone who has it can impersonate any node");
+        return Ok(true);
+    }
+
+    outln!("a client or a node presents {dir}/{name}.pem, with the key {dir}/{name}.key");
     outln!(
-        "start the nodes with: --cluster-tls-cert {dir}/{name}.pem --cluster-tls-key {dir}/{name}.key \
-         --cluster-tls-ca {dir}/authority.pem"
+        "for a client, add {dir}/authority.pem to the servers' tls-ca-cert-file; the nodes must not \
+         trust that authority among themselves, or the client could act as a node"
     );
-    outln!("keep {dir}/authority.key secret: anyone who has it can impersonate any node");
+    outln!("keep {dir}/authority.key secret: anyone who has it can make such certificates");
     Ok(true)
 }
 
