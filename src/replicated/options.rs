@@ -100,16 +100,16 @@ impl NodeOptions {
     }
 
     /// Sets how long a request waits for a leader and for its outcome. A write can wait as long
-    /// again for earlier ones, and 30 s on a full link. The default is 10 s, and the maximum is one
-    /// day.
+    /// again for earlier ones, and 30 s on a full link or on slow disks. The default is 10 s, and
+    /// the maximum is one day.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.group.request_timeout = timeout.min(Duration::from_secs(24 * 3600));
         self
     }
 
     /// Starts an election after one to two times this long without hearing from the leader. It
-    /// grows to four measured round trips. The default and the minimum are 150 ms, and the maximum
-    /// is one hour.
+    /// grows to four round trips to the nearest majority. The default and the minimum are 150 ms,
+    /// and the maximum is one hour.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {
         self.group.election_timeout = timeout;
         self

@@ -31,7 +31,7 @@ pub use change::{DatabaseChange, MapChange, MapError, RoleChange, RuleChange, Ru
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
     MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX, RoundTrips, check_cluster_version,
-    election_timeout_for,
+    election_timeout_for, group_round_trip,
 };
 pub use detector::{Health, Leader, Liveness};
 pub use map::formats::{ClusterVersion, Formats, UnsupportedVersion};

@@ -8,14 +8,15 @@
 //! 3. `published` once one or more entries are visible to readers, which delivers the replies.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_engine::{
     Changes, Engine, Entry, EntryKind, Error, GrowthCheck, Index, KeyspaceId, Result, StateMachine,
     keyspace_create_entry,
 };
 
-use super::proposals::{Matcher, Registry};
+use super::proposals::{Matcher, Registry, lock};
+use super::slow_syncs::SlowSyncs;
 use super::{Execution, Executor, LogId, READING_ROUND, ROUND, Waiter, round};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
@@ -122,6 +123,7 @@ pub struct Shared {
     busy_us: AtomicU64,
     /// When a link between this replica and its leader or a follower was last congested.
     congested_us: AtomicU64,
+    slow_syncs: Mutex<SlowSyncs>,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
 }
@@ -156,6 +158,18 @@ impl Shared {
     /// should not give up while that is recent.
     pub fn congested_us(&self) -> u64 {
         self.congested_us.load(Ordering::Relaxed)
+    }
+
+    /// The last time on the steady clock at which writes were known to wait for slow disks. As with
+    /// [`busy_us`](Self::busy_us), a proposer should not give up while that is recent.
+    pub fn slow_sync_us(&self) -> Option<u64> {
+        lock(&self.slow_syncs).delayed_us()
+    }
+
+    /// Updates [`slow_sync_us`](Self::slow_sync_us) from the positions of the log. It must be called
+    /// regularly while writes are waiting.
+    pub fn observe_syncs(&self, last: Index, durable: Index, committed: Index, now_us: u64) {
+        lock(&self.slow_syncs).observe(last, durable, committed, now_us);
     }
 
     pub(super) fn note_congested(&self, now_us: u64) {

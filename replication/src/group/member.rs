@@ -499,16 +499,23 @@ impl GroupMember {
         self.replica.set_retention_bytes_max(bytes);
     }
 
-    /// Adapts the election timeout, and the waits that derive from it, to the round trip to the
-    /// most distant voter. It never falls below [`Options::election_ticks`]. A driver calls this
-    /// with each tick.
+    /// Adapts the election timeout to the round trip to the nearest majority of the voters. It never
+    /// falls below [`Options::election_ticks`]. A driver calls this with each tick.
     pub fn follow_round_trips(&mut self, round_trips: &RoundTrips) {
-        let ticks = self.replica.adapt_election_timeout(|voter| {
-            let round_trip = round_trips.get(&NodeId::hosting(voter)).copied().unwrap_or_default();
-            let timeout_us = election_timeout_for(round_trip).as_micros();
-            u64::try_from(timeout_us).expect("the timeout is bounded") / self.tick_us
-        });
+        let tick_us = self.tick_us;
+        let needed_by = |peer| {
+            let timeout_us = election_timeout_for(*round_trips.get(&NodeId::hosting(peer))?);
+            Some(u64::try_from(timeout_us.as_micros()).expect("the timeout is bounded") / tick_us)
+        };
 
+        // Heartbeats are late because of load. An election would not help, because the next leader
+        // would have the same load.
+        let is_loaded = self.now.steady_us < self.congested_until_us.max(self.heavy_until_us);
+        let ticks_min = if is_loaded { CONGESTED_ELECTION_US / tick_us } else { 0 };
+        self.replica.adapt_election_timeout(ticks_min, needed_by);
+
+        // These wait for one particular member, which may be the furthest.
+        let ticks = self.replica.longest_timeout(needed_by);
         self.mode.set_election_ticks(ticks);
         self.forwarding.set_election_us(ticks * self.tick_us);
         self.handover.set_election_us(ticks * self.tick_us);
@@ -516,13 +523,12 @@ impl GroupMember {
         if let Some(takeover) = &mut self.takeover {
             takeover.set_election_us(ticks * self.tick_us);
         }
+    }
 
-        // Heartbeats are late because of load. An election would not help, because the next leader
-        // would have the same load.
-        if self.now.steady_us < self.congested_until_us.max(self.heavy_until_us) {
-            self.replica
-                .adapt_election_timeout(|_| ticks.max(CONGESTED_ELECTION_US / self.tick_us));
-        }
+    /// Returns the voter to which this leader should hand over. It passes over a node that keeps
+    /// failing or has poor links, if another one keeps up.
+    pub fn successor(&self) -> Option<ReplicaId> {
+        self.reconciler.successor(self.replica.status())
     }
 
     /// Whether the replica on `node` leads this one, or follows it.
@@ -893,9 +899,10 @@ impl GroupMember {
             execution.refuse_if_stuck(steady_us);
         }
         self.report_busy(effects);
+        self.report_slow_syncs();
         self.refuse_stuck_fragmented();
 
-        if self.reconciler.tick() {
+        if self.reconciler.tick(&self.suspected) {
             self.follow_map(effects);
         }
 
@@ -963,6 +970,14 @@ impl GroupMember {
         }
     }
 
+    /// Tells the proposers on this node to keep waiting, if the disks are slow. Every member sees
+    /// that for itself, so it takes no message.
+    fn report_slow_syncs(&self) {
+        let last = Index(self.replica.engine().log().last().0);
+        let durable = self.replica.engine().durable();
+        self.shared.observe_syncs(last, durable, self.replica.committed(), self.now.steady_us);
+    }
+
     /// Returns whether an ingestion is being applied, and its disk has not hung.
     fn is_ingesting(&mut self) -> bool {
         let progress = self.replica.engine().ingestion_progress();
@@ -997,7 +1012,7 @@ impl GroupMember {
 
     /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
     fn step_down(&mut self, effects: &mut Effects) {
-        if let Some(to) = self.replica.status().successor().map(|peer| peer.id) {
+        if let Some(to) = self.successor() {
             self.step_replica(Event::Transfer { to }, effects);
         }
     }
@@ -1124,6 +1139,7 @@ impl GroupMember {
                     }
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
+                        self.reconciler.note_leader(new, self.term);
                         self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
                         if canary!("group/forward-resent") {
                             for proposal in self.forwarding.take_for_resending(new) {
@@ -1162,6 +1178,7 @@ impl GroupMember {
                 {
                     self.reconciler.note_resignation(map, from);
                 }
+                self.reconciler.observe(&envelope.message);
                 self.mode.observe(&envelope);
                 self.step_replica(Event::Received(envelope), effects);
             }
@@ -1521,7 +1538,7 @@ impl GroupMember {
         if !self.is_leader() {
             return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
         }
-        let to = reconciler::successor(command, &self.replica.status())?;
+        let to = reconciler::target(command, &self.replica.status(), self.successor())?;
         if let Some(map) = &self.map {
             self.reconciler.note_manual_transfer(map, NodeId::hosting(to));
         }

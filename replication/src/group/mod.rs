@@ -35,6 +35,7 @@
 //! | `handover` | Transfers leadership before a shutdown. |
 //! | `takeover` | Transfers leadership from a node whose executor cannot run commands. |
 //! | `throttle` | Slows writers down when a voter cannot keep up. |
+//! | `slow_syncs` | Keeps writes from timing out while all disks are slow. |
 //! | `notices` | Saves the messages that only carry a new commit index. |
 //! | `time` | Tracks the leader's wall clock, by which keys expire. |
 //! | `message` | Encodes the messages between members. |
@@ -54,6 +55,7 @@ mod reconciler;
 mod reply_cache;
 mod round;
 mod sessions;
+mod slow_syncs;
 mod takeover;
 mod throttle;
 mod time;

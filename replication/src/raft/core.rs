@@ -116,6 +116,10 @@ impl Core {
         self.leaderless_ticks = 0;
     }
 
+    pub(crate) fn leaderless_ticks(&self) -> u64 {
+        self.leaderless_ticks
+    }
+
     /// Whether no leader has been known for more than this many election timeouts.
     pub(crate) fn is_leaderless_for(&self, timeouts: u64) -> bool {
         self.leaderless_ticks > self.election_timeouts(timeouts)

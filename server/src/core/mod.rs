@@ -37,7 +37,7 @@ use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::memory::RequestMemory;
 use strandline_replication::cluster::{
-    ClusterMap, DEFAULT_DATABASE, RoundTrips, Rules, election_timeout_for,
+    ClusterMap, DEFAULT_DATABASE, RoundTrips, Rules, election_timeout_for, group_round_trip,
 };
 use tokio::sync::Semaphore;
 
@@ -87,7 +87,7 @@ pub struct Live {
     pub write_timeout_ms: AtomicU64,
     /// `election-ms`
     election_ms: AtomicU64,
-    /// The longest round trip to another node plus the time of a sync, in microseconds.
+    /// The round trip that the slowest group needs plus the time of a sync, in microseconds.
     commit_us: AtomicU64,
     /// `stall-timeout-ms`
     pub stall_timeout_ms: AtomicU64,
@@ -671,13 +671,22 @@ impl Core {
 
     /// Makes the timeouts of a cluster node follow its network, and a disk that syncs in `sync_us`.
     pub(crate) fn adapt_timeouts(&self, sync_us: u64) {
-        // No write waits for a distant proxy.
-        let Some(map) = self.node().and_then(Node::map) else { return };
-        let mut round_trips = RoundTrips::clone(&self.round_trips());
-        round_trips.retain(|peer, _| map.nodes.get(peer).is_some_and(|node| !node.is_proxy));
+        let Some(node) = self.node() else { return };
+        let Some(map) = node.map() else { return };
+        let round_trips = node.round_trips();
 
-        // A node that hears nobody is about to need the timeouts that it had.
-        let Some(longest) = round_trips.into_values().max() else { return };
+        // A node that hears no data node is about to need the timeouts that it had.
+        let is_data_node = |peer| map.nodes.get(peer).is_some_and(|entry| !entry.is_proxy);
+        if !round_trips.keys().any(is_data_node) {
+            return;
+        }
+
+        let liveness = node.liveness();
+        let needs = map.groups.iter().map(|(id, plan)| {
+            let leader = liveness.leaders.get(id).map(|leader| leader.node);
+            group_round_trip(plan, node.id(), leader, &round_trips)
+        });
+        let longest = needs.max().unwrap_or_default();
         let longest_us = u64::try_from(longest.as_micros()).unwrap_or(u64::MAX);
         self.live.commit_us.store(longest_us.saturating_add(sync_us), Ordering::Relaxed);
     }
@@ -696,6 +705,11 @@ impl Core {
             0 => self.election_timeout() * WRITE_TIMEOUT_ELECTIONS,
             configured => Duration::from_millis(configured),
         }
+    }
+
+    /// Whether the operator has set the write timeout, which then does not follow the disks.
+    pub(crate) fn is_write_timeout_fixed(&self) -> bool {
+        self.live.write_timeout_ms.load(Ordering::Relaxed) != 0
     }
 
     /// Returns how long a script or a blocking pop waits for a leader, and then for its outcome.

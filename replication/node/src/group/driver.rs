@@ -470,7 +470,7 @@ impl Driver {
 
     /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
     fn step_down(&mut self) {
-        if let Some(to) = self.member.replica().status().successor().map(|peer| peer.id) {
+        if let Some(to) = self.member.successor() {
             self.step(Input::Replica(Event::Transfer { to }));
         }
     }

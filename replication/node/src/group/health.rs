@@ -2,9 +2,10 @@
 //! stalled, full or failing disk, low memory, and a node whose failure detector sends no
 //! heartbeats, so that the other nodes consider it dead. The driver asks on every tick.
 //!
-//! A leader with a stalled disk steps down only if a follower's disk has made more progress, so a
-//! machine on which every disk stalls keeps its leader. The successor may be unhealthy too, so
-//! transfers are spaced out. A leader that cannot run at all is replaced by an ordinary election.
+//! A leader with a stalled disk steps down only if a follower's disk has been ahead for at least
+//! half of the stall, so the leader stays if every disk stalls or is slow. The successor may be
+//! unhealthy too, so transfers are spaced out. A leader that cannot run at all is replaced by an
+//! ordinary election.
 
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ pub(super) struct Health {
     memory_free_min: u64,
     /// The durable index, and the last time that it moved or nothing was waiting.
     durable: Option<(u64, Instant)>,
+    /// Since when the best successor has been ahead of that index, while it has not moved.
+    overtaken_at: Option<Instant>,
     /// Since when the node's heartbeats have been stopped. `None` while they are being sent.
     unheard_since: Option<Instant>,
     /// Whether a proposal or an ingestion has lacked space since the last check.
@@ -167,6 +170,8 @@ impl Health {
         // last check. In any other case, the time of the stall starts again from now.
         let stuck = self.durable.filter(|(known, _)| *known == durable && last > durable);
         let (_, moved_at) = *self.durable.insert(stuck.unwrap_or((durable, now)));
+        let overtaken_at = self.overtaken_at.filter(|_| stuck.is_some());
+        self.overtaken_at = (successor > durable).then(|| overtaken_at.unwrap_or(now));
 
         let is_due = |at: Instant| now.duration_since(at) >= MEMORY_CHECK_INTERVAL;
         if self.memory_free_min > 0 && self.memory_checked.is_none_or(is_due) {
@@ -180,7 +185,9 @@ impl Health {
         let is_long = |time: Duration| !self.disk_stall_max.is_zero() && time > self.disk_stall_max;
         let unheard = now.duration_since(self.unheard_since.unwrap_or(now));
         if is_long(waited) {
-            (successor > durable).then_some(Problem::DiskStalled)
+            // Among disks that are all slow, some follower often finishes a little earlier.
+            let is_far_behind = |at| now.duration_since(at) >= waited / 2;
+            self.overtaken_at.is_some_and(is_far_behind).then_some(Problem::DiskStalled)
         } else if is_long(unheard / UNHEARD_STALLS) {
             Some(Problem::Unheard)
         } else if is_full {
@@ -219,15 +226,20 @@ mod tests {
     fn a_stalled_disk_is_reported_only_if_a_follower_makes_progress() {
         let (mut health, now) = health(SECOND);
         // Each row is a check, at a time in tenths of a second. The disk is stuck at index 5 until
-        // 1.3 s. The last two rows show that idle time does not count as a stall.
+        // 1.3 s. The rows at 3 s show that idle time does not count as a stall.
         for (tenths, durable, last, successor, expected) in [
             (0, 5, 9, 5, None),
+            (1, 5, 10, 9, None),
             (9, 5, 20, 9, None),
             (11, 5, 30, 9, Some(Problem::DiskStalled)),
             (12, 5, 30, 5, None),
             (13, 6, 30, 9, None),
             (30, 6, 6, 6, None),
             (31, 6, 7, 7, None),
+            // Both disks are slow, and the follower's is a little faster.
+            (40, 7, 8, 7, None),
+            (58, 7, 8, 8, None),
+            (60, 7, 8, 8, None),
         ] {
             let at = now + SECOND / 10 * tenths;
             let positions = Positions { durable, last, successor };

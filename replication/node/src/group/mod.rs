@@ -46,6 +46,9 @@ use replicated::Replicated;
 
 pub use driver::TICK;
 
+/// A full link or slow disks extend the timeout of a request only until it has waited this long.
+const DELAYED_WAIT_MAX: Duration = Duration::from_secs(30);
+
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
 #[derive(Clone)]
 pub struct GroupHandle {
@@ -249,15 +252,31 @@ impl GroupHandle {
         }
     }
 
+    /// Like [`since_congested`](Self::since_congested), but slow disks also count as a cause of
+    /// delay, during the first 30 s of a request.
+    #[doc(hidden)]
+    pub fn since_delayed(&self, waited: Duration) -> Option<Duration> {
+        let Inner { db, shared, .. } = &*self.inner;
+        let now_us = clock::steady_us();
+
+        // A local group has no ticks, so its waiting proposers watch the disk.
+        if self.local().is_some() {
+            let durable = db.durable();
+            shared.observe_syncs(Index(db.log().last().0), durable, durable, now_us);
+        }
+
+        let slow_sync_us = shared.slow_sync_us().filter(|_| waited < DELAYED_WAIT_MAX);
+        let since_slow = slow_sync_us.map(|us| Duration::from_micros(now_us.saturating_sub(us)));
+        self.since_congested(waited).into_iter().chain(since_slow).min()
+    }
+
     /// Like [`since_busy`](Self::since_busy), but a saturated link to a peer also counts as a cause
     /// of delay. `waited` is how long the request has waited so far. The link counts only during
     /// the first 30 s, so that other traffic cannot keep a request waiting for a hung disk.
     #[doc(hidden)]
-    pub fn since_delayed(&self, waited: Duration) -> Option<Duration> {
-        const CONGESTED_WAIT_MAX: Duration = Duration::from_secs(30);
-
+    pub fn since_congested(&self, waited: Duration) -> Option<Duration> {
         let congested_us = self.inner.shared.congested_us();
-        let since_congested = (congested_us > 0 && waited < CONGESTED_WAIT_MAX)
+        let since_congested = (congested_us > 0 && waited < DELAYED_WAIT_MAX)
             .then(|| Duration::from_micros(clock::steady_us().saturating_sub(congested_us)));
         self.since_busy().into_iter().chain(since_congested).min()
     }

@@ -56,7 +56,7 @@ use crate::{Error, Result, Term};
 pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
 pub use self::file::{MAP_FILE, MAP_LOCK_FILE, check_cluster_version};
 pub use self::queue::ChangeError;
-pub use self::round_trips::{RoundTrips, election_timeout_for};
+pub use self::round_trips::{RoundTrips, election_timeout_for, group_round_trip};
 
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;

@@ -8,11 +8,12 @@
 //! ```
 //!
 //! The `Controller` feeds the `Meter`. Groups use the results to lengthen their election timeouts
-//! for distant voters, and to move the leadership to a node with better links.
+//! for a distant majority, and to move the leadership to a node with better links.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use crate::cluster::{CommitRule, GroupPlan, Route};
 use crate::ids::NodeId;
 
 /// The round trip is the least of this many samples, so that a brief queue or a paused process does
@@ -31,6 +32,27 @@ pub type RoundTrips = BTreeMap<NodeId, Duration>;
 /// Returns the shortest election timeout that suits voters who answer after `round_trip`.
 pub fn election_timeout_for(round_trip: Duration) -> Duration {
     round_trip.min(ROUND_TRIP_MAX) * ROUND_TRIPS_PER_ELECTION
+}
+
+/// Returns the round trip that a request from the node `own` to a group must allow for. It reaches
+/// the `leader`, and the nearest majority that is left if one more replica fails. In a chain and
+/// under the commit rule `all`, it reaches every replica that is heard.
+pub fn group_round_trip(
+    plan: &GroupPlan,
+    own: NodeId,
+    leader: Option<NodeId>,
+    round_trips: &RoundTrips,
+) -> Duration {
+    let time_to =
+        |node| if node == own { Some(Duration::ZERO) } else { round_trips.get(&node).copied() };
+    let mut times: Vec<_> = plan.replicas.iter().filter_map(|one| time_to(one.node())).collect();
+    times.sort_unstable();
+
+    if plan.commit == CommitRule::Majority && plan.route == Route::Star {
+        let majority = plan.replicas.len() / 2 + 1;
+        times.truncate(majority + 1);
+    }
+    times.last().copied().max(leader.and_then(time_to)).unwrap_or_default()
 }
 
 #[derive(Debug, Default)]

@@ -4,6 +4,7 @@
 //! Raft's membership and takes one step at a time. Only a transfer of leadership is requested from
 //! the leader directly.
 
+mod failures;
 mod identity;
 mod review;
 mod steps;
@@ -21,16 +22,20 @@ pub enum AdminCommand {
     StepDown,
 }
 
-/// Returns the voter to which a leader should hand over for `command`.
-pub(super) fn successor(command: &AdminCommand, status: &Status) -> Result<ReplicaId, Refusal> {
+/// Returns the voter to which a leader should hand over for `command`. `successor` is the one that it
+/// would choose by itself.
+pub(super) fn target(
+    command: &AdminCommand,
+    status: &Status,
+    successor: Option<ReplicaId>,
+) -> Result<ReplicaId, Refusal> {
     match command {
         AdminCommand::Transfer(to) => match status.membership.on_node(*to) {
             Some(member) if member.role == MemberRole::Voter => Ok(member.id),
             _ => Err(Refusal::Invalid(format!("node {to} is not a voter, so it cannot lead"))),
         },
-        AdminCommand::StepDown => status
-            .successor()
-            .map(|peer| peer.id)
-            .ok_or_else(|| Refusal::TooFewNodes("no other node is up to date".into())),
+        AdminCommand::StepDown => {
+            successor.ok_or_else(|| Refusal::TooFewNodes("no other node is up to date".into()))
+        }
     }
 }

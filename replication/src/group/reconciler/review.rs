@@ -4,19 +4,22 @@
 //! 1. It takes the id that the map gives it, or is fenced (see `identity`).
 //! 2. A leader reports the replicas that have left Raft's membership, so that they can be deleted.
 //! 3. A leader takes the next step toward the wanted membership (see `steps`).
-//! 4. If there is no such step, it hands over to a better placed or preferred leader.
+//! 4. If there is no such step, it hands over to a better placed or preferred leader, unless
+//!    that node keeps failing (see `failures`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_disk::canary;
 
+use super::failures::Failures;
 use super::identity::{self, Verdict};
 use super::steps::{self, Step};
 use crate::cluster::planner::LeaderAdvice;
 use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
 use crate::group::{GroupId, NodeId};
 use crate::{
-    Event, MemberRole, MembershipChange, RaftReplica, ReplicaId, Result, Role, Status, Term,
+    Body, Event, MemberRole, MembershipChange, Message, PeerStatus, RaftReplica, ReplicaId, Result,
+    Role, Status, Term,
 };
 
 /// The token of this module's membership changes. It cannot collide with those of drivers, which
@@ -47,6 +50,9 @@ const EARLY_TRANSFERS_MAX: u64 = 6;
 /// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
 const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
 
+/// A peer that lacks an entry of this age does not keep up, as when its disk stalls.
+const LAG_TICKS_MAX: u64 = 100;
+
 /// Compares a replica with the map, and decides what the replica and the map should do about it.
 #[derive(Debug)]
 pub(in crate::group) struct Reconciler {
@@ -61,6 +67,7 @@ pub(in crate::group) struct Reconciler {
     /// suspected since. No early transfer goes back to it.
     resigned: Option<NodeId>,
     advice: LeaderAdvice,
+    failures: Failures,
     /// The nodes that cannot run commands, and would only hand the leadership back.
     impaired: BTreeSet<NodeId>,
     /// Whether this leader is running a slow command.
@@ -95,6 +102,7 @@ impl Reconciler {
             manual_transfer: None,
             resigned: None,
             advice: LeaderAdvice::default(),
+            failures: Failures::default(),
             impaired: BTreeSet::new(),
             is_busy: false,
         }
@@ -121,7 +129,12 @@ impl Reconciler {
     }
 
     /// Counts a tick, and returns whether a review is due.
-    pub(in crate::group) fn tick(&mut self) -> bool {
+    pub(in crate::group) fn tick(&mut self, suspected: &BTreeSet<NodeId>) -> bool {
+        self.failures.tick();
+        for node in suspected {
+            self.failures.note_unhealthy(*node);
+        }
+
         self.ticks += 1;
         self.ticks.is_multiple_of(REVIEW_TICKS)
     }
@@ -159,6 +172,37 @@ impl Reconciler {
         self.resigned.take_if(|node| suspected.contains(node));
     }
 
+    /// Learns from a received message whether a change of the leader is a transfer.
+    pub(in crate::group) fn observe(&mut self, message: &Message) {
+        match message.body {
+            Body::TimeoutNow => self.failures.note_transfer(message.term.0.saturating_add(1)),
+            Body::VoteRequest { is_transfer: true, .. } => {
+                self.failures.note_transfer(message.term.0);
+            }
+            _ => {}
+        }
+    }
+
+    pub(in crate::group) fn note_leader(&mut self, leader: NodeId, term: u64) {
+        self.failures.note_leader(leader, term);
+    }
+
+    /// Like [`Status::successor`], but passes over a node that is on probation or has poor links,
+    /// if another one keeps up.
+    pub(in crate::group) fn successor(&self, mut status: Status) -> Option<ReplicaId> {
+        let is_avoided = |id| {
+            let node = NodeId::hosting(id);
+            self.failures.is_on_probation(node) || self.advice.avoided.contains(&node)
+        };
+        let best = status.successor()?.id;
+        if !is_avoided(best) {
+            return Some(best);
+        }
+
+        status.peers.retain(|peer| keeps_up(peer) && !peer.is_disk_full && !is_avoided(peer.id));
+        Some(status.successor().map_or(best, |peer| peer.id))
+    }
+
     /// Updates the replica's identity, adds the wanted changes of the map to `changes`, and returns
     /// the events with which to step the replica.
     pub(in crate::group) fn review(
@@ -180,6 +224,11 @@ impl Reconciler {
                 if status.membership.members.is_empty() && plan.founders.contains(&status.id) {
                     replica.assume_members(&identity::founders(map, plan))?;
                 }
+                self.failures.set_preferred(plan.preferred_leader);
+                for peer in status.peers.iter().filter(|peer| !keeps_up(peer)) {
+                    self.failures.note_unhealthy(NodeId::hosting(peer.id));
+                }
+
                 let mut events = Vec::from_iter(self.report_lost_disks(plan));
                 changes.extend(self.record_manual_transfer(plan));
                 events.extend(self.lead(map, &status, suspected, changes));
@@ -335,7 +384,11 @@ impl Reconciler {
 
         let preferred = plan.preferred_leader.filter(|node| !self.advice.avoided.contains(node));
         let nodes = self.advice.successors.iter().copied().chain(preferred);
-        let is_well = |node: &NodeId| !suspected.contains(node) && !self.impaired.contains(node);
+        let is_well = |node: &NodeId| {
+            !suspected.contains(node)
+                && !self.impaired.contains(node)
+                && !self.failures.is_on_probation(*node)
+        };
         let to = nodes.filter(is_well).find_map(|node| {
             let id = plan.placement_on(node)?.replica;
             let peer = status.peers.iter().find(|peer| peer.id == id)?;
@@ -367,4 +420,8 @@ impl Reconciler {
         }
         Some(Event::Transfer { to })
     }
+}
+
+fn keeps_up(peer: &PeerStatus) -> bool {
+    steps::is_caught_up(peer) && peer.lag_ticks <= LAG_TICKS_MAX
 }

@@ -14,7 +14,7 @@
 //!
 //! # A longer election timeout
 //!
-//! The election timeout of raft-rs is fixed, but ours grows with the round trip to the voters. The
+//! The election timeout of raft-rs is fixed, but ours grows with the round trip to a majority. The
 //! election timer therefore skips some ticks. For example, to stretch a timeout of 10 ticks to 25,
 //! it counts 10 of every 25 ticks. That lengthens campaigns, quorum checks and leadership transfers
 //! alike. Heartbeats and leases count every tick, so replicas need not agree on the timeout.
@@ -101,6 +101,8 @@ pub(crate) struct Consensus {
     stalled_ticks: u64,
     /// The latest term that is known to have had a leader.
     last_led_term: u64,
+    /// The leader of that term, if this process has known it.
+    last_leader: u64,
     /// The peers that were active at the last quorum check, which resets raft-rs's own flags.
     recently_active: Vec<u64>,
     /// The limit on unacknowledged appends to a peer that keeps up.
@@ -197,6 +199,7 @@ impl Consensus {
             suspicion: None,
             stalled_ticks: 0,
             last_led_term: hard.term.0,
+            last_leader: NO_LEADER,
             recently_active: Vec::new(),
             in_flight_max,
             catching_up_max,
@@ -236,6 +239,7 @@ impl Consensus {
         };
         if raft.leader_id != NO_LEADER {
             self.last_led_term = raft.term;
+            self.last_leader = raft.leader_id;
         }
         let doublings = match raft.state {
             StateRole::PreCandidate => 0,
@@ -318,6 +322,24 @@ impl Consensus {
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
         let leader = self.node.raft.leader_id;
         (leader != NO_LEADER).then_some(ReplicaId(leader))
+    }
+
+    /// The present leader, or else the last one. It is no member's id if none was known.
+    pub(crate) fn last_leader(&self) -> ReplicaId {
+        ReplicaId(self.last_leader)
+    }
+
+    /// The replica on whose messages the election timer depends: the target of a leader's transfer,
+    /// a follower's leader, or else the candidate that has this replica's vote.
+    pub(crate) fn awaited_peer(&self) -> Option<ReplicaId> {
+        let raft = &self.node.raft;
+        if self.is_leader() {
+            return raft.lead_transferee.map(ReplicaId);
+        }
+
+        // The vote in a term that has had its leader is of no further interest.
+        let is_undecided = raft.vote != raft_rs::INVALID_ID && raft.term > self.last_led_term;
+        self.leader().or(is_undecided.then_some(ReplicaId(raft.vote)))
     }
 
     pub(crate) fn role(&self) -> Role {

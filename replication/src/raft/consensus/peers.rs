@@ -51,11 +51,17 @@ impl Consensus {
                     ProgressState::Replicate => PeerState::Replicating,
                     ProgressState::Snapshot => PeerState::Snapshotting,
                 },
-                is_active: progress.recent_active || self.recently_active.contains(id),
+                is_active: self.is_active(ReplicaId(*id)),
             })
             .collect();
         all.sort_by_key(|progress| progress.id);
         all
+    }
+
+    /// Whether a peer has recently responded to this leader.
+    pub(crate) fn is_active(&self, id: ReplicaId) -> bool {
+        self.node.raft.prs().get(id.0).is_some_and(|progress| progress.recent_active)
+            || self.recently_active.contains(&id.0)
     }
 
     /// The last entry that a peer has acknowledged to this leader.

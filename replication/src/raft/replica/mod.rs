@@ -32,6 +32,7 @@ mod proposal;
 mod reconfigure;
 pub(crate) mod restored;
 mod space;
+mod timeout;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -355,12 +356,22 @@ impl RaftReplica {
         self.core.options.retention_bytes_max = bytes;
     }
 
-    /// Sets the election timeout to the longest one that any voter needs, but at least the
-    /// configured one. `needed_by` returns that need in ticks. Returns the new timeout.
-    pub(crate) fn adapt_election_timeout(&mut self, needed_by: impl Fn(ReplicaId) -> u64) -> u64 {
-        let ticks = self.core.apply_tracker.membership().all_voters().map(needed_by).max();
-        self.core.consensus.stretch_election_timeout(ticks.unwrap_or(0));
-        self.core.consensus.election_ticks()
+    /// Sets the election timeout to the one that the nearest majority needs, but at least to
+    /// `ticks_min` and to the configured one. `needed_by` returns the need of a peer in ticks, or
+    /// `None` if it is not heard.
+    pub(crate) fn adapt_election_timeout(
+        &mut self,
+        ticks_min: u64,
+        needed_by: impl Fn(ReplicaId) -> Option<u64>,
+    ) {
+        let ticks = timeout::needed_ticks(&self.core, needed_by);
+        self.core.consensus.stretch_election_timeout(ticks.max(ticks_min));
+    }
+
+    /// Returns the election timeout that would suit even the furthest voter.
+    pub(crate) fn longest_timeout(&self, needed_by: impl Fn(ReplicaId) -> Option<u64>) -> u64 {
+        let needs = self.core.apply_tracker.membership().all_voters().filter_map(needed_by);
+        needs.fold(self.core.options.election_ticks.into(), u64::max)
     }
 
     /// Whether an error has stopped this replica.

@@ -5,8 +5,10 @@
 //! them too.
 
 use strandline_replication::ReplicaId;
+use strandline_replication::cluster::MapChange;
 use strandline_replication::group::{Input, NodeId};
 
+use crate::common::groups::{GROUP, Groups};
 use crate::common::member_rules::{self, start};
 
 #[test]
@@ -73,4 +75,57 @@ fn a_deposed_leader_with_clients_redials_a_successor_that_does_not_hear_it() {
 
     groups.rounds(50);
     assert_eq!(groups.redials, [(1, NodeId(groups.leader().unwrap()))]);
+}
+
+/// Returns a group whose preferred leader, node 3, has failed twice and has just come back.
+fn after_two_failures() -> Groups {
+    let mut groups = Groups::start(3, &[]);
+    groups.change(&MapChange::PreferLeader { group: GROUP, node: NodeId(3), instead_of: None });
+
+    for _ in 0..2 {
+        // One failure does not delay the return.
+        groups.rounds(300);
+        assert_eq!(groups.leader(), Some(3));
+
+        groups.frozen.insert(3);
+        groups.until("another node leads", |groups| groups.leader() != Some(3));
+        groups.frozen.clear();
+    }
+    groups
+}
+
+#[test]
+fn a_node_that_keeps_failing_leads_again_only_after_a_healthy_time() {
+    let mut groups = after_two_failures();
+    let stays_away = |groups: &mut Groups| {
+        for _ in 0..100 {
+            groups.rounds(10);
+            assert_ne!(groups.leader(), Some(3));
+        }
+    };
+    stays_away(&mut groups);
+
+    // A failure as a follower starts the time again. A leader that hands over chooses the other
+    // node, which knows of the failures too.
+    for id in [1, 2] {
+        groups.step(id, Input::Suspected([NodeId(3)].into()));
+        groups.step(id, Input::Tick);
+        groups.step(id, Input::Suspected([].into()));
+    }
+    let first = groups.leader().unwrap();
+    groups.step(first, Input::Resign);
+    stays_away(&mut groups);
+    assert_ne!(groups.leader(), Some(first));
+
+    groups.until("node 3 leads again", |groups| groups.leader() == Some(3));
+}
+
+#[test]
+fn an_operator_can_make_a_node_lead_that_keeps_failing() {
+    let mut groups = after_two_failures();
+    groups.rounds(50);
+
+    groups.transfer(3);
+    groups.rounds(300);
+    assert_eq!(groups.leader(), Some(3));
 }

@@ -82,8 +82,8 @@ impl Proposer {
         }
     }
 
-    /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request
-    /// or a full link has delayed the group within the last `timeout`.
+    /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request,
+    /// a full link or slow disks have delayed the group within the last `timeout`.
     async fn finished(
         &self,
         group: &GroupHandle,
@@ -97,9 +97,13 @@ impl Proposer {
                 return Some(run);
             }
             // A long stall caused by another connection counts as only one wait.
-            let is_excused = group
-                .since_delayed(timeout + deadline.elapsed())
-                .is_some_and(|elapsed| elapsed < timeout);
+            let age = timeout + deadline.elapsed();
+            let since_delayed = if self.core.is_write_timeout_fixed() {
+                group.since_congested(age)
+            } else {
+                group.since_delayed(age)
+            };
+            let is_excused = since_delayed.is_some_and(|elapsed| elapsed < timeout);
             if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline && !is_excused {
                 break;
             }

@@ -148,6 +148,21 @@ fn all_is_not_well_while_the_disk_hangs() {
     node.finish().unwrap();
 }
 
+#[test]
+fn a_write_outlasts_the_default_timeout_while_its_sync_is_slow() {
+    let disk = StallingDisk::new(7);
+    let node = node(disk.clone(), &[("write-timeout-ms", "0")]);
+    let mut client = connect(&node);
+    client.await_answer("set a 1", "OK");
+
+    disk.set_stalled(true);
+    client.send("incr a");
+    std::thread::sleep(node.server().write_timeout() * 3 / 2);
+    disk.set_stalled(false);
+    assert_eq!(client.take().unwrap(), "2");
+    node.finish().unwrap();
+}
+
 /// A write that times out gets `UNKNOWN`, and its late reply is not delivered to another request.
 #[test]
 fn a_stalled_write_is_unknown_and_its_late_reply_is_dropped() {
