@@ -18,6 +18,10 @@ use crate::Index;
 /// An entry that takes this long is waiting for a slow disk.
 const SLOW_AFTER_US: u64 = 100_000;
 
+/// An entry that has become durable or committed may take this many times as long to become both.
+/// On a disk that is just as slow, it may have had to wait for an earlier sync.
+const STEP_RATIO_MAX: u64 = 3;
+
 /// A disk that completes no sync for this long is hung.
 const HUNG_AFTER_US: u64 = 5_000_000;
 
@@ -27,9 +31,13 @@ pub(super) struct SlowSyncs {
     /// The last entry of the log at the time `sampled_us`.
     sampled: Index,
     sampled_us: u64,
-    /// The durable index, and when it was first seen.
+    /// For how long that entry has been neither durable here nor committed.
+    first_step_us: u64,
     durable: Index,
-    durable_us: u64,
+    /// Whether the whole log is durable.
+    is_idle: bool,
+    /// When the durable index last moved, or the log was idle.
+    progress_us: u64,
     delayed_us: Option<u64>,
 }
 
@@ -41,19 +49,25 @@ impl SlowSyncs {
 
     /// Takes the positions of the log at `now_us` on the steady clock.
     pub(super) fn observe(&mut self, last: Index, durable: Index, committed: Index, now_us: u64) {
-        if std::mem::replace(&mut self.durable, durable) != durable {
-            self.durable_us = now_us;
+        let was_idle = std::mem::replace(&mut self.is_idle, durable >= last);
+        if std::mem::replace(&mut self.durable, durable) != durable || was_idle {
+            self.progress_us = now_us;
+        }
+
+        let age_us = now_us.saturating_sub(self.sampled_us);
+        if self.sampled > durable.max(committed) {
+            self.first_step_us = age_us;
         }
 
         // A new leader may have truncated the sampled entry.
-        if self.sampled <= durable.max(committed) || self.sampled > last {
+        let is_done = self.sampled <= durable.min(committed) || self.sampled > last;
+        if is_done || age_us > STEP_RATIO_MAX * self.first_step_us {
             self.sampled = last;
             self.sampled_us = now_us;
+            self.first_step_us = 0;
         }
 
-        let is_slow = now_us >= self.sampled_us + SLOW_AFTER_US;
-        let is_hung = now_us >= self.sampled_us.max(self.durable_us) + HUNG_AFTER_US;
-        if is_slow && !is_hung {
+        if self.first_step_us >= SLOW_AFTER_US && now_us < self.progress_us + HUNG_AFTER_US {
             self.delayed_us = Some(now_us);
         }
     }
