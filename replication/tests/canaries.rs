@@ -21,8 +21,8 @@ use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
 use common::{
-    Cluster, corrupt_log, full_disks, joining, member_rules, options, set, takeover, upgrades,
-    workload,
+    Cluster, corrupt_log, full_disks, joining, member_rules, options, reads, set, takeover,
+    upgrades, workload,
 };
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
@@ -390,6 +390,14 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("raft/stale-read-on-deposed-leader", 50, deposed_reader),
     ("raft/read-before-first-commit", 50, early_reader),
     ("raft/read-before-apply", 2_000, random),
+    ("raft/read-answered-by-minority", 1, reads::read_in_a_minority),
+    ("raft/read-answered-for-learner", 1, reads::read_on_a_learner),
+    ("raft/read-answered-by-half-of-joint", 1, reads::read_in_half_of_a_joint_membership),
+    ("raft/read-answered-before-first-commit", 1, reads::read_before_the_first_commit),
+    ("raft/read-answered-outside-term", 1, reads::ask_outside_the_term),
+    ("raft/read-confirmed-by-earlier-answer", 1, reads::delay_an_answer),
+    ("raft/read-id-reused", 1, reads::delay_an_answer_past_a_restart),
+    ("raft/read-request-confirms-other-reads", 1, reads::delay_a_request),
     ("raft/joint-quorum-as-one-majority", 1_000, joint),
     ("cluster/empty-disk-votes", 1, |_| cluster_map("An empty disk does not vote")),
     ("raft/election-by-half", 50, random),

@@ -13,7 +13,7 @@
 //! A *lifetime* numbers the successive processes of a node. The `World` passes each message to this
 //! checker as it is sent, so a forgotten vote is found even if it never leads to lost data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use strandline_replication::cluster::DirectoryId;
 use strandline_replication::group::{ModeMessage, PeerMessage};
@@ -91,8 +91,6 @@ pub(super) struct Promises {
     directories: BTreeMap<ReplicaId, DirectoryId>,
     /// The replica and lifetime that created each read ID.
     reads: BTreeMap<u64, (ReplicaId, u64)>,
-    /// The read IDs that each replica received in each lifetime, and may therefore forward.
-    received_reads: BTreeSet<(ReplicaId, u64, u64)>,
 }
 
 impl Promises {
@@ -114,15 +112,6 @@ impl Promises {
     /// Releases a replica from its promises, because its disk was rolled back.
     pub(super) fn forget(&mut self, id: ReplicaId) {
         self.promised.remove(&id);
-    }
-
-    /// Records a message that a replica receives.
-    pub(super) fn on_receive(&mut self, envelope: &Envelope, lifetime: u64) {
-        if let (Body::ReadRequest { .. }, Some(Promise::RequestsRead(read_id))) =
-            (&envelope.message.body, Promise::of(envelope))
-        {
-            self.received_reads.insert((envelope.to, lifetime, read_id));
-        }
     }
 
     /// Records a promise that a replica sends.
@@ -162,12 +151,6 @@ impl Promises {
                 }
                 _ => return Ok(()),
             },
-            // A leader repeats the ID of a follower's read in its heartbeats. That is no reuse.
-            Promise::RequestsRead(read_id)
-                if self.received_reads.contains(&(id, lifetime, read_id)) =>
-            {
-                return Ok(());
-            }
             Promise::RequestsRead(read_id) => match self.reads.insert(read_id, (id, lifetime)) {
                 Some((other, before)) if (other, before) != (id, lifetime) => {
                     format!("reuses a read ID of replica {other} in lifetime {before}")

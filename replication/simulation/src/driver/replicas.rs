@@ -95,10 +95,6 @@ impl<S: Scenario> World<S> {
             }
         };
 
-        if let PeerMessage::Raft(envelope) = &message {
-            let promises = self.promises.entry(to.group()).or_default();
-            promises.on_receive(envelope, self.nodes[&to].lifetime);
-        }
         let last_broadcast = self.broadcasts.on_receive(from, to, &message);
         self.step(to, Input::Received(NodeId::hosting(from), message))?;
         match last_broadcast {

@@ -462,8 +462,10 @@ impl Consensus {
         }
     }
 
-    /// Requests a read index, which a later [`Ready`] delivers with the same context.
+    /// Has a quorum confirm this leader. A later [`Ready`] delivers the read index with the same
+    /// context.
     pub(crate) fn request_read_index(&mut self, context: Vec<u8>) {
+        assert!(self.is_leader(), "a follower sends its request itself");
         self.node.read_index(context);
         self.reset_election_timeout();
     }

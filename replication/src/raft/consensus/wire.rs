@@ -91,9 +91,6 @@ impl Consensus {
                 })
             }
             MessageType::MsgTimeoutNow => Body::TimeoutNow,
-            MessageType::MsgReadIndex => {
-                Body::ReadRequest { context: raw.take_entries().first()?.data.clone() }
-            }
             MessageType::MsgReadIndexResp => Body::ReadAnswer {
                 index: Index(raw.index),
                 context: raw.take_entries().first()?.data.clone(),
@@ -101,9 +98,7 @@ impl Consensus {
             _ => return None,
         };
 
-        // raft-rs sends read requests without a term.
-        let term = if raw.term == 0 { self.node.raft.term } else { raw.term };
-        Some((ReplicaId(raw.to), Message { term: Term(term), body }))
+        Some((ReplicaId(raw.to), Message { term: Term(raw.term), body }))
     }
 
     /// The payload of an entry, as it is stored in the log. raft-rs holds a proposed membership

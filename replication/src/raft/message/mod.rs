@@ -163,7 +163,8 @@ pub enum Body {
     },
     /// Tells the target of a leadership transfer to campaign immediately.
     TimeoutNow,
-    /// Asks the leader for a read index.
+    /// Asks the leader for a read index. The term of the message confirms the leader for this
+    /// batch, as the answer to a heartbeat would.
     ReadRequest {
         /// Identifies the read batch. The answer repeats it.
         context: Bytes,

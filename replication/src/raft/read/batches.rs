@@ -4,7 +4,10 @@
 //! may proceed once that entry is applied. `Reads` in the parent module exchanges the messages with
 //! Raft; this module only tracks the reads, each by its caller's token.
 //!
-//! One batch is in flight at a time. Reads that arrive meanwhile wait for the next one.
+//! A read never joins a batch in flight, whose read index may be older than the read. Waiting for
+//! that batch would add up to a round trip, so several batches may be in flight. Their rate is
+//! limited, so that many reads still share one batch under load. The answer for a batch also
+//! confirms the earlier ones, whose reads began before it too.
 //!
 //! A batch also bounds staleness. Suppose that it starts at time T on the local clock and gets the
 //! read index 100. Once entry 100 is applied, the state contains everything that was committed at
@@ -24,6 +27,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use strandline_disk::canary;
 use strandline_engine::Index;
 
 use crate::{ReplicaId, Term};
@@ -34,9 +38,21 @@ const KEEP_TICKS: u32 = 100;
 /// No refresh batch starts while this many confirmed batches wait for the state.
 const BATCHES_AHEAD_MAX: usize = 8;
 
-/// The batch in flight.
+/// While reads are in flight, further batches start at this interval on average. That adds little
+/// to a slow round trip. On a fast network, most batches start when the previous one is answered.
+const OVERLAP_INTERVAL_US: u64 = 1000;
+
+/// After a pause, this many further batches may start at once. A few clients whose reads arrive
+/// together then need not wait for the next event, which may be a whole tick away.
+const OVERLAP_BURST: u64 = 16;
+
+/// The most batches in flight. At the full rate, that is enough for a round trip of 256 ms.
+const IN_FLIGHT_MAX: usize = 256;
+
+/// A batch in flight.
 #[derive(Debug)]
 struct Batch {
+    number: u64,
     tokens: Vec<u64>,
     /// Ticks since it started.
     ticks: u64,
@@ -71,7 +87,10 @@ pub(super) struct Batches {
     waiting: Vec<u64>,
     /// The number of followers' requests that were given a suffix.
     requests: u64,
-    batch: Option<Batch>,
+    /// Oldest first.
+    in_flight: VecDeque<Batch>,
+    /// The time at which the next overlapping batch is due, if none had started early.
+    overlap_due_us: u64,
     confirmed: VecDeque<Confirmed>,
     /// The state contains everything that was committed at this time.
     fresh_us: Option<u64>,
@@ -83,23 +102,25 @@ impl Batches {
     pub(super) fn new(id: ReplicaId, incarnation: u64) -> Self {
         let mut identity = [0; 16];
         identity[..8].copy_from_slice(&id.0.to_le_bytes());
-        identity[8..].copy_from_slice(&incarnation.to_le_bytes());
+        if !canary!("raft/read-id-reused") {
+            identity[8..].copy_from_slice(&incarnation.to_le_bytes());
+        }
         Self { identity, ..Self::default() }
     }
 
     pub(super) fn count(&self) -> usize {
         let confirmed: usize = self.confirmed.iter().map(|batch| batch.tokens.len()).sum();
-        self.waiting.len() + confirmed + self.batch.as_ref().map_or(0, |batch| batch.tokens.len())
+        let in_flight: usize = self.in_flight.iter().map(|batch| batch.tokens.len()).sum();
+        self.waiting.len() + in_flight + confirmed
     }
 
     pub(super) fn push(&mut self, token: u64) {
         self.waiting.push(token);
     }
 
-    fn context(&self) -> Vec<u8> {
-        let mut context = self.identity.to_vec();
-        context.extend_from_slice(&self.batches.to_le_bytes());
-        context
+    /// The context of the newest batch.
+    pub(super) fn context(&self) -> Vec<u8> {
+        [&self.identity[..], &self.batches.to_le_bytes()].concat()
     }
 
     pub(super) fn keep_fresh(&mut self, age_us_max: u64) {
@@ -137,17 +158,29 @@ impl Batches {
         Bytes::from(name)
     }
 
-    /// Starts a batch for the waiting reads and returns its context, unless one is in flight.
+    /// Starts a batch for the waiting reads and returns its context, unless it has to wait for the
+    /// batches in flight.
     pub(super) fn start(&mut self, start: BatchStart) -> Option<Vec<u8>> {
-        // A refresh batch in flight is abandoned if reads are waiting. They would otherwise wait
-        // for its round trip as well as their own.
-        if self.batch.as_ref().is_some_and(|batch| !batch.tokens.is_empty() || !self.has_waiting())
-        {
+        if !self.in_flight.is_empty() && !self.admit_overlap(start.at_us) {
             return None;
         }
+
         self.batches += 1;
-        self.batch = Some(Batch { tokens: std::mem::take(&mut self.waiting), ticks: 0, start });
+        let tokens = std::mem::take(&mut self.waiting);
+        self.in_flight.push_back(Batch { number: self.batches, tokens, ticks: 0, start });
         Some(self.context())
+    }
+
+    /// Whether a batch may start beside those in flight. If so, it counts toward their rate.
+    fn admit_overlap(&mut self, now_us: u64) -> bool {
+        let due_us = self.overlap_due_us.max(now_us);
+        let is_admitted = self.has_waiting()
+            && self.in_flight.len() < IN_FLIGHT_MAX
+            && due_us - now_us < OVERLAP_BURST * OVERLAP_INTERVAL_US;
+        if is_admitted {
+            self.overlap_due_us = due_us.saturating_add(OVERLAP_INTERVAL_US);
+        }
+        is_admitted
     }
 
     /// Gives the waiting reads a read index without a batch. Returns their number.
@@ -158,25 +191,30 @@ impl Batches {
         count
     }
 
-    /// Advances the timers. Every `retry_ticks` it returns the context of the unanswered batch.
+    /// Advances the timers. Every `retry_ticks` it returns the context of the newest unanswered
+    /// batch, whose answer would confirm all of them.
     pub(super) fn tick(&mut self, retry_ticks: u64) -> Option<Vec<u8>> {
         self.keep = match self.keep {
             Some((age_us_max, ticks)) if ticks > 1 => Some((age_us_max, ticks - 1)),
             _ => None,
         };
-        let batch = self.batch.as_mut()?;
+        let batch = self.in_flight.back_mut()?;
         batch.ticks += 1;
         let is_due = batch.ticks.is_multiple_of(retry_ticks);
         is_due.then(|| self.context())
     }
 
-    /// Gives the batch in flight its read index. Returns `None` if `context` belongs to another
-    /// batch.
+    /// Gives a read index to the batch with this context and to all earlier ones. Returns `None` if
+    /// that batch is not in flight.
     pub(super) fn confirm(&mut self, index: Index, context: &[u8]) -> Option<BatchStart> {
-        if context != self.context() {
-            return None;
+        let number = u64::from_le_bytes(context.strip_prefix(&self.identity)?.try_into().ok()?);
+        let mut last = self.in_flight.iter().position(|batch| batch.number == number)?;
+        if canary!("raft/read-confirmed-by-earlier-answer") {
+            last = self.in_flight.len() - 1;
         }
-        let Batch { tokens, start, .. } = self.batch.take()?;
+
+        let start = self.in_flight[last].start;
+        let tokens = self.in_flight.drain(..=last).flat_map(|batch| batch.tokens).collect();
         self.confirmed.push_back(Confirmed { index, tokens, started_us: start.at_us });
         Some(start)
     }
@@ -207,7 +245,8 @@ impl Batches {
     /// Removes the unconfirmed reads. Confirmed ones survive a change of leader, because their read
     /// index is committed.
     pub(super) fn take_unconfirmed(&mut self) -> Vec<u64> {
-        let mut tokens = self.batch.take().map_or_else(Vec::new, |batch| batch.tokens);
+        let mut tokens: Vec<u64> =
+            self.in_flight.drain(..).flat_map(|batch| batch.tokens).collect();
         tokens.append(&mut self.waiting);
         tokens
     }
@@ -227,7 +266,6 @@ mod tests {
         reads.push(10);
         let first = reads.start(at(100)).unwrap();
         reads.push(11);
-        assert!(reads.start(at(110)).is_none(), "one batch at a time");
         assert_eq!(reads.tick(2), None);
         assert_eq!(reads.tick(2), Some(first.clone()));
         assert_eq!(reads.confirm(Index(7), b"from another incarnation"), None);
@@ -243,15 +281,41 @@ mod tests {
     }
 
     #[test]
-    fn a_read_replaces_a_refresh_and_does_not_use_its_answer() {
+    fn a_read_does_not_wait_for_a_refresh_and_does_not_use_its_answer() {
         let mut reads = Batches::new(ReplicaId(1), 5);
         let refresh = reads.start(at(100)).unwrap();
         assert_eq!(reads.start(at(105)), None);
 
         reads.push(10);
         let own = reads.start(at(110)).unwrap();
-        assert_eq!(reads.confirm(Index(7), &refresh), None);
+        assert_eq!(reads.confirm(Index(7), &refresh), Some(at(100)));
+        assert_eq!(reads.take_readable(Index(8)), []);
         assert_eq!(reads.confirm(Index(8), &own), Some(at(110)));
+        assert_eq!(reads.take_readable(Index(8)), [10]);
+    }
+
+    #[test]
+    fn overlapping_batches_are_limited_in_rate_and_number() {
+        let mut reads = Batches::new(ReplicaId(1), 5);
+        let mut started_at = |now_us| {
+            let starts = |token: &u64| {
+                reads.push(*token);
+                reads.start(at(now_us)).is_some()
+            };
+            (0..100).filter(starts).count() as u64
+        };
+
+        assert_eq!(started_at(0), 1 + OVERLAP_BURST);
+        assert_eq!(started_at(3 * OVERLAP_INTERVAL_US), 3);
+        for second in 1..100 {
+            started_at(second * 1_000_000);
+        }
+        assert_eq!(reads.in_flight.len(), IN_FLIGHT_MAX);
+
+        // One answer makes up for all lost ones.
+        let newest = reads.tick(1).unwrap();
+        reads.confirm(Index(1), &newest);
+        assert!(reads.in_flight.is_empty());
     }
 
     #[test]

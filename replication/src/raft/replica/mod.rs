@@ -48,7 +48,7 @@ use crate::raft::consensus::validate::validate;
 use crate::raft::consensus::{Progress, Ready};
 use crate::raft::core::Core;
 use crate::raft::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
-use crate::raft::read::Reads;
+use crate::raft::read::{self, Reads};
 use crate::raft::recovery::history::{self, CommitPoint, Comparison, HistoryGuard};
 use crate::raft::recovery::log::LogRepair;
 use crate::raft::recovery::rejoin::Rejoin;
@@ -547,7 +547,7 @@ impl RaftReplica {
         // A replica with unreadable entries in its unflushed log does not know what it has
         // acknowledged. It does nothing except repair its log.
         if !self.log_repair.is_log_corrupt() {
-            self.tick_raft();
+            self.tick_raft(output);
             self.reads.expire(&self.core, output);
             self.core.apply_tracker.tick();
             self.tick_rejoin(output)?;
@@ -586,7 +586,7 @@ impl RaftReplica {
         Ok(())
     }
 
-    fn tick_raft(&mut self) {
+    fn tick_raft(&mut self, output: &mut Output) {
         let core = &mut self.core;
         let read_retry = self.reads.tick(core);
         self.monitor.tick(&core.consensus);
@@ -609,10 +609,8 @@ impl RaftReplica {
         let may_campaign =
             is_leader || election::may_campaign_on_timeout(core, lease, &self.state_repair);
         core.consensus.tick(may_campaign);
-        if let Some(context) = read_retry
-            && core.consensus.leader().is_some()
-        {
-            core.consensus.request_read_index(context);
+        if let Some(context) = read_retry {
+            read::request_index(core, context, output);
         }
     }
 
@@ -979,10 +977,10 @@ impl RaftReplica {
         if self.core.pipeline.is_stalled() {
             return Ok(false);
         }
-        if self.core.consensus.recompute_commit() {
+        if self.core.consensus.recompute_commit() || self.reads.start_batch(&mut self.core, output)
+        {
             return Ok(true);
         }
-        self.reads.start_batch(&mut self.core);
         proposal::propose_internal(&mut self.core)
     }
 

@@ -38,6 +38,7 @@ fn a_leader_reads_without_a_quorum_until_its_lease_ends() {
     cluster.deliver();
     cluster.deliver();
     assert!(cluster.is_readable(others[0], token), "one round trip is enough");
+    assert_eq!(cluster.replica(leader).lease_reads(), 1);
     cluster.isolate(leader);
     let mut last = 0;
     for tick in 1..=30 {

@@ -1,12 +1,89 @@
-//! Bounded staleness, and read requests that are duplicated or delayed.
+//! The cost of reads, bounded staleness, and read requests that are duplicated or delayed.
 //!
 //! A follower asks its leader for a read index. The request has a unique *context*, which the
-//! leader repeats in the heartbeats that confirm its leadership. `fresh_us` is the last time at
+//! leader repeats in any heartbeats that confirm its leadership. `fresh_us` is the last time at
 //! which a replica's state is known to have been current. `Cluster::rounds` counts ticks of 1 ms.
 
-use strandline_replication::{Body, Envelope, Event, ReplicaId, Role};
+use strandline_replication::{Body, Event};
 
 use crate::common::Cluster;
+use crate::common::reads::{self, depose, hold_request, idle, take};
+
+/// Starts a write and three reads before each one-way trip of 15 ms, so that they overlap. Returns
+/// the most one-way trips that a read has taken.
+fn slowest_read(cluster: &mut Cluster, leader: u64, reader: u64) -> u64 {
+    let mut waiting = Vec::new();
+    let mut slowest = 0;
+    for trip in 0..20 {
+        cluster.now_us = Some(trip * 15_000);
+        cluster.propose(leader, &[b"write"]);
+        waiting.extend([(); 3].map(|()| (cluster.read(reader), trip)));
+        cluster.exchange();
+
+        slowest = waiting.iter().map(|(_, began)| trip + 1 - began).fold(slowest, u64::max);
+        waiting.retain(|(token, _)| !cluster.is_readable(reader, *token));
+    }
+    slowest
+}
+
+#[test]
+fn a_read_takes_one_round_trip_if_its_replica_and_the_leader_are_a_majority() {
+    // The columns are the voters, whether the leader reads, and the round trips.
+    for (voters, on_leader, round_trips) in
+        [(2, false, 1), (3, false, 1), (3, true, 1), (4, false, 2), (5, false, 2), (5, true, 1)]
+    {
+        let (mut cluster, leader, follower) = idle(voters, 3);
+        let reader = if on_leader { leader } else { follower };
+        let trips = slowest_read(&mut cluster, leader, reader);
+        assert_eq!(trips, 2 * round_trips, "{voters} voters, on the leader: {on_leader}");
+    }
+}
+
+/// The follower is syncing a later entry, and has missed the news that the read index is committed.
+#[test]
+fn a_read_on_a_follower_waits_for_neither_its_disk_nor_the_commit_index() {
+    let (mut cluster, leader, reader) = idle(3, 4);
+    cluster.drops = |body| matches!(body, Body::Append { entries, .. } if entries.is_empty());
+    let write = cluster.propose(leader, &[b"committed"]);
+    for _ in 0..3 {
+        cluster.exchange();
+    }
+    assert!(cluster.acknowledged.contains(&write));
+    assert!(cluster.status(reader).committed.0 < cluster.acknowledged_index);
+
+    let first = cluster.read(reader);
+    cluster.deliver();
+    cluster.deliver();
+    assert!(cluster.is_readable(reader, first));
+
+    // Only `exchange` lets the disks work.
+    cluster.propose(leader, &[b"not synced"]);
+    cluster.deliver();
+    let second = cluster.read(reader);
+    cluster.deliver();
+    cluster.deliver();
+    assert!(cluster.is_readable(reader, second));
+}
+
+#[test]
+fn a_request_replaces_heartbeats_only_under_its_conditions() {
+    for seed in 1..=3 {
+        reads::read_in_a_minority(seed);
+        reads::read_on_a_learner(seed);
+        reads::read_in_half_of_a_joint_membership(seed);
+        reads::read_before_the_first_commit(seed);
+        reads::ask_outside_the_term(seed);
+    }
+}
+
+#[test]
+fn delayed_messages_confirm_no_later_read() {
+    for seed in 1..=3 {
+        reads::delay_a_request(seed);
+        reads::delay_an_answer(seed);
+        reads::delay_an_answer_past_a_restart(seed);
+    }
+}
 
 /// Freshness is measured from the follower's own request. It is unknown until requested and does
 /// not advance during a partition.
@@ -21,10 +98,13 @@ fn a_follower_bounds_the_age_of_its_state() {
     // A request lasts for 100 ticks.
     let keep_fresh = || Event::KeepFresh { age_us_max: 8_000 };
     cluster.step(follower, keep_fresh());
+    let asked_us = cluster.now_us;
+    cluster.round();
+    assert_eq!(cluster.replica(follower).fresh_us(), asked_us, "freshness dates from the request");
+
     cluster.rounds(40);
     let now_us = cluster.now_us.unwrap();
     let fresh_us = cluster.replica(follower).fresh_us().unwrap();
-    assert!(fresh_us < now_us, "freshness dates from the request");
     assert!(now_us - fresh_us <= 8_000, "{} us old", now_us - fresh_us);
 
     cluster.isolate(follower);
@@ -45,105 +125,42 @@ fn a_follower_bounds_the_age_of_its_state() {
     );
 }
 
-/// Empties the network and returns the matching messages.
-fn take(cluster: &mut Cluster, is_wanted: impl Fn(&Envelope) -> bool) -> Vec<Envelope> {
-    cluster.queue.drain(..).filter(is_wanted).collect()
-}
-
 /// A follower's request reaches a deposed leader twice. Heartbeat answers for the first copy must
-/// not confirm the second, because that would also confirm every read queued before it.
+/// not confirm the second, because that would also confirm every read queued before it. With five
+/// voters, the request needs heartbeats.
 #[test]
 fn a_duplicated_read_request_is_not_confirmed_by_earlier_answers() {
-    let mut cluster = Cluster::new(3, 7);
-    let leader = cluster.elect();
-    cluster.propose(leader, &[b"a"]);
-    cluster.rounds(20);
-    let others = cluster.others(leader);
-    let (reader, other) = (others[0], others[1]);
-    cluster.queue.clear();
-    cluster.read(reader);
-    // `LogMoved` serves as an empty event, to run one more step.
-    cluster.step(reader, Event::LogMoved);
-    let request = take(&mut cluster, |e| matches!(e.message.body, Body::ReadRequest { .. }));
-    let request = request.into_iter().next().unwrap();
+    let (mut cluster, leader, reader) = idle(5, 7);
+    let request = hold_request(&mut cluster, reader);
     cluster.step(leader, Event::Received(request.clone()));
-    cluster.step(leader, Event::LogMoved);
-    let is_asked = |e: &Envelope| matches!(&e.message.body, Body::Heartbeat { context, .. } if !context.is_empty());
-    for heartbeat in take(&mut cluster, is_asked) {
-        cluster.step(heartbeat.to.0, Event::Received(heartbeat));
-    }
-    let answers = take(&mut cluster, |e| matches!(e.message.body, Body::HeartbeatAnswer { .. }));
-    let from = |id: u64| answers.iter().find(|e| e.from == ReplicaId(id)).unwrap().clone();
-    // One answer confirms the first copy. Keep the other follower's answer for later.
-    cluster.step(leader, Event::Received(from(reader)));
-    // The leader is paused while the others elect a successor.
-    cluster.isolate(leader);
-    let leads = |cluster: &Cluster, id: u64| cluster.status(id).role == Role::Leader;
-    for _ in 0..200 {
-        for id in &others {
-            cluster.step(*id, Event::Tick);
-            if leads(&cluster, *id) && cluster.acknowledged.len() < 4 {
-                cluster.propose(*id, &[b"b"]);
-            }
-        }
-        for _ in 0..3 {
-            cluster.exchange();
-        }
-    }
-    assert!(leads(&cluster, leader), "the old leader still believes that it leads");
-    assert!(cluster.acknowledged_index > cluster.status(leader).committed.0);
-    // This read would be stale. Queue the duplicate behind it, and deliver the old answer.
-    let token = cluster.read(leader);
-    cluster.step(leader, Event::LogMoved);
-    cluster.step(leader, Event::Received(request));
-    cluster.step(leader, Event::Received(from(other)));
-    assert!(!cluster.is_readable(leader, token));
-}
+    cluster.deliver();
+    let mut answers = take(&mut cluster, |body| matches!(body, Body::HeartbeatAnswer { .. }));
+    assert_eq!(answers.len(), 4);
 
-/// A replica numbers its read requests from the start again after a restart. A delayed answer to
-/// the first request before the restart must not confirm the first one after it.
-#[test]
-fn read_contexts_are_not_reused_after_a_restart() {
-    let mut cluster = Cluster::new(3, 8);
-    let leader = cluster.elect();
-    cluster.rounds(20);
-    let reader = cluster.follower();
-    cluster.read(reader);
-    let is_answer = |e: &Envelope| matches!(e.message.body, Body::ReadAnswer { .. });
-    for _ in 0..10 {
-        for id in 1..=3 {
-            cluster.step(id, Event::LogMoved);
-        }
-        if cluster.queue.iter().any(is_answer) {
-            break;
-        }
-        cluster.deliver();
+    // Two answers confirm the first copy. Keep the other two for later.
+    for answer in answers.drain(..2) {
+        cluster.step(leader, Event::Received(answer));
     }
-    let late = take(&mut cluster, is_answer).pop().unwrap();
-    // This also restarts the reader.
-    cluster.lose_log(reader);
-    cluster.converge();
-    cluster.rounds(20);
-    cluster.cut.insert((leader, reader));
-    cluster.commit(leader, &[b"newer"]);
-    let done = cluster.reads_done;
-    cluster.read(reader);
-    cluster.step(reader, Event::Received(late));
-    assert_eq!(cluster.reads_done, done);
+    depose(&mut cluster, &[leader]);
+
+    // This read would be stale. Queue the duplicate behind it, and deliver the old answers.
+    let token = cluster.read(leader);
+    cluster.step(leader, Event::Received(request));
+    for answer in answers {
+        cluster.step(leader, Event::Received(answer));
+    }
+    assert!(!cluster.is_readable(leader, token));
 }
 
 #[test]
 fn unconfirmed_read_requests_are_bounded() {
-    let mut cluster = Cluster::new(3, 9);
-    let leader = cluster.elect();
-    cluster.converge();
-    cluster.queue.clear();
+    let (mut cluster, leader, reader) = idle(5, 9);
     let term = cluster.status(leader).term;
     for at in 0..3000_u32 {
         // A context has 24 bytes.
         let context = [at.to_le_bytes(); 6].concat().into();
-        cluster.forge(cluster.follower(), leader, term, Body::ReadRequest { context });
+        cluster.forge(reader, leader, term, Body::ReadRequest { context });
     }
-    // Each accepted request sends two heartbeats, so without a bound there would be 6,000.
-    assert!((1000..2500).contains(&cluster.queue.len()), "{}", cluster.queue.len());
+    // Each accepted request sends four heartbeats, so without a bound there would be 12,000.
+    assert!((2000..5000).contains(&cluster.queue.len()), "{}", cluster.queue.len());
 }

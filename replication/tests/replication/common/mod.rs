@@ -15,6 +15,7 @@ pub mod full_disks;
 pub mod groups;
 pub mod joining;
 pub mod member_rules;
+pub mod reads;
 mod recorder;
 pub mod script;
 mod steps;
