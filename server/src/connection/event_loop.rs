@@ -12,12 +12,12 @@
 //! completion descriptor --> apply and deliver --> connections reply --> flush --> sleep
 //! ```
 //!
-//! Each thread flushes its own appends. The first thread also polls the log's completion
-//! descriptor, which becomes readable when a disk write finishes.
+//! Each thread flushes its own appends. One or two of those that write also
+//! [watch](super::watch) the log's completion descriptor, which becomes readable when a disk write
+//! finishes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -27,12 +27,11 @@ use std::time::Duration;
 use strandline_node::platform::clock::{self, Instant};
 use strandline_node::platform::task::Runtime;
 use strandline_node::{Completion, NodeId};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::task::LocalSet;
 
 use crate::connection::commands::lanes;
 use crate::connection::mailbox::Mailbox;
+use crate::connection::watch::{Descriptor, Watch};
 use crate::connection::{Connection, Server};
 use crate::core::client::Client;
 use crate::net::socket::{Accepted, Pipe};
@@ -204,8 +203,8 @@ pub struct EventLoop {
     /// Deliveries from other threads.
     pub inbox: Arc<Inbox>,
     connections: RefCell<HashMap<u64, Task>>,
-    /// Becomes readable when a log write finishes.
-    completion_fd: Option<AsyncFd<OwnedFd>>,
+    /// Tells when a log write finishes, if the connection threads drive the log.
+    watch: Option<Watch>,
 }
 
 impl EventLoop {
@@ -214,19 +213,19 @@ impl EventLoop {
     /// # Errors
     ///
     /// If the system cannot create an event loop.
-    pub fn run(
+    pub(crate) fn run(
         server: Arc<Server>,
         inbox: Arc<Inbox>,
-        completion_fd: Option<OwnedFd>,
+        descriptor: Option<Arc<Descriptor>>,
     ) -> std::io::Result<()> {
         let parking = server.clone();
         let mailbox = inbox.mailbox.clone();
         let runtime =
             Runtime::with_hook("connections", move || flush_if_requested(&parking, &mailbox))?;
-        let completion_fd = runtime.block_on(async { completion_fd.map(watch).transpose() })?;
+        let watch = runtime.block_on(async { descriptor.map(Watch::new).transpose() })?;
 
         let connections = RefCell::new(HashMap::new());
-        let event_loop = Rc::new(EventLoop { server, inbox, connections, completion_fd });
+        let event_loop = Rc::new(EventLoop { server, inbox, connections, watch });
         let busy = event_loop.clone();
         let tasks = LocalSet::new();
         let mut serving = std::pin::pin!(tasks.run_until(event_loop.serve()));
@@ -238,9 +237,22 @@ impl EventLoop {
             if turns.is_multiple_of(TURNS_MAX) {
                 flush_if_requested(&busy.server, &busy.inbox.mailbox);
             }
-            serving.as_mut().poll(context)
+            let polled = serving.as_mut().poll(context);
+            busy.watch_own_writes();
+            polled
         }));
         Ok(())
+    }
+
+    /// Starts to watch for the completion of the writes that this turn has submitted, if possible.
+    fn watch_own_writes(&self) {
+        if let Some(watch) = &self.watch
+            && self.inbox.mailbox.take_submission()
+            && watch.note_write()
+        {
+            // `woken` is still waiting without the descriptor.
+            self.inbox.mailbox.notify.notify_one();
+        }
     }
 
     async fn serve(self: Rc<Self>) {
@@ -256,6 +268,10 @@ impl EventLoop {
                 () = self.woken() => self.take_inbox(),
                 _ = tick.tick() => {
                     server.monitor.heartbeat();
+                    // A watcher that is always slower than the other never sees a completion.
+                    if let Some(watch) = &self.watch {
+                        watch.note_wake();
+                    }
                     self.age_connections();
                     self.end_idle();
                     self.dismiss_waiting();
@@ -291,15 +307,15 @@ impl EventLoop {
     /// Waits for a delivery or a finished log write. After a log write it applies the newly durable
     /// entries, which delivers their completions.
     async fn woken(&self) {
-        let Some(completion_fd) = &self.completion_fd else {
+        let Some(watch) = &self.watch else {
             return self.inbox.mailbox.notify.notified().await;
         };
         tokio::select! {
             biased;
-            ready = completion_fd.readable() => match ready {
-                Ok(mut ready) => {
-                    ready.clear_ready();
+            ready = watch.ready() => match ready {
+                Ok(()) => {
                     self.poll_completions();
+                    watch.note_wake();
                 }
                 // This happens only while the runtime shuts down.
                 Err(error) => tracing::debug!(%error, "cannot poll the log's completion descriptor"),
@@ -443,22 +459,13 @@ impl EventLoop {
             tokio::select! {
                 () = self.woken() => self.take_inbox(),
                 () = tokio::time::sleep(Duration::from_millis(5)) => {
-                    // The thread that polls the completion descriptor may have exited.
+                    // The threads that watch the completion descriptor may have exited.
                     self.poll_completions();
                     self.take_inbox();
                 }
             }
         }
     }
-}
-
-/// Registers a descriptor with the current runtime.
-#[expect(
-    deprecated,
-    reason = "the replacement is unsafe; an owned descriptor already meets its requirement"
-)]
-fn watch(completion_fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
-    AsyncFd::with_interest(completion_fd, Interest::READABLE)
 }
 
 /// Unregisters a connection when its task ends, even by abort.

@@ -16,6 +16,8 @@ pub struct Mailbox {
     pub notify: Notify,
     /// Whether the event loop must flush the group before it sleeps.
     needs_flush: AtomicBool,
+    /// Whether a connection has submitted a write in this turn of the event loop.
+    has_submitted: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -35,6 +37,18 @@ impl Mailbox {
     pub fn take_flush_request(&self) -> bool {
         // The load avoids a write to the cache line in the usual case.
         self.needs_flush.load(Ordering::Relaxed) && self.needs_flush.swap(false, Ordering::Acquire)
+    }
+
+    /// Notes that a connection has submitted a write, which the event loop must flush.
+    pub fn note_submission(&self) {
+        self.has_submitted.store(true, Ordering::Relaxed);
+        self.request_flush();
+    }
+
+    /// Returns whether a write was submitted since the last call.
+    pub fn take_submission(&self) -> bool {
+        self.has_submitted.load(Ordering::Relaxed)
+            && self.has_submitted.swap(false, Ordering::Relaxed)
     }
 
     /// Suppresses wake-ups until the next call of [`take`](Self::take).

@@ -40,6 +40,7 @@ mod parts;
 pub(crate) mod proposal;
 mod routing;
 mod server;
+pub(crate) mod watch;
 
 pub use server::Server;
 

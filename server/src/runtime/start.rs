@@ -23,6 +23,7 @@ use crate::config::{Config, Deployment};
 use crate::connection::Server;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
+use crate::connection::watch::Descriptor;
 use crate::core::Core;
 use crate::error::{Error, Result};
 use crate::replicaof::store::{StandaloneStore, ownership};
@@ -268,11 +269,13 @@ impl RunningServer {
             super::host::attach(&self.server, store.redis(), store.database(), store.id());
         }
 
+        let completion_fd =
+            standalone.as_ref().map_or(Ok(None), |store| store.group().completion_fd())?;
+        let descriptor = completion_fd.map(Descriptor::new);
         let inboxes: Vec<Arc<Inbox>> = (0..threads).map(|_| Arc::default()).collect();
         for (number, inbox) in inboxes.iter().cloned().enumerate() {
-            let polled = standalone.as_ref().filter(|_| number == 0);
-            let completion_fd = polled.map_or(Ok(None), |store| store.group().completion_fd())?;
-            let run = |server| EventLoop::run(server, inbox, completion_fd).map_err(Error::System);
+            let descriptor = descriptor.clone();
+            let run = |server| EventLoop::run(server, inbox, descriptor).map_err(Error::System);
             self.spawn(&format!("connections-{number}"), run)?;
         }
 

@@ -78,7 +78,7 @@ impl Proposer {
             sink: self.mailbox.clone(),
         };
         if group.submit(&batch.requests(), waiter) {
-            self.mailbox.request_flush();
+            self.mailbox.note_submission();
         }
     }
 

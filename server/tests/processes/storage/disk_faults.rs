@@ -348,8 +348,8 @@ fn a_memory_write_is_synced_after_the_level_changes() {
     first.finish().unwrap();
 }
 
-/// One thread handles all disk completions. Slow reads on that thread must not time out other
-/// clients' writes.
+/// A thread that watches for disk completions handles those of all threads. Slow reads on that thread
+/// must not time out other clients' writes.
 #[test]
 #[ignore = "slow"]
 fn slow_reads_do_not_time_out_writes() {
