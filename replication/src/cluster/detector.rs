@@ -100,6 +100,9 @@ pub(super) struct Heartbeat {
     /// The cluster version that the map on the sender's disk requires.
     pub(super) required: ClusterVersion,
     pub(super) lease: LeaseReport,
+    /// The nodes whose leases cannot rest on any report of the sender, because it has not supported
+    /// them for 3 s.
+    pub(super) unsupported: BTreeSet<NodeId>,
 }
 
 /// The part of a heartbeat that renews the leases on the users, as `controller/lease.rs` explains.

@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../testdata/format/v15/backup-service.txt");
+        let golden = include_str!("../../testdata/format/v16/backup-service.txt");
         assert_json::<Status>(golden, "status");
         assert_json::<TaskState>(golden, "poll-reply");
     }

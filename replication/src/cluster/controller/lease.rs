@@ -21,11 +21,22 @@
 //! map, which this one lacks if the directory was emptied or rolled back. That change was
 //! acknowledged because of the earlier process's report, without a wait for any lease to end.
 //!
+//! A change does not wait for a node whose lease ended long ago. Each node reports the peers that
+//! it has not *supported* for 3 s, which means that it has heard no heartbeat from them that it
+//! would confirm. The nodes that have not applied a change are passed over if all others report
+//! them, and those others include a majority of the acceptors:
+//!
+//! - No majority can have confirmed the map of such a node in the last 3 s, because every majority
+//!   includes an acceptor that reports it. So these nodes have no confirmation to give each other.
+//! - None of the others has passed a confirmation to it in that time. They never will for the old
+//!   users, because their reports were made with the new map.
+//!
 //! Clocks need not agree, but none may run more than 1.5 times as fast as another.
 //!
 //! The `Controller` calls `advance` at the start of each step and `review` at its end. The
 //! *acceptors* are the nodes whose majority decides the next version of the map.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use strandline_disk::canary;
@@ -41,6 +52,10 @@ const LEASE_US: u64 = 2_000_000;
 
 /// After this long on one node's clock, a lease has ended on that of any other.
 const EXPIRY_US: u64 = LEASE_US * 3 / 2;
+
+/// A peer that still lacks a change of the users after one to two times this long is no longer
+/// supported. It may be deaf, or unable to save the map, and would delay every further change.
+const OVERDUE_US: u64 = LEASE_US / 2;
 
 /// A caller that waits until no node uses older users than those of `version`.
 #[derive(Debug)]
@@ -66,6 +81,15 @@ pub(super) struct Lease {
     changed_us: u64,
     /// Until then, a node that has left the map may still have a lease.
     removal_expiry_us: u64,
+    /// Until then, a lease may rest on the confirmations of other acceptors than those of `map`.
+    acceptors_expiry_us: u64,
+    /// When this process last heard a heartbeat of each peer that it supported.
+    supported_us: BTreeMap<NodeId, u64>,
+    /// A peer with an older map than this is not supported.
+    overdue_version: u64,
+    /// The next value of `overdue_version`, and when it takes effect.
+    next_overdue_version: u64,
+    next_overdue_us: u64,
     /// The last version whose users the program has applied.
     applied_version: u64,
     /// The last time for which a majority of the acceptors have confirmed the map.
@@ -85,6 +109,11 @@ impl Lease {
             changed_version: 0,
             changed_us: 0,
             removal_expiry_us: 0,
+            acceptors_expiry_us: 0,
+            supported_us: BTreeMap::new(),
+            overdue_version: 0,
+            next_overdue_version: 0,
+            next_overdue_us: 0,
             applied_version: 0,
             confirmed_us: None,
             end_us: 0,
@@ -102,6 +131,12 @@ impl Lease {
     pub(super) fn advance(&mut self, now_us: u64, map: &Arc<ClusterMap>) {
         assert!(now_us >= self.now_us, "the clock is monotonic");
         self.now_us = now_us;
+        if now_us >= self.next_overdue_us {
+            self.overdue_version = self.next_overdue_version;
+            self.next_overdue_version = self.changed_version;
+            self.next_overdue_us = now_us + OVERDUE_US;
+        }
+
         if self.follows(map) {
             return;
         }
@@ -109,16 +144,40 @@ impl Lease {
             self.started_us = now_us;
         }
 
-        // A version that this node has never seen may have had any users.
+        // A version that this node has never seen may have had any users and acceptors.
         let before = self.map.replace(map.clone());
         let before = before.as_deref();
-        if before.is_none_or(|old| old.version + 1 != map.version || old.users != map.users) {
+        let previous = before.filter(|old| old.version + 1 == map.version);
+        if previous.is_none_or(|old| old.users != map.users) {
             self.changed_version = map.version;
             self.changed_us = now_us;
         }
+        if previous.is_none_or(|old| old.acceptors != map.acceptors) {
+            self.acceptors_expiry_us = now_us + EXPIRY_US;
+        }
         if before.map_or(0, removed_count) != removed_count(map) {
             self.removal_expiry_us = now_us + EXPIRY_US;
+            self.supported_us.retain(|id, _| map.nodes.contains_key(id));
         }
+    }
+
+    /// Takes note of the heartbeat that the next reports to its sender will echo.
+    pub(super) fn hear(&mut self, from: NodeId, heard: &Heartbeat) {
+        if self.supports(heard) {
+            self.supported_us.insert(from, self.now_us);
+        }
+    }
+
+    /// Whether a lease may rest on the echo of `heard`. Once this is false, it stays false.
+    fn supports(&self, heard: &Heartbeat) -> bool {
+        heard.map_version >= self.overdue_version
+    }
+
+    /// Returns the peers whose leases cannot rest on any report of this node. An earlier process
+    /// may have supported a peer until this one started.
+    pub(super) fn unsupported(&self, detector: &Detector) -> BTreeSet<NodeId> {
+        let last_us = |id: &NodeId| self.supported_us.get(id).copied().unwrap_or(self.started_us);
+        detector.peers().filter(|id| self.now_us - last_us(id) >= EXPIRY_US).collect()
     }
 
     /// Whether `advance` has already seen this version of the map.
@@ -156,11 +215,12 @@ impl Lease {
         held_us: u64,
         newest: Option<u64>,
     ) -> LeaseReport {
+        let is_supported = heard.is_some_and(|heard| self.supports(heard));
         LeaseReport {
             sent_us: self.now_us,
             echo: heard.map(|heard| heard.nonce.wrapping_add(heard.lease.sent_us)),
-            newest,
-            age_us: self.confirmed_us.map(|time_us| self.now_us - time_us),
+            newest: newest.filter(|_| is_supported),
+            age_us: self.confirmed_us.filter(|_| is_supported).map(|time_us| self.now_us - time_us),
             applied_version: self.applied_version,
             held_us,
         }
@@ -241,17 +301,37 @@ impl Lease {
         detector: &Detector,
         effects: &mut ControlEffects,
     ) {
-        let applied_by = |id| detector.latest(id).map_or(0, |heard| heard.lease.applied_version);
-        let everywhere = detector.peers().map(applied_by).fold(self.applied_version, u64::min);
-        // A node that was removed recently is no longer asked, but may still have a lease.
-        let lists_all_holders = self.now_us >= self.removal_expiry_us;
-
+        let mut waiters = std::mem::take(&mut self.waiters);
         let is_over = |waiter: &mut Waiter| {
-            self.now_us >= waiter.expiry_us || lists_all_holders && everywhere >= waiter.version
+            self.now_us >= waiter.expiry_us || self.is_in_force(waiter.version, map, detector)
         };
-        for waiter in self.waiters.extract_if(.., is_over) {
+        for waiter in waiters.extract_if(.., is_over) {
             effects.results.push((waiter.token, Ok(map.clone())));
         }
+        self.waiters = waiters;
+    }
+
+    /// Whether the reports prove that every node has applied `version` or has no lease.
+    fn is_in_force(&self, version: u64, map: &ClusterMap, detector: &Detector) -> bool {
+        // A node that was removed recently is no longer asked, but may still have a lease.
+        if self.applied_version < version || self.now_us < self.removal_expiry_us {
+            return false;
+        }
+
+        let report_of =
+            |id| detector.latest(id).filter(|heard| heard.lease.applied_version >= version);
+        let behind: BTreeSet<_> = detector.peers().filter(|id| report_of(*id).is_none()).collect();
+        if behind.is_empty() {
+            return true;
+        }
+
+        let reporting = map.acceptors.keys().filter(|id| !behind.contains(id)).count();
+        let mut reports = detector.peers().filter_map(report_of);
+        self.now_us >= self.acceptors_expiry_us
+            && reporting > map.acceptors.len() / 2
+            && behind.is_subset(&self.unsupported(detector))
+            && (reports.all(|heard| behind.is_subset(&heard.unsupported))
+                || canary!("cluster/users-lease-ignores-other-links"))
     }
 }
 

@@ -145,7 +145,7 @@ pub enum ControlInput {
     /// The program enforces the users of this version of the map, or of a later one.
     UsersApplied(u64),
     /// Waits until no node with a [lease](Controller::lease_end_us) has older users than this node's
-    /// map. That takes a round trip if all nodes answer, and 3 s otherwise.
+    /// map. That takes a round trip if every node answers or has long been silent, and at most 3 s.
     AwaitUsers {
         /// Identifies the request in [`ControlEffects::results`].
         token: u64,
@@ -610,6 +610,7 @@ impl Controller {
 
     fn hear(&mut self, from: NodeId, heartbeat: Heartbeat, by_udp: bool) {
         if let Some(heard) = self.detector.hear(from, heartbeat, by_udp, self.now_us) {
+            self.lease.hear(from, heard);
             self.meter.hear(from, self.lease.echoed_us(heard), heard.lease.held_us);
         }
     }
@@ -806,8 +807,13 @@ impl Controller {
         )
     }
 
+    fn next_heartbeat(&mut self) -> Heartbeat {
+        let unsupported = self.lease.unsupported(&self.detector);
+        Heartbeat { unsupported, ..self.detector.next_heartbeat() }
+    }
+
     fn send_heartbeats(&mut self, effects: &mut ControlEffects) {
-        let heartbeat = self.detector.next_heartbeat();
+        let heartbeat = self.next_heartbeat();
         let from = self.own;
         for to in self.detector.peers() {
             let lease = self.report_to(to);
@@ -833,7 +839,7 @@ impl Controller {
 
     fn send_heartbeat(&mut self, to: NodeId, wants_reply: bool, effects: &mut ControlEffects) {
         let lease = self.report_to(to);
-        let heartbeat = Heartbeat { lease, ..self.detector.next_heartbeat() };
+        let heartbeat = Heartbeat { lease, ..self.next_heartbeat() };
         self.send(to, to, Message::Heartbeat { heartbeat, wants_reply }, effects);
     }
 

@@ -3,7 +3,7 @@
 //! Each controller is one node's part in deciding the cluster map by Paxos. `Cluster::step` panics
 //! if two nodes get different maps for one version. Nodes are named by their ids, and `run` and
 //! `serve` take milliseconds. A *lease* lets a node use the users in its map for 2 s. A change of
-//! the users waits 3 s for a node that does not report it as applied.
+//! the users waits up to 3 s for a node that does not report it as applied.
 
 use std::collections::BTreeMap;
 
@@ -467,6 +467,7 @@ fn samples() -> Vec<Vec<u8>> {
             applied_version: 1,
             held_us: 8,
         },
+        unsupported: BTreeSet::from([NodeId(3)]),
     };
     let promise = Reply::Promise { ballot, accepted: Some(proposal.clone()) };
     let messages = [
@@ -500,6 +501,52 @@ fn a_change_of_the_users_waits_only_for_the_leases_of_silent_nodes() {
     assert_eq!(cluster.lease_holders(), [1, 2, 3]);
     cluster.serve(10);
     assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn a_change_of_the_users_does_not_wait_for_leases_that_ended_long_ago() {
+    let mut cluster = Cluster::founded(5);
+    cluster.serve(500);
+    cluster.drops = Box::new(|from, to, _| (from > 3) != (to > 3));
+    cluster.serve(10_000);
+    assert_eq!(cluster.revoke(), 10);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
+
+    // A node that has just started does not know whom its earlier process has supported.
+    for restarted in [1, 2] {
+        cluster.crash(restarted);
+        cluster.start(restarted);
+        cluster.serve(500);
+        assert!(cluster.revoke() >= 2500, "after the restart of node {restarted}");
+        assert_eq!(cluster.revoke(), 10);
+    }
+}
+
+#[test]
+fn a_node_that_is_heard_but_never_gets_the_map_stops_delaying_changes_of_the_users() {
+    let mut cluster = Cluster::founded(3);
+    cluster.serve(500);
+    cluster.drops = Box::new(|_, to, _| to == 3);
+    assert_eq!(cluster.revoke(), 3000);
+    cluster.serve(2500);
+    assert_eq!(cluster.revoke(), 10);
+
+    cluster.drops = Box::new(|_, _, _| false);
+    cluster.serve(1000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
+}
+
+#[test]
+fn a_change_of_the_users_waits_for_a_node_that_only_another_one_hears() {
+    let mut cluster = Cluster::founded(5);
+    let is_cut = |from: u64, to: u64| from.max(to) == 5 && from.min(to) != 2;
+    cluster.drops = Box::new(move |from, to, _| is_cut(from, to));
+    cluster.serve(10_000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+
+    cluster.drops = Box::new(|from, to, _| from.max(to) == 5);
+    cluster.revoke();
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4]);
 }
 
 #[test]
