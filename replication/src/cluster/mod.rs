@@ -38,8 +38,9 @@ pub use map::formats::{ClusterVersion, Formats, UnsupportedVersion};
 pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
-    Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
-    MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove, USERS_HEADER,
+    Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, LAYOUT_LEN_MAX,
+    Leaving, MAP_LEN_MAX, MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route,
+    SlotMove, USERS_HEADER,
 };
 pub use recover::{GroupRecovery, NodeReport, RecoveryHistory, RecoveryPlan, Survivor};
 

@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use strandline_backup::{Archive, Error, Point, RESTORED_FILE, Result, details_at};
 use strandline_disk::remove_durably;
 use strandline_replication::cluster::joining::Part;
@@ -40,10 +41,40 @@ pub struct Layout {
     /// The highest group id that was ever used. Stored data may contain the ids of removed groups.
     pub last_group: u64,
     /// See [`ClusterMap::users`].
+    #[serde(serialize_with = "serialize_users", deserialize_with = "deserialize_users")]
     pub users: Vec<u8>,
     /// In a restored directory that has only some of the groups, which ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
+}
+
+/// Longer users are stored as a string with one character for each byte. A backup keeps the layout
+/// of each group in memory, where every number of a JSON array takes 32 bytes.
+const USERS_ARRAY_LEN_MAX: usize = 64 << 10;
+
+fn serialize_users<S: Serializer>(users: &[u8], out: S) -> std::result::Result<S::Ok, S::Error> {
+    if users.len() <= USERS_ARRAY_LEN_MAX {
+        return users.serialize(out);
+    }
+    users.iter().copied().map(char::from).collect::<String>().serialize(out)
+}
+
+fn deserialize_users<'de, D: Deserializer<'de>>(
+    input: D,
+) -> std::result::Result<Vec<u8>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Stored {
+        Array(Vec<u8>),
+        Text(String),
+    }
+
+    match Stored::deserialize(input)? {
+        Stored::Array(users) => Ok(users),
+        Stored::Text(text) => {
+            text.chars().map(|letter| u8::try_from(letter).map_err(D::Error::custom)).collect()
+        }
+    }
 }
 
 /// Describes a restore that has divided the groups among several directories, one for each future
@@ -224,6 +255,14 @@ fn check_version(layout: &serde_json::Value) -> std::result::Result<(), Unsuppor
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_users_are_stored_as_a_string() {
+        let users = (0..=u8::MAX).cycle().take(USERS_ARRAY_LEN_MAX + 1).collect();
+        let layout = Layout { users, ..Layout::standalone() };
+        assert!(serde_json::json!(layout)["users"].is_string());
+        assert_eq!(Layout::decode(&layout.encode()).unwrap(), layout);
+    }
 
     #[test]
     fn a_restored_layout_has_a_fixed_encoding_and_other_versions_are_refused() {

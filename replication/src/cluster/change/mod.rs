@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::in_sync::{InSyncChange, ModeChange};
 use super::planner::Step;
 use super::{
-    ClusterMap, ClusterVersion, DirectoryId, MAP_LEN_MAX, MoveIntent, NodeEntry, Placement, Rules,
-    SlotSet,
+    ClusterMap, ClusterVersion, DirectoryId, LAYOUT_LEN_MAX, MAP_LEN_MAX, MoveIntent, NodeEntry,
+    Placement, Rules, SlotSet,
 };
 use crate::ReplicaId;
 use crate::cluster::nodes::NodeInfo;
@@ -245,8 +245,8 @@ pub enum MapError {
     /// The database is not in the map.
     #[error("database {0} does not exist")]
     UnknownDatabase(String),
-    /// The map would exceed [`MAP_LEN_MAX`].
-    #[error("the cluster map would exceed its limit of {MAP_LEN_MAX} bytes")]
+    /// The map would exceed [`LAYOUT_LEN_MAX`] or [`MAP_LEN_MAX`].
+    #[error("the cluster map would become too large; remove nodes or databases first")]
     TooLarge,
     /// The change contradicts the map. The text says how, and what to do.
     #[error("{0}")]
@@ -261,6 +261,19 @@ impl MapChange {
     /// Returns the change that adds `node`.
     pub fn add_node(node: &NodeInfo) -> MapChange {
         MapChange::AddNode { id: node.id, entry: NodeEntry::unnamed(node) }
+    }
+
+    /// Whether a full map may refuse the change, because no removal or repair needs it.
+    fn is_addition(&self) -> bool {
+        matches!(
+            self,
+            MapChange::AddNode { .. }
+                | MapChange::AddMember(_)
+                | MapChange::Database(DatabaseChange::Create { .. })
+                | MapChange::Rule(RuleChange { step: RuleStep::Try { .. }, .. })
+                | MapChange::StartMove { .. }
+                | MapChange::PromiseMove { .. }
+        )
     }
 }
 
@@ -303,8 +316,10 @@ impl ClusterMap {
         groups::check_replica_counts(&next)?;
         next.version += 1;
         next.acceptors = next.choose_acceptors(suspected);
+        let room =
+            if change.is_addition() { LAYOUT_LEN_MAX + next.users.len() } else { usize::MAX };
         match postcard::to_stdvec(&next) {
-            Ok(bytes) if bytes.len() <= MAP_LEN_MAX => Ok(Some(next)),
+            Ok(bytes) if bytes.len() <= room.min(MAP_LEN_MAX) => Ok(Some(next)),
             _ => Err(MapError::TooLarge),
         }
     }

@@ -61,6 +61,10 @@ pub use self::round_trips::{RoundTrips, election_timeout_for};
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;
 
+/// A message is not repeated before a slow link can have sent it. Each whole multiple of this many
+/// bytes of users adds `RESEND_US` to the interval, which allows for 10 MB/s and four copies.
+const USERS_LEN_PER_RESEND: usize = 256 << 10;
+
 /// A proposer that has lost to another proposer waits for a random time, so that the winner can
 /// finish. The longest wait is
 /// `BACKOFF_MIN_US << min(earlier losses in a row, BACKOFF_DOUBLINGS_MAX)`: 20 ms, 40 ms and so on
@@ -453,7 +457,8 @@ impl Controller {
             self.must_finish |=
                 self.lease.is_running_out() && self.confirmed_version() > Some(self.version());
         }
-        if is_due(&mut self.due.spread, now_us, SPREAD_US) {
+        let spread_us = SPREAD_US + self.transfer_us();
+        if is_due(&mut self.due.spread, now_us, spread_us) {
             let behind = self.detector.peers().filter(|peer| self.detector.may_lack_map(*peer));
             for peer in behind.collect::<Vec<_>>() {
                 self.send_map(peer, peer, effects);
@@ -638,7 +643,8 @@ impl Controller {
             self.attempt = None;
             return;
         }
-        if !is_due(&mut self.due.paxos, self.now_us, RESEND_US) {
+        let resend_us = RESEND_US + self.transfer_us();
+        if !is_due(&mut self.due.paxos, self.now_us, resend_us) {
             return;
         }
         let attempt = self.attempt.take().unwrap_or_else(|| self.new_attempt());
@@ -749,12 +755,17 @@ impl Controller {
         self.must_finish = false;
         self.accepted_before = None;
         // The proposer has told every node. Repeating it at once would only add traffic.
-        self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US);
+        self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US + self.transfer_us());
         effects.map = Some(Arc::clone(&map));
         self.map = map;
         self.watch_nodes();
         self.register_directory();
         Ok(())
+    }
+
+    /// The time that the users may add to the delivery of a message.
+    fn transfer_us(&self) -> u64 {
+        RESEND_US * (self.map.users.len() / USERS_LEN_PER_RESEND) as u64
     }
 
     fn version(&self) -> u64 {

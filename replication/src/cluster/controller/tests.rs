@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use strandline_disk::SimulatedDisk;
 
 use super::*;
+use crate::cluster::LAYOUT_LEN_MAX;
 use crate::cluster::RecoveryPlan;
 use crate::cluster::detector::LeaseReport;
 use crate::cluster::nodes::{NodeInfo, numbered};
@@ -569,6 +570,23 @@ fn acceptors_that_have_not_learnt_the_outcome_do_not_confirm_the_old_users() {
     });
     cluster.revoke();
     assert_eq!(cluster.lease_holders(), [1]);
+}
+
+#[test]
+fn many_users_do_not_fill_the_map_and_a_full_map_refuses_only_additions() {
+    let mut cluster = Cluster::founded(1);
+    let after = vec![b'u'; 3 << 20];
+    cluster.change(1, MapChange::SetUsers { before: Vec::new(), after }).unwrap();
+    cluster.crash(1);
+    cluster.start(1);
+    let mut map = cluster.map(1).apply(&MapChange::add_node(&info(2))).unwrap().unwrap();
+
+    map.recoveries_ms = vec![u64::MAX; LAYOUT_LEN_MAX / 10];
+    assert_eq!(map.apply(&MapChange::add_node(&info(3))), Err(MapError::TooLarge));
+    let revoke = MapChange::SetUsers { before: map.users.clone(), after: vec![b'v'; 7 << 20] };
+    for change in [revoke, MapChange::RemoveNode(NodeId(2))] {
+        assert!(map.apply(&change).unwrap().is_some());
+    }
 }
 
 #[test]

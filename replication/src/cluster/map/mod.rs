@@ -19,7 +19,7 @@ pub(super) mod slots;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::formats::Formats;
 use self::rules::Rules;
@@ -32,8 +32,12 @@ use crate::{ReplicaId, Term};
 /// The name of the database that every cluster starts with.
 pub const DEFAULT_DATABASE: &str = "default";
 
-/// The longest encoding of a map, in bytes. A change that would exceed it is refused.
-pub const MAP_LEN_MAX: usize = 1 << 20;
+/// The longest encoding of a map, in bytes. The server keeps its users below 7 MiB.
+pub const MAP_LEN_MAX: usize = 10 << 20;
+
+/// The length, without the users, beyond which nothing can be added to a map. The rest of
+/// [`MAP_LEN_MAX`] is a reserve, because a removal or a repair can make a map longer too.
+pub const LAYOUT_LEN_MAX: usize = 1 << 20;
 
 /// The most replicas on one node. Each has its own log and about seven threads.
 pub const NODE_REPLICAS_MAX: usize = 32;
@@ -78,6 +82,7 @@ pub struct ClusterMap {
     pub groups: BTreeMap<GroupId, GroupPlan>,
     /// The server's users and settings, after [`USERS_HEADER`]. The bytes contain password hashes,
     /// and must not be displayed.
+    #[serde(serialize_with = "serialize_bytes", deserialize_with = "deserialize_bytes")]
     pub users: Vec<u8>,
     /// The highest node id ever used. An unlisted node with a lower id may not join.
     pub last_node: u64,
@@ -92,6 +97,15 @@ pub struct ClusterMap {
     pub balancing: Balancing,
     /// The cluster version.
     pub formats: Formats,
+}
+
+/// In postcard this is the encoding of a `Vec<u8>`, but megabytes are copied at once and not singly.
+fn serialize_bytes<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_bytes(bytes)
+}
+
+fn deserialize_bytes<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<u8>, D::Error> {
+    <&[u8]>::deserialize(input).map(<[u8]>::to_vec)
 }
 
 /// The first bytes of [`ClusterMap::users`]. If they are missing, the server has not yet copied the

@@ -26,7 +26,7 @@ use strandline_replication::Conflict;
 use strandline_replication::cluster::joining::{Locations, Sighting};
 use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
-    Liveness, MAP_LEN_MAX, MapChange, MapError, RoundTrips,
+    LAYOUT_LEN_MAX, Liveness, MapChange, MapError, RoundTrips,
 };
 use strandline_replication::group::NodeList;
 use tokio::sync::{oneshot, watch};
@@ -38,7 +38,7 @@ use crate::platform::clock::{Instant, steady_us};
 use crate::platform::disk;
 use crate::platform::thread::{self, JoinHandle};
 use crate::sync::{join, lock};
-use crate::transport::{Frame, FrameKind, Peers};
+use crate::transport::{Frame, Peers};
 
 /// The interval between the controller's ticks.
 pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
@@ -87,7 +87,7 @@ impl Request {
             Request::Step(ControlInput::Received(_, bytes) | ControlInput::Datagram(_, bytes)) => {
                 REQUEST_COST + bytes.len()
             }
-            Request::Step(ControlInput::Learned(_)) => MAP_LEN_MAX,
+            Request::Step(ControlInput::Learned(map)) => LAYOUT_LEN_MAX + map.users.len(),
             Request::Step(ControlInput::Suggest(_))
             | Request::Change(..)
             | Request::RaiseVersion(_)
@@ -445,7 +445,7 @@ impl ControlDriver {
 
         self.control.lease_end_us.store(self.controller.lease_end_us(), Ordering::Release);
         for (to, bytes) in effects.messages {
-            self.peers.send(to, Frame::new(FrameKind::Control, bytes));
+            self.peers.send(to, Frame::control(bytes));
         }
         for (to, payload) in effects.datagrams {
             self.peers.send_datagram(to, &payload);

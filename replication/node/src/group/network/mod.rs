@@ -220,7 +220,7 @@ impl Dispatcher {
                 FrameKind::Data | FrameKind::Reply | FrameKind::Urgent | FrameKind::Routine => {
                     self.deliver(peer, frame)
                 }
-                FrameKind::Control => {
+                FrameKind::Control | FrameKind::LongControl => {
                     self.calls.hear(peer);
                     self.control.step(ControlInput::Received(peer, frame.body));
                 }

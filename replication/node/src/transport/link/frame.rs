@@ -29,8 +29,8 @@ pub(crate) const TAG_LEN: usize = 16;
 pub const BODY_LEN_MAX: usize = 161 << 20;
 /// The longest urgent frame.
 pub const URGENT_LEN_MAX: usize = 64 << 10;
-/// The longest control message, which can hold a whole cluster map.
-pub const CONTROL_LEN_MAX: usize = 4 << 20;
+/// The longest control frame. The answer to a call can hold a whole cluster map.
+pub const CONTROL_LEN_MAX: usize = 12 << 20;
 /// The longest piece. Bodies longer than this are split.
 pub(crate) const PIECE_LEN: usize = 256 << 10;
 
@@ -68,12 +68,14 @@ pub enum FrameKind {
     Request = 7,
     /// The response to a request. It is queued like a [`Reply`](Self::Reply).
     Response = 8,
+    /// A control message that is too long to overtake, because it would delay the heartbeats.
+    LongControl = 9,
 }
 
 impl FrameKind {
     fn decode(number: u8) -> Option<FrameKind> {
-        use FrameKind::{Control, Data, Reply, Request, Response, Routine, Urgent};
-        let all = [Data, Reply, Urgent, Routine, Control, Request, Response];
+        use FrameKind::{Control, Data, LongControl, Reply, Request, Response, Routine, Urgent};
+        let all = [Data, Reply, Urgent, Routine, Control, Request, Response, LongControl];
         all.into_iter().find(|kind| *kind as u8 == number)
     }
 
@@ -107,6 +109,12 @@ impl Frame {
     /// Wraps a message.
     pub fn new(kind: FrameKind, body: impl Into<Vec<u8>>) -> Frame {
         Frame { kind, body: body.into(), leading: Vec::new() }
+    }
+
+    /// Wraps a message between controllers.
+    pub(crate) fn control(body: Vec<u8>) -> Frame {
+        let kind = if body.len() > PIECE_LEN { FrameKind::LongControl } else { FrameKind::Control };
+        Frame::new(kind, body)
     }
 
     /// Wraps the message that `leading` and then `body` make up, without copying it.
@@ -417,8 +425,8 @@ mod tests {
         // the limit of its kind by one byte.
         for (header, expected) in [
             ([1, 0, 1, 0, FrameKind::Routine as u8, 0, 0, 0], "too long"),
-            ([0, 0, 0, 0, 9, 0, 0, 0], "kind is unknown"),
-            ([1, 0, 64, 0, Control as u8, 0, 0, 0], "too long"),
+            ([0, 0, 0, 0, 10, 0, 0, 0], "kind is unknown"),
+            ([1, 0, 192, 0, Control as u8, 0, 0, 0], "too long"),
             ([1, 0, 1, 0, Urgent as u8, 0, 0, 0], "too long"),
             ([1, 0, 4, 0, PIECE, 0, 0, 0], "too long"),
             ([0, 0, 0, 0, Data as u8, 0, 0, 1], "reserved"),

@@ -59,6 +59,8 @@ impl Queue {
             FrameKind::Urgent | FrameKind::Routine | FrameKind::Control => 4 * QUEUE_BYTES_MAX,
             // A reply is never resent, and a client is waiting for it.
             FrameKind::Reply | FrameKind::Response => 2 * QUEUE_BYTES_MAX,
+            // A flood of writes must not keep a right from being taken away.
+            FrameKind::LongControl => 2 * QUEUE_BYTES_MAX,
             FrameKind::Data | FrameKind::Request => QUEUE_BYTES_MAX,
         };
         let may = self.is_open && self.cost < cost_max && frame.is_sendable();
