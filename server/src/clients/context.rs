@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use strandline_node::NodeId;
 use strandline_node::logins::{Attempt, Verdict};
+use strandline_redis::acl::{Denied, Selected};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::error::CommandError;
-use strandline_redis::resp::Protocol;
+use strandline_redis::resp::{Args, Protocol};
 
 use super::state::Session;
 use crate::core::client::Client;
@@ -121,6 +122,21 @@ impl ClientState {
         selected.unwrap_or_else(|| self.session.database(self.database))
     }
 
+    /// Returns a numbered database of the connection's named database.
+    pub(crate) fn selected(&self, number: usize) -> Selected<'_> {
+        Selected { name: self.route.database(), number, is_sentinel: self.is_sentinel }
+    }
+
+    /// [Checks](auth::Login::check) a command for a numbered database of the named one.
+    pub(crate) fn check(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        number: usize,
+    ) -> Result<(), Denied> {
+        self.login.check(command, args, self.selected(number))
+    }
+
     /// Returns whether the reply to the current request must be dropped.
     pub(crate) fn take_muting(&mut self) -> bool {
         let is_muted = self.reply_mode != ReplyMode::On;
@@ -209,6 +225,10 @@ impl Context<'_> {
             }));
         };
         if let Some((_, Some(database))) = login {
+            if !user.may_enter(database) {
+                users.record("database", database.as_bytes(), user.name().as_bytes(), self.client);
+                return Err(Denied::Database(database.to_owned()).into());
+            }
             self.select_named(database)?;
         }
         self.state.login.set(Some(user), self.client);

@@ -48,19 +48,19 @@ requests! {
 }
 
 /// The encoded reply to a [`Change`], or the text of an error.
-pub(super) type Outcome = Result<Vec<u8>, String>;
+pub(crate) type Outcome = Result<Vec<u8>, String>;
 
 impl Change {
-    /// Edits an encoded table. An error leaves it as it is.
-    pub(super) fn apply(&self, core: &Core, table: &mut Vec<u8>) -> Outcome {
+    /// Edits a table. An error leaves it as it is.
+    pub(super) fn apply(&self, core: &Core, table: &mut UserTable) -> Outcome {
         let arguments = self.arguments.iter().map(String::as_bytes);
         let args = OwnedArgs::new([&b""[..]].into_iter().chain(arguments));
         let mut bytes = Vec::new();
         let mut reply = Reply::new(&mut bytes, Protocol::Resp2);
 
         // Unlike the version of the map, the time does not start again after a restore.
-        let edited = UserTable::edit(table, clock::now_us(), self.opcode, args.args(), &mut reply);
-        *table = edited.map_err(|failure| core.error_of(failure).to_string())?;
+        let edited = table.edit(clock::now_us(), self.opcode, args.args(), &mut reply);
+        edited.map_err(|failure| core.error_of(failure).to_string())?;
         Ok(bytes)
     }
 

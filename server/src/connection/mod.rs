@@ -52,6 +52,7 @@ use std::time::Duration;
 use strandline_node::LogId;
 use strandline_node::platform::clock::{self, Instant, Randomness};
 use strandline_node::platform::task;
+use strandline_redis::acl::Selected;
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait};
 use strandline_redis::error::{CommandError, Failure};
@@ -67,6 +68,7 @@ use crate::clients::pubsub::feeds::Pending;
 use crate::clients::pubsub::topic_of;
 use crate::clients::takeover::{Socket, Takeover};
 use crate::clients::{ClientState, Context, Next, ReplyMode};
+use crate::cluster::users::Change;
 use crate::connection::event_loop::{Inbox, Slot};
 use crate::core::auth::CONFIRMATION_POLL;
 use crate::core::client::Client;
@@ -214,6 +216,8 @@ pub struct Connection {
     place: Place,
     /// Since when this pipeline has waited for the node to learn or confirm the users.
     awaits_users_since: Option<Instant>,
+    /// The changes of the users that the last requests have asked for, and that are not stored yet.
+    user_changes: Vec<Change>,
     randomness: Randomness,
 }
 
@@ -261,6 +265,7 @@ impl Connection {
             is_route_stale: false,
             place: Place::None,
             awaits_users_since: None,
+            user_changes: Vec::new(),
             randomness: Randomness::new(),
         }
     }
@@ -355,6 +360,7 @@ impl Connection {
                 }
                 Ok(Parsed::Request(len)) => len,
                 Err(error) => {
+                    self.store_user_changes(self.output.len()).await;
                     self.commit_batch().await;
                     self.answer_error(&format!("ERR Protocol error: {error}"));
                     stays_open = false;
@@ -362,13 +368,24 @@ impl Connection {
                 }
             };
 
+            if !self.user_changes.is_empty() && !users::may_follow_deferred(self.input.args()) {
+                self.store_user_changes(self.output.len()).await;
+                continue;
+            }
+
             if !self.is_collecting() {
                 self.reviewed_version = self.state.login.changes();
                 if self.is_route_stale {
                     self.refresh_route();
                 }
             }
-            let step = self.track_request().unwrap_or_else(|| self.step());
+            let replied_len = self.output.len();
+            let mut step = self.track_request().unwrap_or_else(|| self.step());
+            if users::defer(self, &step) {
+                step = Step::Done;
+            } else if !self.user_changes.is_empty() {
+                self.store_user_changes(replied_len).await;
+            }
             match self.complete(step).await {
                 Outcome::Done => {}
                 Outcome::Again => continue,
@@ -387,6 +404,7 @@ impl Connection {
                 tokio::task::yield_now().await;
             }
         }
+        self.store_user_changes(self.output.len()).await;
         self.commit_batch().await;
         self.awaits_users_since = None;
         if let Some(proxy) = &mut self.state.proxy {
@@ -409,6 +427,13 @@ impl Connection {
             self.count_memory();
         }
         stays_open
+    }
+
+    /// Stores the deferred changes of the users, whose replies belong at `position` in the output.
+    async fn store_user_changes(&mut self, position: usize) {
+        if !self.user_changes.is_empty() {
+            Box::pin(users::store_deferred(self, position)).await;
+        }
     }
 
     /// Does what [`step`](Self::step) has left to do, which is everything that may wait.
@@ -566,7 +591,7 @@ impl Connection {
                 return !lanes::is_let_go(self);
             }
             Next::Propose { opcode, arguments, own } => {
-                Box::pin(users::change_users(self, opcode, &arguments, &own)).await
+                Box::pin(users::change_users(self, vec![Change { opcode, arguments }], &own)).await
             }
         }
 
@@ -593,6 +618,7 @@ impl Connection {
             // The stream sends only when it is polled, so this check precedes everything it sends.
             let args = self.input.args();
             let command = CommandId::of(args.at(0)).command();
+            let selected = Selected::new(self.state.route.database(), self.state.database);
             let login = &mut self.state.login;
             let mut polls = tokio::time::interval(CONFIRMATION_POLL);
             polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -605,7 +631,7 @@ impl Connection {
                     ready!(polls.poll_tick(context));
                     login.refresh(&self.server.users, &self.client);
                 }
-                if !login.allows(command, args, self.state.database) {
+                if !login.allows(command, args, selected) {
                     return Poll::Ready(Err("its user has lost the permission".into()));
                 }
                 running.as_mut().poll(context)
@@ -781,7 +807,7 @@ impl Connection {
         let login = &self.state.login;
         let permitted = admission::admit(command, args, &self.state).and_then(|()| {
             let deny = |denied| login.deny(denied, &self.server.users, &self.client);
-            login.check(command, args, self.state.next_database()).map_err(deny)
+            self.state.check(command, args, self.state.next_database()).map_err(deny)
         });
         if let Err(refusal) = permitted {
             return Err(self.reject(id, Miss::denied(refusal.to_string())));

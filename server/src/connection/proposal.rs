@@ -7,7 +7,7 @@ use strandline_disk::canary;
 use strandline_engine::{EntryHeader, EntryKind, Pause};
 use strandline_node::platform::clock::Instant;
 use strandline_node::{Completion, Failure, Refusal};
-use strandline_redis::acl::Denied;
+use strandline_redis::acl::{Denied, Selected};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait, table};
 use strandline_redis::encoding::slot::slot_of;
@@ -267,18 +267,23 @@ impl Connection {
         }
         let Some(user) = login.user() else { return false };
 
+        let selected = |number| Selected::new(self.state.route.database(), number);
         self.batch.review(
             login.description(),
             login.users_checksum(),
             |opcode, mut database, args| {
                 if opcode == OPCODE_WATCH {
                     // The flag stands in the place of the name.
-                    return user.check(CommandId::of(b"watch").command(), args.rest(1), database);
+                    return user.check(
+                        CommandId::of(b"watch").command(),
+                        args.rest(1),
+                        selected(database),
+                    );
                 }
                 for args in executor::commands(opcode, args) {
                     let command = CommandId::of(args.at(0)).command();
                     database = selected_by(command, args).unwrap_or(database);
-                    user.check(command, args, database)?;
+                    user.check(command, args, selected(database))?;
                 }
                 Ok(())
             },

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use strandline_node::Node;
 use strandline_node::platform::clock::{self, Instant};
-use strandline_redis::acl::{self, DEFAULT_USER, Denied, User, UserTable};
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, Selected, User, UserTable};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{Command, table};
 use strandline_redis::error::CommandError;
@@ -188,7 +188,8 @@ impl Users {
             return Ok(());
         }
 
-        let (table, _) = UserTable::decode(encoded)?;
+        let known = local.map.as_ref().map(|known| known.table.clone()).unwrap_or_default();
+        let (table, _) = known.decode_similar(encoded)?;
         local.map = Some(MapUsers { version, encoded: encoded.to_vec(), table });
         self.checksum.store(crc32fast::hash(encoded).max(1), Ordering::Release);
         self.version.fetch_add(1, Ordering::Release);
@@ -439,26 +440,31 @@ impl Login {
         self.checksum
     }
 
-    /// Checks that the user may run a command, whose number of arguments is valid, in a numbered
+    /// Checks that the user may run a command, whose number of arguments is valid, in a
     /// database. Rejecting unauthenticated connections is left to the caller.
     ///
     /// # Errors
     ///
     /// Returns the missing permission, to be passed to [`deny`](Self::deny).
-    pub fn check(&self, command: &Command, args: Args<'_>, database: usize) -> Result<(), Denied> {
+    pub fn check(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        database: Selected<'_>,
+    ) -> Result<(), Denied> {
         self.user.as_ref().map_or(Ok(()), |user| user.check(command, args, database))
     }
 
     /// Like [`check`](Self::check), but allows nothing if the connection has lost its user.
-    pub(crate) fn allows(&self, command: &Command, args: Args<'_>, database: usize) -> bool {
+    pub(crate) fn allows(&self, command: &Command, args: Args<'_>, database: Selected<'_>) -> bool {
         self.user.as_ref().is_some_and(|user| user.check(command, args, database).is_ok())
     }
 
     /// Returns whether the user may still run a command without keys, whose effect lasts.
-    pub(crate) fn allows_words(&self, words: &[&str]) -> bool {
+    pub(crate) fn allows_words(&self, words: &[&str], database: Selected<'_>) -> bool {
         let words = OwnedArgs::new(words.iter().map(|word| word.as_bytes()));
         let command = table::find(words.args().at(0)).expect("the command is in the table");
-        self.allows(command, words.args(), 0)
+        self.allows(command, words.args(), database)
     }
 
     /// Records a denial in the ACL log and returns the `NOPERM` reply.
@@ -526,7 +532,9 @@ impl Login {
         self.changes += 1;
 
         let no_evict = &client.no_evict;
-        if no_evict.load(Ordering::Relaxed) && !self.allows_words(&["client", "no-evict", "on"]) {
+        if no_evict.load(Ordering::Relaxed)
+            && !self.allows_words(&["client", "no-evict", "on"], Selected::FIRST)
+        {
             no_evict.store(false, Ordering::Relaxed);
         }
     }

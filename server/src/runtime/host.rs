@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use strandline_node::GroupId;
 use strandline_node::platform::clock::Instant;
-use strandline_redis::acl::User;
+use strandline_redis::acl::{Selected, User};
 use strandline_redis::commands::Command;
 use strandline_redis::error::{CommandError, DISK_FULL, Result};
 use strandline_redis::executor::machine::Shared;
@@ -57,6 +57,10 @@ impl Host for ServerHost {
         server.map_or(Some(SHUTTING_DOWN), |server| {
             admission::refused(is_write, server.admission_flags())
         })
+    }
+
+    fn database(&self) -> &str {
+        &self.database
     }
 
     fn users_checksum(&self) -> u32 {
@@ -114,7 +118,8 @@ impl Host for ServerHost {
         database: usize,
     ) -> bool {
         let current = self.server.upgrade().and_then(|server| server.users.current(user));
-        current.is_some_and(|user| user.check(command, args, database).is_ok())
+        let selected = Selected::new(&self.database, database);
+        current.is_some_and(|user| user.check(command, args, selected).is_ok())
     }
 
     fn has_user(&self, name: &str, created: u64) -> bool {

@@ -1,5 +1,8 @@
 //! Decides whether a user may run a command.
 
+use strandline_replication::cluster::DEFAULT_DATABASE;
+
+use super::databases::{self, Databases, Selected};
 use super::user::User;
 use crate::commands::categories::is_in_category;
 use crate::commands::{Command, Trait, numbered, numbers, pattern_matches};
@@ -33,7 +36,8 @@ pub enum Denied {
     Key(Vec<u8>),
     /// This channel or channel pattern.
     Channel(Vec<u8>),
-    /// The database with this number, or `*` for all of them.
+    /// A database, by its number or name. As in Valkey, the name of the command stands for the
+    /// numbered databases that it uses without naming them.
     Database(String),
 }
 
@@ -53,12 +57,17 @@ impl From<Denied> for CommandError {
 
 impl User {
     /// Checks whether this user may run `command` with `args`, whose number must be valid, while
-    /// the numbered `database` is selected.
+    /// `database` is selected.
     ///
     /// # Errors
     ///
     /// Returns the first permission that is missing.
-    pub fn check(&self, command: &Command, args: Args<'_>, database: usize) -> Result<(), Denied> {
+    pub fn check(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        database: Selected<'_>,
+    ) -> Result<(), Denied> {
         // One set of rules must allow the whole command.
         self.check_rules(command, args, database).or_else(|denied| {
             let allows = |selector: &User| selector.check_rules(command, args, database).is_ok();
@@ -70,7 +79,7 @@ impl User {
         &self,
         command: &Command,
         args: Args<'_>,
-        database: usize,
+        database: Selected<'_>,
     ) -> Result<(), Denied> {
         let has_all_keys = self.keys.iter().any(|key| key.read && key.write && key.pattern == "*");
         let has_all_commands = self.allows_all && self.commands.is_empty();
@@ -110,31 +119,48 @@ impl User {
         &self,
         command: &Command,
         args: Args<'_>,
-        selected: usize,
+        selected: Selected<'_>,
     ) -> Result<(), Denied> {
         let Some(allowed) = &self.databases else { return Ok(()) };
+        let Selected { name, number, is_sentinel } = selected;
 
-        // The command itself refuses an invalid number.
-        let named = |at: usize| numbers::database(args.get(at)?).ok();
-        let used = match command.name {
-            "flushall" => return Err(Denied::Database("*".into())),
-            "select" => vec![named(1)],
-            "swapdb" => vec![named(1), named(2)],
-            "move" => vec![Some(selected), named(2)],
-            "copy" => {
-                let targets = (4..args.len()).filter(|at| args.is(at - 1, "db")).map(named);
-                targets.chain([Some(selected)]).collect()
-            }
-            "cluster" if args.is(1, "getkeysinslot") || args.is(1, "countkeysinslot") => {
-                vec![Some(selected)]
-            }
-            _ if command.has(Trait::Publishes) => return Ok(()),
-            _ if command.has_data() || command.has(Trait::Watches) => vec![Some(selected)],
-            _ => return Ok(()),
+        let require = |is_allowed: bool, object: &str| {
+            if is_allowed { Ok(()) } else { Err(Denied::Database(object.to_owned())) }
         };
-        match used.into_iter().flatten().find(|number| !allowed.contains(number)) {
-            Some(number) => Err(Denied::Database(number.to_string())),
-            None => Ok(()),
+        let here = if name == DEFAULT_DATABASE { command.name } else { name };
+        let current = || require(allowed.has(name, number), here);
+        // The command itself refuses an invalid number.
+        let argument = |at: usize| match args.get(at).map(numbers::database) {
+            Some(Ok(number)) => require(allowed.has(name, number), &number.to_string()),
+            _ => Ok(()),
+        };
+        let named = |at: usize| args.get(at).and_then(databases::as_name);
+
+        match command.name {
+            "select" => {
+                named(1).map_or_else(|| argument(1), |to| require(allowed.has_part(to), to))
+            }
+            "swapdb" => argument(1).and_then(|()| argument(2)),
+            "move" => current().and_then(|()| argument(2)),
+            "copy" => {
+                let mut targets = (4..args.len()).filter(|at| args.is(at - 1, "db"));
+                current().and_then(|()| targets.try_for_each(argument))
+            }
+            "cluster" if args.is(1, "getkeysinslot") || args.is(1, "countkeysinslot") => current(),
+
+            // These show, replace or reconfigure all numbers of a named database.
+            "flushall" | "monitor" | "sync" | "psync" | "follow" | "replicaof" | "slaveof" => {
+                require(allowed.has_whole(name), here)
+            }
+            "debug" if args.is(1, "digest") => require(allowed.has_whole(name), here),
+            "database" => named(2).map_or(Ok(()), |other| require(allowed.has_whole(other), other)),
+            // The log has the keys and values of commands in all named databases.
+            "slowlog" if args.is(1, "get") => require(false, command.name),
+
+            _ if command.has(Trait::Subscribes) && is_sentinel => Ok(()),
+            _ if uses_named_database(command, args) => require(allowed.has_part(name), here),
+            _ if command.has_data() || command.has(Trait::Watches) => current(),
+            _ => Ok(()),
         }
     }
 
@@ -174,14 +200,31 @@ impl User {
         }
     }
 
-    /// Returns whether this user has read access to a key in some numbered database.
-    pub fn may_read_key(&self, key: &[u8]) -> bool {
-        self.rule_sets().any(|set| set.has_readable_key(key))
+    /// Returns whether this user may select a named database.
+    pub fn may_enter(&self, name: &str) -> bool {
+        self.rule_sets().any(|set| set.has_part(name))
     }
 
-    /// Returns whether this user has read access to a key in all numbered databases.
-    pub fn may_read_key_everywhere(&self, key: &[u8]) -> bool {
-        self.rule_sets().any(|set| set.databases.is_none() && set.has_readable_key(key))
+    /// Returns whether any of its rules are restricted to some databases.
+    pub fn has_database_rule(&self) -> bool {
+        self.rule_sets().any(|set| set.databases.is_some())
+    }
+
+    /// Returns whether this user has read access to a key in some number of a named database.
+    pub fn may_read_key(&self, name: &str, key: &[u8]) -> bool {
+        self.rule_sets().any(|set| set.has_part(name) && set.has_readable_key(key))
+    }
+
+    /// Returns whether this user has read access to a key in all numbers of a named database, or
+    /// without a name in all databases.
+    pub fn may_read_key_throughout(&self, name: Option<&str>, key: &[u8]) -> bool {
+        let is_whole = |all: &Databases| name.is_some_and(|name| all.has_whole(name));
+        let mut sets = self.rule_sets().filter(|set| set.databases.as_ref().is_none_or(is_whole));
+        sets.any(|set| set.has_readable_key(key))
+    }
+
+    fn has_part(&self, name: &str) -> bool {
+        self.databases.as_ref().is_none_or(|all| all.has_part(name))
     }
 
     /// Returns the user's own rules and its selectors.
@@ -196,8 +239,27 @@ impl User {
 
     /// Returns whether this user may use a channel. A pattern of `PSUBSCRIBE` must equal one of the
     /// user's patterns, because matching one pattern against another could widen the access.
-    pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        self.rule_sets().any(|set| set.has_channel(channel, is_pattern))
+    pub fn may_use_channel(
+        &self,
+        selected: Selected<'_>,
+        channel: &[u8],
+        is_pattern: bool,
+    ) -> bool {
+        let mut sets =
+            self.rule_sets().filter(|set| selected.is_sentinel || set.has_part(selected.name));
+        sets.any(|set| set.has_channel(channel, is_pattern))
+    }
+
+    /// Returns whether a message that one of its subscriptions has matched may reach this user. A
+    /// subscription can match the keyspace events of databases that the user may not use.
+    pub fn may_receive(&self, selected: Selected<'_>, channel: &[u8]) -> bool {
+        let is_event_of_sentinel = selected.is_sentinel && matches!(channel, [b'+' | b'-', ..]);
+        let is_granted = |all: &Databases| match databases::of_channel(channel) {
+            Some(number) => all.has(selected.name, number),
+            None => all.has_part(selected.name) || is_event_of_sentinel,
+        };
+        let mut sets = self.rule_sets().filter(|set| set.databases.as_ref().is_none_or(is_granted));
+        sets.any(|set| set.has_channel(channel, false))
     }
 
     fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
@@ -205,6 +267,17 @@ impl User {
             if is_pattern { grant == channel } else { pattern_matches(grant, channel, false) }
         };
         self.channels.iter().any(|grant| grant == "*" || covers(grant.as_bytes()))
+    }
+}
+
+/// Returns whether a command uses what the numbers of the selected named database share: its
+/// channels, its functions, the changes of its keys or its slots.
+fn uses_named_database(command: &Command, args: Args<'_>) -> bool {
+    match command.name {
+        "pubsub" | "function" => true,
+        "client" => args.is(1, "tracking") && args.is(2, "on"),
+        "cluster" => is_in_category(command, args.get(1), "admin"),
+        _ => command.has(Trait::Publishes) || command.has(Trait::Subscribes),
     }
 }
 

@@ -11,15 +11,17 @@
 //! before they are logged. The table also carries the settings of a cluster.
 
 mod check;
+mod databases;
 mod table;
 #[cfg(test)]
 mod tests;
 mod user;
 
 pub use check::Denied;
+pub use databases::{Selected, rule_for_cluster};
 pub use table::{
-    OPCODE_DELETE_USERS, OPCODE_SET_SETTINGS, OPCODE_SET_USER, OPCODE_UNSET_SETTINGS, REQUIREPASS,
-    SharedUsers, StoredSetting, StoredSettings, UserTable,
+    GRANTS_LEN_MAX, OPCODE_DELETE_USERS, OPCODE_SET_SETTINGS, OPCODE_SET_USER,
+    OPCODE_UNSET_SETTINGS, REQUIREPASS, SharedUsers, StoredSetting, StoredSettings, UserTable,
 };
 pub use user::{
     DEFAULT_USER, RuleError, User, hash_password, normalize_name, normalize_rule, normalize_rules,

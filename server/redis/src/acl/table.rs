@@ -7,8 +7,14 @@
 //!
 //! The settings are here because one of them is the password of a user, and both must change
 //! together. The table does not interpret any other setting.
+//!
+//! A request yields *edits*: the lines that it has added or replaced, and a line `del name` or
+//! `unset name` for each that it has removed. A standalone server logs only those.
+//!
+//! Taking a right away can make a line longer. The limit on the table therefore depends on the
+//! request, so that a table which is too full for a grant still has room for a revocation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -29,12 +35,23 @@ pub const OPCODE_UNSET_SETTINGS: u16 = 1043;
 /// hash of the password, or empty for no password.
 pub const REQUIREPASS: &str = "requirepass";
 
-/// The maximum size of the encoded table. It is written to the manifest at every flush.
-const TABLE_LEN_MAX: usize = 256 << 10;
-/// The maximum number of rules in one request.
-const RULES_MAX: usize = 4096;
+/// The length of the users' lines beyond which no user is created and nothing is granted.
+pub const GRANTS_LEN_MAX: usize = 4 << 20;
+/// The same for a request that takes some rights away and grants others.
+const EXCHANGES_LEN_MAX: usize = 5 << 20;
+/// The same for a request that only takes rights away, and adds a rule to do so.
+const DENIALS_LEN_MAX: usize = 6 << 20;
+/// The length of one user's line beyond which that user is granted nothing.
+const LINE_LEN_MAX: usize = 256 << 10;
+/// The maximum length of the names and values of the settings, apart from `requirepass`.
+const SETTINGS_LEN_MAX: usize = 64 << 10;
+/// The maximum number of users. The rules that are never refused add at most 21 bytes to each, so
+/// the table stays below 7 MiB. It must fit into the 8 MiB of a machine state.
+const USERS_MAX: usize = 32_768;
 
-const TOO_LARGE: &str = "ERR the users are limited to 256 KiB of rules and settings";
+const TABLE_FULL: &str = "ERR the table of users is full: delete users, or shorten their rules";
+const USER_FULL: &str = "ERR a user is limited to 256 KiB of rules";
+const SETTINGS_FULL: &str = "ERR the settings of a cluster are limited to 64 KiB";
 
 /// The value of a setting for the whole cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,22 +65,31 @@ pub struct StoredSetting {
 /// The settings of a cluster, by name.
 pub type StoredSettings = BTreeMap<String, StoredSetting>;
 
+/// A user with its line, which is kept so that a change of one user does not format all others.
+#[derive(Debug)]
+struct Entry {
+    user: Arc<User>,
+    line: String,
+}
+
 /// The users created with `ACL SETUSER`, and the settings of the cluster. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct UserTable {
-    users: Arc<BTreeMap<String, Arc<User>>>,
+    users: Arc<BTreeMap<Arc<str>, Arc<Entry>>>,
+    /// The length of the users' lines, with their line feeds.
+    users_len: usize,
     settings: Arc<StoredSettings>,
 }
 
 impl UserTable {
     /// Returns the user with this name.
     pub fn get(&self, name: &str) -> Option<&Arc<User>> {
-        self.users.get(name)
+        self.users.get(name).map(|entry| &entry.user)
     }
 
     /// Returns the names of all users.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.users.keys().map(String::as_str)
+        self.users.keys().map(|name| &**name)
     }
 
     /// Returns the settings of the cluster.
@@ -95,19 +121,20 @@ impl UserTable {
         if name == DEFAULT_USER && hash.is_some_and(is_gone) {
             Arc::make_mut(&mut self.settings).remove(REQUIREPASS);
         }
-        Arc::make_mut(&mut self.users).insert(name.to_owned(), Arc::new(user));
+        self.insert(Arc::new(Entry { line: user.description(), user: Arc::new(user) }));
         Ok(())
     }
 
-    fn set_user(&mut self, revision: u64, args: Args<'_>) -> Result<(), CommandError> {
-        let name = normalize_name(args.get(1).unwrap_or_default())?;
-        refuse_if(args.len() > RULES_MAX, CommandError::other(TOO_LARGE))?;
-        self.change_user(name, revision, args.from(2).map(String::from_utf8_lossy))
+    fn insert(&mut self, entry: Arc<Entry>) {
+        self.remove(entry.user.name());
+        self.users_len += entry.line.len() + 1;
+        Arc::make_mut(&mut self.users).insert(entry.user.name().into(), entry);
     }
 
-    fn delete_users(&mut self, args: Args<'_>) -> usize {
-        let users = Arc::make_mut(&mut self.users);
-        args.from(1).filter_map(|name| users.remove(&*String::from_utf8_lossy(name))).count()
+    fn remove(&mut self, name: &str) {
+        if let Some(entry) = Arc::make_mut(&mut self.users).remove(name) {
+            self.users_len -= entry.line.len() + 1;
+        }
     }
 
     fn set_settings(&mut self, revision: u64, args: Args<'_>) -> Result<(), CommandError> {
@@ -135,60 +162,131 @@ impl UserTable {
         Ok(())
     }
 
-    /// Applies the request with this `opcode` to the encoded table `before`, and returns the new
-    /// encoding. `revision` dates a new user or setting. It is the counter of the machine state, or
-    /// the time in a cluster.
+    /// Applies the request with this `opcode`, and returns its edits. `revision` dates a new user or
+    /// setting. It is the counter of the machine state, or the time in a cluster.
     ///
     /// # Errors
     ///
-    /// If a rule is invalid, the table would become too large, or `before` is malformed.
+    /// If a rule is invalid or the table has no room. Nothing has changed then.
     pub fn edit(
-        before: &[u8],
+        &mut self,
         revision: u64,
         opcode: u16,
         args: Args<'_>,
         reply: &mut Reply<'_>,
-    ) -> crate::error::Result<Vec<u8>> {
-        let mut table = Self::decode(before)?.0;
-        let mut deleted = None;
-        match opcode {
-            OPCODE_SET_USER => table.set_user(revision, args)?,
-            OPCODE_SET_SETTINGS => table.set_settings(revision, args)?,
-            OPCODE_UNSET_SETTINGS => table.unset_settings(revision, args)?,
-            _ => deleted = Some(table.delete_users(args)),
-        }
-        refuse_if(table.text().len() > TABLE_LEN_MAX, CommandError::other(TOO_LARGE))?;
-
-        match deleted {
-            Some(count) => reply.count(count),
-            None => reply.ok(),
-        }
-
-        let mut after = Vec::new();
-        table.encode(&mut after);
-        Ok(after)
-    }
-
-    fn text(&self) -> String {
-        let users = self.users.values().map(|user| user.description() + "\n");
-        let settings = self.settings.iter().map(|(name, StoredSetting { revision, value })| {
-            format!("set {name} {revision} {}\n", value.replace('%', "%25").replace('\n', "%0A"))
-        });
-        users.chain(settings).collect()
-    }
-
-    /// Adds a line of [`text`](Self::text). Returns `None` if it is malformed.
-    fn add_line(&mut self, line: &str) -> Option<()> {
-        if let Some(setting) = line.strip_prefix("set ") {
-            let (name, rest) = setting.split_once(' ')?;
-            let (revision, value) = rest.split_once(' ')?;
-            let value = value.replace("%0A", "\n").replace("%25", "%");
-            let stored = StoredSetting { revision: revision.parse().ok()?, value };
-            Arc::make_mut(&mut self.settings).insert(name.to_owned(), stored);
+    ) -> crate::error::Result<String> {
+        let edits = if opcode == OPCODE_DELETE_USERS {
+            let names = args.from(1).map(String::from_utf8_lossy);
+            let names: BTreeSet<_> = names.filter(|name| self.get(name).is_some()).collect();
+            reply.count(names.len());
+            names.iter().map(|name| format!("del {name}\n")).collect()
         } else {
-            let user = User::from_description(line)?;
-            Arc::make_mut(&mut self.users).insert(user.name().to_owned(), Arc::new(user));
+            let edits = self.edits_of(revision, opcode, args)?;
+            reply.ok();
+            edits
+        };
+
+        self.apply_edits(edits.as_bytes())?;
+        Ok(edits)
+    }
+
+    /// Returns the edits of a request that deletes no users. Such a request changes at most one
+    /// user, so it runs on a copy of only that user and the settings.
+    fn edits_of(&self, revision: u64, opcode: u16, args: Args<'_>) -> Result<String, CommandError> {
+        let name = match opcode {
+            OPCODE_SET_USER => normalize_name(args.get(1).unwrap_or_default())?,
+            _ => DEFAULT_USER,
+        };
+        let mut part = Self { settings: self.settings.clone(), ..Self::default() };
+        if let Some(entry) = self.users.get(name) {
+            part.insert(entry.clone());
         }
+
+        match opcode {
+            OPCODE_SET_USER => {
+                part.change_user(name, revision, args.from(2).map(String::from_utf8_lossy))?;
+                self.check_room(name, part.users_len, args)?;
+            }
+            OPCODE_SET_SETTINGS => {
+                part.set_settings(revision, args)?;
+                let is_full = part.settings_len() > self.settings_len().max(SETTINGS_LEN_MAX);
+                refuse_if(is_full, CommandError::other(SETTINGS_FULL))?;
+            }
+            _ => part.unset_settings(revision, args)?,
+        }
+
+        let users = part.users.values().map(|entry| format!("{}\n", entry.line));
+        let set = part.settings.iter().filter(|(name, new)| self.settings.get(*name) != Some(new));
+        let unset = self.settings.keys().filter(|name| !part.settings.contains_key(*name));
+        let unset = unset.map(|name| format!("unset {name}\n"));
+        Ok(users.chain(set.map(setting_line)).chain(unset).collect())
+    }
+
+    /// Checks that the request `args` may make the line of the user `name` `new_len` bytes long.
+    fn check_room(&self, name: &str, new_len: usize, args: Args<'_>) -> Result<(), CommandError> {
+        let old = self.users.get(name);
+        let old_len = old.map_or(0, |entry| entry.line.len() + 1);
+        if new_len <= old_len {
+            return Ok(());
+        }
+
+        // The default user exists even while the table lacks it.
+        let is_new = old.is_none() && name != DEFAULT_USER;
+        let is_open = old.is_none_or(|entry| entry.user.passwords().is_none());
+        let effects: BTreeSet<_> = args.from(2).map(|rule| Effect::of(rule, is_open)).collect();
+        let grants = is_new || effects.contains(&Effect::Grants);
+        let len_max = if is_new || grants && effects.len() == 1 {
+            GRANTS_LEN_MAX
+        } else if grants {
+            EXCHANGES_LEN_MAX
+        } else if effects.contains(&Effect::Denies) {
+            DENIALS_LEN_MAX
+        } else {
+            return Ok(());
+        };
+
+        refuse_if(grants && new_len > LINE_LEN_MAX, CommandError::other(USER_FULL))?;
+        let is_full =
+            self.users_len - old_len + new_len > len_max || is_new && self.users.len() >= USERS_MAX;
+        refuse_if(is_full, CommandError::other(TABLE_FULL))
+    }
+
+    /// Returns the percentage of the room for new users that is in use.
+    pub fn percent_full(&self) -> usize {
+        (self.users_len * 100 / GRANTS_LEN_MAX).max(self.users.len() * 100 / USERS_MAX)
+    }
+
+    fn settings_len(&self) -> usize {
+        let others = self.settings.iter().filter(|(name, _)| *name != REQUIREPASS);
+        others.map(|(name, stored)| name.len() + stored.value.len()).sum()
+    }
+
+    /// Applies the edits that [`edit`](Self::edit) has returned for an equal table.
+    pub(crate) fn apply_edits(&mut self, edits: &[u8]) -> strandline_engine::Result<()> {
+        let applied = str::from_utf8(edits)
+            .ok()
+            .and_then(|text| text.split_terminator('\n').try_for_each(|line| self.edit_line(line)));
+        applied.ok_or_else(|| malformed("round", "an edit of the users is invalid"))
+    }
+
+    /// Applies one edit. Returns `None` if it is malformed.
+    fn edit_line(&mut self, line: &str) -> Option<()> {
+        match line.split_once(' ')? {
+            ("del", name) => self.remove(name),
+            ("unset", name) => _ = Arc::make_mut(&mut self.settings).remove(name),
+            ("set", setting) => self.add_setting(setting)?,
+            _ => self.insert(Entry::parse(line)?),
+        }
+        Some(())
+    }
+
+    /// Adds the rest of a line that starts with `set`. Returns `None` if it is malformed.
+    fn add_setting(&mut self, setting: &str) -> Option<()> {
+        let (name, rest) = setting.split_once(' ')?;
+        let (revision, value) = rest.split_once(' ')?;
+        let value = value.replace("%0A", "\n").replace("%25", "%");
+        let stored = StoredSetting { revision: revision.parse().ok()?, value };
+        Arc::make_mut(&mut self.settings).insert(name.to_owned(), stored);
         Some(())
     }
 
@@ -197,9 +295,16 @@ impl UserTable {
         if self.users.is_empty() && self.settings.is_empty() {
             return;
         }
-        let text = self.text();
-        bytes.extend(u32::try_from(text.len()).expect("the table is bounded").to_le_bytes());
-        bytes.extend(text.bytes());
+
+        let settings: String = self.settings.iter().map(setting_line).collect();
+        let len = self.users_len + settings.len();
+        bytes.extend(u32::try_from(len).expect("the table is bounded").to_le_bytes());
+        bytes.reserve(len);
+        for entry in self.users.values() {
+            bytes.extend_from_slice(entry.line.as_bytes());
+            bytes.push(b'\n');
+        }
+        bytes.extend_from_slice(settings.as_bytes());
     }
 
     /// Decodes the table at the start of `bytes`, and returns it with the remaining bytes.
@@ -208,20 +313,86 @@ impl UserTable {
     ///
     /// If the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> strandline_engine::Result<(Self, &[u8])> {
+        Self::default().decode_similar(bytes)
+    }
+
+    /// Like [`decode`](Self::decode), but parses only the users that differ from those of `self`.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes are malformed.
+    pub fn decode_similar<'a>(
+        &self,
+        bytes: &'a [u8],
+    ) -> strandline_engine::Result<(Self, &'a [u8])> {
         if bytes.is_empty() {
             return Ok((Self::default(), bytes));
         }
         let decode = || {
             let (len, rest) = bytes.split_first_chunk()?;
             let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*len).try_into().ok()?)?;
-            let mut table = Self::default();
-            let lines = std::str::from_utf8(text).ok()?.split_terminator('\n');
-            for line in lines {
-                table.add_line(line)?;
-            }
-            Some((table, rest))
+            Some((self.parse_similar(str::from_utf8(text).ok()?)?, rest))
         };
         decode().ok_or_else(|| malformed("machine state", "the user table is invalid"))
+    }
+
+    fn parse_similar(&self, text: &str) -> Option<Self> {
+        let mut table = Self::default();
+        let mut users = Vec::new();
+        let mut known = self.users.iter().peekable();
+        for line in text.split_terminator('\n') {
+            if let Some(setting) = line.strip_prefix("set ") {
+                table.add_setting(setting)?;
+            } else if let Some((name, entry)) = known.next_if(|(_, entry)| entry.line == line) {
+                users.push((name.clone(), entry.clone()));
+            } else {
+                // Both tables are sorted by name, so the users up to this one are changed or gone.
+                let name = line.split(' ').nth(1)?;
+                while known.next_if(|(old, _)| &***old < name).is_some() {}
+                let same = known.next_if(|(old, _)| &***old == name).map(|(_, entry)| entry);
+                let same = same.filter(|entry| entry.line == line).cloned();
+                users.push((name.into(), same.or_else(|| Entry::parse(line))?));
+            }
+        }
+
+        table.users = Arc::new(users.into_iter().collect());
+        table.users_len = table.users.values().map(|entry| entry.line.len() + 1).sum();
+        Some(table)
+    }
+}
+
+impl Entry {
+    fn parse(line: &str) -> Option<Arc<Self>> {
+        Some(Arc::new(Self { user: Arc::new(User::from_description(line)?), line: line.into() }))
+    }
+}
+
+fn setting_line((name, stored): (&String, &StoredSetting)) -> String {
+    let value = stored.value.replace('%', "%25").replace('\n', "%0A");
+    format!("set {name} {} {value}\n", stored.revision)
+}
+
+/// What a rule does to the rights of a user, and so to the length of its line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Effect {
+    /// It may add a right.
+    Grants,
+    /// It restricts the user, and is added to the line.
+    Denies,
+    /// It takes rights away, and lengthens the line by a few bytes at most, and only once.
+    Resets,
+}
+
+impl Effect {
+    /// `is_open` says that the user accepts any password, so that setting one restricts it.
+    fn of(rule: &[u8], is_open: bool) -> Self {
+        match &rule.to_ascii_lowercase()[..] {
+            b"off" | b"nocommands" | b"-@all" | b"clearselectors" | [b'!', ..] => Self::Resets,
+            rule if rule.starts_with(b"reset") => Self::Resets,
+            [b'-', ..] | [b'd', b'b', b'=', ..] => Self::Denies,
+            [b'#', ..] if is_open => Self::Denies,
+            _ => Self::Grants,
+        }
     }
 }
 
@@ -248,5 +419,12 @@ impl SharedUsers {
     pub(crate) fn replace(&self, table: UserTable) {
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = table;
         self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Like [`replace`](Self::replace), for the edits of one request.
+    pub(crate) fn apply_edits(&self, edits: &[u8]) -> strandline_engine::Result<()> {
+        self.table.write().unwrap_or_else(PoisonError::into_inner).apply_edits(edits)?;
+        self.version.fetch_add(1, Ordering::Release);
+        Ok(())
     }
 }

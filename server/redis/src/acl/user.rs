@@ -1,10 +1,11 @@
 //! A user, and the rules that change it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use sha2::{Digest, Sha256};
 
+use super::databases::Databases;
 use crate::commands::{CATEGORIES, table};
 use crate::error::CommandError;
 
@@ -149,13 +150,6 @@ fn join_selectors<'a>(words: impl Iterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     rules
 }
 
-/// Parses a number in a `db=` rule. As in Valkey, that database need not exist.
-fn parse_database(text: &str) -> Result<usize, &'static str> {
-    let number: i64 = text.parse().map_err(|_| "Syntax error")?;
-    let number = usize::try_from(number).ok().filter(|_| number <= i64::from(i32::MAX));
-    number.ok_or("The provided database ID is out of range")
-}
-
 /// Returns whether a selector may contain this rule.
 fn is_permission(rule: &str) -> bool {
     let lower = rule.to_ascii_lowercase();
@@ -204,8 +198,8 @@ pub struct User {
     pub(super) commands: Vec<CommandRule>,
     pub(super) keys: Vec<KeyPattern>,
     pub(super) channels: Vec<String>,
-    /// The numbered databases that the user may access, or `None` for all.
-    pub(super) databases: Option<BTreeSet<usize>>,
+    /// The databases that the user may access, or `None` for all.
+    pub(super) databases: Option<Databases>,
     /// Further sets of permissions. Only their commands, keys, channels and databases are used.
     pub(super) selectors: Vec<User>,
 }
@@ -339,11 +333,10 @@ impl User {
             "reset" => *self = Self::new(&self.name, self.created),
             "clearselectors" => self.selectors.clear(),
             "alldbs" => self.databases = None,
-            "resetdbs" => self.databases = Some(BTreeSet::new()),
+            "resetdbs" => self.databases = Some(Databases::default()),
             lower if lower.starts_with("db=") => {
-                let numbers = lower["db=".len()..].split(',').map(parse_database);
-                let numbers = numbers.collect::<Result<_, _>>();
-                self.databases = Some(numbers.map_err(|reason| invalid(rule, reason))?);
+                let databases = Databases::parse(&rule["db=".len()..]);
+                self.databases = Some(databases.map_err(|reason| invalid(rule, reason))?);
             }
             // Redis and Valkey write these into their files. The feature does not exist here.
             "sanitize-payload" | "skip-sanitize-payload" => {}
@@ -450,11 +443,9 @@ impl User {
         rules.collect::<Vec<_>>().join(" ")
     }
 
-    /// Returns the rule for databases, such as `db=1,2`, unless the user may access all.
+    /// Returns the rule for databases, such as `db=1,orders`, unless the user may access all.
     pub fn database_rule(&self) -> Option<String> {
-        let numbers: Vec<_> = self.databases.as_ref()?.iter().map(usize::to_string).collect();
-        let list = numbers.join(",");
-        Some(if list.is_empty() { "resetdbs".into() } else { format!("db={list}") })
+        self.databases.as_ref().map(Databases::to_string)
     }
 
     /// Returns the channel rules, such as `&news.*`.

@@ -233,6 +233,23 @@ fn encode_message(topic: Topic, pattern: Option<&[u8]>, channel: &[u8], payload:
     encode_strings(parts)
 }
 
+/// Returns the channel of a frame from [`encode_message`], or `None` for a line of `MONITOR`.
+fn channel_of(frame: &[u8]) -> Option<&[u8]> {
+    let (index, mut rest) = match frame.split_at_checked(4)? {
+        (b"*3\r\n", rest) => (1, rest),
+        (b"*4\r\n", rest) => (2, rest),
+        _ => return None,
+    };
+    let mut strings = std::iter::from_fn(|| {
+        let end = rest.iter().position(|byte| *byte == b'\r')?;
+        let len = str::from_utf8(rest.get(1..end)?).ok()?.parse().ok()?;
+        let (string, after) = rest.get(end + 2..)?.split_at_checked(len)?;
+        rest = after.get(2..)?;
+        Some(string)
+    });
+    strings.nth(index)
+}
+
 #[derive(Debug, Default)]
 struct Registry {
     /// For each [`Topic`], the subscribers of each name. No name has an empty list.
@@ -969,6 +986,16 @@ impl Subscriber {
 
     /// Moves queued messages to `reply`, until there are none or `len_max` bytes have been moved.
     pub fn take(&mut self, reply: &mut Reply<'_>, len_max: usize) {
+        self.take_filtered(reply, len_max, None::<fn(&[u8]) -> bool>);
+    }
+
+    /// Like [`take`](Self::take), but drops the messages whose channel `filter` does not accept.
+    pub fn take_filtered(
+        &mut self,
+        reply: &mut Reply<'_>,
+        len_max: usize,
+        filter: Option<impl Fn(&[u8]) -> bool>,
+    ) {
         let mut frames = Vec::new();
         let mut len = 0;
         let mut queue = lock(&self.queue);
@@ -986,6 +1013,9 @@ impl Subscriber {
         }
         drop(queue);
 
+        if let Some(filter) = filter {
+            frames.retain(|frame| channel_of(frame).is_none_or(&filter));
+        }
         for frame in frames {
             match (reply.protocol(), frame.strip_prefix(b"*")) {
                 (Protocol::Resp3, Some(rest)) => {

@@ -9,7 +9,7 @@ use strandline_engine::Read;
 use strandline_replication::group::NodeId;
 
 use super::reply_with_error;
-use crate::acl::User;
+use crate::acl::{Selected, User};
 use crate::clients::Tracking;
 use crate::commands::{Command, Trait, functions, table};
 use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
@@ -28,6 +28,11 @@ pub trait Host: Send + Sync {
     /// Returns the error reply if the server forbids writes, or reads, at present.
     fn refusal(&self, _is_write: bool) -> Option<&'static str> {
         None
+    }
+
+    /// Returns the name of the database that the executor serves.
+    fn database(&self) -> &str {
+        Selected::FIRST.name
     }
 
     /// Returns the checksum of the cluster's users on this node, or 0 if it is standalone.
@@ -350,7 +355,7 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
             return refuse("ERR This Redis command is not allowed from script");
         }
         if let Some(user) = &self.user {
-            user.check(command, args, self.apply.database)?;
+            user.check(command, args, self.selected())?;
         }
         if self.is_proxied && command.has(Trait::SpansSlots) {
             return refuse("ERR a script runs on one shard, so send this command outside of it");
@@ -365,7 +370,11 @@ impl<'r, 'a, 'h> Calls<'r, 'a, 'h> {
     pub fn is_allowed(&self, args: Args<'_>) -> Option<bool> {
         let command = table::find_for_client(args.at(0)).filter(|found| found.takes(args.len()))?;
         let user = self.user.as_ref();
-        Some(user.is_none_or(|user| user.check(command, args, self.apply.database).is_ok()))
+        Some(user.is_none_or(|user| user.check(command, args, self.selected()).is_ok()))
+    }
+
+    fn selected(&self) -> Selected<'_> {
+        Selected::new(self.host.database(), self.apply.database)
     }
 
     /// Returns the switch that stops the request, and with it its scripts.

@@ -217,8 +217,6 @@ impl Shared {
     /// Returns the state from which the executor starts. The parts that are not in `counters` are
     /// current only if no round is being installed, which holds whenever this node may write.
     pub(crate) fn load(&self, counters: Counters) -> State {
-        let mut users = Vec::new();
-        self.users.table().encode(&mut users);
         State {
             databases: counters.databases,
             shard: counters.shard,
@@ -226,7 +224,7 @@ impl Shared {
             usage: self.slots.table().clone(),
             session_users: BTreeMap::new(),
             replies: lock(&self.sessions.0).clone(),
-            users,
+            users: self.users.table(),
         }
     }
 }
@@ -541,6 +539,10 @@ impl Application for RedisMachine {
                 Change::Usage(slot, usage) => self.shared.slots.table().set(slot, usage),
                 Change::Users(revision, bytes) => {
                     self.shared.users.replace(UserTable::decode(bytes)?.0);
+                    self.counters.revision = self.counters.revision.max(revision);
+                }
+                Change::UserEdits(revision, edits) => {
+                    self.shared.users.apply_edits(edits)?;
                     self.counters.revision = self.counters.revision.max(revision);
                 }
                 Change::Session(revision, request) => {

@@ -53,7 +53,7 @@ pub use slots::run_without_rows;
 pub use watches::watched_len;
 use watches::{WatchedKey, Watches};
 
-use crate::acl::{self, User, UserTable};
+use crate::acl::{self, User};
 use crate::clients::{OwnedArgs, lock};
 use crate::commands::{BlockingRequest, Handler, Trait, numbers, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
@@ -710,9 +710,9 @@ impl RedisExecutor {
                             if let Some(text) = calls.host.refusal(true) {
                                 return refuse(text);
                             }
-                            let State { users, revision, .. } = &*apply.state;
-                            let table = UserTable::edit(users, revision + 1, opcode, args, reply)?;
-                            apply.set_users(table);
+                            let State { users, revision, .. } = &mut *apply.state;
+                            let edits = users.edit(*revision + 1, opcode, args, reply)?;
+                            apply.log_user_edits(&edits);
                             Ok(())
                         }
                         _ => Err(malformed_request()),
@@ -1283,7 +1283,7 @@ impl Executor for RedisExecutor {
         self.draft.publications = 0;
         let mut bytes = Vec::new();
         round::begin(&mut bytes, self.last_round());
-        self.draft.effects.drain_into(&mut bytes, &self.draft.state);
+        self.draft.effects.drain_into(&mut bytes);
         Some(bytes)
     }
 
@@ -1343,7 +1343,7 @@ impl Executor for RedisExecutor {
         for (slot, usage) in state.usage.take_changed() {
             Change::Usage(slot, usage).push(entry);
         }
-        effects.drain_into(entry, state);
+        effects.drain_into(entry);
 
         // The cache of the log counts only the length of an entry, and not its spare room.
         if renewed_len > 0 {

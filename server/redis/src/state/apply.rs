@@ -28,6 +28,7 @@ use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
+use crate::acl::UserTable;
 use crate::clients::{Broker, Message, Topic, Window};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
@@ -64,8 +65,7 @@ pub struct State {
     pub(crate) session_users: BTreeMap<u64, Vec<u8>>,
     /// The sessions of numbered requests.
     pub(crate) replies: ReplyCache,
-    /// The encoded table of users.
-    pub(crate) users: Vec<u8>,
+    pub(crate) users: UserTable,
 }
 
 /// The changes of the current round other than rows and counters.
@@ -82,8 +82,6 @@ pub struct Effects {
     pub(crate) new_ids: BTreeSet<u64>,
     /// Encoded changes that are never rolled back.
     log: Vec<u8>,
-    /// The size of the users if they have changed, and otherwise 0.
-    users_len: usize,
     /// Whether a request may have added data.
     pub(crate) has_growth: bool,
 }
@@ -91,7 +89,7 @@ pub struct Effects {
 impl Effects {
     /// Returns an upper bound on their size in the entry.
     pub(crate) fn len(&self) -> usize {
-        self.events.encoded_len() + self.messages_len + self.log.len() + self.users_len
+        self.events.encoded_len() + self.messages_len + self.log.len()
     }
 
     /// Returns the part of [`len`](Self::len) that must be logged even if nothing else changes.
@@ -121,11 +119,8 @@ impl Effects {
         self.log.shrink_to_fit();
     }
 
-    /// Moves them to the entry of a round that has ended in `state`.
-    pub(crate) fn drain_into(&mut self, entry: &mut Vec<u8>, state: &State) {
-        if std::mem::take(&mut self.users_len) > 0 {
-            Change::Users(state.revision, &state.users).push(entry);
-        }
+    /// Moves them to the entry of a round that has ended.
+    pub(crate) fn drain_into(&mut self, entry: &mut Vec<u8>) {
         entry.append(&mut self.log);
 
         let mut events = self.events.iter();
@@ -433,12 +428,12 @@ impl<'a> Apply<'a> {
         });
     }
 
-    /// Replaces the encoded table of users. A rollback does not undo this.
-    pub(crate) fn set_users(&mut self, table: Vec<u8>) {
-        // The size also grows, so that the executor sees each change.
-        self.effects.users_len = table.len().max(self.effects.users_len) + 1;
-        self.state.users = table;
+    /// Dates and logs the edits that were made to the table of users. A rollback does not undo them.
+    pub(crate) fn log_user_edits(&mut self, edits: &str) {
         self.state.revision += 1;
+        let before = self.effects.len();
+        self.effects.log(Change::UserEdits(self.state.revision, edits.as_bytes()));
+        self.round_len_max += self.effects.len() - before;
     }
 
     /// Dates the opening of a session, or its use by `request`, and logs that for the replicas.

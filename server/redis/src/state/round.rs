@@ -38,6 +38,7 @@ const RANGE: u8 = 16;
 const SESSION_CLOSED: u8 = 17;
 const MARK: u8 = 18;
 const RENEWAL: u8 = 19;
+const USER_EDITS: u8 = 20;
 
 /// One change of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +56,8 @@ pub enum Change<'a> {
     Usage(u16, Usage),
     /// The revision of the last change to the users, and their table.
     Users(u64, &'a [u8]),
+    /// The revision of a change to the users, and its edits of their table.
+    UserEdits(u64, &'a [u8]),
     /// A revision, and the numbered request that used its session, or `None` if a session was
     /// opened.
     Session(u64, Option<Request>),
@@ -104,6 +107,7 @@ impl<'a> Change<'a> {
                 push(USAGE, &[slot.into(), keys, expires, bytes], &[]);
             }
             Self::Users(revision, table) => push(USERS, &[revision], &[table]),
+            Self::UserEdits(revision, edits) => push(USER_EDITS, &[revision], &[edits]),
             Self::Session(revision, None) => push(SESSION_OPENED, &[revision], &[]),
             Self::Session(revision, Some(Request { session, number })) => {
                 push(SESSION_USED, &[revision, session, number], &[]);
@@ -154,6 +158,7 @@ impl<'a> Change<'a> {
                 },
             ),
             USERS => Self::Users(take_varint(bytes)?, take_sized(bytes)?),
+            USER_EDITS => Self::UserEdits(take_varint(bytes)?, take_sized(bytes)?),
             SESSION_OPENED => Self::Session(take_varint(bytes)?, None),
             SESSION_USED => Self::Session(
                 take_varint(bytes)?,
@@ -226,7 +231,7 @@ mod tests {
     #[test]
     fn changes_have_the_documented_layout() {
         let event = Event { class: EventClass::List, database: 1, name: "lpop", key: b"k" };
-        let cases: [(Change<'_>, &[u8]); 19] = [
+        let cases: [(Change<'_>, &[u8]); 20] = [
             (Change::Row(DATA, b"k", Some(b"v")), b"\x01\0\x01k\x01v"),
             (Change::Row(ELEMENTS, b"k", None), b"\x02\x03\x01k"),
             (Change::Counter(4, 300), b"\x03\x04\xac\x02"),
@@ -246,6 +251,7 @@ mod tests {
             (Change::Range(b"a", b"b"), b"\x10\x01a\x01b"),
             (Change::Mark(5), b"\x12\x05"),
             (Change::Renewal(5, b"k"), b"\x13\x05\x01k"),
+            (Change::UserEdits(9, b"u"), b"\x14\x09\x01u"),
         ];
         for (change, expected) in cases {
             let mut command = Vec::new();

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::platform::clock::{self, Instant};
-use strandline_redis::acl::{self, DEFAULT_USER, Denied, User};
+use strandline_redis::acl::{self, DEFAULT_USER, Denied, RuleError, Selected, User};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::commands::{CATEGORIES, categories, numbers, table};
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
 
 use crate::clients::{Context, Next, Result, error};
+use crate::config::Deployment;
 use crate::core::Core;
 use crate::core::auth::{self, Denial, Users};
 use crate::core::client::Client;
 
-/// The maximum total size of the arguments of `SETUSER` and `DELUSER`, in bytes.
+/// The maximum total size of the arguments of `SETUSER`, in bytes. `DELUSER` can name all users.
 const CHANGE_LEN_MAX: usize = 256 << 10;
 
 /// The interval at which `ACL LOAD` looks whether the blocked clients have seen the change.
@@ -56,14 +57,16 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
     let users = &context.core.users;
     let user = context.state.login.user();
     let subcommand = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
+    let exceeds = |len_max| args.from(2).map(|arg| arg.len() + 1).sum::<usize>() > len_max;
 
     match (subcommand.as_str(), args.len()) {
-        ("setuser" | "deluser", _)
-            if args.from(2).map(|arg| arg.len() + 1).sum::<usize>() > CHANGE_LEN_MAX =>
-        {
+        ("setuser", _) if exceeds(CHANGE_LEN_MAX) => {
             return Err(CommandError::CommandTooLarge.into());
         }
-        ("setuser", 3..) => return set_user(users, args),
+        ("deluser", _) if exceeds(acl::GRANTS_LEN_MAX) => {
+            return Err(CommandError::CommandTooLarge.into());
+        }
+        ("setuser", 3..) => return set_user(context.core, args),
         ("deluser", 3..) => return delete_users(users, args),
         ("getuser", 3) => match users.get(&String::from_utf8_lossy(args.at(2))) {
             Some(user) => describe(&user, reply),
@@ -83,7 +86,9 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
             strings(reply, categories::names_in_category(&category).iter());
         }
         ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
-        ("dryrun", 4..) => dry_run(users, args, context.state.database, reply)?,
+        ("dryrun", 4..) => {
+            dry_run(users, args, context.state.selected(context.state.database), reply)?
+        }
         ("load", 2) if context.state.uses_forward_port() => {
             return Err(error(
                 "each node has its own aclfile, and the forward port stands for all nodes: run \
@@ -130,9 +135,17 @@ fn changeable<'a>(users: &Users, name: &'a [u8]) -> Result<&'a str> {
     Ok(name)
 }
 
-fn set_user(users: &Users, args: Args<'_>) -> Result {
+fn set_user(core: &Core, args: Args<'_>) -> Result {
+    let users = &core.users;
     let name = changeable(users, args.at(2))?;
     let mut rules = acl::normalize_rules(args.from(3)).map_err(error)?;
+    if let Some(rule) = rules.iter().find_map(|rule| acl::rule_for_cluster(rule))
+        && core.config().deployment() == Deployment::Standalone
+    {
+        let reason = "Syntax error: only a cluster has named databases";
+        return Err(error(RuleError::Rule { rule: rule.to_owned(), reason }));
+    }
+
     if let Some(requirepass) = users.requirepass_rule()
         && name == DEFAULT_USER
     {
@@ -204,7 +217,12 @@ fn generate_password(args: Args<'_>) -> Result<String> {
     Ok(digits[..bits.div_ceil(4)].to_owned())
 }
 
-fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>) -> Result<()> {
+fn dry_run(
+    users: &Users,
+    args: Args<'_>,
+    database: Selected<'_>,
+    reply: &mut Reply<'_>,
+) -> Result<()> {
     let name = String::from_utf8_lossy(args.at(2));
     let args = args.rest(3);
     let user = users.get(&name).ok_or_else(|| error(format!("User '{name}' not found")))?;
@@ -220,7 +238,7 @@ fn dry_run(users: &Users, args: Args<'_>, database: usize, reply: &mut Reply<'_>
         Err(Denied::Command(name)) => format!("run the '{name}' command"),
         Err(Denied::Key(key)) => format!("access the '{}' key", key.escape_ascii()),
         Err(Denied::Channel(name)) => format!("access the '{}' channel", name.escape_ascii()),
-        Err(Denied::Database(number)) => format!("access database {number}"),
+        Err(Denied::Database(object)) => format!("access database {object}"),
     };
     reply.bulk(format!("This user has no permissions to {action}").as_bytes());
     Ok(())

@@ -173,6 +173,7 @@ pub(crate) fn remove_subscriptions(
 
     let (topic, command) = topic_of(args);
     let names = context.names_of(args);
+    let filter = context.state.message_filter();
     let subscriber = context.subscriber();
     let mut counts = Vec::new();
     for name in &names {
@@ -180,7 +181,7 @@ pub(crate) fn remove_subscriptions(
         counts.push(subscriber.count(topic));
     }
     // After the confirmation, the client would mistake a message for the reply to a command.
-    subscriber.take(reply, usize::MAX);
+    subscriber.take_filtered(reply, usize::MAX, filter);
     if names.is_empty() {
         confirm(reply, &command, None, subscriber.count(topic));
     }

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
 use strandline_node::platform::clock;
+use strandline_redis::acl::Selected;
 use strandline_redis::clients::Topic;
 use strandline_redis::commands::{Command, Trait, table};
 use strandline_redis::error::CommandError;
@@ -43,16 +44,27 @@ impl ClientState {
             return false;
         }
 
+        let filter = self.message_filter();
         self.session.subscriber.as_mut().is_none_or(|subscriber| {
-            subscriber.take(&mut Reply::new(output, self.protocol), len_max);
+            subscriber.take_filtered(&mut Reply::new(output, self.protocol), len_max, filter);
             !subscriber.is_cut_off()
+        })
+    }
+
+    /// Returns the test for the channels whose messages the user may receive, if it needs one.
+    pub(crate) fn message_filter(&self) -> Option<impl Fn(&[u8]) -> bool + use<>> {
+        let user = self.login.user().filter(|user| user.has_database_rule())?.clone();
+        let name = self.route.database().to_owned();
+        let is_sentinel = self.is_sentinel;
+        Some(move |channel: &[u8]| {
+            user.may_receive(Selected { name: &name, number: 0, is_sentinel }, channel)
         })
     }
 
     /// Returns whether the user may still use all subscribed channels, and `MONITOR` if that is on.
     /// This must hold whenever messages are taken from the queue.
     pub(crate) fn may_receive_messages(&mut self, core: &Core, client: &Client) -> bool {
-        let ClientState { session, login, is_sentinel, .. } = self;
+        let ClientState { session, login, route, is_sentinel, .. } = self;
         let Some(subscriber) = &session.subscriber else { return true };
         login.refresh(&core.users, client);
         if !login.is_reliable(core) && !*is_sentinel && subscriber.queued_len() > 0 {
@@ -62,13 +74,15 @@ impl ClientState {
             return true;
         }
 
+        let selected = Selected { name: route.database(), number: 0, is_sentinel: *is_sentinel };
         let has_channels = Topic::ALL.into_iter().all(|topic| {
             let mut names = subscriber.names(topic).iter();
             login.user().is_some_and(|user| {
-                names.all(|name| user.may_use_channel(name, topic == Topic::Pattern))
+                names.all(|name| user.may_use_channel(selected, name, topic == Topic::Pattern))
             })
         });
-        let is_allowed = has_channels && (!session.is_monitor || login.allows_words(&["monitor"]));
+        let is_allowed =
+            has_channels && (!session.is_monitor || login.allows_words(&["monitor"], selected));
         if is_allowed {
             session.checked_version = login.changes();
         }

@@ -74,8 +74,7 @@ impl ClientState {
         let Some(command) = table::find_for_client(args.at(0)) else { return false };
         let database = self.session.database(self.database);
         // An invalidation would tell the client about a key that it may not read.
-        if command.check_shape(args).is_err() || self.login.check(command, args, database).is_err()
-        {
+        if command.check_shape(args).is_err() || self.check(command, args, database).is_err() {
             return false;
         }
 
@@ -184,7 +183,7 @@ impl ClientState {
 
         self.login.refresh(&core.users, client);
         let Some(user) = self.login.user() else { return };
-        tracker.hide_forbidden_keys(user, &client.inbox, &mut own);
+        tracker.hide_forbidden_keys(user, self.route.database(), &client.inbox, &mut own);
 
         // The user may have lost the right to these names in a change that has not arrived yet.
         if !own.is_empty() && !self.login.is_reliable(core) {

@@ -84,14 +84,15 @@ impl Tracker {
     pub(crate) fn hide_forbidden_keys(
         &mut self,
         user: &Arc<User>,
+        database: &str,
         inbox: &Arc<Inbox>,
         messages: &mut Vec<Invalidation>,
     ) {
         if self.options.is_broadcast {
             return messages.retain_mut(|message| {
                 let Invalidation::Keys(keys) = message else { return true };
-                keys.retain(|key| user.may_read_key(key));
-                if keys.iter().all(|key| user.may_read_key_everywhere(key)) {
+                keys.retain(|key| user.may_read_key(database, key));
+                if keys.iter().all(|key| user.may_read_key_throughout(Some(database), key)) {
                     return !keys.is_empty();
                 }
                 // A change does not say in which numbered database it has happened.

@@ -85,14 +85,24 @@ fn map_failure(failure: strandline_node::Error) -> Failure {
     }
 }
 
-/// Applies a request of `ACL` or `CONFIG` to the table in the cluster map, and returns its reply.
+/// Applies requests of `ACL` or `CONFIG` to the table in the cluster map, in order, and returns
+/// their outcomes.
 ///
 /// The requests that arrive during one change of the map share the next. Many clients send
 /// `CONFIG SET` when they start, and would otherwise keep a revocation waiting.
-pub(crate) async fn change_users(cluster: &Arc<ClusterState>, change: Change) -> Result<Vec<u8>> {
-    let (node, _) = member(&cluster.core)?;
-    let (responder, reply) = oneshot::channel();
-    lock(&cluster.user_changes).push((change, responder));
+pub(crate) async fn change_users(
+    cluster: &Arc<ClusterState>,
+    changes: Vec<Change>,
+) -> Vec<Outcome> {
+    let node = match member(&cluster.core) {
+        Ok((node, _)) => node,
+        Err(failure) => {
+            return vec![Err(cluster.core.error_of(failure).to_string()); changes.len()];
+        }
+    };
+    let (responders, replies): (Vec<_>, Vec<_>) =
+        changes.iter().map(|_| oneshot::channel()).unzip();
+    lock(&cluster.user_changes).extend(changes.into_iter().zip(responders));
 
     // This is a task of its own, so that the other requests survive the end of this connection.
     let cluster = cluster.clone();
@@ -112,27 +122,31 @@ pub(crate) async fn change_users(cluster: &Arc<ClusterState>, change: Change) ->
         }
     });
 
-    reply.await.unwrap_or_else(|_| Err(UNKNOWN.into())).map_err(coded_error)
+    let mut outcomes = Vec::new();
+    for reply in replies {
+        outcomes.push(reply.await.unwrap_or_else(|_| Err(UNKNOWN.into())));
+    }
+    outcomes
 }
 
 /// Makes those of the `changes` that are valid in one version of the map.
 async fn store_users(core: &Core, changes: &[Change]) -> Result<Vec<Outcome>> {
-    let (node, _) = member(core)?;
     let deadline = Instant::now() + core.job_timeout();
     loop {
-        // The change itself does not matter. It returns the newest map.
-        let map = change_map(node, MapChange::ReviewAcceptors).await?;
+        // If this map is out of date, the change is refused, and the node learns the newest one.
+        let (node, map) = member(core)?;
         let table = users::table_in(&map).ok_or_else(|| coded_error(users::NOT_IMPORTED))?;
 
-        let mut table = table.to_vec();
+        let (mut table, _) = core.users.table().decode_similar(table)?;
         let mut outcomes = Vec::new();
         for change in changes {
             outcomes.push(change.apply(core, &mut table));
-            // A large table takes milliseconds, and this thread also serves the links.
+            // Many changes take milliseconds, and this thread also serves the links.
             tokio::task::yield_now().await;
         }
 
-        let after = [USERS_HEADER, &table].concat();
+        let mut after = USERS_HEADER.to_vec();
+        table.encode(&mut after);
         match node.change_map(MapChange::SetUsers { before: map.users.clone(), after }).await {
             // Another node came first.
             Err(strandline_node::Error::Map(ChangeError::Refused(_)))

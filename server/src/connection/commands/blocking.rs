@@ -237,12 +237,14 @@ fn reason_to_end(
     deadline: Option<Instant>,
 ) -> Option<End> {
     let args = command.args();
-    let login = &mut connection.state.login;
-    login.refresh(&connection.server.users, &connection.client);
+    connection.state.login.refresh(&connection.server.users, &connection.client);
+    let login = &connection.state.login;
     if !login.is_authenticated() {
         return Some(End::Error(admission::NO_AUTH.into()));
     }
-    if let Err(denied) = login.check(table::find(args.at(0))?, args, connection.state.database) {
+    if let Err(denied) =
+        connection.state.check(table::find(args.at(0))?, args, connection.state.database)
+    {
         let error = login.deny(denied, &connection.server.users, &connection.client);
         return Some(End::Error(error.to_string()));
     }

@@ -273,7 +273,7 @@ fn check_in_slot(
         .map_err(|error| Miss::denied(error.to_string()))?;
     let login = &connection.state.login;
     let deny = |denied| login.deny(denied, &connection.server.users, &connection.client);
-    let permitted = login.check(command, inner, connection.state.database);
+    let permitted = connection.state.check(command, inner, connection.state.database);
     permitted.map_err(|denied| Miss::denied(deny(denied).to_string()))?;
 
     let writes = command.is_write() || command.changes_functions(inner);

@@ -141,7 +141,7 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
         let command = id.command();
         proxy.handles(command, args, connection.state.route.is_sharded())
             && admission::admit(command, args, &connection.state).is_ok()
-            && connection.state.login.check(command, args, connection.state.next_database()).is_ok()
+            && connection.state.check(command, args, connection.state.next_database()).is_ok()
             && connection.state.refused_while_listening(command).is_none()
     });
     let Some(id) = id else {
@@ -595,9 +595,9 @@ fn reason_to_recall(
 
     // The leader may be another node, which does not know the users of this node's settings.
     let command = CommandId::of(args.at(0)).command();
-    let login = &mut connection.state.login;
-    login.refresh(&connection.server.users, &connection.client);
-    if let Err(denied) = login.check(command, args, connection.state.database) {
+    connection.state.login.refresh(&connection.server.users, &connection.client);
+    let login = &connection.state.login;
+    if let Err(denied) = connection.state.check(command, args, connection.state.database) {
         let error = login.deny(denied, &connection.server.users, &connection.client);
         return Some(Recall::Reply(encode_error(&error.to_string())));
     }

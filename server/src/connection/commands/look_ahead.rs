@@ -71,7 +71,7 @@ impl LookAhead {
         command: &Command,
         args: Args<'_>,
     ) {
-        if state.login.check(command, args, database).is_err() {
+        if state.check(command, args, database).is_err() {
             return;
         }
         let Some(number) = self.store_of(core, state, database, command, args) else { return };

@@ -181,7 +181,7 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
     let mut database = connection.state.database;
     for (command, args) in queue.commands() {
         database = selected_by(command, args).unwrap_or(database);
-        if let Err(denied) = login.check(command, args, database) {
+        if let Err(denied) = connection.state.check(command, args, database) {
             let denied = login.deny(denied, &connection.server.users, &connection.client);
             return error(&format!("{DISCARDED}: {denied}"));
         }
@@ -457,7 +457,9 @@ pub(super) async fn merge_forwarded(
         // The permissions may have changed since the command was queued.
         let id = id_of(&args);
         let login = &connection.state.login;
-        if let Err(denied) = login.check(id.command(), args.args(), connection.state.database) {
+        if let Err(denied) =
+            connection.state.check(id.command(), args.args(), connection.state.database)
+        {
             let error = login.deny(denied, &connection.server.users, &connection.client);
             connection.answer_error(&error.to_string());
             continue;

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_node::platform::clock::Instant;
+use strandline_redis::acl::{self, DEFAULT_USER};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Args;
 
-use super::{encode_failure, lanes};
+use super::lanes;
+use crate::clients::Next;
 use crate::cluster::commands;
-use crate::cluster::users::{self, Change};
+use crate::cluster::users::{self, Change, Outcome};
 use crate::config::Deployment;
 use crate::connection::{Connection, Step};
 use crate::core::auth::CONFIRMATION_POLL;
@@ -26,6 +28,9 @@ pub(super) const UNCONFIRMED: &str = "CLUSTERDOWN no majority of the nodes answe
 /// A node that has just started does not know how distant its peers are. In this time it connects to
 /// them and has its users confirmed, even with a round trip of 200 ms.
 const FIRST_CONFIRMATION_MAX: Duration = Duration::from_secs(3);
+
+/// The most changes of one pipeline that are stored together.
+const DEFERRED_MAX: usize = 1024;
 
 const OTHER_USERS: &str = "CLUSTERDOWN this node and the leader have different users or settings; \
      the command was not executed, try again";
@@ -167,51 +172,116 @@ pub(in crate::connection) async fn await_same_users(connection: &mut Connection)
     }
 }
 
-/// Changes the replicated users or settings, and appends the reply once no node uses the old ones.
+/// Takes the change of the users that `step` asks for, to store it together with those that follow
+/// it in the pipeline. Returns whether it has done so. Each version of the cluster map holds all
+/// users, so one version for each of many new users would take a quadratic time.
+pub(in crate::connection) fn defer(connection: &mut Connection, step: &Step) -> bool {
+    let Step::Next { next: Next::Propose { opcode, arguments, .. }, is_muted: false } = step else {
+        return false;
+    };
+    let names = match *opcode {
+        acl::OPCODE_SET_USER => &arguments[..1],
+        acl::OPCODE_DELETE_USERS => &arguments[..],
+        _ => return false,
+    };
+
+    // The checks of the following requests depend on these two users.
+    let own = connection.state.login.user().map_or(DEFAULT_USER, |user| user.name());
+    let is_deferred = connection.server.config().deployment() != Deployment::Standalone
+        && connection.user_changes.len() < DEFERRED_MAX
+        && names.iter().all(|name| name != own && name != DEFAULT_USER);
+    if is_deferred {
+        connection.user_changes.push(Change { opcode: *opcode, arguments: arguments.clone() });
+    }
+    is_deferred
+}
+
+/// Returns whether a request may be checked before the [deferred](defer) changes are stored.
+pub(in crate::connection) fn may_follow_deferred(args: Args<'_>) -> bool {
+    CommandId::for_client(args.at(0)).is_some_and(|id| id.command().name == "acl")
+        && (args.is(1, "setuser") || args.is(1, "deluser"))
+}
+
+/// Stores the [deferred](defer) changes, and inserts their replies into the output at `position`.
+pub(in crate::connection) async fn store_deferred(connection: &mut Connection, position: usize) {
+    let later = connection.output.split_off(position);
+    connection.gate.skip_timing();
+    connection.prepare_to_wait();
+    connection.place.end_writing();
+    connection.send_what_fits();
+    connection.reads.release_view();
+
+    let changes = std::mem::take(&mut connection.user_changes);
+    change_users(connection, changes, &[]).await;
+    connection.output.extend(later);
+    connection.forget_state();
+}
+
+/// Changes the replicated users or settings, and appends the replies once no node uses the old ones.
 /// `own` has changes of this node's settings that belong to the same command.
 pub(in crate::connection) async fn change_users(
     connection: &mut Connection,
-    opcode: u16,
-    arguments: &[String],
+    changes: Vec<Change>,
     own: &[(String, String)],
 ) {
-    let change = Change { opcode, arguments: arguments.to_vec() };
-    let mut reply = store(connection, change).await.unwrap_or_else(|text| encode_error(&text));
+    let outcomes = store(connection, changes).await.into_iter();
+    let replies: Vec<_> =
+        outcomes.map(|outcome| outcome.unwrap_or_else(|text| encode_error(&text))).collect();
 
     let server = &connection.server;
-    if !reply.starts_with(b"-") {
+    let is_stored = |reply: &Vec<u8>| !reply.starts_with(b"-");
+    let mut failure = None;
+    if replies.iter().any(is_stored) {
         if let Some(node) = server.node()
             && !canary!("server/users-not-awaited")
             && node.await_users().await.is_err()
         {
-            reply = encode_error(NOT_EVERYWHERE);
+            failure = Some(encode_error(NOT_EVERYWHERE));
         }
         if !own.is_empty()
             && let Err(error) = server.change_config(own)
         {
-            reply = encode_error(&format!("ERR only requirepass was changed: {error}"));
+            failure = Some(encode_error(&format!("ERR only requirepass was changed: {error}")));
         }
     }
 
-    connection.output.extend(reply);
+    for reply in &replies {
+        connection.output.extend(failure.as_ref().filter(|_| is_stored(reply)).unwrap_or(reply));
+    }
     connection.state.route.begin(&connection.server);
 }
 
-/// Returns the encoded reply of the change itself, or the text of an error.
-async fn store(connection: &mut Connection, change: Change) -> Result<Vec<u8>, String> {
+/// Returns the outcome of each change itself.
+async fn store(connection: &mut Connection, changes: Vec<Change>) -> Vec<Outcome> {
     let server = connection.server.clone();
+    let mut outcomes = Vec::new();
     if server.config().deployment() == Deployment::Standalone {
-        let arguments: Vec<_> = change.arguments.iter().map(String::as_bytes).collect();
-        connection.enter(server.main_store().ok_or(NO_REPLICA)?, None);
-        return Ok(connection.execute_built(change.opcode, &arguments).await.0);
+        for change in changes {
+            outcomes.push(store_standalone(connection, change).await);
+        }
+        return outcomes;
     }
 
     // On a client port, a change of users may concern only the nodes whose files lack them.
-    let is_for_all = connection.state.uses_forward_port() && !change.is_of_settings();
-    if is_for_all || change.removes_password() {
-        users::check(&server, &change).await?;
+    let mut checks = Vec::new();
+    for change in &changes {
+        let is_for_all = connection.state.uses_forward_port() && !change.is_of_settings();
+        let needs_check = is_for_all || change.removes_password();
+        checks.push(if needs_check { users::check(&server, change).await } else { Ok(()) });
     }
 
-    let changed = commands::change_users(&server.cluster, change).await;
-    Ok(changed.unwrap_or_else(|failure| encode_failure(&server, failure)))
+    let valid = changes.into_iter().zip(&checks).filter(|(_, check)| check.is_ok());
+    let valid = valid.map(|(change, _)| change).collect();
+    let mut stored = commands::change_users(&server.cluster, valid).await.into_iter();
+    for check in checks {
+        outcomes.push(check.and_then(|()| stored.next().expect("each change has an outcome")));
+    }
+    outcomes
+}
+
+async fn store_standalone(connection: &mut Connection, change: Change) -> Outcome {
+    let arguments: Vec<_> = change.arguments.iter().map(String::as_bytes).collect();
+    let store = connection.server.main_store().ok_or(NO_REPLICA)?;
+    connection.enter(store, None);
+    Ok(connection.execute_built(change.opcode, &arguments).await.0)
 }

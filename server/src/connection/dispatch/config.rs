@@ -197,7 +197,7 @@ fn is_hash(text: &str) -> bool {
 
 fn unset(context: &Context<'_>, args: Args<'_>) -> Result {
     // Rules that were written for Redis forbid only `SET`.
-    if !context.state.login.allows_words(&["config", "set"]) {
+    if !context.state.login.allows_words(&["config", "set"], acl::Selected::FIRST) {
         return Err(Failure::Refused(acl::Denied::Command("config|set".into()).into()));
     }
     if context.core.config().deployment() == Deployment::Standalone {

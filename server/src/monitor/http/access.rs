@@ -14,7 +14,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use strandline_node::logins::{Attempt, Verdict};
-use strandline_redis::acl::{DEFAULT_USER, User};
+use strandline_redis::acl::{DEFAULT_USER, Selected, User};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 
@@ -120,7 +120,7 @@ fn may_read(user: &User, password: &[u8]) -> bool {
     user.passwords().is_some()
         && user.accepts(password)
         && table::client_name(info).is_some()
-        && user.check(info, OwnedArgs::new([&b"info"[..]]).args(), 0).is_ok()
+        && user.check(info, OwnedArgs::new([&b"info"[..]]).args(), Selected::FIRST).is_ok()
 }
 
 /// Returns the user name and the password of HTTP Basic authentication (RFC 7617).

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use strandline_node::platform::clock;
 use strandline_node::{GroupId, NodeId};
-use strandline_redis::acl::User;
+use strandline_redis::acl::{Selected, User};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::table;
 use strandline_redis::moves::Progress;
@@ -530,8 +530,8 @@ fn may_list_keys(user: &User) -> bool {
     let words = OwnedArgs::new([&b"scan"[..], &b"0"[..]]);
 
     // Only a pattern that matches everything matches both of these.
-    let reads_all = [&b""[..], &b"*"[..]].iter().all(|key| user.may_read_key(key));
-    reads_all && user.check(scan, words.args(), 0).is_ok()
+    let reads_all = [&b""[..], &b"*"[..]].iter().all(|key| user.may_read_key_throughout(None, key));
+    reads_all && user.check(scan, words.args(), Selected::FIRST).is_ok()
 }
 
 fn ranges(slots: &SlotSet) -> Vec<[u16; 2]> {
