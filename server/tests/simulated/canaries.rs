@@ -29,6 +29,7 @@ const CANARIES: &[(&str, &str, &str, &str)] = &[
     ("server/cut-link-ignored", "subscriptions", "stays cut", "message news later"),
     ("node/early-response-dropped", "links", "dial it later", "took "),
     ("cluster/users-acknowledged-early", "access", "revoked user", "dir /data"),
+    ("cluster/users-lease-ignores-other-links", "access", "only another node", "dir /data"),
     ("redis/renewal-hides-write", "traffic", "same round", "expected 6000"),
     ("group/relay-acknowledges-for-downstream", "chain", "waits for the tail", "took "),
 ];

@@ -189,7 +189,7 @@ fn a_full_table_takes_every_revocation() {
     let mut table = UserTable::default();
     table.apply_edits((0..10_000).map(line).collect::<String>().as_bytes()).unwrap();
     let mut set = |line: &str| edit(&mut table, OPCODE_SET_USER, line).is_some();
-    assert!(set(&format!("- ann on #{hash} ~* &* +@all (+get ~a)")));
+    assert!(set(&format!("- ann on #{hash} ~* &* +@all (+get)")));
     assert!(set("- bob on nopass ~* &* +@all"));
 
     // Adds rules of ever smaller sizes to new or existing users, until no byte is left.

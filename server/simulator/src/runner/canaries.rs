@@ -169,7 +169,6 @@ pub const CANARIES: &[Canary] = &[
     canary("redis/flushed-head-moved").within(50, "sharded").by(&[Durability]),
     canary("cluster/users-acknowledged-early").within(200, "paxos").by(&[Map]),
     canary("cluster/users-lease-without-majority").within(200, "paxos").by(&[Map]),
-    canary("cluster/users-lease-ignores-other-links").within(200, "paxos").by(&[Map]),
     canary("cluster/users-lease-from-before-start").within(50, "users").by(&[Map]),
     canary("group/round-overtakes-fragments").within(50, "default").by(&[
         Opening,
