@@ -27,7 +27,9 @@ pub mod planner;
 mod recover;
 
 pub use change::in_sync::{InSyncChange, Mode, ModeChange};
-pub use change::{DatabaseChange, MapChange, MapError, RoleChange, RuleChange, RuleStep};
+pub use change::{
+    DATABASES_MAX, DatabaseChange, MapChange, MapError, RoleChange, RuleChange, RuleStep,
+};
 pub use controller::{
     ChangeError, ControlConfig, ControlEffects, ControlInput, Controller, DATAGRAM_PAYLOAD_MAX,
     MAP_FILE, MAP_LOCK_FILE, MESSAGE_LEN_MAX, RoundTrips, check_cluster_version,
@@ -38,8 +40,9 @@ pub use map::formats::{ClusterVersion, Formats, UnsupportedVersion};
 pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{
-    Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, Leaving, MAP_LEN_MAX,
-    MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route, SlotMove, USERS_HEADER,
+    Balancing, ClusterMap, CommitRule, DEFAULT_DATABASE, Database, GroupPlan, LAYOUT_LEN_MAX,
+    Leaving, MAP_LEN_MAX, MoveIntent, NODE_REPLICAS_MAX, NodeEntry, Placement, Recovery, Route,
+    SlotMove, USERS_HEADER,
 };
 pub use recover::{GroupRecovery, NodeReport, RecoveryHistory, RecoveryPlan, Survivor};
 

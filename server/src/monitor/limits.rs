@@ -11,14 +11,14 @@ use strandline_node::platform::task;
 use strandline_node::{GroupId, Index};
 use strandline_redis::commands::functions;
 use strandline_replication::cluster::nodes::NODES_MAX;
-use strandline_replication::cluster::{ClusterMap, MAP_LEN_MAX, NODE_REPLICAS_MAX, RULES_MAX};
+use strandline_replication::cluster::{
+    ClusterMap, DATABASES_MAX, LAYOUT_LEN_MAX, NODE_REPLICAS_MAX, RULES_MAX,
+};
 
 use super::state::{Limit, Monitor};
 use crate::connection::descriptors::clients_at_most;
 use crate::core::Core;
 
-/// The most databases that a cluster map accepts.
-const DATABASES_MAX: usize = 64;
 /// The interval at which the function libraries are measured, which reads all of them.
 const FUNCTIONS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -82,9 +82,10 @@ fn of_node(core: &Core) -> Vec<Limit> {
 }
 
 fn of_map(map: &ClusterMap) -> Vec<Limit> {
-    let len = postcard::to_stdvec(map).map_or(0, |bytes| bytes.len());
+    // The users have limits of their own.
+    let len = postcard::to_stdvec(map).map_or(0, |bytes| bytes.len() - map.users.len());
     let mut all = vec![
-        Limit::shared("cluster-map-bytes", len, MAP_LEN_MAX),
+        Limit::shared("cluster-map-bytes", len, LAYOUT_LEN_MAX),
         Limit::shared("nodes", map.nodes.len(), NODES_MAX),
         Limit::shared("databases", map.databases.len(), DATABASES_MAX),
     ];

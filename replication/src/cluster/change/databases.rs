@@ -17,7 +17,7 @@ use crate::ids::{GroupId, NodeId};
 /// The longest name of a database, in bytes.
 const NAME_LEN_MAX: usize = 64;
 /// The most databases in a cluster. Each needs at least one group, with its own log and threads.
-const DATABASES_MAX: usize = 64;
+pub const DATABASES_MAX: usize = 64;
 
 /// A change to the set of databases.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -61,6 +61,10 @@ pub use self::round_trips::{RoundTrips, election_timeout_for, group_round_trip};
 /// An unanswered request is sent again after this long.
 const RESEND_US: u64 = 100_000;
 
+/// A message is not repeated before a slow link can have sent it. Each whole multiple of this many
+/// bytes of users adds `RESEND_US` to the interval, which allows for 10 MB/s and four copies.
+const USERS_LEN_PER_RESEND: usize = 256 << 10;
+
 /// A proposer that has lost to another proposer waits for a random time, so that the winner can
 /// finish. The longest wait is
 /// `BACKOFF_MIN_US << min(earlier losses in a row, BACKOFF_DOUBLINGS_MAX)`: 20 ms, 40 ms and so on
@@ -145,7 +149,7 @@ pub enum ControlInput {
     /// The program enforces the users of this version of the map, or of a later one.
     UsersApplied(u64),
     /// Waits until no node with a [lease](Controller::lease_end_us) has older users than this node's
-    /// map. That takes a round trip if all nodes answer, and 3 s otherwise.
+    /// map. That takes a round trip if every node answers or has long been silent, and at most 3 s.
     AwaitUsers {
         /// Identifies the request in [`ControlEffects::results`].
         token: u64,
@@ -453,7 +457,8 @@ impl Controller {
             self.must_finish |=
                 self.lease.is_running_out() && self.confirmed_version() > Some(self.version());
         }
-        if is_due(&mut self.due.spread, now_us, SPREAD_US) {
+        let spread_us = SPREAD_US + self.transfer_us();
+        if is_due(&mut self.due.spread, now_us, spread_us) {
             let behind = self.detector.peers().filter(|peer| self.detector.may_lack_map(*peer));
             for peer in behind.collect::<Vec<_>>() {
                 self.send_map(peer, peer, effects);
@@ -610,6 +615,7 @@ impl Controller {
 
     fn hear(&mut self, from: NodeId, heartbeat: Heartbeat, by_udp: bool) {
         if let Some(heard) = self.detector.hear(from, heartbeat, by_udp, self.now_us) {
+            self.lease.hear(from, heard);
             self.meter.hear(from, self.lease.echoed_us(heard), heard.lease.held_us);
         }
     }
@@ -637,7 +643,8 @@ impl Controller {
             self.attempt = None;
             return;
         }
-        if !is_due(&mut self.due.paxos, self.now_us, RESEND_US) {
+        let resend_us = RESEND_US + self.transfer_us();
+        if !is_due(&mut self.due.paxos, self.now_us, resend_us) {
             return;
         }
         let attempt = self.attempt.take().unwrap_or_else(|| self.new_attempt());
@@ -748,12 +755,17 @@ impl Controller {
         self.must_finish = false;
         self.accepted_before = None;
         // The proposer has told every node. Repeating it at once would only add traffic.
-        self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US);
+        self.due.spread = self.due.spread.max(self.now_us + 2 * HEARTBEAT_US + self.transfer_us());
         effects.map = Some(Arc::clone(&map));
         self.map = map;
         self.watch_nodes();
         self.register_directory();
         Ok(())
+    }
+
+    /// The time that the users may add to the delivery of a message.
+    fn transfer_us(&self) -> u64 {
+        RESEND_US * (self.map.users.len() / USERS_LEN_PER_RESEND) as u64
     }
 
     fn version(&self) -> u64 {
@@ -806,8 +818,13 @@ impl Controller {
         )
     }
 
+    fn next_heartbeat(&mut self) -> Heartbeat {
+        let unsupported = self.lease.unsupported(&self.detector);
+        Heartbeat { unsupported, ..self.detector.next_heartbeat() }
+    }
+
     fn send_heartbeats(&mut self, effects: &mut ControlEffects) {
-        let heartbeat = self.detector.next_heartbeat();
+        let heartbeat = self.next_heartbeat();
         let from = self.own;
         for to in self.detector.peers() {
             let lease = self.report_to(to);
@@ -833,7 +850,7 @@ impl Controller {
 
     fn send_heartbeat(&mut self, to: NodeId, wants_reply: bool, effects: &mut ControlEffects) {
         let lease = self.report_to(to);
-        let heartbeat = Heartbeat { lease, ..self.detector.next_heartbeat() };
+        let heartbeat = Heartbeat { lease, ..self.next_heartbeat() };
         self.send(to, to, Message::Heartbeat { heartbeat, wants_reply }, effects);
     }
 

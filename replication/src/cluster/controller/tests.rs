@@ -3,13 +3,14 @@
 //! Each controller is one node's part in deciding the cluster map by Paxos. `Cluster::step` panics
 //! if two nodes get different maps for one version. Nodes are named by their ids, and `run` and
 //! `serve` take milliseconds. A *lease* lets a node use the users in its map for 2 s. A change of
-//! the users waits 3 s for a node that does not report it as applied.
+//! the users waits up to 3 s for a node that does not report it as applied.
 
 use std::collections::BTreeMap;
 
 use strandline_disk::SimulatedDisk;
 
 use super::*;
+use crate::cluster::LAYOUT_LEN_MAX;
 use crate::cluster::RecoveryPlan;
 use crate::cluster::detector::LeaseReport;
 use crate::cluster::nodes::{NodeInfo, numbered};
@@ -467,6 +468,7 @@ fn samples() -> Vec<Vec<u8>> {
             applied_version: 1,
             held_us: 8,
         },
+        unsupported: BTreeSet::from([NodeId(3)]),
     };
     let promise = Reply::Promise { ballot, accepted: Some(proposal.clone()) };
     let messages = [
@@ -503,6 +505,52 @@ fn a_change_of_the_users_waits_only_for_the_leases_of_silent_nodes() {
 }
 
 #[test]
+fn a_change_of_the_users_does_not_wait_for_leases_that_ended_long_ago() {
+    let mut cluster = Cluster::founded(5);
+    cluster.serve(500);
+    cluster.drops = Box::new(|from, to, _| (from > 3) != (to > 3));
+    cluster.serve(10_000);
+    assert_eq!(cluster.revoke(), 10);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
+
+    // A node that has just started does not know whom its earlier process has supported.
+    for restarted in [1, 2] {
+        cluster.crash(restarted);
+        cluster.start(restarted);
+        cluster.serve(500);
+        assert!(cluster.revoke() >= 2500, "after the restart of node {restarted}");
+        assert_eq!(cluster.revoke(), 10);
+    }
+}
+
+#[test]
+fn a_node_that_is_heard_but_never_gets_the_map_stops_delaying_changes_of_the_users() {
+    let mut cluster = Cluster::founded(3);
+    cluster.serve(500);
+    cluster.drops = Box::new(|_, to, _| to == 3);
+    assert_eq!(cluster.revoke(), 3000);
+    cluster.serve(2500);
+    assert_eq!(cluster.revoke(), 10);
+
+    cluster.drops = Box::new(|_, _, _| false);
+    cluster.serve(1000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3]);
+}
+
+#[test]
+fn a_change_of_the_users_waits_for_a_node_that_only_another_one_hears() {
+    let mut cluster = Cluster::founded(5);
+    let is_cut = |from: u64, to: u64| from.max(to) == 5 && from.min(to) != 2;
+    cluster.drops = Box::new(move |from, to, _| is_cut(from, to));
+    cluster.serve(10_000);
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4, 5]);
+
+    cluster.drops = Box::new(|from, to, _| from.max(to) == 5);
+    cluster.revoke();
+    assert_eq!(cluster.lease_holders(), [1, 2, 3, 4]);
+}
+
+#[test]
 fn a_node_that_reaches_only_one_other_keeps_its_lease() {
     let mut cluster = Cluster::founded(5);
     cluster.drops = Box::new(|from, to, _| from.max(to) == 5 && from.min(to) != 1);
@@ -522,6 +570,23 @@ fn acceptors_that_have_not_learnt_the_outcome_do_not_confirm_the_old_users() {
     });
     cluster.revoke();
     assert_eq!(cluster.lease_holders(), [1]);
+}
+
+#[test]
+fn many_users_do_not_fill_the_map_and_a_full_map_refuses_only_additions() {
+    let mut cluster = Cluster::founded(1);
+    let after = vec![b'u'; 3 << 20];
+    cluster.change(1, MapChange::SetUsers { before: Vec::new(), after }).unwrap();
+    cluster.crash(1);
+    cluster.start(1);
+    let mut map = cluster.map(1).apply(&MapChange::add_node(&info(2))).unwrap().unwrap();
+
+    map.recoveries_ms = vec![u64::MAX; LAYOUT_LEN_MAX / 10];
+    assert_eq!(map.apply(&MapChange::add_node(&info(3))), Err(MapError::TooLarge));
+    let revoke = MapChange::SetUsers { before: map.users.clone(), after: vec![b'v'; 7 << 20] };
+    for change in [revoke, MapChange::RemoveNode(NodeId(2))] {
+        assert!(map.apply(&change).unwrap().is_some());
+    }
 }
 
 #[test]
