@@ -1,5 +1,6 @@
 //! Hands one batch at a time to a group, within the limit on writes in flight.
 
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use strandline_node::platform::clock::Instant;
 use strandline_node::{Completion, Failure, GroupHandle, LogId, Refusal, Tag, Waiter};
 use strandline_redis::executor::REPORTS_WRITTEN;
 use strandline_redis::resp::Protocol;
+use tokio::time::Sleep;
 
 use crate::connection::batch::Batch;
 use crate::connection::event_loop::Slot;
@@ -34,11 +36,14 @@ pub(in crate::connection) struct Proposer {
     client: u64,
     /// The number of the last batch.
     batch_number: u64,
+    /// Ends each wait for a batch. It is kept between batches, because postponing a timer is free.
+    /// A new one that is the runtime's earliest costs two system calls.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Proposer {
     pub(crate) fn new(core: Arc<Core>, mailbox: Arc<Mailbox>, slot: Rc<Slot>, client: u64) -> Self {
-        Self { core, mailbox, slot, client, batch_number: 0 }
+        Self { core, mailbox, slot, client, batch_number: 0, timer: None }
     }
 
     /// Proposes `batch` once, and waits until `timeout` after `began` for its outcome.
@@ -85,17 +90,21 @@ impl Proposer {
     /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request
     /// or a full link has delayed the group within the last `timeout`.
     async fn finished(
-        &self,
+        &mut self,
         group: &GroupHandle,
         deadline: Instant,
         timeout: Duration,
     ) -> Option<Completion> {
         let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         for waited in 1_u32.. {
-            let part = part.max(Duration::from_millis(1));
-            if let Ok(run) = tokio::time::timeout(part, self.slot.finished()).await {
-                return Some(run);
+            timer.as_mut().reset(Instant::now() + part.max(Duration::from_millis(1)));
+            tokio::select! {
+                biased;
+                run = self.slot.finished() => return Some(run),
+                () = timer.as_mut() => {}
             }
+
             // A long stall caused by another connection counts as only one wait.
             let is_excused = group
                 .since_delayed(timeout + deadline.elapsed())
