@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use strandline_node::platform::clock;
-use strandline_redis::commands::{Command, Handler};
+use strandline_redis::commands::{Command, Handler, numbered};
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::{CommandError, DISK_FULL};
 use strandline_redis::resp::Args;
@@ -49,6 +49,9 @@ pub(super) fn admit(
     }
 
     command.check_shape(args)?;
+    if !state.is_proxied {
+        numbered::check_for_client(command, args)?;
+    }
     let Handler::Write { check, .. } = command.handler else { return Ok(()) };
 
     // A write batch has a size limit. A key may be written twice, once for its expiry.

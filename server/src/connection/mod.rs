@@ -389,8 +389,8 @@ impl Connection {
         }
         self.commit_batch().await;
         self.awaits_users_since = None;
-        if let Some(proxy) = &mut self.state.proxy {
-            proxy.end_pipeline();
+        if let Some(proxy) = self.state.proxy.as_mut().filter(|_| requests > 0) {
+            proxy.end_pipeline(|| self.input.pending_len() > 0 || self.stream.unread_len() > 0);
         }
         if stays_open {
             self.take_invalidations();
@@ -1173,6 +1173,7 @@ impl Connection {
         self.server.stats.count_error(text);
         if let Some(proxy) = &mut self.state.proxy {
             proxy.abort_transaction();
+            proxy.note_replies(&encode_error(text), 1);
         }
         let args = self.input.args();
         let replaced = self.state.session.abort(args, text, &self.client);

@@ -29,7 +29,7 @@ use crate::core::routing::{Miss, UNKNOWN};
 use crate::core::scripts::NO_SCRIPT;
 use crate::core::stores::{Flight, Turn};
 use crate::peers::Retry;
-use crate::proxy::{Stamp, encode_error};
+use crate::proxy::{PUBLISHED, Stamp, encode_error};
 
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.
@@ -164,9 +164,12 @@ impl Connection {
             self.close().await;
         }
 
-        let earlier = std::mem::take(&mut self.output);
+        let mut earlier = std::mem::take(&mut self.output);
         push(self);
         self.commit_batch().await;
+        if self.output.starts_with(PUBLISHED) {
+            earlier.extend(self.output.drain(..PUBLISHED.len()));
+        }
         std::mem::replace(&mut self.output, earlier)
     }
 
@@ -215,10 +218,17 @@ impl Connection {
             self.count_memory_with(replies.len());
         }
 
-        let written = take_written(&mut replies);
+        let (written, has_published) = take_written(&mut replies);
         let stop = Stop::take(&mut replies);
         let executed = usize::try_from(executed).expect("it is at most the length of the batch");
-        self.batch.answer(executed - usize::from(stop.is_some()), &replies, &mut self.output);
+        let answered = executed - usize::from(stop.is_some());
+        if has_published {
+            forwarding::report_published(self);
+        }
+        if let Some(proxy) = &mut self.state.proxy {
+            proxy.note_replies(&replies, answered);
+        }
+        self.batch.answer(answered, &replies, &mut self.output);
         self.batch.return_buffer(replies);
         if executed > usize::from(stop == Some(Stop::OtherUsers)) {
             self.awaits_users_since = None;
@@ -431,7 +441,12 @@ impl Connection {
             self.state.session.break_watch(guard.ticket());
         }
         self.server.stats.count_error(text);
-        self.batch.answer(1, &encode_error(text), &mut self.output);
+
+        let reply = encode_error(text);
+        if let Some(proxy) = &mut self.state.proxy {
+            proxy.note_replies(&reply, 1);
+        }
+        self.batch.answer(1, &reply, &mut self.output);
     }
 
     /// Answers the first request, which may or may not have been executed.

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
+use strandline_redis::clients::NotifyFlags;
 use strandline_redis::commands::table;
 use strandline_redis::resp::Args;
 
@@ -33,6 +34,38 @@ pub enum FindingKind {
     Conflict,
     /// Its pipeline would wait for many commits, one after another.
     SlowPipeline,
+    /// It would wait until an earlier message of its client has reached all subscribers.
+    SlowMessages,
+    /// It is a write in a session, which would take three commits.
+    SlowSession,
+    /// Keyspace events are turned on, and could overtake each other. This needs no request.
+    UnorderedEvents,
+}
+
+impl FindingKind {
+    /// Describes the consequence to an operator, who is shown an example afterwards.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Conflict => "requests like this one will be refused",
+            Self::SlowPipeline => {
+                "a pipeline will become slow, because each request like this one can hand over a \
+                 job, and so waits for the commit of the earlier writes"
+            }
+            Self::SlowMessages => {
+                "publishing will become slower, because each request like this one waits until the \
+                 connection's last message has reached all subscribers; the messages of different \
+                 connections can overtake each other"
+            }
+            Self::SlowSession => {
+                "writes in a session will become slower, because each request like this one takes \
+                 three commits"
+            }
+            Self::UnorderedEvents => {
+                "keyspace notifications will keep their order only for each key, so that a \
+                 subscriber can hear of two writes in the wrong order"
+            }
+        }
+    }
 }
 
 /// The requests of one kind that one node has seen in the trial of one rule.
@@ -95,6 +128,16 @@ impl Core {
     /// Returns the findings of the trials that are running.
     pub fn findings(&self) -> Vec<Finding> {
         let routing = self.routing();
+
+        // A key that expires has an event too, so it does not matter which requests the trial sees.
+        if self.broker.flags() != NotifyFlags::default() {
+            let all = Slots { blocks: u16::MAX, ..Slots::default() };
+            for name in routing.map().into_iter().flat_map(|map| map.databases.keys()) {
+                let example = || "notify-keyspace-events is set".to_owned();
+                self.note_finding(FindingKind::UnorderedEvents, name, all, example);
+            }
+        }
+
         let mut findings = lock(&self.trials.0);
         findings.retain(|(name, block, _), finding| {
             let mut rules = routing.database(name).into_iter().flat_map(|one| &one.rules.list);

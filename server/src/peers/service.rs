@@ -22,6 +22,10 @@ pub(crate) enum Service {
     Relayed = 149,
     RelayedCount = 150,
 
+    // proxy/
+    AwaitMessages = 152,
+    ShareLibraries = 153,
+
     // core/routing/peers.rs
     ListClients = 160,
     Totals = 161,

@@ -7,6 +7,7 @@ use strandline_redis::resp::Args;
 
 use super::forward::{Cluster, Forwarder};
 use super::merge::{Merger, ReplyPiece, Shape};
+use super::numbered::NumberedWrite;
 use super::plan::{Plan, Scope};
 use super::request::Request;
 use super::resp::{array, encode, last_entry_id, last_entry_request};
@@ -40,6 +41,7 @@ impl<'a> Execution<'a> {
             if must_wait {
                 self.flush(&mut merger).await;
             }
+            let plan = merger.refusal().filter(|_| must_wait).map_or(plan, Plan::Reply);
             Box::pin(self.add(plan, &mut merger)).await;
         }
         self.flush(&mut merger).await;
@@ -78,7 +80,18 @@ impl<'a> Execution<'a> {
             Plan::Separately(plans) => {
                 self.flush(merger).await;
                 let replies = self.run_whole(plans).await;
+                for reply in &replies {
+                    merger.note(reply);
+                }
                 Shape::Ready(array(replies.iter().map(Vec::as_slice)))
+            }
+            Plan::Numbered(args) => {
+                self.flush(merger).await;
+                merger.flush().await;
+                let args = args.args();
+                let write =
+                    NumberedWrite { forwarder: self.forwarder, cluster: self.cluster, args };
+                Shape::Ready(Box::pin(write.run()).await)
             }
             Plan::Gather(kind, args) => {
                 Shape::Ready(kind.run(self.forwarder, self.cluster, args.args()).await)

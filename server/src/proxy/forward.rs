@@ -29,7 +29,7 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 use tokio::time::timeout;
 
 use super::execution::Execution;
-use super::lane::{End, Opening, ProxyLane};
+use super::lane::{End, Opening, PUBLISHED, ProxyLane};
 use super::merge::{Merger, Shape};
 use super::plan::{Plan, Scope};
 use super::request::{Call, NO_LINK, Outcome, Request};
@@ -110,7 +110,12 @@ impl Cluster {
     }
 
     /// Returns the group of a slot. `left` is a group that has said that it does not have the slot.
-    fn group_of(&self, routing: &Routing, slot: u16, left: Option<GroupId>) -> Option<GroupId> {
+    pub(super) fn group_of(
+        &self,
+        routing: &Routing,
+        slot: u16,
+        left: Option<GroupId>,
+    ) -> Option<GroupId> {
         let database = routing.database(&self.caller.database)?;
         let owner = database.slots.owner(slot)?;
 
@@ -128,7 +133,7 @@ impl Cluster {
     }
 
     /// Returns the reason why a request has no node to go to.
-    fn miss(&self, routing: &Routing) -> Miss {
+    pub(super) fn miss(&self, routing: &Routing) -> Miss {
         let name = &self.caller.database;
         if let Some(miss) = Miss::of_excluded_node(&self.core) {
             return miss;
@@ -169,6 +174,8 @@ pub(super) struct Forwarder {
     answered_by: Option<GroupId>,
     /// The outcome of the last request of this batch.
     last_outcome: Outcome,
+    /// The groups in which the client has published messages that may still be on their way.
+    published: BTreeSet<GroupId>,
 }
 
 impl Forwarder {
@@ -240,6 +247,18 @@ impl Forwarder {
 
     pub(super) fn last_outcome(&self) -> Outcome {
         self.last_outcome
+    }
+
+    pub(super) fn note_published(&mut self, group: GroupId) {
+        self.published.insert(group);
+    }
+
+    pub(super) fn has_published(&self) -> bool {
+        !self.published.is_empty()
+    }
+
+    pub(super) fn take_published(&mut self) -> BTreeSet<GroupId> {
+        std::mem::take(&mut self.published)
     }
 
     /// Forgets the watched keys. `is_consumed` says that a transaction has been sent to them.
@@ -481,6 +500,11 @@ impl Forwarder {
                     }
                     Err(_) if merger.is_within_part() => merger.break_off().await,
                     Err(end) => {
+                        // A reply that comes from a receipt does not tell of messages.
+                        if end == End::Broken {
+                            self.published.insert(group);
+                        }
+
                         let is_first = ended.insert(group);
                         if is_first {
                             detours.note(group, call.request.slot, &end);
@@ -526,6 +550,11 @@ impl Forwarder {
         loop {
             let lane = self.lanes.get_mut(&group).expect("a lane is closed after its batch");
             while let Some(reply) = lane.take_reply() {
+                if reply == PUBLISHED {
+                    self.published.insert(group);
+                    continue;
+                }
+
                 // The first error explains more than the EXECABORT that follows it.
                 if preamble == 0 {
                     return Ok(first_error.unwrap_or(reply));

@@ -13,7 +13,7 @@ use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_redis::commands::{Command, functions, table};
 use strandline_redis::encoding::key::{CURSOR_MAX, slot_of_cursor};
 use strandline_redis::resp::{Args, parse_integer};
-use strandline_replication::cluster::SlotSet;
+use strandline_replication::cluster::{Database, SlotSet};
 
 use super::forward::{Cluster, Forwarder, NO_MEMORY};
 use super::merge::{Merger, Shape};
@@ -22,6 +22,7 @@ use super::resp::{
     OK, array, bulk, changed_library, combine_function_replies, confirm_libraries, encode,
     encode_error, integer, scan_page, sum,
 };
+use crate::peers::{Retry, call, requests, while_up};
 
 /// The number of times that moving slots may force a command to start again.
 const RESTARTS_MAX: usize = 100;
@@ -34,6 +35,14 @@ const WAIT_GRACE: Duration = Duration::from_millis(200);
 const VISITS_MAX: usize = 16;
 
 const UNSETTLED: &str = "TRYAGAIN slots kept moving while the command visited the shards";
+
+const LIBRARIES_LATE: &str = "UNKNOWN a group of spread keys has not confirmed the libraries; it \
+                              will get them when it can";
+
+requests! {
+    /// Gives the libraries of this home to the other groups, and asks whether all have them.
+    pub(crate) struct ShareLibraries { pub(crate) home: u64 } -> bool;
+}
 
 /// On failure, the reply for the client.
 type Result<T> = std::result::Result<T, Vec<u8>>;
@@ -295,6 +304,10 @@ impl Visitor<'_> {
 
     /// Changes the libraries of every group, and checks that the groups agree afterwards.
     async fn change_functions(&mut self) -> Result<Vec<u8>> {
+        if !self.cluster.core.is_sharded(&self.cluster.caller.database) {
+            return self.change_functions_at_home().await;
+        }
+
         let replies = self.visit_all().await?;
         let has_several = replies.len() > 1;
         let reply = combine_function_replies(replies);
@@ -305,6 +318,36 @@ impl Visitor<'_> {
         self.compared = Some(library.to_vec());
         self.is_read = true;
         Ok(confirm_libraries(reply, self.visit_all().await.ok()))
+    }
+
+    /// Changes the libraries of the home, and waits until the groups of spread keys have them.
+    async fn change_functions_at_home(&mut self) -> Result<Vec<u8>> {
+        let (reply, _) = self.visit(0).await?;
+
+        // A client that is told that its library exists already will call it too.
+        let is_shared = self.share_libraries().await;
+        Ok(if is_shared || reply.starts_with(b"-") { reply } else { encode_error(LIBRARIES_LATE) })
+    }
+
+    /// Returns whether all groups have confirmed the libraries that the home has now.
+    async fn share_libraries(&self) -> bool {
+        let Cluster { core, caller, .. } = self.cluster;
+        let retry = Retry::within(core.job_timeout());
+        while !retry.is_over() {
+            let routing = core.routing();
+            let home = routing.database(&caller.database).and_then(Database::home);
+            if let Some((node, home)) = core.node().zip(home)
+                && let Some(leader) = routing.leader(home)
+            {
+                let request = ShareLibraries { home: home.0 };
+                let asking = async { call(node, leader, &request).await.ok() };
+                if let Some(is_shared) = while_up(node, leader, Duration::ZERO, asking).await {
+                    return is_shared;
+                }
+            }
+            retry.pause().await;
+        }
+        false
     }
 
     /// Returns one page of `SCAN`, cut off where the group's range of slots ends.

@@ -35,6 +35,10 @@ pub const RECALL: &[u8] = b"QUIT\r\n";
 /// removes it. It has no reply, and exists only in lanes.
 pub const STAMP: &[u8] = b"#stamp";
 
+/// Precedes the replies to requests of which one has published a message. Like a [`farewell`], it
+/// cannot be imitated.
+pub const PUBLISHED: &[u8] = b"-\rpublished\r\n";
+
 /// Returns the last bytes of a lane. `reason` concerns its first unanswered request.
 ///
 /// No error reply can contain a carriage return, so no script can imitate a farewell.

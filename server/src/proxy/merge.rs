@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use tokio::sync::mpsc;
 
+use super::order::refusal_after;
 use super::resp::{OK, encode_error, sum, written};
 use crate::core::memory::ClientMemory;
 
@@ -72,6 +73,8 @@ pub(super) struct Merger<'a> {
     is_started: bool,
     pieces: Vec<ReplyPiece>,
     pieces_len: usize,
+    /// The [`refusal_after`] the first failure.
+    refusal: Option<Vec<u8>>,
 }
 
 impl<'a> Merger<'a> {
@@ -90,6 +93,7 @@ impl<'a> Merger<'a> {
             is_started: false,
             pieces: Vec::new(),
             pieces_len: 0,
+            refusal: None,
         }
     }
 
@@ -98,6 +102,18 @@ impl<'a> Merger<'a> {
         match shape {
             Shape::Ready(reply) if self.shapes.is_empty() => self.push(ReplyPiece::End(reply)),
             shape => self.shapes.push_back(shape),
+        }
+    }
+
+    /// Returns the reply to a command that could hand over a job, if a reply so far is a failure.
+    pub(super) fn refusal(&self) -> Option<Vec<u8>> {
+        self.refusal.clone()
+    }
+
+    /// Looks for a failure in a whole reply, which may be a part of a longer one.
+    pub(super) fn note(&mut self, reply: &[u8]) {
+        if self.refusal.is_none() {
+            self.refusal = refusal_after(reply);
         }
     }
 
@@ -225,6 +241,11 @@ impl<'a> Merger<'a> {
     }
 
     fn push(&mut self, piece: ReplyPiece) {
+        if let ReplyPiece::End(reply) = &piece
+            && !self.is_started
+        {
+            self.note(reply);
+        }
         if let ReplyPiece::Start(bytes) | ReplyPiece::End(bytes) = &piece {
             self.pieces_len += bytes.len();
         }

@@ -21,28 +21,35 @@ mod forward;
 mod gather;
 mod lane;
 mod merge;
+mod numbered;
+mod order;
 mod plan;
 mod request;
 mod resp;
 mod transaction;
 mod tunnel;
 
+use strandline_client::split_replies;
+use strandline_node::GroupId;
 use strandline_redis::commands::{Command, Handler, Trait, functions};
 use strandline_redis::resp::Args;
 use tokio::sync::mpsc;
 
 use crate::core::routing::{Division, Slots};
-use crate::core::trials::Example;
+use crate::core::trials::{Example, FindingKind};
 use execution::Execution;
 use forward::Forwarder;
 use gather::Gather;
 use merge::Merger;
+use order::{Pipeline, refusal_after};
 use plan::Plan;
-use transaction::{Transaction, may_notify};
+use transaction::{Transaction, may_notify, may_publish};
 
 pub use forward::{Caller, Cluster, OpenLane};
-pub use lane::{Opening, RECALL, STAMP, Stamp, farewell, leaving};
+pub(crate) use gather::ShareLibraries;
+pub use lane::{Opening, PUBLISHED, RECALL, STAMP, Stamp, farewell, leaving};
 pub use merge::ReplyPiece;
+pub(crate) use order::AwaitMessages;
 pub use plan::Scope;
 pub use request::Outcome;
 pub(crate) use resp::{
@@ -87,6 +94,12 @@ pub struct Proxy {
     /// The same if the present trials had succeeded, and how often this pipeline would have waited.
     tried_written: Slots,
     tried_waits: usize,
+    pipeline: Pipeline,
+    /// The slot of the last request that could publish, and the same after the present trials.
+    message_slot: Option<u16>,
+    tried_message_slot: Option<u16>,
+    /// Whether the batch must wait until the client's earlier messages have been delivered.
+    awaits_messages: bool,
     /// The server commands of the transaction that is the whole batch.
     own_commands: OwnCommands,
     /// Whether this batch, or else the previous one, has a command that cannot bypass the proxy.
@@ -321,6 +334,94 @@ impl Proxy {
             && written.and(self.slots_of(scope, command, args)).are_several
     }
 
+    /// Returns whether a command must not bypass the proxy, even if this node could execute it.
+    pub fn must_see(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> bool {
+        self.refusal(scope, command, args).is_some()
+            || self.must_await_messages(scope, command, args)
+            || scope.leaves_session(command, args)
+    }
+
+    /// Returns the reply to a command that could tell another client about a write that has failed.
+    fn refusal(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> Option<Vec<u8>> {
+        let refusal = self.pipeline.refusal()?;
+        self.must_follow(self.pipeline.written(), scope, command, args).then(|| refusal.to_vec())
+    }
+
+    /// Returns whether the messages of a command could overtake earlier ones of the client.
+    fn must_await_messages(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> bool {
+        self.forwarder.has_published()
+            && self
+                .slot_of_messages(scope, command, args)
+                .is_some_and(|slot| Some(slot) != self.message_slot)
+    }
+
+    /// Returns the slot through which a command may publish, if prefixes are spread.
+    fn slot_of_messages(&self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> Option<u16> {
+        let publishes = match &self.transaction {
+            _ if !scope.division.is_spread() => false,
+            Some(transaction) => command.name == "exec" && transaction.may_publish(),
+            None => may_publish(command),
+        };
+
+        // A transaction that is split publishes at home.
+        let slots = publishes.then(|| self.slots_of(scope, command, args))?;
+        Some(slots.first.filter(|_| !slots.are_several).unwrap_or(0))
+    }
+
+    /// Notes a command that is about to run, whether or not it bypasses the proxy.
+    pub fn note_request(&mut self, scope: Scope<'_>, command: &Command, args: Args<'_>) {
+        if scope.division.is_divided()
+            && !self.pipeline.written().are_several
+            && self.writes(command, args) == Some(true)
+        {
+            self.pipeline.note_write(self.slots_of(scope, command, args));
+        }
+        self.message_slot = self.slot_of_messages(scope, command, args).or(self.message_slot);
+    }
+
+    /// Notes `count` replies to commands that have bypassed the proxy.
+    pub fn note_replies(&mut self, replies: &[u8], count: usize) {
+        if self.pipeline.written().first.is_some() && replies.contains(&b'-') {
+            let replies = split_replies(replies, count).unwrap_or_default();
+            self.pipeline.note_failure(replies.into_iter().find_map(refusal_after));
+        }
+    }
+
+    /// Notes that a command which has bypassed the proxy has published a message in `group`.
+    pub fn note_published(&mut self, group: GroupId) {
+        self.forwarder.note_published(group);
+    }
+
+    /// Notes that the commands which have bypassed the proxy will be added after all.
+    pub fn take_back(&mut self) {
+        self.message_slot = None;
+    }
+
+    /// Returns what the present trials would change about a request that would still work, with its
+    /// slots and its description.
+    pub fn try_side_effects(
+        &mut self,
+        scope: Scope<'_>,
+        command: &Command,
+        args: Args<'_>,
+    ) -> Vec<(FindingKind, Slots, String)> {
+        let Some(scope) = scope.tried().filter(|_| self.writes(command, args) == Some(true)) else {
+            return Vec::new();
+        };
+        let slots = self.slots_of(scope, command, args);
+
+        let slot = self.slot_of_messages(scope, command, args);
+        let before = slot.and_then(|slot| self.tried_message_slot.replace(slot));
+        let left = before.filter(|_| before != slot && self.forwarder.has_published());
+
+        let effects = [
+            (FindingKind::SlowMessages, left.map(|left| slots.and(Slots::of(left)))),
+            (FindingKind::SlowSession, scope.leaves_session(command, args).then_some(slots)),
+        ];
+        let found = |(kind, slots): (_, Option<_>)| Some((kind, slots?, self.describe(args)));
+        effects.into_iter().filter_map(found).collect()
+    }
+
     /// Follows a pipeline as if the present trials had succeeded. Returns the slots and the
     /// description of the request with which it would have become slow.
     pub fn try_pipeline(
@@ -345,8 +446,10 @@ impl Proxy {
         (waits && self.tried_waits == SLOW_PIPELINE_WAITS).then(|| (involved, self.describe(args)))
     }
 
-    /// Notes that the client has received all its replies.
-    pub fn end_pipeline(&mut self) {
+    /// Notes that the requests so far have their replies. `has_more` returns whether the client has
+    /// already sent further ones.
+    pub fn end_pipeline(&mut self, has_more: impl FnOnce() -> bool) {
+        self.pipeline.end(has_more);
         self.tried_written = Slots::default();
         self.tried_waits = 0;
     }
@@ -372,6 +475,12 @@ impl Proxy {
         }
         assert_eq!(self.division.version(), scope.division.version(), "a batch has one division");
 
+        if let Some(refusal) = self.refusal(scope, command, args) {
+            return self.skip(refusal);
+        }
+
+        self.awaits_messages |= self.must_await_messages(scope, command, args);
+        self.note_request(scope, command, args);
         if self.writes(command, args) == Some(true) {
             self.written = self.written.and(self.slots_of(scope, command, args));
         }
@@ -398,6 +507,17 @@ impl Proxy {
         self.batch_len += args.from(0).map(<[u8]>::len).sum::<usize>();
         self.is_counting_copies = Gather::of(command) == Some(Gather::Wait);
         self.batch.push(plan);
+    }
+
+    /// Answers a command or a transaction without executing it.
+    fn skip(&mut self, refusal: Vec<u8>) {
+        self.is_counting_copies = false;
+        if self.transaction.take().is_some() {
+            self.watched = None;
+            self.batch.push(Plan::Unwatch(refusal));
+        } else {
+            self.batch.push(Plan::Reply(refusal));
+        }
     }
 
     fn plan_watch(&mut self, scope: Scope<'_>, command: &Command, args: Args<'_>) -> Plan {
@@ -452,6 +572,11 @@ impl Proxy {
         let batch = std::mem::take(&mut self.batch);
         self.batch_len = 0;
         self.written = Slots::default();
+        if std::mem::take(&mut self.awaits_messages) {
+            let groups = self.forwarder.take_published();
+            order::await_messages(&cluster.core, &cluster.caller.database, groups).await;
+        }
+
         self.forwarder.prepare(cluster).await;
         let _running = cluster.tunnels.delay_removal();
         let is_watched = matches!(&batch[..], [Plan::Single(request)] if request.is_watched);
@@ -463,6 +588,7 @@ impl Proxy {
             execution.add(plan, &mut merger).await;
         }
         execution.flush(&mut merger).await;
+        self.pipeline.note_failure(merger.refusal());
 
         if is_watched {
             self.forwarder.unwatch(true);

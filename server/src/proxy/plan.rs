@@ -56,6 +56,13 @@ impl<'a> Scope<'a> {
         }
     }
 
+    /// Returns whether a command is a numbered write whose keys can be in another group than its
+    /// session.
+    pub(super) fn leaves_session(self, command: &Command, args: Args<'_>) -> bool {
+        let is_apart = |slot| slot != 0 || self.division.is_sharded();
+        command.has(Trait::Numbered) && self.slots_of(command, args).first.is_some_and(is_apart)
+    }
+
     /// Returns the way in which a command visits all groups, if it must.
     pub(super) fn gather_of(self, command: &Command, args: Args<'_>) -> Option<Gather> {
         let Self { division, number, .. } = self;
@@ -111,6 +118,8 @@ pub(super) enum Plan {
     /// It executes the commands of a transaction as a pipeline. One with the flag waits for all
     /// before it.
     Separately(Vec<(Plan, bool)>),
+    /// It executes a [`NumberedWrite`](super::numbered::NumberedWrite).
+    Numbered(OwnedArgs),
     /// It visits every group.
     Gather(Gather, OwnedArgs),
     /// It passes on `WATCH`.
@@ -140,6 +149,9 @@ impl Plan {
         let refusal = || encode_error(&scope.division.refusal(slots));
         match command.name {
             "scan" => Self::single(scope.slot_of_scan(args), command, args),
+            _ if !slots.are_several && scope.leaves_session(command, args) => {
+                Self::Numbered(OwnedArgs::new(args.from(0)))
+            }
             _ if !slots.are_several => Self::single(slot, command, args),
             "mget" => Self::Values(OwnedArgs::new(args.from(0))),
             _ if scope.allows(command, args, slots) => Self::split(scope, command, args),

@@ -25,13 +25,14 @@ use strandline_node::platform::clock::{self, Randomness};
 use strandline_redis::commands::{BlockingRequest, Command};
 
 use super::lane::{End, Stamp};
+use super::numbered::Claim;
 use super::resp::{encode, encode_error, for_each_request};
 use crate::core::CommandId;
 use crate::core::routing::{Cause, Miss, UNKNOWN};
 
 pub(super) const NO_LINK: &str =
     "CLUSTERDOWN the leader of the slot cannot be reached; the command was not executed";
-const REROUTED: &str = "TRYAGAIN the slot is moving; the command was not executed";
+pub(super) const REROUTED: &str = "TRYAGAIN the slot is moving; the command was not executed";
 
 /// One or more commands that a group executes together.
 #[derive(Debug, Default)]
@@ -46,6 +47,8 @@ pub(super) struct Request {
     pub(super) is_blocking: bool,
     /// Whether it is a transaction that must go to the lane with the client's watch.
     pub(super) is_watched: bool,
+    /// The only group and stamp with which it may be sent. Other nodes may send it too.
+    pub(super) claim: Option<Claim>,
 }
 
 impl Request {
@@ -113,8 +116,11 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn all(requests: Vec<Request>) -> Vec<Self> {
-        let state = State::Unexecuted;
-        let new = |request| Self { request, is_once_only: false, state, reply: Vec::new() };
+        let new = |request: Request| {
+            let claimed = request.claim.map(|claim| State::Unsettled(claim.group, claim.stamp));
+            let state = claimed.unwrap_or(State::Unexecuted);
+            Self { request, is_once_only: false, state, reply: Vec::new() }
+        };
         let mut calls: Vec<_> = requests.into_iter().map(new).collect();
 
         let mut written = BTreeSet::new();
@@ -209,6 +215,15 @@ impl Call {
             (None, Cause::Throttled) => State::Done(Outcome::NotExecuted),
             (None, _) if is_first && !cause.passes() => State::Done(Outcome::NotExecuted),
             (None, _) => State::Unexecuted,
+
+            // The client of a session knows that a refusal says nothing about its other attempts.
+            (Some(stamp), _) if self.request.claim.is_some() => {
+                if cause.passes() {
+                    State::Unsettled(group, stamp)
+                } else {
+                    State::Done(Outcome::NotExecuted)
+                }
+            }
 
             // The executor has looked for the receipt and found none.
             (Some(_), Cause::Moved | Cause::Withdrawn) if is_first => State::Unexecuted,

@@ -36,6 +36,8 @@ pub(super) struct Transaction {
     has_writes: bool,
     /// Whether [`may_notify`] holds for one of the commands.
     may_notify: bool,
+    /// The same for [`may_publish`].
+    may_publish: bool,
     has_failed: bool,
 }
 
@@ -76,6 +78,10 @@ impl Transaction {
 
     pub(super) fn may_notify(&self) -> bool {
         self.may_notify
+    }
+
+    pub(super) fn may_publish(&self) -> bool {
+        self.may_publish
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -151,6 +157,7 @@ impl Transaction {
         self.count += 1;
         self.has_writes |= command.may_write() || command.changes_functions(args);
         self.may_notify |= may_notify(command, args);
+        self.may_publish |= may_publish(command);
     }
 
     /// Returns the request, which has no slot yet, and the commands that run after it.
@@ -211,5 +218,10 @@ pub(super) fn may_notify(command: &Command, args: Args<'_>) -> bool {
     let fills_key = matches!(command.name, "rename" | "renamenx" | "copy" | "move" | "sort")
         || command.name.starts_with('z') && command.name.ends_with("store");
     let adds_job = adds_to_list || fills_key || matches!(command.name, "xadd" | "zadd" | "zincrby");
-    adds_job || command.has(Trait::Publishes) || command.runs_script()
+    adds_job || may_publish(command)
+}
+
+/// Returns whether a command can publish a message other than a keyspace event.
+pub(super) fn may_publish(command: &Command) -> bool {
+    command.has(Trait::Publishes) || command.runs_script()
 }

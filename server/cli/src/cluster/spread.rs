@@ -3,6 +3,7 @@
 //! The cluster holds all the state. An interrupted command leaves a stage in which clients notice
 //! nothing, and repeating the command continues from there.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, IsTerminal};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use clap::Args;
 use serde_json::json;
 use strandline_replication::cluster::planner::POSTPONED;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage};
+use strandline_server::core::trials::FindingKind;
 use strandline_server::monitor::status::{BlockReport, PrefixStatus, Snapshot};
 use strandline_toolkit::error::{Error, Result};
 use strandline_toolkit::outln;
@@ -105,12 +107,11 @@ pub(super) fn spread(args: &SpreadArgs) -> Result<bool> {
         prefix: &prefix,
         watched_since: None,
         is_pause_allowed: args.yes,
-        slow_pipeline: None,
+        warnings: BTreeMap::new(),
     };
     match prefix.watch(|snapshot| spreading.advance(snapshot))? {
         Ok(status) => {
-            let slow_pipeline = spreading.slow_pipeline;
-            print_spread(target, &PrefixStatus { slow_pipeline, ..status });
+            print_spread(target, &PrefixStatus { warnings: spreading.warnings, ..status });
             Ok(true)
         }
         Err(objection) => {
@@ -241,8 +242,8 @@ struct Spreading<'a> {
     watched_since: Option<Instant>,
     /// Whether the operator lets writes pause while large collections are copied.
     is_pause_allowed: bool,
-    /// The example of a slow pipeline, which the nodes forget after the trial.
-    slow_pipeline: Option<String>,
+    /// The warnings so far, which the nodes forget after the trial.
+    warnings: BTreeMap<FindingKind, String>,
 }
 
 type Verdict = Progress<std::result::Result<PrefixStatus, Objection>>;
@@ -260,7 +261,7 @@ impl Spreading<'_> {
         {
             return Ok(Progress::Ended(Err(Objection::Conflicts(status.conflicts, example))));
         }
-        self.warn_of_slow_pipeline(status);
+        self.warn(status);
 
         let Some(home) = status.home.as_ref().filter(|_| status.is_known_everywhere) else {
             return Ok(Progress::Waiting("waiting until all nodes have the rule".into()));
@@ -286,15 +287,12 @@ impl Spreading<'_> {
     }
 
     /// Warns as early as possible, so that the operator can still interrupt the trial.
-    fn warn_of_slow_pipeline(&mut self, status: &PrefixStatus) {
-        let (None, Some(example)) = (&self.slow_pipeline, &status.slow_pipeline) else { return };
-        self.slow_pipeline = Some(example.clone());
-
-        if !self.prefix.target.json {
-            print_error(format_args!(
-                "trial: a pipeline will become slow, because each request like this one can hand \
-                 over a job, and so waits for the commit of the earlier writes\n  {example}"
-            ));
+    fn warn(&mut self, status: &PrefixStatus) {
+        for (kind, example) in &status.warnings {
+            let is_new = self.warnings.insert(*kind, example.clone()).is_none();
+            if is_new && !self.prefix.target.json {
+                print_error(format_args!("trial: {}\n  {example}", kind.describe()));
+            }
         }
     }
 
@@ -378,8 +376,10 @@ fn print_spread(target: &Target, status: &PrefixStatus) {
         outln!("no key starts with this text at present; a prefix has no wildcards or escapes");
     }
 
-    let commands =
-        if status.splits { "MGET, MSET, DEL, EXISTS and MULTI" } else { "MGET, DEL and EXISTS" };
+    outln!("messages now keep their order for each connection, and notifications for each key");
+
+    let commands = if status.splits { "MGET, MSET, MULTI" } else { "MGET" };
+    let commands = format!("{commands}, DEL, EXISTS and FLUSHDB");
     outln!("{commands} are not atomic across these keys any more; `cluster gather` undoes this");
 }
 

@@ -548,6 +548,13 @@ impl Broker {
         !counts.iter().all(BTreeMap::is_empty)
     }
 
+    /// Returns the other nodes that have a subscription.
+    pub fn subscribed_nodes(&self) -> Vec<u64> {
+        let remote = lock(&self.remote);
+        let subscribed = remote.iter().filter(|(_, counts)| !counts.iter().all(BTreeMap::is_empty));
+        subscribed.map(|(node, _)| *node).collect()
+    }
+
     /// Forgets the subscriptions of another node.
     pub fn forget_remote(&self, node: u64) {
         lock(&self.remote).remove(&node);

@@ -4,6 +4,9 @@
 //! rows belong to no database and no slot. They are therefore replicated and backed up like any
 //! other, and `FLUSHALL` leaves them alone. This module knows no Lua: the caller passes a function
 //! that runs the code of a library and reports what it registers.
+//!
+//! Once a prefix has been spread, one more row has the *version* of the libraries, which the home
+//! raises with each change. The other groups of its database take their libraries from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +19,8 @@ use crate::encoding::{ELEMENTS, key};
 use crate::error::malformed;
 use crate::rdb::input::{Input, push_string};
 use crate::rdb::{self, FUNCTION};
+use crate::slots::SlotChange;
+use crate::slots::rows::Rows;
 use crate::state::budget::Budget;
 
 /// The most bytes in the rows of all libraries. They must fit in the last piece of a slot move.
@@ -24,9 +29,10 @@ pub const LEN_MAX: usize = 8 << 20;
 /// The reply to `FUNCTION DELETE` for a library that does not exist.
 pub const LIBRARY_NOT_FOUND: &str = "ERR Library not found";
 
-/// The bytes that follow [`key::FUNCTIONS_PREFIX`] in the two kinds of row.
+/// The bytes that follow [`key::FUNCTIONS_PREFIX`] in the three kinds of row.
 const FUNCTION_ROW: u8 = b'f';
 const LIBRARY_ROW: u8 = b'l';
+const VERSION_ROW: u8 = b'v';
 
 /// The RDB version of the payloads of `FUNCTION DUMP`, which is that of Redis 7.0.
 const PAYLOAD_VERSION: u16 = 10;
@@ -104,6 +110,32 @@ pub fn libraries(rows: &dyn Read) -> Result<BTreeMap<String, Vec<Function>>> {
     Ok(libraries)
 }
 
+/// Returns the version of the libraries, which is 0 if they have not changed since the first spread.
+///
+/// # Errors
+///
+/// If the row cannot be read.
+pub fn version(rows: &dyn Read) -> strandline_engine::Result<u64> {
+    Ok(decode_version(rows.get(ELEMENTS, &row_key(VERSION_ROW, &[]))?.as_deref()))
+}
+
+fn decode_version(value: Option<&[u8]>) -> u64 {
+    value.and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes))
+}
+
+/// Returns the request that offers the libraries of a home to another group.
+///
+/// # Errors
+///
+/// If the rows cannot be read.
+pub fn offer(home: &dyn Read, time_ms: u64) -> strandline_engine::Result<Vec<u8>> {
+    let mut rows = Rows::default();
+    for (key, value) in Catalog::read(home)?.rows() {
+        rows.push(ELEMENTS, key, Some(value));
+    }
+    Ok(SlotChange::Libraries.encode_with(&rows.bytes, time_ms))
+}
+
 /// Executes a subcommand for which [`needs_executor`] is true. An error leaves the libraries as they
 /// were.
 pub(crate) fn execute(
@@ -120,6 +152,7 @@ pub(crate) fn execute(
     apply.check_none_sealed()?;
 
     let mut catalog = Catalog::read(&apply.changes)?;
+    let version = catalog.version();
     let mut loaded = None;
     match (&args.at(1).to_ascii_lowercase()[..], args.len()) {
         (b"load", 3..) => loaded = Some(catalog.load(apply.budget(), args, compile)?),
@@ -141,6 +174,9 @@ pub(crate) fn execute(
     }
     if args.is(1, "load") || args.is(1, "restore") {
         apply.grow()?;
+    }
+    if version > 0 || apply.ownership().is_some_and(|ownership| ownership.is_home()) {
+        catalog.set_version_after(version, apply.time_ms);
     }
     catalog.write(apply)?;
 
@@ -265,6 +301,18 @@ impl Catalog {
 
     pub(crate) fn insert_row(&mut self, key: &[u8], value: &[u8]) {
         self.rows.insert(key.to_vec(), value.to_vec());
+    }
+
+    /// See [`version`].
+    pub(crate) fn version(&self) -> u64 {
+        decode_version(self.rows.get(&row_key(VERSION_ROW, &[])).map(Vec::as_slice))
+    }
+
+    /// Sets a version above `last`. The time keeps a home that was restored to an earlier state
+    /// from using a version twice.
+    pub(crate) fn set_version_after(&mut self, last: u64, time_ms: u64) {
+        let version = time_ms.max(last + 1);
+        self.rows.insert(row_key(VERSION_ROW, &[]), version.to_le_bytes().to_vec());
     }
 
     /// Makes the group's rows equal to these.

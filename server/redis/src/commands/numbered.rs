@@ -13,14 +13,20 @@
 //! it does not exist, so they can neither read its replies nor use up its numbers. Nor can they
 //! evict it by opening sessions: a full table takes a session from the user who has the most.
 //!
-//! In a sharded database a session belongs to one group, whose id is part of the session's. Any
-//! other group answers `EXPIRED`.
+//! A session is stored in one group: the home, or in a sharded database the group whose id is part
+//! of the session's. Any other group answers `DO` with `EXPIRED`. For a key of another group, the
+//! server's proxy uses two subcommands that clients cannot send:
+//!
+//! - `STORE session number old new command [argument ...]` is `DO` without the execution. It caches
+//!   `new` as the reply if the number is new or its cached reply is `old`, and returns the cached
+//!   reply.
+//! - `RUN command [argument ...]` is `DO` without the session. It returns the reply as a string.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use sha2::{Digest, Sha256};
-use strandline_engine::Read;
+use strandline_engine::{GroupId, Read};
 use strandline_replication::group::RequestState;
 use strandline_replication::{Request, SESSION_WINDOW, SESSIONS_MAX};
 
@@ -37,10 +43,18 @@ const ARGUMENT_LEN: usize = 100;
 /// An upper bound on the bytes that caching a reply adds to a batch, including the deletion of a
 /// whole window of older replies.
 const REPLY_CACHE_LEN: usize = 64 << 10;
-/// The position of the enclosed command among the arguments.
+/// The position of the enclosed command among the arguments of `DO`, `STORE` and `RUN`.
 const COMMAND_AT: usize = 5;
+const STORED_COMMAND_AT: usize = 7;
+const RUN_COMMAND_AT: usize = 3;
 /// The number of bits of a session id below the id of its group.
 const SESSION_INDEX_BITS: u32 = 44;
+
+/// The reply to `RUN` in a group that does not serve its slot.
+pub const NOT_HERE: &str = "TRYAGAIN this group does not serve the slot";
+
+const USAGE: &str = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION \
+                     OPEN, or STRANDLINE SESSION DO session number command [argument ...].";
 
 /// The table of sessions cannot be rolled back, so a numbered request cannot be part of a
 /// transaction or script.
@@ -50,18 +64,49 @@ pub(super) const COMMANDS: &[Command] = commands! {
     "strandline" -3 FLAGS NUMBERED_KEYS "generic" checked(check, apply), Numbered, NoMulti;
 };
 
-/// Returns the command that a valid `STRANDLINE SESSION DO` encloses, with its arguments.
+/// Returns the command that a valid `STRANDLINE SESSION` encloses, with its arguments.
 pub fn inner_command<'a>(outer: &Command, args: Args<'a>) -> Option<(&'static Command, Args<'a>)> {
     match outer.has(Trait::Numbered).then(|| parse(args)) {
-        Some(Ok(Subcommand::Do { command, args, .. })) => Some((command, args)),
+        Some(Ok(Subcommand::Write { command, args, .. })) => Some((command, args)),
         _ => None,
     }
 }
 
-/// The keys of the enclosed command.
-const NUMBERED_KEYS: Keys = Keys::range(0, 0, 0).and(|args| match parse(args) {
-    Ok(Subcommand::Do { command, args, .. }) => {
-        command.key_positions(args).map(|position| position + COMMAND_AT).collect()
+/// Refuses the subcommands that only a proxy may send. They could make a session reply with any
+/// bytes.
+///
+/// # Errors
+///
+/// The reply to the client.
+pub fn check_for_client(command: &Command, args: Args<'_>) -> Result<(), CommandError> {
+    refuse_if(command.has(Trait::Numbered) && (is_run(args) || args.is(2, "store")), USAGE)
+}
+
+/// Returns whether a `STRANDLINE` command is `RUN`.
+pub(crate) fn is_run(args: Args<'_>) -> bool {
+    args.is(2, "run")
+}
+
+/// Returns the `RUN` for a valid `DO`.
+pub fn run_request(args: Args<'_>) -> Vec<&[u8]> {
+    [args.at(0), args.at(1), b"run"].into_iter().chain(args.from(COMMAND_AT)).collect()
+}
+
+/// Returns a `STORE` for a valid `DO`.
+pub fn store_request<'a>(args: Args<'a>, old: &'a [u8], new: &'a [u8]) -> Vec<&'a [u8]> {
+    let start = [args.at(0), args.at(1), b"store", args.at(3), args.at(4), old, new];
+    start.into_iter().chain(args.from(COMMAND_AT)).collect()
+}
+
+/// Returns the group of a sharded database that has the session of a valid `DO`.
+pub fn group_of_session(args: Args<'_>) -> GroupId {
+    GroupId(integer(args.at(3)).map_or(0, i64::unsigned_abs) >> SESSION_INDEX_BITS)
+}
+
+/// The keys of the enclosed command, if that is executed.
+const NUMBERED_KEYS: Keys = Keys::range(0, 0, 0).and(|outer| match parse(outer) {
+    Ok(Subcommand::Write { step: Step::Do(_) | Step::Run, command, args }) => {
+        command.key_positions(args).map(|position| position + outer.len() - args.len()).collect()
     }
     _ => Vec::new(),
 });
@@ -69,7 +114,15 @@ const NUMBERED_KEYS: Keys = Keys::range(0, 0, 0).and(|args| match parse(args) {
 /// A parsed `STRANDLINE SESSION` command.
 enum Subcommand<'a> {
     Open,
-    Do { request: Request, command: &'static Command, args: Args<'a> },
+    Write { step: Step<'a>, command: &'static Command, args: Args<'a> },
+}
+
+/// What a subcommand does with the write that it encloses.
+#[derive(Clone, Copy)]
+enum Step<'a> {
+    Do(Request),
+    Store { request: Request, old: &'a [u8], new: &'a [u8] },
+    Run,
 }
 
 /// The row that says to whom a session belongs.
@@ -113,14 +166,8 @@ impl Owner {
 }
 
 fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
-    let is_open = args.is(2, "open") && args.len() == 3;
-    let is_do = args.is(2, "do") && args.len() > COMMAND_AT;
-    if !args.is(1, "session") || !(is_open || is_do) {
-        let text = "ERR unknown subcommand, or wrong number of arguments. Try STRANDLINE SESSION \
-                    OPEN, or STRANDLINE SESSION DO session number command [argument ...].";
-        return refuse(text);
-    }
-    if is_open {
+    refuse_if(!args.is(1, "session"), USAGE)?;
+    if args.is(2, "open") && args.len() == 3 {
         return Ok(Subcommand::Open);
     }
 
@@ -130,16 +177,26 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
             "ERR the session and the request number must be positive integers",
         ))
     };
-    let request = Request { session: number(3)?, number: number(4)? };
+    let request = || Ok::<_, CommandError>(Request { session: number(3)?, number: number(4)? });
+    let is = |name, command_at| args.is(2, name) && args.len() > command_at;
+    let (step, command_at) = if is("do", COMMAND_AT) {
+        (Step::Do(request()?), COMMAND_AT)
+    } else if is("store", STORED_COMMAND_AT) {
+        (Step::Store { request: request()?, old: args.at(5), new: args.at(6) }, STORED_COMMAND_AT)
+    } else if is("run", RUN_COMMAND_AT) {
+        (Step::Run, RUN_COMMAND_AT)
+    } else {
+        return refuse(USAGE);
+    };
 
-    let inner = args.rest(COMMAND_AT);
+    let inner = args.rest(command_at);
     let command =
         table::find_for_client(inner.at(0)).filter(|command| !command.has(Trait::Numbered));
     match command {
         // The reply of `PUBLISH` differs between replicas, so it cannot be stored.
         Some(command) if command.is_write() && !command.has(Trait::Publishes) => {
             command.check_shape(inner)?;
-            Ok(Subcommand::Do { request, command, args: inner })
+            Ok(Subcommand::Write { step, command, args: inner })
         }
         _ => refuse("ERR only write commands can be numbered; send other commands directly"),
     }
@@ -147,7 +204,7 @@ fn parse(args: Args<'_>) -> Result<Subcommand<'_>, CommandError> {
 
 /// Checks the subcommand, and then the enclosed command.
 pub(super) fn check(args: Args<'_>) -> Result<(), CommandError> {
-    let Subcommand::Do { command, args, .. } = parse(args)? else { return Ok(()) };
+    let Subcommand::Write { command, args, .. } = parse(args)? else { return Ok(()) };
     let len: usize = args.from(1).map(|one| one.len() + ARGUMENT_LEN).sum();
     let keys: usize = command.key_positions(args).map(|at| args.at(at).len()).sum();
     if len + keys + REPLY_CACHE_LEN > crate::COMMAND_LEN_MAX {
@@ -164,7 +221,7 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     let subcommand = parse(args)?;
     let sharded = apply.ownership().filter(|ownership| ownership.is_sharded());
     let prefix = sharded.map_or(0, |ownership| ownership.group.0 << SESSION_INDEX_BITS);
-    let (request, command, args) = match subcommand {
+    let (step, command, args) = match subcommand {
         Subcommand::Open => {
             make_room(apply)?;
             let owner = Owner::of_request(apply).encode();
@@ -176,15 +233,33 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
             reply.integer(i64::try_from(prefix ^ revision.0).unwrap_or(i64::MAX));
             return Ok(());
         }
-        Subcommand::Do { request, command, args } => (request, command, args),
+        Subcommand::Write { step, command, args } => (step, command, args),
     };
 
     // This precedes `begin`, which uses up the number even if the request is rolled back.
-    for at in command.key_positions(args) {
-        apply.admit(apply.database, args.at(at))?;
+    if !matches!(step, Step::Store { .. }) {
+        for at in command.key_positions(args) {
+            apply.admit(apply.database, args.at(at))?;
+        }
     }
-    let Request { session, number } = request;
-    let named = request;
+
+    let (Step::Do(named) | Step::Store { request: named, .. }) = step else {
+        reply.bulk(&execute(apply, command, args)?);
+        return Ok(());
+    };
+    answer_once(apply, (named, prefix), step, (command, args), reply)
+}
+
+/// Executes `DO` or `STORE` for the request that a client has `named`. `prefix` is the group's part
+/// of the ids of its sessions.
+fn answer_once(
+    apply: &mut Apply<'_>,
+    (named, prefix): (Request, u64),
+    step: Step<'_>,
+    (command, args): (&Command, Args<'_>),
+    reply: &mut Reply<'_>,
+) -> Result {
+    let Request { session, number } = named;
     let request = Request { session: prefix ^ session, number };
 
     let sender = Owner::of_request(apply);
@@ -201,14 +276,25 @@ pub(super) fn apply(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
     }
 
     // A command that must wait for memory is sent again, so it must not use up its number.
+    let new_reply = |apply: &mut Apply<'_>| match step {
+        Step::Store { new, .. } => Ok(new.to_vec()),
+        Step::Do(_) | Step::Run => execute(apply, command, args),
+    };
     let is_new = apply.state.replies.is_new(request);
-    let executed = is_new.then(|| execute(apply, command, args)).transpose()?;
+    let executed = is_new.then(|| new_reply(apply)).transpose()?;
 
     let digest = digest(salt, args);
     let revision = apply.log_session_use(Some(request));
-    match apply.with_sessions(|sessions, rows| sessions.begin(revision, request, digest, rows))? {
+    let state =
+        apply.with_sessions(|sessions, rows| sessions.begin(revision, request, digest, rows))?;
+    let is_replaced = matches!(
+        (step, &state),
+        (Step::Store { old, .. }, RequestState::Cached(bytes)) if bytes == old
+    );
+
+    match if is_replaced { RequestState::New } else { state } {
         RequestState::New => {
-            let bytes = executed.map_or_else(|| execute(apply, command, args), Ok)?;
+            let bytes = executed.map_or_else(|| new_reply(apply), Ok)?;
             apply.with_sessions(|sessions, rows| sessions.record(request, digest, &bytes, rows))?;
             reply.replay(&bytes);
         }

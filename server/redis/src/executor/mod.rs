@@ -55,7 +55,7 @@ use watches::{WatchedKey, Watches};
 
 use crate::acl::{self, User, UserTable};
 use crate::clients::{OwnedArgs, lock};
-use crate::commands::{BlockingRequest, Handler, Trait, numbers, table};
+use crate::commands::{BlockingRequest, Handler, Trait, numbered, numbers, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
@@ -191,6 +191,11 @@ impl<'a> Request<'a> {
         name.and_then(table::find).is_some_and(|command| command.has(wanted))
     }
 
+    /// Whether it is a numbered write whose session is in another group.
+    fn is_claimed(&self) -> bool {
+        self.is_command_with(Trait::Numbered) && numbered::is_run(self.args.rest(2))
+    }
+
     /// Whether it can be undone at any point, to run again when its data is in memory.
     fn can_be_repeated(&self) -> bool {
         // The table of sessions cannot be rolled back.
@@ -256,10 +261,9 @@ impl<'a> Request<'a> {
             };
             is_nested |= command.runs_script() || command.has(Trait::Numbered);
 
-            // A numbered request runs where its session is, which is at home.
             if command.has(Trait::Selects) {
                 database = numbers::database(args.at(1)).unwrap_or(database);
-            } else if !command.has(Trait::Numbered) {
+            } else {
                 keys.extend(command.key_positions(args).map(|at| (database, args.at(at))));
             }
         }
@@ -546,6 +550,13 @@ impl RedisExecutor {
 
             let stop = match result {
                 Ok(stop) => stop,
+                // The receipt must keep this refusal, or a late copy could run if the slot returns.
+                Err(Failure::Refused(CommandError::Closed(_)))
+                    if decoded.is_some_and(|request| request.is_claimed()) =>
+                {
+                    Reply::new(bytes, protocol).error(numbered::NOT_HERE);
+                    None
+                }
                 Err(Failure::Refused(CommandError::Closed(closed))) => Some(Stop::Closed(closed)),
                 Err(Failure::Refused(CommandError::Congested)) => Some(Stop::Congested),
                 Err(Failure::Refused(CommandError::MemoryBusy)) => Some(Stop::MemoryBusy),
@@ -1205,11 +1216,13 @@ impl Executor for RedisExecutor {
         reply: ReplyBuffer<'_>,
     ) -> Result<Progress, Error> {
         let before = self.draft.overlay.round_len();
+        let messages = self.draft.effects.messages().len();
         let plain = ReplyBuffer { bytes: reply.bytes, format: reply.format & !REPORTS_WRITTEN };
         let (progress, miss) = self.work([view, &view.without_waiting()], work, plain)?;
         if reply.format & REPORTS_WRITTEN != 0 && progress.executed > 0 {
             let written = self.draft.overlay.round_len().saturating_sub(before);
-            protocol::push_written(reply.bytes, written);
+            let has_published = self.draft.effects.messages().len() > messages;
+            protocol::push_written(reply.bytes, written, has_published);
         }
         let Some(miss) = miss else { return Ok(progress) };
 

@@ -163,18 +163,24 @@ impl Stop {
 }
 
 /// A bit of a proposal's reply format. It makes the executor end the replies with the bytes that
-/// the requests have written, which can be far more than their own size.
+/// the requests have written, which can be far more than their own size, and with whether they
+/// have published a message.
 pub const REPORTS_WRITTEN: u8 = 1 << 7;
 
-pub(super) fn push_written(replies: &mut Vec<u8>, len: usize) {
-    replies.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_le_bytes());
+/// The bit of that number which tells of messages.
+const HAS_PUBLISHED: u32 = 1 << 31;
+
+pub(super) fn push_written(replies: &mut Vec<u8>, len: usize, has_published: bool) {
+    let len = u32::try_from(len).unwrap_or(u32::MAX).min(HAS_PUBLISHED - 1);
+    let flag = if has_published { HAS_PUBLISHED } else { 0 };
+    replies.extend_from_slice(&(len | flag).to_le_bytes());
 }
 
-/// Removes the number that [`REPORTS_WRITTEN`] has asked for. It follows any [`Stop`]. Returns 0 if
+/// Removes what [`REPORTS_WRITTEN`] has asked for. It follows any [`Stop`]. Returns 0 and false if
 /// no request was executed.
-pub fn take_written(replies: &mut Vec<u8>) -> usize {
-    let Some((rest, len)) = replies.split_last_chunk() else { return 0 };
+pub fn take_written(replies: &mut Vec<u8>) -> (usize, bool) {
+    let Some((rest, len)) = replies.split_last_chunk() else { return (0, false) };
     let len = u32::from_le_bytes(*len);
     replies.truncate(rest.len());
-    len as usize
+    ((len & !HAS_PUBLISHED) as usize, len & HAS_PUBLISHED != 0)
 }

@@ -11,14 +11,14 @@ use super::RedisExecutor;
 use super::expiry::{delete_heads, discard_unfinished, in_slices};
 use super::machine::Shared;
 use super::relocation::relocate;
-use crate::commands::functions::Catalog;
+use crate::commands::functions::{self, Catalog};
 use crate::encoding::head::Head;
 use crate::encoding::number::{ordered, split_ordered};
 use crate::encoding::{ELEMENTS, key};
 use crate::error::{Result, malformed};
 use crate::resp::{Args, Reply};
 use crate::slots::rows::Row;
-use crate::slots::{Clearing, Ledger, Ownership, Placement, SlotChange, Stage};
+use crate::slots::{Answer, Clearing, Ledger, Ownership, Placement, SlotChange, Stage};
 use crate::state::apply::{Apply, Effects, State};
 use crate::state::budget::Slice;
 use crate::types::delete_rows;
@@ -54,7 +54,7 @@ pub(crate) fn change_slots(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Re
     let mut ledger = Ledger::clone(&before.ledger);
     let mut clearing = before.clearing.clone();
     let epoch = apply.state.databases.get(0).epoch;
-    let answer = ledger.apply(&change, epoch);
+    let mut answer = ledger.apply(&change, epoch);
     match change {
         // The target must learn which of the rows that it has received are garbage.
         SlotChange::Seal { .. } => discard_unfinished(apply)?,
@@ -68,14 +68,17 @@ pub(crate) fn change_slots(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Re
                 relocate(apply, held, reply)?;
             }
         }
+        SlotChange::Libraries => answer = take_libraries(apply, ledger.is_home(), epoch, rows)?,
         SlotChange::Import { piece, .. } | SlotChange::Open { piece, .. }
             if ledger.has_applied(piece) && !before.ledger.has_applied(piece) =>
         {
             let libraries = import(apply, epoch, rows)?;
             if let SlotChange::Open { next_id, .. } = change {
                 apply.state.databases.skip_ids(next_id);
-                // No client has sent `FUNCTION` to a group without slots.
-                if before.ownership.held().is_empty() {
+                // No client has sent `FUNCTION` to a group without slots, but its home may have.
+                let own = functions::version(&apply.changes)?;
+                let is_first = before.ownership.held().is_empty() && libraries.version() == own;
+                if is_first || libraries.version() > own && !ledger.is_home() {
                     libraries.write(apply)?;
                 }
             }
@@ -91,6 +94,22 @@ pub(crate) fn change_slots(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Re
     apply.state.shard = after;
     reply.raw(&answer.encode());
     Ok(())
+}
+
+/// Executes [`SlotChange::Libraries`].
+fn take_libraries(apply: &mut Apply<'_>, is_home: bool, epoch: u32, rows: &[u8]) -> Result<Answer> {
+    let own = functions::version(&apply.changes)?;
+    if is_home {
+        let mut libraries = Catalog::read(&apply.changes)?;
+        libraries.set_version_after(own, apply.time_ms);
+        return libraries.write(apply).map(|()| Answer::Done);
+    }
+
+    let libraries = import(apply, epoch, rows)?;
+    if libraries.version() < own {
+        return Ok(Answer::Obsolete);
+    }
+    libraries.write(apply).map(|()| Answer::Done)
 }
 
 /// Takes the rules of a home towards those of the map.

@@ -77,6 +77,9 @@ pub enum SlotChange {
     Follow(Rules),
     /// At the home: moves a slice of the keys of a rule into its block.
     Relocate,
+    /// At a group of spread keys: replaces the function libraries by those in the rows, unless these
+    /// are older. At the home: raises the version of its libraries.
+    Libraries,
 }
 
 /// Names one piece of the rows of a move.
@@ -109,7 +112,7 @@ pub enum Answer {
     Done,
     /// The slot change cannot be applied yet and should be repeated.
     Busy,
-    /// The source has started a later move, so this one has ended.
+    /// The source has started a later move, so this one has ended. Or the group has newer libraries.
     Obsolete,
     /// Another mover has begun this move.
     Taken,
@@ -146,7 +149,7 @@ mod tests {
         let slots = || SlotSet::range(5..=6);
         let piece = PieceId { source: 21, id: 22, number: 23 };
         let rules = Rules { list: vec![Rule::new(b"p", b":", 3)], version: 25 };
-        let changes: [(SlotChange, &[u8]); 12] = [
+        let changes: [(SlotChange, &[u8]); 13] = [
             (SlotChange::Grant(slots()), &[0, 1, 5, 6]),
             (SlotChange::Clear, &[1]),
             (SlotChange::Begin { id: 22, slots: slots(), mover: 300 }, &[2, 22, 1, 5, 6, 0xac, 2]),
@@ -159,6 +162,7 @@ mod tests {
             (SlotChange::Restart(slots()), &[9, 1, 5, 6]),
             (SlotChange::Follow(rules), &[10, 1, 1, b'p', 1, b':', 3, 0, 0, 0, 0, 25]),
             (SlotChange::Relocate, &[11]),
+            (SlotChange::Libraries, &[12]),
         ];
         for (change, bytes) in changes {
             assert_eq!(postcard::to_stdvec(&change).unwrap(), bytes, "{change:?}");

@@ -225,7 +225,10 @@ impl Ledger {
                 self.granted = self.granted.union(slots);
                 Answer::Done
             }
-            SlotChange::Clear | SlotChange::Follow(_) | SlotChange::Relocate => Answer::Done,
+            SlotChange::Clear
+            | SlotChange::Follow(_)
+            | SlotChange::Relocate
+            | SlotChange::Libraries => Answer::Done,
             SlotChange::Begin { id, slots, mover } => self.begin(*id, slots, *mover),
             SlotChange::Seal { id } => self.advance(*id, Stage::Copying, Stage::Sealed, epoch),
             SlotChange::Abort { id } => {

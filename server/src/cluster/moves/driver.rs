@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use super::libraries;
 use super::pacing::{Pacer, PlannedWrite};
 use crate::clients::pubsub::feeds::wait_until_followed;
 use crate::cluster::state::ClusterState;
@@ -40,6 +41,7 @@ const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Starts the driver. It ends when the node is closed.
 pub(crate) fn start(cluster: &Arc<ClusterState>, node: &Node) {
+    libraries::serve(&cluster.core, node);
     node.spawn(supervise(Arc::downgrade(cluster), node.watch_liveness()));
 }
 
@@ -61,11 +63,21 @@ fn first_move(map: &ClusterMap, store: &Store) -> Option<(u64, GroupId)> {
 
 async fn supervise(weak: Weak<ClusterState>, mut leaders: watch::Receiver<Arc<Liveness>>) {
     let mut tasks: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
+    let mut sharers: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
     let look = |cluster: Arc<ClusterState>| (cluster.core.stores(), cluster.core.routing());
     while let Some((mut stores, routing)) = weak.upgrade().map(look) {
         tasks.retain(|_, task| !task.is_finished());
+        sharers.retain(|_, task| !task.is_finished());
         stores.retain(|store| routing.map().is_some_and(|map| is_responsible(store, map)));
         for store in stores {
+            if let Some(core) = weak.upgrade().map(|cluster| cluster.core.clone())
+                && core
+                    .node()
+                    .is_some_and(|node| !libraries::spread_groups(node, &store).is_empty())
+            {
+                let share = || libraries::keep_shared(Arc::downgrade(&core), store.clone());
+                sharers.entry(store.id()).or_insert_with(|| task::spawn(share()));
+            }
             tasks.entry(store.id()).or_insert_with(|| task::spawn(manage(weak.clone(), store)));
         }
         if let Ok(Err(_closed)) = timeout(IDLE_PERIOD, leaders.changed()).await {

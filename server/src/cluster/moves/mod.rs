@@ -6,6 +6,7 @@
 
 pub(crate) mod command;
 mod driver;
+mod libraries;
 mod pacing;
 
 use std::sync::Arc;

@@ -37,7 +37,8 @@ use crate::core::trials::{Example, FindingKind};
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
 use crate::proxy::{
-    Caller, Cluster, OK, Opening, Outcome, OwnCommands, Proxy, ReplyPiece, Scope, encode_error,
+    Caller, Cluster, OK, Opening, Outcome, OwnCommands, PUBLISHED, Proxy, ReplyPiece, Scope,
+    encode_error,
 };
 
 /// The interval at which a blocked client that has sent further requests is checked for having left.
@@ -94,21 +95,24 @@ fn scope(connection: &Connection) -> Scope<'_> {
     Scope::new(&connection.server, connection.state.route.division(), connection.state.database)
 }
 
-/// Counts the current request if it would be refused, or make its pipeline slow, after the trial of
-/// a prefix.
+/// Counts the current request if it would be refused, or work differently, after the trial of a
+/// prefix.
 fn try_request(connection: &mut Connection, command: &Command) {
     let Connection { server, client, state, input, is_tried, .. } = connection;
     let was_tried = std::mem::replace(is_tried, true);
     let Some(proxy) = state.proxy.as_mut().filter(|_| !was_tried) else { return };
 
     let scope = Scope::new(server, state.route.division(), state.database);
+    let mut findings = proxy.try_side_effects(scope, command, input.args());
     for (kind, found) in [
         (FindingKind::Conflict, proxy.conflict(scope, command, input.args())),
         (FindingKind::SlowPipeline, proxy.try_pipeline(scope, command, input.args())),
     ] {
-        if let Some((slots, example)) = found
-            && client.identity().library != IMPORT_LIBRARY
-        {
+        findings.extend(found.map(|(slots, example)| (kind, slots, example)));
+    }
+
+    for (kind, slots, example) in findings {
+        if client.identity().library != IMPORT_LIBRARY {
             server.note_finding(kind, state.route.database(), slots, || example.clone());
         }
     }
@@ -162,12 +166,19 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     }
 
     let runs_alone = proxy.runs_alone(command, args);
-    let is_simple = command.has_data() && !runs_alone && proxy.may_be_bypassed();
+    let is_simple = command.has_data()
+        && !runs_alone
+        && proxy.may_be_bypassed()
+        && !proxy.must_see(scope(connection), command, args);
     if connection.state.route.division().tried().is_some() {
         try_request(connection, command);
     }
     let is_local = is_simple && connection.enter_own_replica(command);
-    if connection.state.proxy.as_mut()?.is_bypassed(is_local, connection.input.is_last()) {
+    let Connection { server, state, input, .. } = connection;
+    let proxy = state.proxy.as_mut()?;
+    if proxy.is_bypassed(is_local, input.is_last()) {
+        let scope = Scope::new(server, state.route.division(), state.database);
+        proxy.note_request(scope, command, input.args());
         return None;
     }
 
@@ -252,6 +263,17 @@ pub(in crate::connection) async fn forward_batch(connection: &mut Connection) {
     connection.forget_state();
 }
 
+/// Tells the client's proxy that the connection's batch has published a message. In a lane, this
+/// must precede the replies.
+pub(in crate::connection) fn report_published(connection: &mut Connection) {
+    let Connection { state, output, .. } = connection;
+    if let Some(proxy) = &mut state.proxy {
+        proxy.note_published(state.route.store().id());
+    } else if state.is_proxied && !state.route.is_sharded() {
+        output.extend_from_slice(PUBLISHED);
+    }
+}
+
 /// Returns whether the connection has a proxy that may repeat its whole batch after `failure`.
 pub(in crate::connection) fn may_hand_over(connection: &Connection, failure: &Failure) -> bool {
     let may_repeat = |role: &Role| match failure {
@@ -266,6 +288,7 @@ pub(in crate::connection) fn may_hand_over(connection: &Connection, failure: &Fa
 pub(in crate::connection) async fn hand_over(connection: &mut Connection) {
     let mut proxy = connection.state.proxy.take().expect("the caller has seen the proxy");
     assert!(!proxy.has_batch(), "no command bypasses a proxy that has a batch");
+    proxy.take_back();
 
     while !connection.batch.is_empty() {
         let scope = scope(connection);

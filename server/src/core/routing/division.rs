@@ -143,11 +143,11 @@ impl Division {
 
     /// Returns the slots of the keys that a command declares.
     pub fn slots_of(&self, number: usize, command: &Command, args: Args<'_>) -> Slots {
-        // The sessions of numbered requests are at home, like all channels.
-        if !self.is_sharded() && (!self.is_spread() || command.has(Trait::Numbered)) {
+        if !self.is_divided() {
             return Slots::default();
         }
 
+        // Unless the database is sharded, all channels are at home.
         let channel = (self.is_sharded() && command.has(Trait::ShardChannels)).then_some(1);
         let keys = command.key_positions(args).chain(channel).map(|at| args.at(at));
         keys.map(|key| Slots::of(self.slot_of(number, key))).fold(Slots::default(), Slots::and)

@@ -256,7 +256,7 @@ impl Snapshot {
             }
         }
         for status in &mut self.prefixes {
-            for example in status.example.iter_mut().chain(&mut status.slow_pipeline) {
+            for example in status.example.iter_mut().chain(status.warnings.values_mut()) {
                 *example = HIDDEN.into();
             }
             if let Some(block) = &mut status.home {

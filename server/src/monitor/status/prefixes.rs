@@ -33,8 +33,9 @@ pub struct PrefixStatus {
     pub conflicts: u64,
     /// The commands and the keys of one of them.
     pub example: Option<String>,
-    /// A request in the present trial whose pipeline would wait for many commits in turn.
-    pub slow_pipeline: Option<String>,
+    /// One request in the present trial for each consequence other than a refusal.
+    #[serde(default)]
+    pub warnings: BTreeMap<FindingKind, String>,
     /// The groups that have its slots, by id.
     pub groups: Vec<PrefixShare>,
     /// How to complete or cancel a spread or a gather that has not ended.
@@ -173,7 +174,7 @@ impl PrefixStatus {
             one.database == name && one.block == rule.block && one.version == rule.version
         });
         let of_kind = |kind| findings.iter().filter(move |one| one.kind == kind);
-        let example_of = |kind| of_kind(kind).next().map(|one| one.example.clone());
+        let warnings = findings.iter().rev().filter(|one| one.kind != FindingKind::Conflict);
 
         let knows_rules = |node: u64| {
             reports.get(&node).and_then(|report| report.map_version) >= Some(database.rules.version)
@@ -188,8 +189,8 @@ impl PrefixStatus {
             is_known_everywhere: snapshot.nodes.iter().all(|one| !one.is_up || knows_rules(one.id)),
             home: home.filter(|home| home.version >= rule.version).cloned(),
             conflicts: of_kind(FindingKind::Conflict).map(|one| one.count).sum(),
-            example: example_of(FindingKind::Conflict),
-            slow_pipeline: example_of(FindingKind::SlowPipeline),
+            example: of_kind(FindingKind::Conflict).next().map(|one| one.example.clone()),
+            warnings: warnings.map(|one| (one.kind, one.example.clone())).collect(),
             groups: shares.filter(|share| share.slots > 0).collect(),
             advice: None,
         };

@@ -21,7 +21,7 @@ use strandline_replication::cluster::{Database, SlotSet};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::source::{self, Sources, Update};
+use super::source::{self, CATCH_UP_MAX, Sources, Update};
 use super::successor::{self, Successor};
 use super::{FeedEnd, MessageFeeds};
 use crate::core::Core;
@@ -74,7 +74,7 @@ impl Interest {
 
 /// How far an open feed has been delivered.
 #[derive(Clone, Copy, Debug)]
-struct Progress {
+pub(super) struct Progress {
     source: NodeId,
     token: u64,
     /// The number of batches.
@@ -126,6 +126,18 @@ impl Followed {
                 && broker.has_subscribers()
         });
         brokers.iter().map(|(name, _)| self.feeds_of(core, name)).collect()
+    }
+
+    /// Returns the progress of the feeds of a group's database, if this node follows them.
+    pub(super) fn progress_of(
+        &self,
+        core: &Core,
+        group: GroupId,
+    ) -> Option<watch::Receiver<BTreeMap<GroupId, Progress>>> {
+        let routing = core.routing();
+        let plan = routing.map()?.groups.get(&group)?;
+        let feeds = lock(&self.0).get(&plan.database)?.upgrade()?;
+        Some(feeds.open.subscribe())
     }
 
     /// Returns whether this node's subscribers will get all that a group delivers from now on.
@@ -261,7 +273,7 @@ impl Feeds {
         let asking = async {
             match known {
                 Some(end) => Some(end),
-                None if source == node.id() => sources.end(token).await,
+                None if source == node.id() => sources.end(token, CATCH_UP_MAX).await,
                 None => call(node, source, &FeedEnd { token }).await.ok(),
             }
         };
@@ -279,6 +291,37 @@ impl Feeds {
 
         let reached = open.wait_for(|open| applied_of(open).is_none_or(|applied| applied >= end));
         applied_of(&*reached.await.ok()?).map(drop)
+    }
+}
+
+/// Waits until the feed of a group has delivered what was published before, or has failed, which
+/// disconnects the subscribers. This node's replica gets `limit` to catch up.
+pub(super) async fn await_delivery(
+    node: &Node,
+    sources: &Sources,
+    mut open: watch::Receiver<BTreeMap<GroupId, Progress>>,
+    group: GroupId,
+    limit: Duration,
+) {
+    // A successor counts its batches anew, so the wait starts again for each.
+    let mut asked = None;
+    loop {
+        let feed = open.borrow().get(&group).copied();
+        let Some(Progress { source, token, .. }) = feed.filter(|feed| Some(feed.token) != asked)
+        else {
+            return;
+        };
+        asked = Some(token);
+
+        let end = if source == node.id() {
+            sources.end(token, limit).await
+        } else {
+            call(node, source, &FeedEnd { token }).await.ok()
+        };
+        if let Some(end) = end {
+            let is_done = |feed: &Progress| feed.token != token || feed.applied >= end;
+            let _ = open.wait_for(|open| open.get(&group).is_none_or(is_done)).await;
+        }
     }
 }
 

@@ -37,6 +37,7 @@ pub(crate) use self::order::{Pending, Turn};
 use self::source::Sources;
 use crate::core::Core;
 use crate::peers::{HEALTH_INTERVAL, call, requests, serve, serve_async, until_suspected};
+use crate::proxy::AwaitMessages;
 
 /// The longest time for which a node that cannot open a feed holds up a move.
 const OPENING_MAX: Duration = Duration::from_secs(10);
@@ -98,6 +99,20 @@ impl MessageFeeds {
         serve_async(node, core, |core, _, LogMark { group, token }| {
             let store = core.store(GroupId(group));
             async move { Ok(successor::log_mark(store.ok_or(NO_SOURCE)?, token).await) }
+        });
+
+        let feeds = self.clone();
+        serve_async(node, core, move |core, _, AwaitMessages { group }| {
+            let group = GroupId(group);
+            let found = core.node().cloned().zip(feeds.followed.progress_of(&core, group));
+            let sources = feeds.sources.clone();
+            let limit = core.write_timeout();
+            async move {
+                if let Some((node, open)) = found {
+                    follower::await_delivery(&node, &sources, open, group, limit).await;
+                }
+                Ok(())
+            }
         });
 
         let feeds = self.clone();

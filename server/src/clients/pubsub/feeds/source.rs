@@ -22,7 +22,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A replica counts as current while its state is known to be younger than this.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(2);
 /// How long a subscription waits for the replica to get the earlier writes.
-const CATCH_UP_MAX: Duration = Duration::from_millis(250);
+pub(super) const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
 /// A message starts with whether the replica is current, and the number of its last batch.
 const HEADER_LEN: usize = 9;
@@ -102,7 +102,7 @@ impl Sources {
         });
 
         serve_async(node, self, |sources, _, FeedEnd { token }| async move {
-            Ok(sources.end(token).await.ok_or(NO_SOURCE)?)
+            Ok(sources.end(token, CATCH_UP_MAX).await.ok_or(NO_SOURCE)?)
         });
 
         let own = node.clone();
@@ -131,11 +131,12 @@ impl Sources {
     }
 
     /// Returns the number of batches in a feed. Catching up first keeps older messages from
-    /// reaching a new subscriber. A replica that cannot do so at once continues with what it has.
-    pub(super) async fn end(&self, token: u64) -> Option<u64> {
+    /// reaching a new subscriber. A replica that cannot do so within `limit` continues with what it
+    /// has.
+    pub(super) async fn end(&self, token: u64, limit: Duration) -> Option<u64> {
         let (store, queue) =
             self.feeds.lock().get(&token).map(|one| (one.store.upgrade(), one.queue.clone()))?;
-        let _ = timeout(CATCH_UP_MAX, store?.group().confirm_read()).await;
+        let _ = timeout(limit, store?.group().confirm_read()).await;
         Some(queue.end())
     }
 
