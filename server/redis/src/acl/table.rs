@@ -256,11 +256,6 @@ impl UserTable {
         refuse_if(is_full, CommandError::other(TABLE_FULL))
     }
 
-    /// Returns the percentage of the room for new users that is in use.
-    pub fn percent_full(&self) -> usize {
-        (self.users_len * 100 / GRANTS_LEN_MAX).max(self.users.len() * 100 / USERS_MAX)
-    }
-
     fn settings_len(&self) -> usize {
         let others = self.settings.iter().filter(|(name, _)| *name != REQUIREPASS);
         others.map(|(name, stored)| name.len() + stored.value.len()).sum()
