@@ -217,6 +217,8 @@ pub struct Connection {
     place: Place,
     /// Since when this pipeline has waited for the node to learn or confirm the users.
     awaits_users_since: Option<Instant>,
+    /// How long the current request has waited for that. It counts against the timeout of `WAIT`.
+    held_for: Duration,
     /// The changes of the users that the last requests have asked for, and that are not stored yet.
     user_changes: Vec<Change>,
     randomness: Randomness,
@@ -266,6 +268,7 @@ impl Connection {
             is_route_stale: false,
             place: Place::None,
             awaits_users_since: None,
+            held_for: Duration::ZERO,
             user_changes: Vec::new(),
             randomness: Randomness::new(),
         }
@@ -398,6 +401,7 @@ impl Connection {
             }
             self.script_search = Search::NotNeeded;
             self.is_tried = false;
+            self.held_for = Duration::ZERO;
             self.input.advance(len);
             self.gate.finish_request(len);
             requests += 1;
@@ -495,7 +499,9 @@ impl Connection {
             Step::Wait => self.wait_for_route().await,
             Step::AwaitUsers => {
                 let _turn = messages::keep_place(self);
+                let began = Instant::now();
                 Box::pin(users::pause(self)).await;
+                self.held_for += began.elapsed();
                 self.refresh_route();
             }
             Step::Paused => {
@@ -567,6 +573,7 @@ impl Connection {
                 self.output.extend_from_slice(&reply);
             }
             Next::Replicas(wait) => {
+                let wait = wait.after(self.held_for);
                 self.prepare_to_wait();
                 let over_budget = self.count_while_blocked();
                 let counting = async {

@@ -4,9 +4,13 @@ use std::time::Duration;
 
 use strandline_node::Copies;
 use strandline_node::platform::clock::Instant;
+use strandline_redis::clients::OwnedArgs;
+use strandline_redis::commands::Command;
+use strandline_redis::resp::Args;
 
-use super::lanes;
+use super::{everywhere, lanes};
 use crate::clients::Wait;
+use crate::cluster::roles::parse_wait;
 use crate::connection::Connection;
 use crate::connection::parts::LastWrites;
 use crate::connection::routing::ONLY_ONE_SHARD;
@@ -25,6 +29,22 @@ const GRACE_ROUND_TRIPS: u32 = 4;
 pub(super) fn deadline_of_proxy(core: &Core, wait: Wait) -> Option<Instant> {
     let round_trip = core.round_trips().values().max().copied().unwrap_or_default();
     Instant::now().checked_add(wait.timeout()? + GRACE + round_trip * GRACE_ROUND_TRIPS)
+}
+
+/// Returns the current request with the timeout that remains, if it is a `WAIT` or `WAITAOF` that
+/// was held back until the node's users were confirmed.
+pub(super) fn shorten(
+    connection: &Connection,
+    command: &Command,
+    args: Args<'_>,
+) -> Option<OwnedArgs> {
+    if connection.held_for.is_zero() || !everywhere::is_wait(command) {
+        return None;
+    }
+
+    let wait = parse_wait(&connection.server, args).ok()?.after(connection.held_for);
+    let timeout = wait.timeout_ms.to_string();
+    Some(OwnedArgs::new(args.from(0).take(args.len() - 1).chain([timeout.as_bytes()])))
 }
 
 /// Waits for copies of `writes`, and returns the encoded reply to `WAIT` or `WAITAOF`.

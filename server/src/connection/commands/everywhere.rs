@@ -238,7 +238,7 @@ async fn wait_in_slot(
     connection.confirm_read().await?;
     let covered = settled_slots(&store, slot).ok_or_else(|| Miss::moving(slot))?;
 
-    let wait = wait.after(began.elapsed());
+    let wait = wait.after(connection.held_for + began.elapsed());
     let counted = copies::count_copies(connection, wait, &LastWrites::default()).await?;
     Ok(with_slots(connection, &covered.open, &counted))
 }

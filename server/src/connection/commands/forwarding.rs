@@ -231,8 +231,9 @@ pub(in crate::connection) fn step_proxy(connection: &mut Connection) -> Option<S
     }
 
     connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
+    let shortened = copies::shorten(connection, command, args);
     let mut proxy = connection.state.proxy.take()?;
-    proxy.add(scope(connection), command, args);
+    proxy.add(scope(connection), command, shortened.as_ref().map_or(args, OwnedArgs::args));
     let is_full = runs_alone || proxy.is_full();
     connection.state.proxy = Some(proxy);
     messages::note_collected(connection, command);
@@ -551,6 +552,7 @@ async fn forward_blocking(
 
     let server = connection.server.clone();
     let wait = is_counting.then(|| parse_wait(&server, command.args()).ok()).flatten();
+    let wait = wait.map(|wait| wait.after(connection.held_for));
     let deadline = wait.and_then(|wait| copies::deadline_of_proxy(&server, wait));
 
     let mut forwarding = Box::pin(forward_whole(proxy, cluster));
