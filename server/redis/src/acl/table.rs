@@ -94,7 +94,11 @@ impl UserTable {
 
     /// Returns the name, the used amount and the maximum of each limit of the table.
     pub fn usage(&self) -> Vec<(&'static str, usize, usize)> {
-        vec![("users", self.users.len(), USERS_MAX), ("user-bytes", self.users_len, GRANTS_LEN_MAX)]
+        vec![
+            ("users", self.users.len(), USERS_MAX),
+            ("user-bytes", self.users_len, GRANTS_LEN_MAX),
+            ("setting-bytes", self.settings_len(), SETTINGS_LEN_MAX),
+        ]
     }
 
     /// Returns the settings of the cluster.

@@ -278,6 +278,8 @@ fn settings_round_trip_and_requirepass_is_the_password_of_default() {
     let expected = format!("0 default on {hash} ~* &* +@all\nset requirepass 7 {hash}\n{save}");
     assert_eq!(text(&bytes), expected);
     assert_eq!(UserTable::decode(&bytes).unwrap().0.settings()["save"].value, "a %0A\n\r");
+    let usage = UserTable::decode(&bytes).unwrap().0.usage();
+    assert!(usage.contains(&("setting-bytes", 11, 64 << 10)), "{usage:?}");
 
     let open = format!("0 default on nopass ~* &* +@all\n{save}");
     assert_eq!(text(&edit(&bytes, OPCODE_SET_USER, &["default", "nopass"])), open);
