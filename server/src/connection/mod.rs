@@ -55,7 +55,7 @@ use strandline_node::platform::clock::{self, Instant, Randomness};
 use strandline_node::platform::task;
 use strandline_redis::acl::Selected;
 use strandline_redis::clients::OwnedArgs;
-use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait};
+use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait, numbered};
 use strandline_redis::error::{CommandError, Failure};
 use strandline_redis::executor::{Executed, Sender};
 use strandline_redis::resp::{Args, Limits, Parsed, Reply};
@@ -887,7 +887,14 @@ impl Connection {
         let named_database =
             Some(self.state.route.database()).filter(|name| *name != DEFAULT_DATABASE);
         let account = Account { user, named_database, database: self.state.database };
-        match self.gate.check(account, len, clock::steady_us()) {
+
+        // The first step of a numbered write could use up the allowance for the next, every time.
+        let verdict = if numbered::is_continuation(id.command(), self.input.args()) {
+            self.gate.check_continuation(account)
+        } else {
+            self.gate.check(account, len, clock::steady_us())
+        };
+        match verdict {
             Verdict::Admit => None,
             Verdict::Delay(delay) => Some(Step::Delay(delay)),
             Verdict::Reject(text) => {

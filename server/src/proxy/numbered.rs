@@ -1,15 +1,17 @@
 //! Executes a write of a session (`STRANDLINE SESSION DO`) whose keys can be in another group than
 //! the session.
 //!
-//! 1. The session's group stores a [`Claim`] in place of the reply, unless it has a reply or a claim
-//!    already. The claim names the group that may execute the write, and a receipt.
-//! 2. That group executes the write under that receipt. Every attempt finds the same claim,
+//! 1. The session's group stores a [`Placeholder`] in place of the reply, unless it has a reply or
+//!    a placeholder already. The placeholder names the group that may execute the write, and a
+//!    receipt.
+//! 2. That group executes the write under that receipt. Every attempt finds the same placeholder,
 //!    whichever node makes it, so the group executes at most one of them.
-//! 3. The session's group replaces the claim by the reply, because a receipt lasts only a minute.
+//! 3. The session's group replaces the placeholder by the reply, because a receipt lasts only a
+//!    minute.
 //!
 //! A group that refuses the write in step 2, for example because the slot has left, records the
-//! refusal under the receipt. No attempt with that claim can take effect afterwards, and only then is
-//! it replaced by a new one.
+//! refusal under the receipt. No attempt with that placeholder can take effect afterwards, and only
+//! then is it replaced by a new one.
 
 use strandline_disk::canary;
 use strandline_node::GroupId;
@@ -25,17 +27,17 @@ use super::resp::{bulk, encode, encode_error};
 use crate::core::CommandId;
 use crate::peers::Retry;
 
-const CLAIM_START: &str = "-EXPIRED this request was not executed now, but may have been executed \
-                           before; its group and receipt were ";
+const PLACEHOLDER_START: &str = "-EXPIRED this request was not executed now, but may have been \
+                                 executed before; its group and receipt were ";
 
 /// The right of one group to execute a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Claim {
+pub(super) struct Placeholder {
     pub(super) group: GroupId,
     pub(super) stamp: Stamp,
 }
 
-impl Claim {
+impl Placeholder {
     /// Every attempt counts as a repetition, because another node may have made one first.
     fn new(group: GroupId, id: u64, sent_ms: u64) -> Self {
         Self { group, stamp: Stamp { id, sent_ms, is_repeated: true, is_watched: false } }
@@ -44,11 +46,11 @@ impl Claim {
     /// Encodes it as the error that a retry gets if the group can no longer tell the outcome.
     fn encode(self) -> Vec<u8> {
         let Stamp { id, sent_ms, .. } = self.stamp;
-        format!("{CLAIM_START}{} {id} {sent_ms}\r\n", self.group.0).into_bytes()
+        format!("{PLACEHOLDER_START}{} {id} {sent_ms}\r\n", self.group.0).into_bytes()
     }
 
     fn decode(reply: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(reply.strip_prefix(CLAIM_START.as_bytes())?).ok()?;
+        let text = str::from_utf8(reply.strip_prefix(PLACEHOLDER_START.as_bytes())?).ok()?;
         let mut numbers = text.split_whitespace().map(|word| word.parse().ok());
         Some(Self::new(GroupId(numbers.next()??), numbers.next()??, numbers.next()??))
     }
@@ -66,29 +68,32 @@ impl NumberedWrite<'_> {
     /// Returns the reply for the client.
     pub(super) async fn run(mut self) -> Vec<u8> {
         let retry = Retry::within(self.cluster.core.job_timeout());
-        let mut spent: Option<Claim> = None;
+        let mut spent: Option<Placeholder> = None;
 
         loop {
-            let (slot, wanted) = match self.new_claim(spent.map(|claim| claim.group)) {
-                Ok(found) => found,
-                Err(refusal) => return refusal,
-            };
+            let (slot, wanted) =
+                match self.new_placeholder(spent.map(|placeholder| placeholder.group)) {
+                    Ok(found) => found,
+                    Err(refusal) => return refusal,
+                };
             let stored = self.replace(spent, &wanted.encode()).await;
-            let Some(claim) = Claim::decode(&stored).filter(|claim| self.may_ask(claim.group))
+            let Some(placeholder) =
+                Placeholder::decode(&stored).filter(|placeholder| self.may_ask(placeholder.group))
             else {
                 return stored;
             };
 
-            let claim = if canary!("server/claim-ignored") { wanted } else { claim };
+            let placeholder =
+                if canary!("server/placeholder-ignored") { wanted } else { placeholder };
             let request = Request::write(slot, encode(numbered::run_request(self.args)));
-            let request = Request { claim: Some(claim), ..request };
+            let request = Request { placeholder: Some(placeholder), ..request };
             let reply = self.forwarder.execute_one(self.cluster, None, request).await;
             if self.forwarder.last_outcome() != Outcome::Answered {
                 return reply;
             }
 
             if let Some(result) = bulk(&reply) {
-                return self.finish(claim, result).await;
+                return self.finish(placeholder, result).await;
             }
             // The group has forgotten the receipt.
             if reply.starts_with(b"-UNKNOWN") {
@@ -101,21 +106,22 @@ impl NumberedWrite<'_> {
             // The receipt would give the same refusal to the client's next attempt.
             let has_moved = reply == encode_error(NOT_HERE);
             if !has_moved || retry.is_over() {
-                if let Ok((_, next)) = self.new_claim(None) {
-                    self.replace(Some(claim), &next.encode()).await;
+                if let Ok((_, next)) = self.new_placeholder(None) {
+                    self.replace(Some(placeholder), &next.encode()).await;
                 }
                 return if has_moved { encode_error(REROUTED) } else { reply };
             }
 
-            if spent.replace(claim).is_some() {
+            if spent.replace(placeholder).is_some() {
                 retry.pause().await;
             }
         }
     }
 
-    /// Returns the slot of the keys by the present map, and a claim for its group. `left` is a group
-    /// that has said that it does not have the slot. An error is returned as its encoded reply.
-    fn new_claim(&self, left: Option<GroupId>) -> Result<(u16, Claim), Vec<u8>> {
+    /// Returns the slot of the keys by the present map, and a placeholder for its group. `left` is
+    /// a group that has said that it does not have the slot. An error is returned as its encoded
+    /// reply.
+    fn new_placeholder(&self, left: Option<GroupId>) -> Result<(u16, Placeholder), Vec<u8>> {
         let Cluster { core, caller, .. } = self.cluster;
         let routing = core.routing();
         let division = routing.division(&caller.database);
@@ -128,7 +134,7 @@ impl NumberedWrite<'_> {
         let slot = slots.first.unwrap_or(0);
         let group = self.cluster.group_of(&routing, slot, left);
         let group = group.ok_or_else(|| encode_error(&self.cluster.miss(&routing).text))?;
-        Ok((slot, Claim::new(group, Randomness::new().draw().max(1), clock::now_ms())))
+        Ok((slot, Placeholder::new(group, Randomness::new().draw().max(1), clock::now_ms())))
     }
 
     /// Returns false for a group that has been deleted, together with its receipts.
@@ -141,21 +147,21 @@ impl NumberedWrite<'_> {
 
     /// Has the session store `new` if it has nothing for this number, or has `old`. Returns what a
     /// retry gets afterwards, or the error of this request.
-    async fn replace(&mut self, old: Option<Claim>, new: &[u8]) -> Vec<u8> {
+    async fn replace(&mut self, old: Option<Placeholder>, new: &[u8]) -> Vec<u8> {
         let routing = self.cluster.core.routing();
         let sharded = routing.database(&self.cluster.caller.database).filter(|one| one.is_sharded);
         let slots = sharded.map(|one| one.slots.slots_of(numbered::group_of_session(self.args)));
         let slot = slots.and_then(|slots| slots.iter().next()).unwrap_or(0);
 
-        let old = old.map(Claim::encode).unwrap_or_default();
+        let old = old.map(Placeholder::encode).unwrap_or_default();
         let request = Request::write(slot, encode(numbered::store_request(self.args, &old, new)));
         self.forwarder.execute_one(self.cluster, None, request).await
     }
 
     /// Stores the `result` of the write, which is in RESP2, and returns the reply for the client.
-    async fn finish(&mut self, claim: Claim, result: &[u8]) -> Vec<u8> {
-        // If this fails, the write has still been executed, and the claim protects it.
-        self.replace(Some(claim), result).await;
+    async fn finish(&mut self, placeholder: Placeholder, result: &[u8]) -> Vec<u8> {
+        // If this fails, the write has still been executed, and the placeholder protects it.
+        self.replace(Some(placeholder), result).await;
 
         let mut reply = Vec::new();
         Reply::new(&mut reply, self.cluster.caller.protocol).replay(result);
@@ -169,12 +175,12 @@ mod tests {
 
     /// Sessions store these bytes.
     #[test]
-    fn a_claim_has_the_documented_text() {
-        let claim = Claim::new(GroupId(5), 6, 7);
+    fn a_placeholder_has_the_documented_text() {
+        let placeholder = Placeholder::new(GroupId(5), 6, 7);
         let text = "-EXPIRED this request was not executed now, but may have been executed before; \
                     its group and receipt were 5 6 7\r\n";
-        assert_eq!(claim.encode(), text.as_bytes());
-        assert_eq!(Claim::decode(text.as_bytes()), Some(claim));
-        assert_eq!(Claim::decode(b"-EXPIRED session 5 is not open\r\n"), None);
+        assert_eq!(placeholder.encode(), text.as_bytes());
+        assert_eq!(Placeholder::decode(text.as_bytes()), Some(placeholder));
+        assert_eq!(Placeholder::decode(b"-EXPIRED session 5 is not open\r\n"), None);
     }
 }

@@ -27,7 +27,7 @@ use strandline_redis::commands::{BlockingRequest, Command};
 use strandline_redis::resp::{Args, parse_integer};
 
 use super::lane::{End, Stamp};
-use super::numbered::Claim;
+use super::numbered::Placeholder;
 use super::resp::{encode, encode_error, for_each_request};
 use crate::core::CommandId;
 use crate::core::routing::{Cause, Miss, UNKNOWN};
@@ -52,7 +52,7 @@ pub(super) struct Request {
     /// Whether it is a transaction that must go to the lane with the client's watch.
     pub(super) is_watched: bool,
     /// The only group and stamp with which it may be sent. Other nodes may send it too.
-    pub(super) claim: Option<Claim>,
+    pub(super) placeholder: Option<Placeholder>,
 }
 
 impl Request {
@@ -139,8 +139,10 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn all(requests: Vec<Request>) -> Vec<Self> {
         let new = |request: Request| {
-            let claimed = request.claim.map(|claim| State::Unsettled(claim.group, claim.stamp));
-            let state = claimed.unwrap_or(State::Unexecuted);
+            let bound = request
+                .placeholder
+                .map(|placeholder| State::Unsettled(placeholder.group, placeholder.stamp));
+            let state = bound.unwrap_or(State::Unexecuted);
             Self { request, is_once_only: false, state, reply: Vec::new() }
         };
         let mut calls: Vec<_> = requests.into_iter().map(new).collect();
@@ -239,7 +241,7 @@ impl Call {
             (None, _) => State::Unexecuted,
 
             // The client of a session knows that a refusal says nothing about its other attempts.
-            (Some(stamp), _) if self.request.claim.is_some() => {
+            (Some(stamp), _) if self.request.placeholder.is_some() => {
                 if cause.passes() {
                     State::Unsettled(group, stamp)
                 } else {

@@ -13,7 +13,7 @@ const CANARIES: &[(&str, &str, &str, &str)] = &[
     ("server/slow-work-uses-up-retries", "failover", "behind a large one", "expected 1"),
     #[cfg(feature = "lua")]
     ("server/libraries-not-compared", "routing", "shards different", "expected -UNKNOWN"),
-    ("server/claim-ignored", "spread_promises", "two nodes at once", "expected 1"),
+    ("server/placeholder-ignored", "spread_promises", "two nodes at once", "expected 1"),
     ("server/reader-fails-with-group", "moves", "XREAD", "expected s:"),
     ("server/new-node-trusts-its-users", "access", "empty disk", "dir /data"),
     ("server/users-not-awaited", "access", "revoked user", "dir /data"),

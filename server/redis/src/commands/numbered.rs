@@ -87,6 +87,16 @@ pub(crate) fn is_run(args: Args<'_>) -> bool {
     args.is(2, "run")
 }
 
+/// Returns whether a command continues a write that an earlier `STORE` has begun.
+pub fn is_continuation(command: &Command, args: Args<'_>) -> bool {
+    command.has(Trait::Numbered)
+        && match parse(args) {
+            Ok(Subcommand::Write { step: Step::Store { old, .. }, .. }) => !old.is_empty(),
+            Ok(Subcommand::Write { step: Step::Run, .. }) => true,
+            _ => false,
+        }
+}
+
 /// Returns the `RUN` for a valid `DO`.
 pub fn run_request(args: Args<'_>) -> Vec<&[u8]> {
     [args.at(0), args.at(1), b"run"].into_iter().chain(args.from(COMMAND_AT)).collect()

@@ -192,7 +192,7 @@ impl<'a> Request<'a> {
     }
 
     /// Whether it is a numbered write whose session is in another group.
-    fn is_claimed(&self) -> bool {
+    fn has_placeholder(&self) -> bool {
         self.is_command_with(Trait::Numbered) && numbered::is_run(self.args.rest(2))
     }
 
@@ -552,7 +552,7 @@ impl RedisExecutor {
                 Ok(stop) => stop,
                 // The receipt must keep this refusal, or a late copy could run if the slot returns.
                 Err(Failure::Refused(CommandError::Closed(_)))
-                    if decoded.is_some_and(|request| request.is_claimed()) =>
+                    if decoded.is_some_and(|request| request.has_placeholder()) =>
                 {
                     Reply::new(bytes, protocol).error(numbered::NOT_HERE);
                     None

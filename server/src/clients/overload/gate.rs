@@ -215,6 +215,18 @@ impl Gate {
         Verdict::Delay(Duration::from_micros(wait_us))
     }
 
+    /// Like [`check`](Self::check), for a later step of a command that the rate limits have already
+    /// admitted. Only its reply is charged.
+    pub fn check_continuation(&mut self, account: Account<'_>) -> Verdict {
+        if self.cycle.is_shed {
+            return Verdict::Reject(OVERLOADED.into());
+        }
+
+        self.look_up_limits(account);
+        self.admit();
+        Verdict::Admit
+    }
+
     fn admit(&mut self) {
         self.cycle.commands += u64::from(!self.is_admitted);
         self.is_admitted = true;
