@@ -7,7 +7,7 @@ const SEEDS_MAX: u64 = 8;
 
 /// A canary, its script, a part of the test's title, and a part of the expected failure.
 const CANARIES: &[(&str, &str, &str, &str)] = &[
-    ("server/recalled-command-repeated", "proxy", "has been recalled", "expected (nil)"),
+    ("server/recalled-command-repeated", "proxy", "has been recalled", "expected 1"),
     ("server/setslot-trusts-old-map", "moves", "missed a move", "-MOVED"),
     #[cfg(feature = "lua")]
     ("server/slow-work-uses-up-retries", "failover", "behind a large one", "expected 1"),
