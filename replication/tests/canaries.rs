@@ -334,6 +334,18 @@ fn snapshot(seed: u64) {
     cluster.settle();
 }
 
+/// A follower needs a snapshot while writes go on, so the leader has applied more than it has flushed.
+fn snapshot_during_writes(seed: u64) {
+    let mut cluster =
+        Cluster::of(&[1, 2, 3], seed, |options| options.retention_bytes_max = 128 << 10);
+    let (leader, away) = cluster.elect_with_follower();
+    cluster.isolate(away);
+    cluster.write_rounds(leader, 150, &[&[5; 1000]]);
+    cluster.heal();
+    cluster.write_rounds(leader, 30, &[b"later"]);
+    cluster.settle();
+}
+
 /// A partitioned leader loses power as it starts its second segment, and the end of its first is
 /// corrupt. Neither the corrupt entries nor those just before them were committed.
 fn corrupt_uncommitted_entries(seed: u64) {
@@ -385,7 +397,7 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("raft/old-term-committed-by-counting", 2_000, figure_8),
     ("raft/applied-before-committed", 50, random),
     ("engine/snapshot-not-synced", 500, snapshot),
-    ("engine/snapshot-newer-than-data", 500, snapshot),
+    ("engine/snapshot-newer-than-data", 20, snapshot_during_writes),
     ("raft/log-trimmed-too-far", 500, random),
     ("raft/stale-read-on-deposed-leader", 50, deposed_reader),
     ("raft/read-before-first-commit", 50, early_reader),
@@ -479,10 +491,11 @@ fn every_canary_is_caught_within_its_budget() {
     let _ = std::panic::take_hook();
 
     // Without a canary all of them pass. The other test program shows that for the scripts.
-    let checkers: [Checker; 18] = [
+    let checkers: [Checker; 19] = [
         random,
         joint,
         snapshot,
+        snapshot_during_writes,
         divergence,
         figure_8,
         double_vote,
