@@ -14,10 +14,10 @@ use socket2::{Domain, SockAddr, Socket, TcpKeepalive, Type};
 use strandline_node::platform::net::{Port, TcpListener, TcpStream};
 use tokio::net::UnixListener;
 
-use super::descriptors::clients_at_most;
 use super::event_loop::Inbox;
 use crate::config::Config;
 use crate::core::Core;
+use crate::core::descriptors::clients_at_most;
 use crate::error::{Error, Result};
 use crate::net::addresses::{self, allows_open_access, is_reachable};
 use crate::net::socket::{Accepted, Address};

@@ -29,7 +29,6 @@
 pub(crate) mod admission;
 mod batch;
 mod commands;
-pub mod descriptors;
 pub(crate) mod dispatch;
 pub mod event_loop;
 mod io;

@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub mod auth;
 pub mod client;
 mod command_id;
+pub mod descriptors;
 pub mod events;
 pub mod memory;
 mod room;

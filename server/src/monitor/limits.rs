@@ -16,8 +16,8 @@ use strandline_replication::cluster::{
 };
 
 use super::state::{Limit, Monitor};
-use crate::connection::descriptors::clients_at_most;
 use crate::core::Core;
+use crate::core::descriptors::clients_at_most;
 
 /// The interval at which the function libraries are measured, which reads all of them.
 const FUNCTIONS_INTERVAL: Duration = Duration::from_secs(10);

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use strandline_server::config::Config;
 use strandline_server::config::logging;
-use strandline_server::connection::descriptors;
+use strandline_server::core::descriptors;
 use strandline_server::runtime::start;
 use strandline_toolkit::error::{self, Error, Result};
 

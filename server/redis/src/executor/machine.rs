@@ -224,7 +224,6 @@ impl Shared {
             usage: self.slots.table().clone(),
             session_users: BTreeMap::new(),
             replies: lock(&self.sessions.0).clone(),
-            users: self.users.table(),
         }
     }
 }

@@ -53,7 +53,7 @@ pub use slots::run_without_rows;
 pub use watches::watched_len;
 use watches::{WatchedKey, Watches};
 
-use crate::acl::{self, User};
+use crate::acl::{self, User, UserTable};
 use crate::clients::{OwnedArgs, lock};
 use crate::commands::{BlockingRequest, Handler, Trait, numbered, numbers, table};
 use crate::encoding::databases::{DATABASE_COUNT, Databases};
@@ -283,6 +283,8 @@ impl<'a> Request<'a> {
 struct Draft {
     shared: Arc<Shared>,
     state: State,
+    /// The stored users. They are not in `state`, because no command may change them.
+    user_table: UserTable,
     overlay: Overlay,
     /// The effects of the current round.
     effects: Effects,
@@ -310,6 +312,7 @@ impl Draft {
     fn new(shared: Arc<Shared>, installed: Counters, is_disk_full: bool) -> Self {
         Self {
             state: shared.load(installed),
+            user_table: shared.users.table(),
             shared,
             overlay: Overlay::default(),
             effects: Effects::default(),
@@ -708,7 +711,10 @@ impl RedisExecutor {
             opcode => {
                 let mut swept = 0;
                 let changes = self.draft.changes;
-                self.change(base, &request.header, reply, |calls, _, reply| {
+
+                // `change` borrows the whole draft, and a clone would make each edit copy the table.
+                let mut users = std::mem::take(&mut self.draft.user_table);
+                let changed = self.change(base, &request.header, reply, |calls, _, reply| {
                     let apply = &mut *calls.apply;
                     match opcode {
                         crate::slots::change::OPCODE => slots::change_slots(apply, args, reply),
@@ -721,14 +727,17 @@ impl RedisExecutor {
                             if let Some(text) = calls.host.refusal(true) {
                                 return refuse(text);
                             }
-                            let State { users, revision, .. } = &mut *apply.state;
-                            let edits = users.edit(*revision + 1, opcode, args, reply)?;
+                            let edits =
+                                users.edit(apply.state.revision + 1, opcode, args, reply)?;
                             apply.log_user_edits(&edits);
                             Ok(())
                         }
                         _ => Err(malformed_request()),
                     }
-                })?;
+                });
+                self.draft.user_table = users;
+                changed?;
+
                 self.draft.shared.swept.fetch_add(swept, Ordering::Relaxed);
                 if self.draft.changes != changes {
                     self.draft.shared.tally.count_progress(opcode);

@@ -28,7 +28,6 @@ use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
 use super::reader::{Lookups, Reader, Source};
 use super::round::Change;
-use crate::acl::UserTable;
 use crate::clients::{Broker, Message, Topic, Window};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
@@ -65,7 +64,6 @@ pub struct State {
     pub(crate) session_users: BTreeMap<u64, Vec<u8>>,
     /// The sessions of numbered requests.
     pub(crate) replies: ReplyCache,
-    pub(crate) users: UserTable,
 }
 
 /// The changes of the current round other than rows and counters.

@@ -14,8 +14,8 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use strandline_engine::{Stats, ThrottleCause};
 
-use crate::connection::descriptors::clients_at_most;
 use crate::core::Store;
+use crate::core::descriptors::clients_at_most;
 use crate::core::events::{Event, Mode};
 use crate::core::stats::histogram::{BOUNDS_US, Histogram};
 use crate::monitor::state::Monitor;
