@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Each thread flushes its own appends. One or two of those that write also
-//! [watch](super::watch) the log's completion descriptor, which becomes readable when a disk write
+//! watch the log's completion descriptor, which becomes readable when a disk write
 //! finishes.
 
 use std::cell::{Cell, RefCell};
