@@ -828,7 +828,7 @@ impl Writer {
         candidates: Vec<Footprint>,
         forgotten: &mut Vec<Footprint>,
     ) -> Vec<(usize, Index)> {
-        // What the writes mean for each other is checked before the lock, which limits the rate of
+        // Conflicts within the group are checked before the lock, which limits the rate of
         // all transactions. The earlier writes of the group are in no snapshot and not in the history.
         let mut members = Vec::with_capacity(writes.len());
         for (position, (write, footprint)) in writes.iter().zip(candidates).enumerate() {

@@ -70,7 +70,7 @@ impl Watch {
     }
 
     /// Notes that this loop has submitted a write. Returns whether it has started to watch, in
-    /// which case [`ready`](Self::ready) must be called anew.
+    /// which case [`ready`](Self::ready) must be called again.
     pub(super) fn note_write(&self) -> bool {
         self.idle_wakes.set(0);
 

@@ -193,7 +193,7 @@ impl Certificate {
 /// The use of something that refuses new entries when it is full.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Limit {
-    /// What is limited, such as `clients`.
+    /// The name of the limit, such as `clients`.
     pub name: String,
     /// The amount in use.
     pub used: u64,

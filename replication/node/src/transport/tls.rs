@@ -78,7 +78,7 @@ pub struct Tls {
     stage: TlsStage,
 }
 
-/// What one version of a node's files amounts to.
+/// The configuration from one version of a node's files.
 #[derive(Clone)]
 struct Configs {
     client: Arc<ClientConfig>,

@@ -376,7 +376,7 @@ fn setting_line((name, stored): (&String, &StoredSetting)) -> String {
     format!("set {name} {} {value}\n", stored.revision)
 }
 
-/// What a rule does to the rights of a user, and so to the length of its line.
+/// The effect of a rule on the rights of a user, and so on the length of its line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
     /// It may add a right.

@@ -127,7 +127,7 @@ enum Subcommand<'a> {
     Write { step: Step<'a>, command: &'static Command, args: Args<'a> },
 }
 
-/// What a subcommand does with the write that it encloses.
+/// The way in which a subcommand handles the write that it encloses.
 #[derive(Clone, Copy)]
 enum Step<'a> {
     Do(Request),

@@ -303,7 +303,7 @@ pub(super) async fn await_delivery(
     group: GroupId,
     limit: Duration,
 ) {
-    // A successor counts its batches anew, so the wait starts again for each.
+    // A successor has its own count of batches, so the wait starts again for each.
     let mut asked = None;
     loop {
         let feed = open.borrow().get(&group).copied();
