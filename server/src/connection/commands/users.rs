@@ -70,7 +70,7 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
         state.uses_forward_port() || command.runs_script() || command.flags.contains(&"blocking");
     let is_patient = is_job && command.has_data() && !state.is_proxied;
     let limit = if is_patient { server.job_timeout() } else { server.write_timeout() };
-    let limit = (limit * 2 / 3).min(own_timeout(server, command, input.args()));
+    let own_limit = own_timeout(server, command, input.args());
     let is_starting = absence.is_none()
         && !server.users.were_confirmed()
         && server.started.elapsed() < FIRST_CONFIRMATION_MAX;
@@ -79,7 +79,9 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
     {
         return Some(step);
     }
-    if may_wait && (is_starting || time_waited(connection) < limit) {
+
+    let waited = time_waited(connection);
+    if may_wait && waited < own_limit && (is_starting || waited < limit * 2 / 3) {
         connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
         return Some(Step::AwaitUsers);
     }
