@@ -156,8 +156,10 @@ impl User {
             "database" => named(2).map_or(Ok(()), |other| require(allowed.has_whole(other), other)),
             // The log has the keys and values of commands in all named databases.
             "slowlog" if args.is(1, "get") => require(false, command.name),
-            // This shows the keys and arguments of a running function, whatever its database is.
-            "function" if args.is(1, "stats") => require(false, command.name),
+            // These show or stop a running script, whatever its database is, or empty the cache of
+            // scripts that all databases share.
+            "function" if args.is(1, "stats") || args.is(1, "kill") => require(false, command.name),
+            "script" if args.is(1, "flush") || args.is(1, "kill") => require(false, command.name),
 
             _ if command.has(Trait::Subscribes) && is_sentinel => Ok(()),
             _ if uses_named_database(command, args) => require(allowed.has_part(name), here),
