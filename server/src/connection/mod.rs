@@ -79,7 +79,7 @@ use crate::core::stores::Fault;
 use crate::core::stores::admission_flags::READ_ONLY;
 use crate::core::{CommandId, audit};
 use crate::net::socket;
-use crate::proxy::{OpenLane, encode_error};
+use crate::proxy::{OpenLane, SocketRead, encode_error};
 use batch::{Batch, Role};
 use commands::long_reads::LongReply;
 use commands::messages::Place;
@@ -412,7 +412,9 @@ impl Connection {
         self.commit_batch().await;
         self.awaits_users_since = None;
         if let Some(proxy) = self.state.proxy.as_mut().filter(|_| requests > 0) {
-            proxy.end_pipeline(|| self.input.pending_len() > 0 || self.stream.unread_len() > 0);
+            let is_cut_off = self.input.is_full() || self.input.pending_len() > 0;
+            let read = SocketRead { requests, is_cut_off };
+            proxy.end_pipeline(read, || self.stream.unread_len() > 0);
         }
         if stays_open {
             self.take_invalidations();

@@ -50,6 +50,7 @@ pub(crate) use gather::ShareLibraries;
 pub use lane::{Opening, PUBLISHED, RECALL, STAMP, Stamp, farewell, leaving};
 pub use merge::ReplyPiece;
 pub(crate) use order::AwaitMessages;
+pub use order::SocketRead;
 pub use plan::Scope;
 pub use request::Outcome;
 pub(crate) use resp::{
@@ -446,10 +447,10 @@ impl Proxy {
         (waits && self.tried_waits == SLOW_PIPELINE_WAITS).then(|| (involved, self.describe(args)))
     }
 
-    /// Notes that the requests so far have their replies. `has_more` returns whether the client has
-    /// already sent further ones.
-    pub fn end_pipeline(&mut self, has_more: impl FnOnce() -> bool) {
-        self.pipeline.end(has_more);
+    /// Notes that the requests of a read have their replies. `has_more` returns whether the client
+    /// has already sent further ones.
+    pub fn end_pipeline(&mut self, read: SocketRead, has_more: impl FnOnce() -> bool) {
+        self.pipeline.end(read, has_more);
         self.tried_written = Slots::default();
         self.tried_waits = 0;
     }

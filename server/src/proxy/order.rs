@@ -33,6 +33,10 @@ const FAILURES: [&str; 10] = [
     "UNKNOWN",
 ];
 
+/// A failure stops the jobs among at most this many further requests. A connection that many tasks
+/// share may always have a backlog, and one failure must not stop its jobs for ever.
+const REFUSED_REQUESTS_MAX: usize = 100_000;
+
 const SKIPPED: &str = "an earlier command of the pipeline has failed, so this one was not executed";
 
 requests! {
@@ -58,14 +62,23 @@ pub(super) fn refusal_after(reply: &[u8]) -> Option<Vec<u8>> {
     Some(encode_error(&format!("{start} {SKIPPED}")))
 }
 
+/// The requests that one read of a client's socket has returned.
+#[derive(Clone, Copy, Debug)]
+pub struct SocketRead {
+    /// The number of complete requests.
+    pub requests: usize,
+    /// Whether the read has filled its buffer, or has ended inside a request.
+    pub is_cut_off: bool,
+}
+
 /// The writes of a client's present pipeline.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline {
     written: Slots,
     /// The [`refusal_after`] its last failure.
     refusal: Option<Vec<u8>>,
-    /// Whether that failure is from an earlier read of the client's socket.
-    is_carried_over: bool,
+    /// The number of requests since the read of the client's socket that had that failure.
+    later_requests: Option<usize>,
 }
 
 impl Pipeline {
@@ -86,15 +99,21 @@ impl Pipeline {
     pub(super) fn note_failure(&mut self, refusal: Option<Vec<u8>>) {
         if refusal.is_some() && self.written.first.is_some() {
             self.refusal = refusal;
-            self.is_carried_over = false;
+            self.later_requests = None;
         }
     }
 
-    /// Notes that the requests which were read together have their replies. If the client `has_more`
-    /// on their way, it has sent those without knowing of a failure, which then counts for them too.
-    pub(super) fn end(&mut self, has_more: impl FnOnce() -> bool) {
-        if self.refusal.is_some() && !self.is_carried_over && has_more() {
-            self.is_carried_over = true;
+    /// Notes that the requests of a read have their replies. The protocol does not mark the end of a
+    /// pipeline, so a failure also counts for the next read if:
+    ///
+    /// - this read was cut off, or
+    /// - this read had the failure, and the client `has_more` on their way. It has sent those
+    ///   without knowing of the failure.
+    pub(super) fn end(&mut self, read: SocketRead, has_more: impl FnOnce() -> bool) {
+        let later = self.later_requests.map_or(0, |earlier| earlier + read.requests);
+        let goes_on = || read.is_cut_off || self.later_requests.is_none() && has_more();
+        if self.refusal.is_some() && later < REFUSED_REQUESTS_MAX && goes_on() {
+            self.later_requests = Some(later);
         } else {
             *self = Self::default();
         }
@@ -145,14 +164,25 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_also_counts_for_the_requests_that_are_already_on_their_way() {
-        let mut pipeline = Pipeline::default();
-        pipeline.note_write(Slots::of(1));
-        pipeline.note_failure(refusal_after(b"-OOM no room\r\n"));
+    fn a_failure_counts_for_the_next_read_and_then_until_the_end_of_a_long_pipeline() {
+        let read = |requests, is_cut_off| SocketRead { requests, is_cut_off };
+        let half = read(REFUSED_REQUESTS_MAX / 2, true);
+        for (reads, has_more, is_refused) in [
+            (vec![read(1, false)], false, false),
+            (vec![read(1, false)], true, true),
+            (vec![read(1, false); 2], true, false),
+            (vec![read(1, true); 9], false, true),
+            (vec![half; 2], true, true),
+            (vec![half; 3], true, false),
+        ] {
+            let mut pipeline = Pipeline::default();
+            pipeline.note_write(Slots::of(1));
+            pipeline.note_failure(refusal_after(b"-OOM no room\r\n"));
 
-        pipeline.end(|| true);
-        assert!(pipeline.refusal().is_some());
-        pipeline.end(|| true);
-        assert_eq!(pipeline.refusal(), None);
+            for read in &reads {
+                pipeline.end(*read, || has_more);
+            }
+            assert_eq!(pipeline.refusal().is_some(), is_refused, "{reads:?}, {has_more}");
+        }
     }
 }
