@@ -146,6 +146,13 @@ pub fn offer(home: &dyn Read, time_ms: u64) -> strandline_engine::Result<Vec<u8>
     Ok(SlotChange::Libraries.encode_with(&rows.bytes, time_ms))
 }
 
+/// Returns the request that gives the libraries of a home a version above `version`.
+pub fn raise(version: u64, time_ms: u64) -> Vec<u8> {
+    let mut rows = Rows::default();
+    rows.push(ELEMENTS, &row_key(VERSION_ROW, &[]), Some(&version.to_le_bytes()));
+    SlotChange::Libraries.encode_with(&rows.bytes, time_ms)
+}
+
 /// Executes a subcommand for which [`needs_executor`] is true. An error leaves the libraries as they
 /// were.
 pub(crate) fn execute(

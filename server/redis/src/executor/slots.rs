@@ -99,17 +99,17 @@ pub(crate) fn change_slots(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Re
 /// Executes [`SlotChange::Libraries`].
 fn take_libraries(apply: &mut Apply<'_>, is_home: bool, epoch: u32, rows: &[u8]) -> Result<Answer> {
     let own = functions::version(&apply.changes)?;
+    let offered = import(apply, epoch, rows)?;
     if is_home {
         let mut libraries = Catalog::read(&apply.changes)?;
-        libraries.set_version_after(own, apply.time_ms);
+        libraries.set_version_after(own.max(offered.version()), apply.time_ms);
         return libraries.write(apply).map(|()| Answer::Done);
     }
 
-    let libraries = import(apply, epoch, rows)?;
-    if libraries.version() < own {
-        return Ok(Answer::Obsolete);
+    if offered.version() < own {
+        return Ok(Answer::NewerLibraries(own));
     }
-    libraries.write(apply).map(|()| Answer::Done)
+    offered.write(apply).map(|()| Answer::Done)
 }
 
 /// Takes the rules of a home towards those of the map.

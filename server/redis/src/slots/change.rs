@@ -78,7 +78,7 @@ pub enum SlotChange {
     /// At the home: moves a slice of the keys of a rule into its block.
     Relocate,
     /// At a group of spread keys: replaces the function libraries by those in the rows, unless these
-    /// are older. At the home: raises the version of its libraries.
+    /// are older. At the home: raises the version of its libraries above that in the rows.
     Libraries,
 }
 
@@ -112,7 +112,7 @@ pub enum Answer {
     Done,
     /// The slot change cannot be applied yet and should be repeated.
     Busy,
-    /// The source has started a later move, so this one has ended. Or the group has newer libraries.
+    /// The source has started a later move, so this one has ended.
     Obsolete,
     /// Another mover has begun this move.
     Taken,
@@ -126,6 +126,8 @@ pub enum Answer {
     Opened,
     /// The target will never open the slots in this move.
     Refused,
+    /// The group keeps its function libraries, which have this higher version.
+    NewerLibraries(u64),
 }
 
 impl Answer {
@@ -171,5 +173,6 @@ mod tests {
         use Answer::{Busy, Cancelled, Done, Moved, Obsolete, Opened, Refused, Sealed, Taken};
         let answers = [Done, Busy, Obsolete, Taken, Sealed, Moved, Cancelled, Opened, Refused];
         assert_eq!(answers.map(Answer::encode).concat(), [0, 1, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(Answer::NewerLibraries(300).encode(), [9, 0xac, 2]);
     }
 }

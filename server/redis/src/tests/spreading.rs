@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use strandline_engine::{Range, Read};
-use strandline_replication::cluster::{Rule, RuleStage, Rules};
+use strandline_replication::cluster::{Rule, RuleStage, Rules, SlotSet};
 use strandline_replication::group::Executor as _;
 
 use super::fixture::{Fixture, check, flatten};
+use crate::commands::functions;
 use crate::encoding::head::Head;
-use crate::encoding::{DATA, key};
+use crate::encoding::{DATA, ELEMENTS, key};
 use crate::error::DISK_FULL;
 use crate::slots::{Answer, HeldRule, SlotChange};
 use crate::state::budget::TOMBSTONES_MAX;
@@ -177,4 +178,27 @@ fn a_huge_collection_is_copied_only_with_consent() {
     while fixture.relocate() {}
     assert_eq!(fixture.heads_in_blocks(), 1);
     check(&mut fixture, &[("llen s:huge", ":100001"), ("lindex s:huge 99999", "$1 x")]);
+}
+
+/// Regression: after a restore, the home did not overtake a group whose libraries had been changed
+/// while a clock was ahead.
+#[test]
+fn a_home_overtakes_the_version_that_a_group_reports_for_its_libraries() {
+    const AHEAD: u64 = 0x0102_0304_0506_0707;
+    let (mut lost, mut restored) = (relocating(1, 1), relocating(1, 1));
+    // A group without slot 0 is no home.
+    let mut group = Fixture::default();
+    group.change_slots(&SlotChange::Restart(SlotSet::range(1..=1)));
+    let mut offer = |home: &Fixture| {
+        Answer::decode(&group.submit(&[functions::offer(&home.map, home.now_ms).unwrap()]))
+    };
+
+    lost.submit(&[functions::raise(AHEAD, lost.now_ms)]);
+    let row = lost.map.get(ELEMENTS, &[key::FUNCTIONS_PREFIX, b"v"].concat()).unwrap();
+    assert_eq!(row.as_deref(), Some(&[8, 7, 6, 5, 4, 3, 2, 1][..]));
+    assert_eq!(offer(&lost), Some(Answer::Done));
+    assert_eq!(offer(&restored), Some(Answer::NewerLibraries(AHEAD + 1)));
+
+    restored.submit(&[functions::raise(AHEAD + 1, restored.now_ms)]);
+    assert_eq!(offer(&restored), Some(Answer::Done));
 }

@@ -15,8 +15,8 @@ use futures_util::future::join_all;
 use strandline_node::platform::task::spawn_blocking;
 use strandline_node::{GroupId, Node};
 use strandline_redis::commands::functions;
-use strandline_redis::slots::{Answer, SlotChange};
-use tokio::time::{sleep, timeout};
+use strandline_redis::slots::Answer;
+use tokio::time::{sleep, timeout_at};
 
 use crate::core::{Core, Store};
 use crate::peers::{Retry, serve_async};
@@ -37,7 +37,7 @@ pub(super) fn serve(core: &Arc<Core>, node: &Node) {
 
             let groups = spread_groups(&node, &home);
             let count = groups.len();
-            Ok(offer(&node, &home, groups).await.len() == count)
+            Ok(share(&node, &home, groups).await.len() == count)
         }
     });
 }
@@ -67,32 +67,63 @@ pub(super) async fn keep_shared(core: Weak<Core>, home: Arc<Store>) {
 
         // A recovery can take a group back to older libraries.
         let recovered_ms = node.map().and_then(|map| map.recoveries_ms.last().copied());
-        let store = home.clone();
-        if let Ok(Ok(version)) = spawn_blocking(move || functions::version(&store.view())).await {
+        if let Some(version) = version_of(&home).await {
             let state = (version, recovered_ms);
             groups.retain(|group| confirmed.get(group) != Some(&state));
 
-            for (group, answer) in offer(&node, &home, groups).await {
-                if answer == Answer::Done {
-                    confirmed.insert(group, state);
-                    continue;
-                }
-
-                // After a restore or a recovery, the group can have a change that the home has lost.
-                let raise = SlotChange::Libraries.encode(home.now_ms());
-                let _ = node.propose_to(home.id(), &raise, false).await;
+            for group in share(&node, &home, groups).await {
+                confirmed.insert(group, state);
             }
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Offers the libraries of `home` to `groups`, and returns the answers of those that now have them
-/// or newer ones.
+/// Returns the version of the libraries of `home`, unless it cannot be read.
+async fn version_of(home: &Arc<Store>) -> Option<u64> {
+    let store = home.clone();
+    spawn_blocking(move || functions::version(&store.view())).await.ok()?.ok()
+}
+
+/// Gives the libraries of `home` to `groups`. Returns those that now have them, or a later change.
+async fn share(node: &Node, home: &Arc<Store>, groups: BTreeSet<GroupId>) -> Vec<GroupId> {
+    let retry = Retry::within(OFFER_TIME_MAX);
+    let (mut confirmed, mut refusing, mut newest) = (Vec::new(), BTreeSet::new(), 0);
+    for (group, answer) in offer(node, home, groups, retry).await {
+        if let Answer::NewerLibraries(version) = answer {
+            refusing.insert(group);
+            newest = newest.max(version);
+        } else {
+            confirmed.push(group);
+        }
+    }
+    if refusing.is_empty() {
+        return confirmed;
+    }
+
+    // A newer version is usually that of a concurrent change. But the home may also have lost it in
+    // a restore or a recovery, and then its own libraries must win.
+    if version_of(home).await < Some(newest) {
+        let _ = node.propose_to(home.id(), &functions::raise(newest, home.now_ms()), false).await;
+    }
+
+    // Only a second offer tells the two apart, because another task may have raised the version. A
+    // version that has risen since the first offer must be one of this home.
+    for (group, answer) in offer(node, home, refusing, retry).await {
+        if !matches!(answer, Answer::NewerLibraries(version) if version <= newest) {
+            confirmed.push(group);
+        }
+    }
+    confirmed
+}
+
+/// Offers the libraries of `home` to `groups`, and returns the answers that arrive before `retry` is
+/// over.
 async fn offer(
     node: &Node,
     home: &Arc<Store>,
     groups: BTreeSet<GroupId>,
+    retry: Retry,
 ) -> Vec<(GroupId, Answer)> {
     if groups.is_empty() {
         return Vec::new();
@@ -103,7 +134,6 @@ async fn offer(
     let entry = &entry;
 
     let offers = groups.into_iter().map(|group| async move {
-        let retry = Retry::within(OFFER_TIME_MAX);
         let attempts = async {
             loop {
                 let reply = node.propose_to(group, entry, false).await;
@@ -113,7 +143,7 @@ async fn offer(
                 retry.pause().await;
             }
         };
-        timeout(OFFER_TIME_MAX, attempts).await.ok()
+        timeout_at(retry.deadline(), attempts).await.ok()
     });
     join_all(offers).await.into_iter().flatten().collect()
 }
