@@ -1,7 +1,6 @@
 //! Fills and empties a small real file system. The tests are skipped without the right to mount
 //! one. `server/tests/system/end_to_end/full_disk.py` does the same with servers.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader, Write};
 use std::ops::Range;
 use std::path::Path;
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use strandline::replicated::Node;
 use strandline::{Db, Error, Keyspace};
+use strandline_disk::simulated::Random;
 
 use crate::cluster::Cluster;
 
@@ -45,12 +45,9 @@ fn key(number: u64) -> String {
 
 /// An incompressible value. Every other one is long enough for a value file.
 fn value(number: u64) -> Vec<u8> {
-    let word = |position: u64| {
-        let mut hasher = DefaultHasher::new();
-        (number, position).hash(&mut hasher);
-        hasher.finish().to_le_bytes()
-    };
-    (0..[100, 300][usize::from(number.is_multiple_of(2))]).flat_map(word).collect()
+    let mut value = vec![0; if number.is_multiple_of(2) { 2400 } else { 800 }];
+    Random::new(number).fill(&mut value);
+    value
 }
 
 /// Writes the keys until the disk is full, and returns the first one that was not acknowledged.

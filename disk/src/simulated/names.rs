@@ -254,6 +254,19 @@ impl Names {
         self.visible.values().any(|found| *found == Node::File(file))
     }
 
+    /// Returns the files that have a name in the visible tree, sorted.
+    pub(super) fn visible_files(&self) -> Vec<FileId> {
+        let mut files = Vec::with_capacity(self.visible.len());
+        for node in self.visible.values() {
+            if let Node::File(file) = node {
+                files.push(*file);
+            }
+        }
+
+        files.sort_unstable();
+        files
+    }
+
     /// Returns all visible files with their absolute paths, sorted.
     pub(super) fn files(&self) -> Vec<(PathBuf, FileId)> {
         let mut files = Vec::new();

@@ -428,10 +428,11 @@ impl DiskState {
 
     /// Returns the total size of all files that have a name or are open.
     pub(super) fn used(&self) -> u64 {
+        let named = self.names.visible_files();
         let used = self
             .files
             .iter()
-            .filter(|(file, content)| content.users > 0 || self.names.is_visible(**file));
+            .filter(|(file, content)| content.users > 0 || named.binary_search(file).is_ok());
         used.map(|(_, content)| to_u64(content.cache().len())).sum()
     }
 
