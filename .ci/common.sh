@@ -115,6 +115,7 @@ time_limit=(--config 'target."cfg(all())".runner="timeout -k 10 1800"')
 
 # Naming a test makes cargo choose the same features as for `test_simulators`.
 build_release() {
+    [ -z "${CI_IS_BUILT:-}" ] || return 0
     cargo build "${release[@]}" --bins --test seeds --test simulated
 }
 
@@ -132,8 +133,9 @@ test_protocols() {
     cargo test "${release[@]}" --test protocols "$@"
 }
 
+# These tests spend little time in the storage crates, so .ci/rustc optimises those lightly too.
 test_server() {
-    cargo test-server --locked "${shared[@]}" "$@"
+    CI_RUNS_BRIEFLY=1 cargo test-server --locked "${shared[@]}" "$@"
 }
 
 # Usage: test_with_features CARGO_ARGUMENTS...
