@@ -204,6 +204,28 @@ fn a_certificate_for_another_host_is_refused_unless_the_check_is_off() {
 }
 
 #[test]
+fn an_expiring_authority_of_the_webhook_is_reported_even_if_it_is_not_the_first() {
+    if !is_available("openssl version") {
+        return;
+    }
+
+    let site = Site::new();
+    let create =
+        "req -x509 -days 3 -subj /CN=soon -newkey ed25519 -nodes -keyout soon.key -out soon.pem";
+    assert_exit(run(clean_command("openssl").current_dir(site.0.sibling("")), create), 0, "");
+    let read = |name: &str| fs::read_to_string(site.0.sibling(name)).unwrap();
+    let bundle = site.0.sibling("bundle.pem");
+    fs::write(&bundle, read("tls/authority.pem") + &read("soon.pem")).unwrap();
+
+    let (dir, mut command) = (Directory::new(), binary());
+    command.args("serve --port 0 --logfile log --notify-webhook https://127.0.0.1:1/".split(' '));
+    command.env("SSL_CERT_FILE", &bundle).env("NO_PROXY", "*").current_dir(dir.sibling(""));
+    let server = Node::adopt(dir, &mut command);
+    let warning = format!("certificate 2 in {} of this server expires", bundle.display());
+    await_file(&server.dir.sibling("log"), &warning);
+}
+
+#[test]
 fn a_client_certificate_of_another_authority_is_a_failed_login() {
     let site = Site::new();
     let server = site.start("--logfile log");
