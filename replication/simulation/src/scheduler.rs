@@ -236,7 +236,7 @@ impl Thread {
         self.woken.0.store(false, Ordering::Relaxed);
         resume.send(()).expect("the thread waits");
 
-        match self.blocked.recv_timeout(STUCK_AFTER) {
+        match self.await_blocked() {
             Ok(woken) => {
                 self.woken = woken;
                 self.running = Some((resume, handle));
@@ -248,6 +248,18 @@ impl Thread {
                  runtime that is not simulated",
             )),
         }
+    }
+
+    /// Waits for the thread to block, a second at a time. If the whole process is suspended or gets
+    /// no processor time, that counts as only one of those seconds.
+    fn await_blocked(&self) -> Result<Arc<Woken>, RecvTimeoutError> {
+        for _ in 0..STUCK_AFTER.as_secs() {
+            let result = self.blocked.recv_timeout(Duration::from_secs(1));
+            if !matches!(result, Err(RecvTimeoutError::Timeout)) {
+                return result;
+            }
+        }
+        Err(RecvTimeoutError::Timeout)
     }
 }
 
