@@ -88,7 +88,9 @@ async fn version_of(home: &Arc<Store>) -> Option<u64> {
 /// Gives the libraries of `home` to `groups`. Returns those that now have them, or a later change.
 async fn share(node: &Node, home: &Arc<Store>, groups: BTreeSet<GroupId>) -> Vec<GroupId> {
     let retry = Retry::within(OFFER_TIME_MAX);
-    let (mut confirmed, mut refusing, mut newest) = (Vec::new(), BTreeSet::new(), 0);
+    let mut confirmed = Vec::new();
+    let mut refusing = BTreeSet::new();
+    let mut newest = 0;
     for (group, answer) in offer(node, home, groups, retry).await {
         if let Answer::NewerLibraries(version) = answer {
             refusing.insert(group);
