@@ -113,7 +113,8 @@ with_slow=(--include-ignored --skip write_missing)
 # still running.
 time_limit=(--config 'target."cfg(all())".runner="timeout -k 10 1800"')
 
-# Naming a test makes cargo choose the same features as for `test_simulators`.
+# Naming a test makes cargo choose the same features as for `test_simulators`. `.ci/run` sets CI_IS_BUILT
+# after its step `build`.
 build_release() {
     [ -z "${CI_IS_BUILT:-}" ] || return 0
     cargo build "${release[@]}" --bins --test seeds --test simulated
