@@ -19,6 +19,7 @@ use strandline_disk::{ALIGNMENT_MAX, Disk};
 use super::Check;
 use crate::format::frame::{BLOCK_LEN, GROUP_HEADER_LEN, GroupHeader};
 use crate::format::segment::{GROUPS_START, SEGMENT_LEN_MIN, Segment, SegmentHeader, SegmentId};
+use crate::format::watermark::Watermark;
 use crate::recovery::discovery::{duplicate_header, lost_header};
 use crate::recovery::scan::scan;
 use crate::recovery::walk::Walk;
@@ -91,12 +92,23 @@ impl Files {
 
     /// Rebuilds the header of the newest segment if no valid header says "in use".
     ///
-    /// The free segments have the id of the log, and the checksum of the first group confirms it.
-    /// How far the log was trimmed is lost, so the earlier records count as missing.
-    pub(super) fn rebuild_newest_header(&mut self, found: &mut Check, window: &mut Window) {
-        let Some(free) = self.free.iter().find_map(|segment| segment.read_header().ok()?) else {
-            return;
-        };
+    /// The free segments and the watermark have the id of the log, and the checksum of the first
+    /// group confirms it. How far the log was trimmed is lost, so the earlier records count as
+    /// missing.
+    pub(super) fn rebuild_newest_header(
+        &mut self,
+        watermark: Option<Watermark>,
+        found: &mut Check,
+        window: &mut Window,
+    ) {
+        let from_watermark = watermark.map(|Watermark { log_id, .. }| SegmentHeader {
+            log_id,
+            len: SEGMENT_LEN_MIN,
+            ..SegmentHeader::default()
+        });
+        let free = self.free.iter().find_map(|segment| segment.read_header().ok()?);
+        let Some(free) = free.or(from_watermark) else { return };
+
         let all = self.headerless.iter().map(|file| &file.segment).chain(&self.free);
         let rebuilt = all.filter_map(|segment| {
             let group = GroupHeader::decode_anywhere(&first_group(segment), free.log_id)?;
@@ -251,7 +263,8 @@ impl Files {
         // long as the newest one with a header.
         let is_plausible = segment.len >= SEGMENT_LEN_MIN && segment.len.is_multiple_of(BLOCK_LEN);
         let is_len_trusted = is_plausible && sequence < newest.sequence;
-        let len = if is_len_trusted { segment.len } else { segment.len.max(newest.len) };
+        let len_min = if is_len_trusted { 0 } else { newest.len };
+        let len = segment.len.next_multiple_of(BLOCK_LEN).max(len_min);
         let trimmed = newest.trimmed.min(Lsn(first.0 - 1));
 
         // The predecessor is the newest older segment that reaches `first` with the same hash

@@ -132,7 +132,7 @@ fn check_segments(disk: &dyn Disk, dir: &Path, found: &mut Check) -> Result<()> 
     let mut window = Window::new();
     let mut files = Files::read(disk, dir, found)?;
     if files.in_use.is_empty() {
-        files.rebuild_newest_header(found, &mut window);
+        files.rebuild_newest_header(watermark, found, &mut window);
     }
     let Some(InUse { header: newest, .. }) = files.in_use.last() else {
         found.without_headers(&files);

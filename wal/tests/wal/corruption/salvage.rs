@@ -252,6 +252,26 @@ fn the_header_of_the_only_segment_is_rebuilt() {
     }
 }
 
+/// Regression test: without a free segment, the salvage could only advise a backup.
+#[test]
+fn the_watermark_identifies_a_log_without_any_header() {
+    let log = with_one_segment(20, 5);
+    let only = newest_segment(&log.disk);
+    for path in segment_files(&log.disk).keys().filter(|path| **path != only) {
+        log.disk.corrupt(path, 0, &[0; BLOCK_LEN]);
+    }
+
+    for (name, disk) in [
+        ("zeros", with_bytes(&log.disk, &only, 0, &[0; BLOCK_LEN])),
+        ("ones", with_bytes(&log.disk, &only, 0, &[0xff; BLOCK_LEN])),
+        ("unreadable", with_bad_sector(&log.disk, &only, 0)),
+    ] {
+        let _case = Case(name.into());
+        let plan = salvage(&log, &disk, 20).unwrap();
+        assert!(plan.is_needed() && plan.cut.is_none(), "{plan:?}");
+    }
+}
+
 /// Returns corrupted copies of the log that each need a different kind of salvage.
 fn corrupted(disk: &SimulatedDisk) -> [(&'static str, Arc<SimulatedDisk>); 4] {
     let mut others = segments_in_use(disk);
