@@ -16,7 +16,7 @@ use strandline_engine::{
 };
 
 use super::proposals::{Matcher, Registry, lock};
-use super::slow_syncs::SlowSyncs;
+use super::slow_syncs::{LogProgress, SlowSyncs};
 use super::{Execution, Executor, LogId, READING_ROUND, ROUND, Waiter, round};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
@@ -168,8 +168,8 @@ impl Shared {
 
     /// Updates [`slow_sync_us`](Self::slow_sync_us) from the positions of the log. It must be called
     /// regularly while writes are waiting.
-    pub fn observe_syncs(&self, last: Index, durable: Index, committed: Index, now_us: u64) {
-        lock(&self.slow_syncs).observe(last, durable, committed, now_us);
+    pub fn observe_syncs(&self, log: LogProgress, now_us: u64) {
+        lock(&self.slow_syncs).observe(log, now_us);
     }
 
     pub(super) fn note_congested(&self, now_us: u64) {

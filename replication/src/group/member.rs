@@ -36,6 +36,7 @@ use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::notices::Notices;
 use super::proposals::Forwarded;
 use super::reconciler::{self, Reconciler};
+use super::slow_syncs::LogProgress;
 use super::takeover::Takeover;
 use super::throttle::GroupThrottle;
 use super::time::LeaderClock;
@@ -973,9 +974,13 @@ impl GroupMember {
     /// Tells the proposers on this node to keep waiting, if the disks are slow. Every member sees
     /// that for itself, so it takes no message.
     fn report_slow_syncs(&self) {
-        let last = Index(self.replica.engine().log().last().0);
-        let durable = self.replica.engine().durable();
-        self.shared.observe_syncs(last, durable, self.replica.committed(), self.now.steady_us);
+        let log = LogProgress {
+            last: Index(self.replica.engine().log().last().0),
+            durable: self.replica.engine().durable(),
+            committed: self.replica.committed(),
+            has_leader: self.leader.is_some(),
+        };
+        self.shared.observe_syncs(log, self.now.steady_us);
     }
 
     /// Returns whether an ingestion is being applied, and its disk has not hung.

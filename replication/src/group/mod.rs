@@ -35,7 +35,7 @@
 //! | `handover` | Transfers leadership before a shutdown. |
 //! | `takeover` | Transfers leadership from a node whose executor cannot run commands. |
 //! | `throttle` | Slows writers down when a voter cannot keep up. |
-//! | `slow_syncs` | Keeps writes from timing out while all disks are slow. |
+//! | `slow_syncs` | Keeps writes from timing out while the disks of a majority are slow. |
 //! | `notices` | Saves the messages that only carry a new commit index. |
 //! | `time` | Tracks the leader's wall clock, by which keys expire. |
 //! | `message` | Encodes the messages between members. |
@@ -72,6 +72,7 @@ pub use reconciler::AdminCommand;
 pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
 pub use round::{READING_ROUND, ROUND, mark_round_as_reading, round_entry};
 pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
+pub use slow_syncs::LogProgress;
 pub use takeover::{ExecutorHealth, Impairment};
 pub use throttle::{Backlog, LagControl};
 pub use time::Now;

@@ -3,42 +3,64 @@
 //!
 //! A timeout that follows measured syncs comes too late for the first slow ones. [`SlowSyncs`]
 //! therefore watches the sync that is still running. It samples the end of the log, and reports a
-//! delay once that entry has been neither durable here nor committed for 100 ms:
+//! delay once that entry has waited 100 ms for its commit:
 //!
 //! | This node's disk | A majority of the disks | Result |
 //! |---|---|---|
-//! | slow | slow | Writes wait, because no other leader would be faster. |
+//! | fast or slow | slow | Writes wait, because no other leader would be faster. |
 //! | slow or hung | fast | The entry is committed, so timeouts apply as usual. |
-//! | fast | slow or hung | The entry is durable here, so timeouts apply as usual. |
+//! | fast | unreachable | The leader is lost, and then timeouts apply as usual. |
 //!
-//! A disk that has completed no sync for 5 s counts as hung, and no longer delays a timeout.
+//! Disks that have made no progress for 5 s count as hung, and no longer delay a timeout.
 
 use crate::Index;
 
 /// An entry that takes this long is waiting for a slow disk.
 const SLOW_AFTER_US: u64 = 100_000;
 
-/// An entry that has become durable or committed may take this many times as long to become both.
-/// On a disk that is just as slow, it may have had to wait for an earlier sync.
-const STEP_RATIO_MAX: u64 = 3;
+/// An entry may take this many times as long to become durable here as it took to be committed. On a
+/// disk that is just as slow as the others, it may have had to wait for an earlier sync.
+const SYNC_RATIO_MAX: u64 = 3;
 
 /// A disk that completes no sync for this long is hung.
 const HUNG_AFTER_US: u64 = 5_000_000;
 
+/// The state of a log at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct LogProgress {
+    /// The last entry of the log.
+    pub last: Index,
+    /// The last entry that this node has synced.
+    pub durable: Index,
+    /// The last entry that this node knows to be committed.
+    pub committed: Index,
+    /// Whether this node leads, or hears a leader.
+    pub has_leader: bool,
+}
+
 /// Follows the syncs of one log.
 #[derive(Debug, Default)]
 pub(super) struct SlowSyncs {
-    /// The last entry of the log at the time `sampled_us`.
-    sampled: Index,
-    sampled_us: u64,
-    /// For how long that entry has been neither durable here nor committed.
-    first_step_us: u64,
-    durable: Index,
-    /// Whether the whole log is durable.
+    sample: Sample,
+    /// The last entry that is both durable and committed, and the last durable one up to the sample.
+    /// Later entries do not count, because a fast disk keeps syncing them while the others hang.
+    progress: (Index, Index),
+    /// Whether no entry is waiting for a disk.
     is_idle: bool,
-    /// When the durable index last moved, or the log was idle.
+    /// When `progress` last changed, or the log was idle.
     progress_us: u64,
     delayed_us: Option<u64>,
+}
+
+/// The entry that was the last of the log at the time `taken_us`.
+#[derive(Debug, Default)]
+struct Sample {
+    index: Index,
+    taken_us: u64,
+    /// For how long it has waited for its commit.
+    commit_wait_us: u64,
+    /// The part of that time in which it was not durable here either.
+    sync_wait_us: u64,
 }
 
 impl SlowSyncs {
@@ -47,27 +69,42 @@ impl SlowSyncs {
         self.delayed_us
     }
 
-    /// Takes the positions of the log at `now_us` on the steady clock.
-    pub(super) fn observe(&mut self, last: Index, durable: Index, committed: Index, now_us: u64) {
-        let was_idle = std::mem::replace(&mut self.is_idle, durable >= last);
-        if std::mem::replace(&mut self.durable, durable) != durable || was_idle {
+    /// Takes the state of the log at `now_us` on the steady clock.
+    pub(super) fn observe(&mut self, log: LogProgress, now_us: u64) {
+        let LogProgress { last, durable, committed, has_leader } = log;
+        let is_waiting = |index| index > durable || has_leader && index > committed;
+        let sample = &mut self.sample;
+
+        let was_idle = std::mem::replace(&mut self.is_idle, !is_waiting(last));
+        let progress = (durable.min(committed), durable.min(sample.index));
+        if std::mem::replace(&mut self.progress, progress) != progress || was_idle {
             self.progress_us = now_us;
         }
 
-        let age_us = now_us.saturating_sub(self.sampled_us);
-        if self.sampled > durable.max(committed) {
-            self.first_step_us = age_us;
+        let age_us = now_us.saturating_sub(sample.taken_us);
+        if sample.index > committed && is_waiting(sample.index) {
+            sample.commit_wait_us = age_us;
+        }
+        if sample.index > committed.max(durable) {
+            sample.sync_wait_us = age_us;
+        }
+
+        // A partition looks like slow followers until the leader is lost. Its clients must not wait
+        // any longer than usual, because another node may be able to serve them.
+        let are_only_others_slow =
+            sample.commit_wait_us >= SLOW_AFTER_US && sample.sync_wait_us < SLOW_AFTER_US;
+        if are_only_others_slow && !has_leader {
+            sample.commit_wait_us = 0;
+            self.delayed_us = None;
         }
 
         // A new leader may have truncated the sampled entry.
-        let is_done = self.sampled <= durable.min(committed) || self.sampled > last;
-        if is_done || age_us > STEP_RATIO_MAX * self.first_step_us {
-            self.sampled = last;
-            self.sampled_us = now_us;
-            self.first_step_us = 0;
+        let is_done = sample.index <= durable.min(committed) || sample.index > last;
+        if is_done || age_us > SYNC_RATIO_MAX * sample.commit_wait_us {
+            *sample = Sample { index: last, taken_us: now_us, ..Sample::default() };
         }
 
-        if self.first_step_us >= SLOW_AFTER_US && now_us < self.progress_us + HUNG_AFTER_US {
+        if sample.commit_wait_us >= SLOW_AFTER_US && now_us < self.progress_us + HUNG_AFTER_US {
             self.delayed_us = Some(now_us);
         }
     }

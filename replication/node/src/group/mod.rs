@@ -28,8 +28,8 @@ use strandline_disk::Disk;
 use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
-    AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId, NodeId,
-    NodeList, Refusal, Shared, Waiter,
+    AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId,
+    LogProgress, NodeId, NodeList, Refusal, Shared, Waiter,
 };
 use strandline_replication::{CommitPoint, Comparison, Participation, Status};
 use strandline_wal::Tail;
@@ -262,7 +262,9 @@ impl GroupHandle {
         // A local group has no ticks, so its waiting proposers watch the disk.
         if self.local().is_some() {
             let durable = db.durable();
-            shared.observe_syncs(Index(db.log().last().0), durable, durable, now_us);
+            let last = Index(db.log().last().0);
+            let log = LogProgress { last, durable, committed: durable, has_leader: true };
+            shared.observe_syncs(log, now_us);
         }
 
         let slow_sync_us = shared.slow_sync_us().filter(|_| waited < DELAYED_WAIT_MAX);
