@@ -581,7 +581,7 @@ impl Connection {
                     if self.state.is_proxied {
                         copies::count_copies_for_proxy(self, wait).await
                     } else {
-                        copies::count_copies(self, wait, &self.last_writes).await
+                        copies::count_copies_for_client(self, wait).await
                     }
                 };
                 let counted = tokio::select! {

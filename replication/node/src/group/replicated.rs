@@ -225,8 +225,12 @@ impl Replicated {
     }
 
     pub(super) async fn copies(&self, entry: LogId) -> Option<Copies> {
-        // The published status may be a tick old, but an entry that was durable stays durable.
-        if let Some(copies) = Copies::count(&self.status().replica, entry) {
+        // The published status may be a tick old, but an entry that was durable stays durable. A
+        // status from before the entry was applied could show no copy of an acknowledged write.
+        let status = self.status().replica;
+        if status.applied >= entry.index
+            && let Some(copies) = Copies::count(&status, entry)
+        {
             return Some(copies);
         }
         let (responder, answer) = oneshot::channel();

@@ -1,13 +1,15 @@
 //! `WAIT` and `WAITAOF`, which wait until enough replicas have a client's writes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_node::Copies;
 use strandline_node::platform::clock::Instant;
-use strandline_redis::clients::OwnedArgs;
+use strandline_redis::clients::{Interrupt, OwnedArgs, Waiters};
 use strandline_redis::commands::Command;
 use strandline_redis::resp::Args;
 
+use super::blocking::UNBLOCKED;
 use super::{everywhere, lanes};
 use crate::clients::Wait;
 use crate::cluster::roles::parse_wait;
@@ -16,6 +18,7 @@ use crate::connection::parts::LastWrites;
 use crate::connection::routing::ONLY_ONE_SHARD;
 use crate::core::Core;
 use crate::core::routing::{Miss, Need};
+use crate::proxy::encode_error;
 
 /// The reply to `WAIT` when the leader is unknown or does not respond.
 const NO_LEADER: &str = "CLUSTERDOWN the leader cannot be reached to count replicas: try again";
@@ -47,16 +50,43 @@ pub(super) fn shorten(
     Some(OwnedArgs::new(args.from(0).take(args.len() - 1).chain([timeout.as_bytes()])))
 }
 
+/// Executes `WAIT` or `WAITAOF` for a client without a proxy, which counts as blocked meanwhile.
+pub(in crate::connection) async fn count_copies_for_client(
+    connection: &Connection,
+    wait: Wait,
+) -> Result<Vec<u8>, Miss> {
+    let client = &connection.client;
+    let ticket = Arc::<Waiters>::default().register(1);
+    // The command returns no data, so a change of the users need not wait for its client.
+    let allowed_version = std::mem::replace(&mut client.activity().allowed_version, u64::MAX);
+    client.activity().waiter = Some(ticket.waiter().clone());
+
+    let is_unblocked = || ticket.interrupt().is_some();
+    let counted = count_copies(connection, wait, &connection.last_writes, is_unblocked).await;
+    client.activity().waiter = None;
+    client.activity().allowed_version = allowed_version;
+
+    let interrupt = ticket.interrupt();
+    ticket.conclude(interrupt.is_some());
+    if interrupt == Some(Interrupt::Error) { Ok(encode_error(UNBLOCKED)) } else { counted }
+}
+
 /// Waits for copies of `writes`, and returns the encoded reply to `WAIT` or `WAITAOF`.
-pub(in crate::connection) async fn count_copies(
+pub(super) async fn count_copies(
     connection: &Connection,
     wait: Wait,
     writes: &LastWrites,
+    is_unblocked: impl Fn() -> bool,
 ) -> Result<Vec<u8>, Miss> {
     let wanted = Copies { replicas: wait.replicas, on_leader: wait.local == Some(true) };
     let store = connection.state.route.get();
     let shutdown = &connection.server.shutdown;
-    let must_stop = || shutdown.is_asked() || shutdown.is_removed() || lanes::is_let_go(connection);
+    let must_stop = || {
+        shutdown.is_asked()
+            || shutdown.is_removed()
+            || lanes::is_let_go(connection)
+            || is_unblocked()
+    };
     let stream = &connection.stream;
     let counting =
         writes.wait(&connection.server, store, wanted, wait.timeout(), stream, must_stop);
@@ -74,11 +104,7 @@ pub(in crate::connection) async fn count_copies(
     Ok(encode_copies(connection, wait, copies.ok_or_else(|| Miss::unavailable(NO_LEADER))?))
 }
 
-pub(in crate::connection) fn encode_copies(
-    connection: &Connection,
-    wait: Wait,
-    copies: Copies,
-) -> Vec<u8> {
+pub(super) fn encode_copies(connection: &Connection, wait: Wait, copies: Copies) -> Vec<u8> {
     connection.encode_reply(|reply| {
         if wait.local.is_some() {
             reply.array(2);
@@ -102,5 +128,5 @@ pub(in crate::connection) async fn count_copies_for_proxy(
     connection.enter(found?, None);
     let began = Instant::now();
     connection.confirm_read().await?;
-    count_copies(connection, wait.after(began.elapsed()), &LastWrites::default()).await
+    count_copies(connection, wait.after(began.elapsed()), &LastWrites::default(), || false).await
 }

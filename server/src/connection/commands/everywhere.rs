@@ -239,7 +239,7 @@ async fn wait_in_slot(
     let covered = settled_slots(&store, slot).ok_or_else(|| Miss::moving(slot))?;
 
     let wait = wait.after(connection.held_for + began.elapsed());
-    let counted = copies::count_copies(connection, wait, &LastWrites::default()).await?;
+    let counted = copies::count_copies(connection, wait, &LastWrites::default(), || false).await?;
     Ok(with_slots(connection, &covered.open, &counted))
 }
 

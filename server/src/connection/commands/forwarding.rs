@@ -384,6 +384,24 @@ pub(super) async fn forward_read(
     Box::pin(forward_borrowed(connection, number, &[blocking::resume(command, deadline)])).await
 }
 
+/// Asks all groups for the reply to `args`, a `WAIT` or `WAITAOF` in a transaction. Unlike
+/// [`forward_blocking`], this delivers no messages, which would end up inside the reply to `EXEC`.
+pub(super) async fn count_copies_now(
+    connection: &mut Connection,
+    wait: Wait,
+    args: Args<'_>,
+) -> Vec<u8> {
+    let wait = Wait { replicas: 0, timeout_ms: 1, ..wait };
+    let request = OwnedArgs::new(args.from(0).take(args.len() - 2).chain([&b"0"[..], b"1"]));
+    let mut proxy = new_proxy(connection);
+    proxy.add(scope(connection), CommandId::of(args.at(0)).command(), request.args());
+
+    let cluster = cluster(connection, &proxy).await;
+    let deadline = copies::deadline_of_proxy(&connection.server, wait).expect("it has a timeout");
+    let counted = tokio::time::timeout_at(deadline, forward_whole(&mut proxy, &cluster)).await;
+    counted.unwrap_or_else(|_| reply_to_timeout(connection, Some(wait)))
+}
+
 /// Forwards one command or one transaction to the database with this `number`.
 async fn forward_borrowed(
     connection: &mut Connection,

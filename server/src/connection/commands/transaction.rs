@@ -19,7 +19,7 @@ use strandline_redis::executor::{
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::READ_REPLY_LEN_MAX;
 
-use super::{copies, encode_failure, lanes, scripts};
+use super::{encode_failure, forwarding, lanes, scripts};
 use crate::clients::commands::connection::named_database;
 use crate::clients::state::TicketGuard;
 use crate::clients::state::transaction::{DISCARDED, Queue, Watches, selected_by};
@@ -482,10 +482,10 @@ async fn finish_server_command(connection: &mut Connection, id: CommandId, args:
         connection.state.proxy.is_some() && (!route.is_direct() || route.division().is_spread());
 
     let next = match run_server_command(connection, id, args) {
-        // A transaction cannot wait, and this node may know nothing about the client's writes.
+        // A transaction cannot wait, so it only counts the copies that exist.
         Next::Replicas(wait) if is_elsewhere => {
-            let none = copies::encode_copies(connection, wait, strandline_node::Copies::default());
-            connection.output.extend_from_slice(&none);
+            let counts = Box::pin(forwarding::count_copies_now(connection, wait, args)).await;
+            connection.output.extend_from_slice(&counts);
             Next::Continue
         }
         Next::Replicas(wait) => Next::Replicas(Wait { replicas: 0, timeout_ms: 1, ..wait }),
