@@ -49,7 +49,8 @@ const SETTINGS_LEN_MAX: usize = 64 << 10;
 /// the table stays below 7 MiB. It must fit into the 8 MiB of a machine state.
 const USERS_MAX: usize = 32_768;
 
-const TABLE_FULL: &str = "ERR the table of users is full: delete users, or shorten their rules";
+const TABLE_FULL: &str = "ERR the table of users is full: delete users, or shorten their rules; \
+                          `off`, `-@all` and `reset` are always accepted";
 const USER_FULL: &str = "ERR a user is limited to 256 KiB of rules";
 const SETTINGS_FULL: &str = "ERR the settings of a cluster are limited to 64 KiB";
 

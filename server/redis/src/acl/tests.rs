@@ -229,6 +229,12 @@ fn a_full_table_takes_every_revocation() {
 }
 
 #[test]
+fn the_error_for_a_long_rule_names_the_limit() {
+    assert!(user(&"~".repeat(1024)).is_ok());
+    assert!(user(&"~".repeat(1025)).unwrap_err().to_string().ends_with("exceed 1024 bytes"));
+}
+
+#[test]
 fn later_rules_supersede_earlier_ones() {
     let [one, two] = ["one", "two"].map(|password| hash_password(password.as_bytes()));
     for (rules, expected) in [

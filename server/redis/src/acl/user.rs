@@ -104,6 +104,9 @@ pub fn normalize_rule(rule: &[u8]) -> Result<String, RuleError> {
         _ => {}
     }
 
+    if rule.len() > WORD_LEN_MAX {
+        return Err(invalid("...", "A rule can't exceed 1024 bytes"));
+    }
     let word = as_word(rule).ok_or_else(|| invalid("...", "Syntax error"))?;
     if let Some(target) = word.strip_prefix(['+', '-']).map(str::to_ascii_lowercase) {
         // A rule with the new name of a renamed command would match nothing.

@@ -599,7 +599,8 @@ impl fmt::Display for Event {
                 write!(out, "{} has been renewed", certificate(node, path, position))
             }
             LimitNear { node, limit, used, max } => {
-                write!(out, "{} is near its limit on {limit}, with {used} of {max}", owner(node))
+                let state = if used < max { "is near" } else { "has reached" };
+                write!(out, "{} {state} its limit on {limit}, with {used} of {max}", owner(node))
             }
             LimitNoLongerNear { node, limit } => {
                 write!(out, "{} is no longer near its limit on {limit}", owner(node))
