@@ -978,6 +978,7 @@ impl GroupMember {
             last: Index(self.replica.engine().log().last().0),
             durable: self.replica.engine().durable(),
             committed: self.replica.committed(),
+            syncs: self.replica.engine().log().syncs(),
             has_leader: self.leader.is_some(),
         };
         self.shared.observe_syncs(log, self.now.steady_us);

@@ -18,15 +18,15 @@ use crate::Index;
 /// An entry that takes this long is waiting for a slow disk.
 const SLOW_AFTER_US: u64 = 100_000;
 
-/// An entry may take this many times as long to become durable here as it took to be committed. On a
-/// disk that is just as slow as the others, it may have had to wait for an earlier sync.
-const SYNC_RATIO_MAX: u64 = 3;
+/// An entry may take this many times as long on one disk as on another that is just as slow. It may
+/// have had to wait for an earlier sync, and for the start of a new segment.
+const SYNC_RATIO_MAX: u64 = 5;
 
 /// A disk that completes no sync for this long is hung.
 const HUNG_AFTER_US: u64 = 5_000_000;
 
 /// The state of a log at one moment.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct LogProgress {
     /// The last entry of the log.
     pub last: Index,
@@ -34,20 +34,31 @@ pub struct LogProgress {
     pub durable: Index,
     /// The last entry that this node knows to be committed.
     pub committed: Index,
+    /// The number of syncs that the log has completed. An entry needs several if it starts a new
+    /// segment.
+    pub syncs: u64,
     /// Whether this node leads, or hears a leader.
     pub has_leader: bool,
+}
+
+impl LogProgress {
+    /// The last entry that is both durable here and committed.
+    fn complete(&self) -> Index {
+        self.durable.min(self.committed)
+    }
+
+    /// Whether an entry is waiting for this disk, or for those of a majority.
+    fn is_waiting(&self, index: Index) -> bool {
+        index > self.durable || self.has_leader && index > self.committed
+    }
 }
 
 /// Follows the syncs of one log.
 #[derive(Debug, Default)]
 pub(super) struct SlowSyncs {
     sample: Sample,
-    /// The last entry that is both durable and committed, and the last durable one up to the sample.
-    /// Later entries do not count, because a fast disk keeps syncing them while the others hang.
-    progress: (Index, Index),
-    /// Whether no entry is waiting for a disk.
-    is_idle: bool,
-    /// When `progress` last changed, or the log was idle.
+    previous: LogProgress,
+    /// When a disk last made progress, or no entry was waiting.
     progress_us: u64,
     delayed_us: Option<u64>,
 }
@@ -71,18 +82,19 @@ impl SlowSyncs {
 
     /// Takes the state of the log at `now_us` on the steady clock.
     pub(super) fn observe(&mut self, log: LogProgress, now_us: u64) {
-        let LogProgress { last, durable, committed, has_leader } = log;
-        let is_waiting = |index| index > durable || has_leader && index > committed;
+        let LogProgress { last, durable, committed, syncs, has_leader } = log;
+        let previous = std::mem::replace(&mut self.previous, log);
         let sample = &mut self.sample;
 
-        let was_idle = std::mem::replace(&mut self.is_idle, !is_waiting(last));
-        let progress = (durable.min(committed), durable.min(sample.index));
-        if std::mem::replace(&mut self.progress, progress) != progress || was_idle {
+        // The syncs of later entries do not count: a fast disk goes on while the others hang.
+        let has_synced = syncs != previous.syncs && sample.index > previous.durable;
+        let was_idle = !previous.is_waiting(previous.last);
+        if has_synced || was_idle || log.complete() != previous.complete() {
             self.progress_us = now_us;
         }
 
         let age_us = now_us.saturating_sub(sample.taken_us);
-        if sample.index > committed && is_waiting(sample.index) {
+        if sample.index > committed && log.is_waiting(sample.index) {
             sample.commit_wait_us = age_us;
         }
         if sample.index > committed.max(durable) {
@@ -99,12 +111,16 @@ impl SlowSyncs {
         }
 
         // A new leader may have truncated the sampled entry.
-        let is_done = sample.index <= durable.min(committed) || sample.index > last;
+        let is_done = sample.index <= log.complete() || sample.index > last;
         if is_done || age_us > SYNC_RATIO_MAX * sample.commit_wait_us {
             *sample = Sample { index: last, taken_us: now_us, ..Sample::default() };
         }
 
-        if sample.commit_wait_us >= SLOW_AFTER_US && now_us < self.progress_us + HUNG_AFTER_US {
+        // The syncs of the others cannot be seen, so they get the allowance of this node's disk.
+        let is_synced = sample.index <= durable;
+        let is_hung = now_us >= self.progress_us + HUNG_AFTER_US
+            && !(is_synced && age_us < SYNC_RATIO_MAX * sample.sync_wait_us);
+        if sample.commit_wait_us >= SLOW_AFTER_US && !is_hung {
             self.delayed_us = Some(now_us);
         }
     }

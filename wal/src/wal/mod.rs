@@ -260,6 +260,12 @@ impl Wal {
         self.shared.lock().core.segments().active().header.log_id
     }
 
+    /// Returns [`Stats::syncs`] without the cost of copying all counters.
+    #[doc(hidden)]
+    pub fn syncs(&self) -> u64 {
+        self.shared.lock().core.syncs()
+    }
+
     /// The counters and the current state of the log.
     pub fn stats(&self) -> Stats {
         let sync_method = Some(self.shared.disk.profile().sync_method);

@@ -257,6 +257,10 @@ impl Core {
         self.counters.preallocated_bytes += len;
     }
 
+    pub(crate) fn syncs(&self) -> u64 {
+        self.counters.syncs
+    }
+
     pub(crate) fn stats(&self) -> Stats {
         let space = match self.status {
             Status::Poisoned(_) => Space::Poisoned,

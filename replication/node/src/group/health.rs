@@ -2,10 +2,9 @@
 //! stalled, full or failing disk, low memory, and a node whose failure detector sends no
 //! heartbeats, so that the other nodes consider it dead. The driver asks on every tick.
 //!
-//! A leader with a stalled disk steps down only if a follower's disk has been ahead for at least
-//! half of the stall, so the leader stays if every disk stalls or is slow. The successor may be
-//! unhealthy too, so transfers are spaced out. A leader that cannot run at all is replaced by an
-//! ordinary election.
+//! A leader with a stalled disk steps down only if a follower's disk is ahead and much faster, so
+//! the leader stays if every disk stalls or is slow. The successor may be unhealthy too, so
+//! transfers are spaced out. A leader that cannot run at all is replaced by an ordinary election.
 
 use std::time::Duration;
 
@@ -23,6 +22,13 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 /// successor is healthier. It therefore waits longer than the check of the log, so that a short
 /// stall of all disks causes no transfer.
 const UNHEARD_STALLS: u32 = 4;
+
+/// A successor is much faster if it stores an entry this many times in the time of one sync of the
+/// leader. On an equally slow disk, a sync takes twice as long if it waits for an earlier one.
+const SPEED_RATIO_MIN: u32 = 3;
+
+/// After this long without a sync, any successor that is ahead is better.
+const HUNG_AFTER: Duration = Duration::from_secs(5);
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -50,14 +56,43 @@ struct Positions {
     successor: u64,
 }
 
+/// Measures how long the best successor takes to store a new entry.
+#[derive(Debug, Default)]
+struct SuccessorLatency {
+    /// The end of the leader's log at the previous check.
+    last: u64,
+    /// An entry that the successor lacks, and when it was appended.
+    sample: Option<(u64, Instant)>,
+    /// The time that the previous sample has taken.
+    latency: Duration,
+}
+
+impl SuccessorLatency {
+    /// Returns the latency, or the age of the present sample if that is greater.
+    fn observe(&mut self, now: Instant, Positions { last, successor, .. }: Positions) -> Duration {
+        // The sample may be from an earlier term, and have been truncated since.
+        let ended = self.sample.take_if(|(index, _)| *index <= successor || *index > last);
+        if let Some((_, appended_at)) = ended {
+            self.latency = now.duration_since(appended_at);
+        }
+        if std::mem::replace(&mut self.last, last) != last {
+            self.sample.get_or_insert((last, now));
+        }
+
+        let age = self.sample.map(|(_, appended_at)| now.duration_since(appended_at));
+        self.latency.max(age.unwrap_or_default())
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Health {
     disk_stall_max: Duration,
     memory_free_min: u64,
     /// The durable index, and the last time that it moved or nothing was waiting.
     durable: Option<(u64, Instant)>,
-    /// Since when the best successor has been ahead of that index, while it has not moved.
-    overtaken_at: Option<Instant>,
+    /// The same for the number of completed syncs, of which one entry can need several.
+    syncs: Option<(u64, Instant)>,
+    successor_latency: SuccessorLatency,
     /// Since when the node's heartbeats have been stopped. `None` while they are being sent.
     unheard_since: Option<Instant>,
     /// Whether a proposal or an ingestion has lacked space since the last check.
@@ -170,8 +205,9 @@ impl Health {
         // last check. In any other case, the time of the stall starts again from now.
         let stuck = self.durable.filter(|(known, _)| *known == durable && last > durable);
         let (_, moved_at) = *self.durable.insert(stuck.unwrap_or((durable, now)));
-        let overtaken_at = self.overtaken_at.filter(|_| stuck.is_some());
-        self.overtaken_at = (successor > durable).then(|| overtaken_at.unwrap_or(now));
+        let unchanged = self.syncs.filter(|(known, _)| *known == log.syncs && stuck.is_some());
+        let (_, synced_at) = *self.syncs.insert(unchanged.unwrap_or((log.syncs, now)));
+        let latency = self.successor_latency.observe(now, positions);
 
         let is_due = |at: Instant| now.duration_since(at) >= MEMORY_CHECK_INTERVAL;
         if self.memory_free_min > 0 && self.memory_checked.is_none_or(is_due) {
@@ -185,9 +221,11 @@ impl Health {
         let is_long = |time: Duration| !self.disk_stall_max.is_zero() && time > self.disk_stall_max;
         let unheard = now.duration_since(self.unheard_since.unwrap_or(now));
         if is_long(waited) {
-            // Among disks that are all slow, some follower often finishes a little earlier.
-            let is_far_behind = |at| now.duration_since(at) >= waited / 2;
-            self.overtaken_at.is_some_and(is_far_behind).then_some(Problem::DiskStalled)
+            // Among disks that are all slow, some follower is often ahead. An election would only
+            // add more slow syncs.
+            let is_slower =
+                now.duration_since(synced_at) >= HUNG_AFTER.min(latency * SPEED_RATIO_MIN);
+            (successor > durable && is_slower).then_some(Problem::DiskStalled)
         } else if is_long(unheard / UNHEARD_STALLS) {
             Some(Problem::Unheard)
         } else if is_full {
@@ -230,8 +268,9 @@ mod tests {
         for (tenths, durable, last, successor, expected) in [
             (0, 5, 9, 5, None),
             (1, 5, 10, 9, None),
-            (9, 5, 20, 9, None),
-            (11, 5, 30, 9, Some(Problem::DiskStalled)),
+            (2, 5, 10, 10, None),
+            (9, 5, 20, 10, None),
+            (11, 5, 30, 20, Some(Problem::DiskStalled)),
             (12, 5, 30, 5, None),
             (13, 6, 30, 9, None),
             (30, 6, 6, 6, None),
@@ -240,6 +279,12 @@ mod tests {
             (40, 7, 8, 7, None),
             (58, 7, 8, 8, None),
             (60, 7, 8, 8, None),
+            // The follower has stored one more entry just before both disks turn slow. It takes
+            // over only when the leader's disk counts as hung.
+            (70, 8, 9, 8, None),
+            (71, 8, 10, 9, None),
+            (90, 8, 10, 9, None),
+            (120, 8, 10, 10, Some(Problem::DiskStalled)),
         ] {
             let at = now + SECOND / 10 * tenths;
             let positions = Positions { durable, last, successor };

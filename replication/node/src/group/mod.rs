@@ -263,7 +263,8 @@ impl GroupHandle {
         if self.local().is_some() {
             let durable = db.durable();
             let last = Index(db.log().last().0);
-            let log = LogProgress { last, durable, committed: durable, has_leader: true };
+            let syncs = db.log().syncs();
+            let log = LogProgress { last, durable, committed: durable, syncs, has_leader: true };
             shared.observe_syncs(log, now_us);
         }
 

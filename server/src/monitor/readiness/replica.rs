@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_node::Index;
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
 use super::LET_GO_AFTER;
@@ -20,8 +19,8 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Replica {
     store: Arc<Store>,
-    /// The durable index while later entries wait for the disk, and how long it has stood still.
-    stuck: Option<(Index, Duration)>,
+    /// The number of completed syncs while entries wait for the disk, and how long it has stood still.
+    stuck: Option<(u64, Duration)>,
     lag: Lag,
     fault: Option<Fault>,
     /// How long it has had some fault.
@@ -76,9 +75,11 @@ impl Replica {
         let durable = db.durable();
         let is_waiting = db.log().last().0 > durable.0 && self.store.group().failure().is_none();
 
-        let before = self.stuck.filter(|(index, _)| *index == durable);
+        // One entry can need several syncs, so a slow disk completes some without a new index.
+        let syncs = db.log().syncs();
+        let before = self.stuck.filter(|(count, _)| *count == syncs);
         let time = before.map_or(Duration::ZERO, |(_, time)| time + passed);
-        self.stuck = is_waiting.then_some((durable, time));
+        self.stuck = is_waiting.then_some((syncs, time));
     }
 
     pub(super) fn review(

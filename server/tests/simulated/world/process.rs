@@ -18,6 +18,10 @@ use tokio::sync::Notify;
 
 use super::{below, record, threads};
 
+/// Up to this time for a sync, later writes can overtake a write any number of times. On a slower
+/// disk, such a write would wait so long that the disk counted as hung.
+const OVERTAKING_SYNC_MAX: Duration = Duration::from_secs(1);
+
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(50);
 /// The most slices of one store in each interval.
 const SLICES_MAX: usize = 64;
@@ -131,11 +135,16 @@ impl Process {
     fn complete_writes(&self) {
         loop {
             block_on(self.has_writes.notified());
-            let count = self.disk.in_flight_ids().len();
-            sleep(self.sync_time.get().unwrap_or_default());
+            let ids = self.disk.in_flight_ids();
+            let sync_time = self.sync_time.get().unwrap_or_default();
+            sleep(sync_time);
 
-            for _ in 0..count {
-                self.disk.complete_one();
+            for id in ids {
+                if sync_time <= OVERTAKING_SYNC_MAX {
+                    self.disk.complete_one();
+                } else {
+                    self.disk.complete_id(id);
+                }
             }
             for db in self.open_stores() {
                 // The log also reports its errors to the replica.
