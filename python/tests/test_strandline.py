@@ -266,7 +266,9 @@ class Store(Case):
         dropped = db.keyspace("dropped")
         db.drop_keyspace(dropped)
         closed.close()
-        shutil.rmtree(removed_path)
+        # The open store creates and renames WAL segments while they are being removed.
+        while os.path.exists(removed_path):
+            shutil.rmtree(removed_path, ignore_errors=True)
 
         handles = [replicated, replicated.keyspace("other"), closed, removed, dropped]
         handles += [db.snapshot(), db.batch(), db.transaction(), db.changes(db.position())]
