@@ -16,6 +16,13 @@ fn replace_segment(dir: &Path) {
     fs::rename(dir.join("copy"), dir.join(ACTIVE)).unwrap();
 }
 
+/// The open log can create a file while its directory is being removed.
+fn remove_directory(dir: &Path) {
+    while let Err(error) = fs::remove_dir_all(dir.join("data")) {
+        assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{error}");
+    }
+}
+
 fn replace_directory(dir: &Path) {
     fs::rename(dir.join("data"), dir.join("old")).unwrap();
     fs::create_dir_all(dir.join("data/log")).unwrap();
@@ -25,7 +32,7 @@ fn replace_directory(dir: &Path) {
 #[test]
 fn a_log_stops_when_its_storage_vanishes() {
     let accidents: [fn(&Path); 6] = [
-        |dir| fs::remove_dir_all(dir.join("data")).unwrap(),
+        remove_directory,
         |dir| fs::rename(dir.join("data"), dir.join("old")).unwrap(),
         replace_directory,
         |dir| fs::remove_file(dir.join(ACTIVE)).unwrap(),
