@@ -19,7 +19,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Replica {
     store: Arc<Store>,
-    /// The number of completed syncs while entries wait for the disk, and how long it has stood still.
+    /// The count of syncs while entries wait for the disk, and how long it has stood still.
     stuck: Option<(u64, Duration)>,
     lag: Lag,
     fault: Option<Fault>,
