@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde::Serialize;
+use strandline_cli_common::error::Result;
 use strandline_disk::{
     Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod, WriteQueue,
 };
-use strandline_toolkit::error::Result;
 
 use crate::measure::{self, Interval, Kind, Plan, Round, Speed};
 use crate::noise;

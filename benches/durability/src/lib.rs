@@ -21,12 +21,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, out, outln};
 use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::simulated::Random;
 use strandline_disk::{SyncMethod, durability_warning};
-use strandline_toolkit::error::{self, Error, Result};
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, out, outln};
 
 use session::Session;
 

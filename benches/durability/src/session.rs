@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, progress_bar, quoted, require_free_space, temp_dir};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, progress_bar, quoted, require_free_space, temp_dir};
 
 use crate::CommonArgs;
 use crate::measure::other_load::{OtherLoad, Watcher};

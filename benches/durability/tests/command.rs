@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 
-use strandline_toolkit::report::ReportFile;
+use strandline_cli_common::report::ReportFile;
 
 #[test]
 #[ignore = "slow"]

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use strandline_toolkit::report::count;
+use strandline_cli_common::report::count;
 use walkdir::{DirEntry, WalkDir};
 
 use crate::Result;

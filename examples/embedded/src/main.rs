@@ -23,9 +23,9 @@ use std::time::Instant;
 
 use clap::Parser;
 use rustix::process::{Signal, getpid, kill_process};
-use strandline_toolkit::error::{EXIT_BAD, EXIT_CANNOT};
-use strandline_toolkit::report::{count, duration};
-use strandline_toolkit::{outln, program, progress_bar, quoted, require_free_space};
+use strandline_cli_common::error::{EXIT_BAD, EXIT_CANNOT};
+use strandline_cli_common::report::{count, duration};
+use strandline_cli_common::{outln, program, progress_bar, quoted, require_free_space};
 
 use input::Input;
 use store::FileStore;

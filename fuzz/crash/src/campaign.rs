@@ -15,8 +15,8 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Args;
 use indicatif::HumanCount;
 use serde_json::{Value, json};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{interrupt, outln, progress_bar};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{interrupt, outln, progress_bar};
 
 use crate::{Aim, Coverage, Failure, FailureKind, Program, TIMEOUT, Tally};
 

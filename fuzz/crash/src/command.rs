@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use clap::Subcommand;
-use strandline_toolkit::error::Result;
+use strandline_cli_common::error::Result;
 
 use crate::disk::witness::{self, WitnessArgs};
 use crate::disk::{self, DiskArgs};
@@ -28,7 +28,7 @@ impl DiskCommand {
     pub fn run(&self, command: &str, arguments: &[&str]) -> Result<bool> {
         match self {
             DiskCommand::Disk(args) => {
-                let program = strandline_toolkit::program()?;
+                let program = strandline_cli_common::program()?;
                 disk::run(args, command, &|| {
                     let mut child = Command::new(&program);
                     child.args(arguments).arg("disk-child");

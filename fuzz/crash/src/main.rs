@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use crash_fuzzer::DiskCommand;
 use crash_fuzzer::campaign::{self, CampaignArgs};
-use strandline_toolkit::{error, interrupt};
+use strandline_cli_common::{error, interrupt};
 
 const COMMAND: &str = "cargo run --release -p crash-fuzzer --";
 

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use crash_fuzzer::DiskCommand;
 use crash_fuzzer::campaign::{self, CampaignArgs};
-use strandline_cluster_fuzzer as cluster;
-use strandline_toolkit::{error, interrupt};
+use strandline_cli_common::{error, interrupt};
+use strandline_harness as cluster;
 
 const COMMAND: &str = "strandline fuzz";
 

@@ -21,9 +21,9 @@ mod server_error;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use strandline_cluster_fuzzer::demo;
+use strandline_cli_common::{error, out};
+use strandline_harness::demo;
 use strandline_migration::{export, import};
-use strandline_toolkit::{error, out};
 
 use config::flags::{self, SettingFlags};
 use offline::{doctor, inspect, repair, verify};

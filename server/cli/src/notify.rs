@@ -1,10 +1,10 @@
 //! `strandline notify test`: checks the alert channels.
 
 use clap::Subcommand;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
 use strandline_server::core::events::{Event, Record};
 use strandline_server::monitor::alerts::Channel;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
 
 use super::config::flags::SettingFlags;
 use super::server_error::explain;

@@ -1,10 +1,10 @@
 //! Gives each error of the server its advice and its exit code.
 
+use strandline_cli_common::error::advice::{DISK_FULL, advice, advice_on};
+use strandline_cli_common::error::{EXIT_CANNOT, EXIT_USAGE, Error};
 use strandline_node::Error::{Replica, Unauthenticated};
 use strandline_server::config::ConfigError;
 use strandline_server::error::Error as ServerError;
-use strandline_toolkit::error::advice::{DISK_FULL, advice, advice_on};
-use strandline_toolkit::error::{EXIT_CANNOT, EXIT_USAGE, Error};
 
 /// Advice for a cluster node that cannot start.
 pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \

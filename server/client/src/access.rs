@@ -4,8 +4,8 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::Args;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::quoted;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::quoted;
 
 use crate::{ConnectError, Connection, Login, NameCheck, Options, Tls, TlsFiles};
 

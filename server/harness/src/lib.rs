@@ -34,10 +34,10 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::report::ReportFile;
+use strandline_cli_common::{out, outln, progress_bar, require_free_space};
 use strandline_disk::simulated::Random;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::report::ReportFile;
-use strandline_toolkit::{out, outln, progress_bar, require_free_space};
 
 use check::Anomaly;
 use check::serving::{Outage, check_unknowns};

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use strandline_cli_common::error::Result;
 use strandline_disk::simulated::Random;
-use strandline_toolkit::error::Result;
 
 use super::check::Anomaly;
 use super::full_speed::steady_state;

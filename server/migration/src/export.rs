@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::{interrupt, outln, temp_dir};
 use strandline_node::backup::Point;
 use strandline_redis::rdb::{Family, Format, Writer};
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use strandline_toolkit::error::{self, Error, Result};
-use strandline_toolkit::{interrupt, outln, temp_dir};
 
 use crate::Target;
 use crate::import::{self, Endpoint, Options, Progress, Snapshot, databases};

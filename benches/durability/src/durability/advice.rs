@@ -5,7 +5,7 @@
 //! single change is known to help.
 
 use serde::Serialize;
-use strandline_toolkit::report::{count, duration};
+use strandline_cli_common::report::{count, duration};
 
 use super::results::{Machine, Results};
 use super::survey::{SCALED, SMALL_VALUE};

@@ -20,7 +20,7 @@ use std::f64::consts::FRAC_PI_2;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use strandline_toolkit::error::{Error, Result};
+use strandline_cli_common::error::{Error, Result};
 
 use super::results::{Machine, Recovery, Settings};
 use crate::measure::median;

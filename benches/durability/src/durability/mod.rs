@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use clap::{Args, value_parser};
 use strandline::{Db, Options};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::report::ReportFile;
+use strandline_cli_common::{interrupt, out, outln};
 use strandline_disk::probe;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::report::ReportFile;
-use strandline_toolkit::{interrupt, out, outln};
 
 use crate::disk::DiskTest;
 use crate::session::{Data, Session};

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use strandline_toolkit::error::Result;
+use strandline_cli_common::error::Result;
 
 use super::results::{Measured, Recovery, Step};
 use super::{Bench, text};

@@ -5,7 +5,7 @@
 //! more threads. A workload has one, with a column for each kind of operation.
 
 use indicatif::HumanCount;
-use strandline_toolkit::report::{count, duration};
+use strandline_cli_common::report::{count, duration};
 
 use super::baseline::{Change, Comparison};
 use super::results::{Machine, P50, P99, Recovery, Results, Step, THROUGHPUT};

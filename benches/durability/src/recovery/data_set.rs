@@ -5,10 +5,10 @@
 //! everywhere. Values are incompressible. Each starts with its key's number and a version, which
 //! exposes a stale value or the value of another key.
 
+use strandline_cli_common::error::Result;
+use strandline_cli_common::interrupt;
 use strandline_disk::simulated::Random;
 use strandline_engine::{Batch, Durability, Engine, KeyspaceId};
-use strandline_toolkit::error::Result;
-use strandline_toolkit::interrupt;
 
 use crate::measure::in_parallel;
 use crate::to_usize;

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use indicatif::HumanBytes;
 use serde_json::Value;
-use strandline_toolkit::report::{count, duration};
+use strandline_cli_common::report::{count, duration};
 
 /// Named results in display order. A result may be a list of rows.
 #[derive(Debug)]

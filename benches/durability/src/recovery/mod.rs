@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
+use strandline_cli_common::error::{EXIT_CANNOT, Error, Result};
+use strandline_cli_common::{interrupt, program};
 use strandline_disk::SyncMethod;
 use strandline_engine::{Batch, Durability, Engine, EngineOptions, KeyspaceId, Options, Worked};
-use strandline_toolkit::error::{EXIT_CANNOT, Error, Result};
-use strandline_toolkit::{interrupt, program};
 
 use crate::session::{Data, Session};
 use crate::{CommonArgs, VALUE_BYTES_MAX, parse_sync_method};

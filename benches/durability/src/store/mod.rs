@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use strandline::{Db, Durability, Options};
-use strandline_toolkit::error::{Error, Result};
+use strandline_cli_common::error::{Error, Result};
 
 use crate::measure::{self, Kind, Plan, Round};
 use crate::session::Session;
@@ -252,7 +252,7 @@ fn wrong(key: &[u8], problem: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use strandline_toolkit::error::EXIT_BAD;
+    use strandline_cli_common::error::EXIT_BAD;
 
     use super::*;
     use crate::CommonArgs;

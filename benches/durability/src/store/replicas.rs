@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use strandline::replicated::NodeOptions;
 use strandline::{Db, Options};
-use strandline_toolkit::error::{Error, Result};
+use strandline_cli_common::error::{Error, Result};
 
 use crate::measure::in_parallel;
 

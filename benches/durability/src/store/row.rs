@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use strandline::{Db, Statistics, ThrottleCause};
-use strandline_toolkit::error::Result;
+use strandline_cli_common::error::Result;
 
 use super::Load;
 use super::limit::{Evidence, Limit, Shares, Waits};

@@ -2,8 +2,8 @@
 
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, value_parser};
+use strandline_cli_common::error::{Error, Result};
 use strandline_engine::{BATCH_LEN_MAX, KEY_LEN_MAX};
-use strandline_toolkit::error::{Error, Result};
 
 use super::{Distribution, Level, PRESET_KEYS, Preset, Records, Workload, WriteKind};
 use crate::VALUE_BYTES_MAX;

@@ -15,8 +15,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::quoted;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::quoted;
 
 use super::life::{BACKUP, COPY, STORE};
 
@@ -47,7 +47,7 @@ impl Directory {
         let is_temporary = parent.is_none();
         let parent = match parent {
             Some(parent) => parent.to_owned(),
-            None => strandline_toolkit::temp_dir(None, "fuzz")?.keep(),
+            None => strandline_cli_common::temp_dir(None, "fuzz")?.keep(),
         };
         let earlier = Directory::find(&parent)?;
         let path = earlier.path.clone();

@@ -26,8 +26,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{free_space, quoted, require_free_space};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{free_space, quoted, require_free_space};
 
 use self::directory::Directory;
 use self::life::{Plan, STORE};

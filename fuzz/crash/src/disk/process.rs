@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_disk::sync::lock;
-use strandline_toolkit::error::{Error, Result};
 
 use super::life::{Activity, Event, Plan, Stop};
 use super::workload::{Counts, WRITERS};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::json;
-use strandline_toolkit::{outln, quoted};
+use strandline_cli_common::{outln, quoted};
 
 use super::life::{Activity, STORE};
 use super::workload::Counts;

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, HumanCount, ProgressBar};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, progress_bar};
 use strandline_disk::random::Random;
 use strandline_disk::sync::lock;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, progress_bar};
 
 use super::directory::Directory;
 use super::life::{Job, Plan, Stop, Task};

@@ -2,11 +2,11 @@
 
 use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{outln, progress_bar};
 use strandline_client::Reply;
 use strandline_client::access::Access;
 use strandline_server::backup::state::{JobState, Summary};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{outln, progress_bar};
 
 use super::TICK;
 use crate::cluster::Target;

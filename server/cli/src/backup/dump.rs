@@ -3,10 +3,10 @@
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_migration::export::BackupSource;
 use strandline_redis::feed::Feed;
 use strandline_server::backup::restore;
-use strandline_toolkit::error::{Error, Result};
 
 use super::{open_target, with_progress};
 

@@ -4,10 +4,10 @@ use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::outln;
 use strandline_node::backup::{self, Archive, Backup, Catalog, Layout, Point, Progress, Verified};
 use strandline_server::backup::removed;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::outln;
 
 use super::{TargetArgs, backup_failed, with_progress};
 

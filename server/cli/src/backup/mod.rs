@@ -12,9 +12,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use strandline_cli_common::error::{self, EXIT_BAD, EXIT_CANNOT, EXIT_USAGE, Error, Result};
+use strandline_cli_common::{interrupt, progress_bar};
 use strandline_node::backup::{self, Progress, Target};
-use strandline_toolkit::error::{self, EXIT_BAD, EXIT_CANNOT, EXIT_USAGE, Error, Result};
-use strandline_toolkit::{interrupt, progress_bar};
 
 pub(crate) use dump::dump;
 pub(crate) use restore::RestoreArgs;

@@ -6,13 +6,13 @@ use std::time::Instant;
 use clap::Args;
 use serde_json::json;
 use strandline_backup::format_time;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::{outln, temp_dir};
 use strandline_node::backup::{Point, Restored};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::cluster::joining::Part;
 use strandline_server::backup::restore::{self, Kept, Outcome};
 use strandline_server::config::quoted;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::{outln, temp_dir};
 
 use super::{TargetArgs, with_progress};
 

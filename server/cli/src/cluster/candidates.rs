@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, HumanCount};
 use serde_json::json;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
 use strandline_replication::cluster::RuleStage;
 use strandline_server::monitor::status::{PrefixUsage, Snapshot};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
 
 use super::Target;
 

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
 
 /// The default name. A certificate with another name may be meant for a client.
 const NODE: &str = "node";

@@ -6,9 +6,9 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::outln;
 use strandline_server::monitor::status::Snapshot;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::is_transient;

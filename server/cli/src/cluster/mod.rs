@@ -18,8 +18,8 @@ mod upgrade;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use strandline_cli_common::error;
 use strandline_client::access::{Access, DEFAULT_NODE};
-use strandline_toolkit::error;
 
 /// The longest timeout: one day.
 const SECONDS_MAX: u64 = 86_400;

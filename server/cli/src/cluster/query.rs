@@ -1,9 +1,9 @@
 //! Sends commands to a node, and reads its [`Snapshot`] of the cluster.
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::{Failure, Reply};
 use strandline_replication::cluster::{DEFAULT_DATABASE, SlotSet};
 use strandline_server::monitor::status::{GroupStatus, Snapshot};
-use strandline_toolkit::error::{Error, Result};
 
 use super::Target;
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
 use strandline_client::Reply;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
 
 use super::Target;
 

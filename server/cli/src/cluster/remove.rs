@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{outln, output};
 use strandline_client::Reply;
 use strandline_server::monitor::status::{GroupStatus, Snapshot};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{outln, output};
 
 use super::Target;
 use super::query::{has_planned_groups, refusal};

@@ -1,9 +1,9 @@
 //! Checks that the keys of a prefix fit on the nodes that get them, before they are gathered.
 
 use indicatif::HumanBytes;
+use strandline_cli_common::error::{Error, Result};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_server::monitor::status::{GroupStatus, PrefixStatus, Snapshot};
-use strandline_toolkit::error::{Error, Result};
 
 /// Fails if a node would need more space than it has. The servers pace a gather by their free
 /// space anyway, but would then stop halfway, with little room left for clients.

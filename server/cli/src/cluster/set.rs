@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
+use strandline_cli_common::error::Result;
+use strandline_cli_common::outln;
 use strandline_server::monitor::status::GroupStatus;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::outln;
 
 use super::Target;
 use super::status::{describe_mode, describe_settings, in_sync};

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
 use strandline_replication::cluster::SlotSet;
 use strandline_server::cluster::moves::parse_slots;
 use strandline_server::monitor::status::{GroupStatus, Snapshot};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::{slot_set, slots_of};

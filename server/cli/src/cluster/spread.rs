@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
+use strandline_cli_common::output::print_error;
 use strandline_replication::cluster::planner::POSTPONED;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage};
 use strandline_server::core::trials::FindingKind;
 use strandline_server::monitor::status::{BlockReport, PrefixStatus, Snapshot};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
-use strandline_toolkit::output::print_error;
 
 use super::Target;
 use super::query::is_transient;

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::HumanBytes;
 use serde::Deserialize;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::outln;
 use strandline_client::Reply;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage, SlotSet};
@@ -15,8 +17,6 @@ use strandline_server::monitor::status::{
     Backlog, GroupStatus, LoadReport, Member, MoveStatus, NodeStatus, PrefixStatus, PrefixUsage,
     Snapshot, VersionStatus,
 };
-use strandline_toolkit::error::Result;
-use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::{decode_snapshot, is_transient, slot_set, slots_of};

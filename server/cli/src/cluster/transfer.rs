@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
 use strandline_client::Reply;
 use strandline_server::monitor::status::Snapshot;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
 
 use super::Target;
 use super::query::{has_planned_groups, refusal};

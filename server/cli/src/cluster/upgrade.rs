@@ -1,7 +1,7 @@
 //! `strandline cluster upgrade`: raises the cluster version at the end of a rolling upgrade.
 
-use strandline_toolkit::error::Result;
-use strandline_toolkit::outln;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::outln;
 
 use super::Target;
 

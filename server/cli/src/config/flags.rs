@@ -5,11 +5,11 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint, value_parser};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::program;
 use strandline_server::config::{
     self, Config, ConfigError, Kind, OLD_NAMES, Origin, SECTIONS, Setting,
 };
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::program;
 
 /// The settings that `--help` shows.
 const COMMON_SETTINGS: [&str; 12] = [

@@ -3,10 +3,10 @@
 pub(super) mod flags;
 
 use clap::Subcommand;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::outln;
 use strandline_server::config::{self, Config, Kind};
 use strandline_server::runtime::start;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::outln;
 
 use super::server_error::explain;
 use flags::SettingFlags;

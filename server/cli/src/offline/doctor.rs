@@ -10,10 +10,10 @@ use std::process::ExitCode;
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
+use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::{out, outln};
 use strandline_disk::{ProbeReport, ProbeResult, SyncMethod, probe};
 use strandline_node::memory;
-use strandline_toolkit::error::{self, Error, Result};
-use strandline_toolkit::{out, outln};
 
 /// Every connection, table and segment needs a file descriptor.
 const DESCRIPTORS_MIN: u64 = 10_240;

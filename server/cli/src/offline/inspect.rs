@@ -9,10 +9,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
+use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::{out, outln};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_server::replicaof::store::state_file;
-use strandline_toolkit::error::{self, Error, Result};
-use strandline_toolkit::{out, outln};
 
 /// Print a file of the store as annotated text.
 #[derive(Debug, Args)]

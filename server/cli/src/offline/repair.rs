@@ -15,9 +15,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::{Value, json};
+use strandline_cli_common::error::{self, Error, Result};
 use strandline_server::config::quoted;
 use strandline_server::replicaof::store::state_file;
-use strandline_toolkit::error::{self, Error, Result};
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use super::store::{OfflineStore, StoreArgs};

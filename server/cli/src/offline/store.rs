@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use clap::Args;
 use rustix::fs::FlockOperation;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{out, outln};
 use strandline_disk::Disk;
 use strandline_engine::GroupId;
 use strandline_replication::cluster::check_cluster_version;
 use strandline_server::config::quoted;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{out, outln};
 
 use super::inspect::reading_disk;
 

@@ -13,11 +13,11 @@ use clap::Args;
 use serde::Serialize;
 use serde_json::{Value, json};
 use strandline_backup::RESTORED_FILE;
+use strandline_cli_common::error::{self, Result};
 use strandline_disk::Disk;
 use strandline_engine::{ENTRY_HEADER_LEN, Engine, inspect_manifest, keyspace_create_entry};
 use strandline_redis::state::apply::KEYSPACES;
 use strandline_server::replicaof::store::state_file;
-use strandline_toolkit::error::{self, Result};
 use strandline_wal::Tail;
 
 use super::store::{OfflineStore, StoreArgs};
@@ -420,8 +420,8 @@ pub(crate) fn describe_flushed(flushed: Option<u64>) -> String {
 mod tests {
     use super::*;
     use std::os::unix::fs::FileExt;
+    use strandline_cli_common::error::Error;
     use strandline_engine::{EngineOptions, GroupId, KeyspaceId, state_dir};
-    use strandline_toolkit::error::Error;
     use strandline_wal::Lsn;
     use tempfile::TempDir;
 

@@ -7,11 +7,11 @@ mod signals;
 use std::io::Write;
 use std::process::ExitCode;
 
+use strandline_cli_common::error::{self, Error, Result};
 use strandline_server::config::Config;
 use strandline_server::config::logging;
 use strandline_server::core::descriptors;
 use strandline_server::runtime::start;
-use strandline_toolkit::error::{self, Error, Result};
 
 use super::config::flags::SettingFlags;
 use super::server_error::explain;
@@ -43,7 +43,7 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
         source,
     })?;
     #[cfg(feature = "canary")]
-    if let Ok(name) = std::env::var(strandline_cluster_fuzzer::CANARY_VARIABLE) {
+    if let Ok(name) = std::env::var(strandline_harness::CANARY_VARIABLE) {
         tracing::warn!("canary {name} is on: this server has a deliberate bug");
         strandline_disk::canary::switch_on(&name);
     }

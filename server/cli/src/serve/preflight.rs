@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_engine::Durability;
 use strandline_server::config::{Config, Deployment};
-use strandline_toolkit::error::{Error, Result};
 
 /// Logs warnings about `config`. Fails if the server would come up empty next to Redis's data.
 pub(super) fn run(config: &Config) -> Result<()> {

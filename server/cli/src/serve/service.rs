@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use rustix::net::{SendFlags, SocketAddrUnix};
+use strandline_cli_common::error::{EXIT_CANNOT, Error, Result};
+use strandline_cli_common::{out, program};
 use strandline_server::config::Config;
-use strandline_toolkit::error::{EXIT_CANNOT, Error, Result};
-use strandline_toolkit::{out, program};
 
 /// The environment variable that marks the background copy of the process.
 const DETACHED: &str = "_STRANDLINE_DETACHED";

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use rustix::process::{WaitOptions, wait};
+use strandline_cli_common::error::{Error, Result};
 use strandline_server::config::logging;
 use strandline_server::connection::Server;
 use strandline_server::runtime::start;
-use strandline_toolkit::error::{Error, Result};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::flags::SettingFlags;

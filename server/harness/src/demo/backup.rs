@@ -7,8 +7,8 @@
 
 use std::time::Instant;
 
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{outln, program, progress_bar, temp_dir};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{outln, program, progress_bar, temp_dir};
 
 use super::DemoArgs;
 use super::cluster::with_nodes;

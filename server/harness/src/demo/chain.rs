@@ -3,7 +3,7 @@
 //! The nodes run with `route chain` and `commit all`, so every write waits for the tail. The report
 //! shows the chain before and after the kill, and how many copies of each write the leader sent.
 
-use strandline_toolkit::error::Result;
+use strandline_cli_common::error::Result;
 
 use super::cluster::wait_for_leader;
 use super::{DemoArgs, kill_and_restart, under_load};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::Reply;
-use strandline_toolkit::error::{Error, Result};
 
 use super::{DemoArgs, STEP_MAX, Scenario, wait_for};
 use crate::nodes::{Endpoints, Nodes, Preset, Sandbox, Topology};

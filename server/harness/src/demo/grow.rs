@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use strandline_cli_common::error::Result;
 use strandline_client::{Connection, Reply};
-use strandline_toolkit::error::Result;
 
 use super::cluster::administer;
 use super::{CONNECT_MAX, DemoArgs, TICK, under_load, wait_for};

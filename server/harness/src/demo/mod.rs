@@ -31,8 +31,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
-use strandline_toolkit::error::{self, Error, Result};
-use strandline_toolkit::{interrupt, out, outln, progress_bar};
+use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::{interrupt, out, outln, progress_bar};
 
 use crate::full_speed::unique_keys::{self, Client, Load, TICK};
 use crate::nodes::Nodes;

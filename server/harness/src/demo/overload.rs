@@ -13,9 +13,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{interrupt, outln};
 use strandline_client::{Cause, Connection, Failure, REPLY_LEN_MAX, Reply, Scanner};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{interrupt, outln};
 
 use super::cluster::{wait_for_leader, with_nodes};
 use super::{DemoArgs, progress_bar};

@@ -14,8 +14,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use indicatif::ProgressBar;
+use strandline_cli_common::error::Result;
 use strandline_client::{Connection, Reply};
-use strandline_toolkit::error::Result;
 
 use super::cluster::wait_for_leader;
 use super::{CONNECT_MAX, DemoArgs, TICK, under_load, wait_for, wait_for_writes};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use strandline_toolkit::error::Result;
+use strandline_cli_common::error::Result;
 
 use super::{AFTERWARDS, DemoArgs, under_load, wait_for};
 use crate::full_speed::unique_keys::Load;

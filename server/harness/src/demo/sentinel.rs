@@ -5,8 +5,8 @@
 
 use std::net::SocketAddr;
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::{Connection, Reply};
-use strandline_toolkit::error::{Error, Result};
 
 use super::cluster::wait_for_leader;
 use super::{CONNECT_MAX, DemoArgs, kill_and_restart, under_load};

@@ -10,8 +10,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::{Cause, Connection, Failure, Reply};
-use strandline_toolkit::error::{Error, Result};
 
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// The delay before a client tries the next node.

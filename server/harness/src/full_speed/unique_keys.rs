@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::interrupt;
 use strandline_client::{Failure, Reply};
 use strandline_disk::simulated::Random;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::interrupt;
 
 use super::{Router, redirection};
 use crate::report::demo::{Check, milliseconds, per_second};

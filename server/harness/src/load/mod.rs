@@ -12,12 +12,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use strandline_cli_common::error::Result;
+use strandline_cli_common::interrupt;
 use strandline_disk::simulated::Random;
 use strandline_disk::sync::lock;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::interrupt;
 
 use super::history::{Action, History, Outcome, Record, Step, Value};
 use super::keys::TAGS;

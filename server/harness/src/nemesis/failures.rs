@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
-use strandline_toolkit::error::Error;
+use strandline_cli_common::error::Error;
 
 use super::{Fault, Nemesis, Step};
 use crate::check::Anomaly;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use strandline_toolkit::error::Error;
+use strandline_cli_common::error::Error;
 
 use super::{Fault, Nemesis, Step, Stop};
 use crate::check::Anomaly;

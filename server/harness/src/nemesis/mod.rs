@@ -16,10 +16,10 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::ValueEnum;
 use indicatif::ProgressBar;
 use rustix::process::Signal;
+use strandline_cli_common::error::Error;
+use strandline_cli_common::interrupt;
 use strandline_disk::simulated::Random;
 use strandline_redis::encoding::slot::slot_of;
-use strandline_toolkit::error::Error;
-use strandline_toolkit::interrupt;
 
 use super::Pace;
 use super::check::serving::{Impact, Readiness, Trial};

@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use strandline_cli_common::interrupt;
 use strandline_redis::encoding::slot::SLOT_COUNT;
-use strandline_toolkit::interrupt;
 
 use super::{Fault, Nemesis, POLL_INTERVAL, Step, Stop};
 use crate::check::Anomaly;

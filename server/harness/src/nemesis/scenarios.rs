@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use strandline_cli_common::error::Error;
 use strandline_client::{Connection, Reply};
 use strandline_disk::simulated::Random;
-use strandline_toolkit::error::Error;
 
 use super::failures::both_ways;
 use super::{Fault, Nemesis, Step, Stop};

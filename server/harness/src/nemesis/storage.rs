@@ -8,11 +8,11 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::Error;
+use strandline_cli_common::interrupt;
 use strandline_client::{Connection, Reply};
 use strandline_disk::SyncMethod;
 use strandline_disk::simulated::Random;
-use strandline_toolkit::error::Error;
-use strandline_toolkit::interrupt;
 
 use super::scenarios::require;
 use super::{Fault, Nemesis, POLL_INTERVAL, Step, Stop};

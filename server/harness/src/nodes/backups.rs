@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use strandline_toolkit::error::Error;
-use strandline_toolkit::program;
+use strandline_cli_common::error::Error;
+use strandline_cli_common::program;
 
 use super::{Administration, Nodes, remove_dir};
 

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::interrupt;
 use strandline_client::{Connection, Options};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::interrupt;
 
 use super::launcher::Launcher;
 use super::process::ServerProcess;

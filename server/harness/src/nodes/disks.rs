@@ -9,10 +9,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::program;
 use strandline_disk::simulated::Random;
 use strandline_disk::{RealDisk, SyncMethod};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::program;
 
 use super::{Administration, Nodes, Sandbox, clean_command, remove_dir};
 

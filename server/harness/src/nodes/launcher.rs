@@ -6,8 +6,8 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use strandline_cli_common::error::Result;
 use strandline_disk::sync::lock;
-use strandline_toolkit::error::Result;
 
 use super::process::{self, ServerProcess, clean_command};
 use super::{Network, Sandbox};

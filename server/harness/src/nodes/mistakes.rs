@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use strandline_toolkit::error::{Error, Result};
+use strandline_cli_common::error::{Error, Result};
 
 use super::{Nodes, remove_dir};
 use crate::nodes::process::ServerProcess;

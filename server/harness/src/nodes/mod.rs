@@ -27,10 +27,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::process::Signal;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::program;
 use strandline_disk::simulated::Random;
 use strandline_disk::sync::lock;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::program;
 
 pub(super) use balancer::Balancer;
 use cluster::{Cluster, Server};

@@ -13,8 +13,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{interrupt, program};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{interrupt, program};
 
 /// The usual start-up timeout. Recovery replays at most a few memtables.
 pub(crate) const READY_MAX: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::temp_dir;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::temp_dir;
 use tempfile::TempDir;
 
 /// Only SIGKILL is certain to end a node. Any other signal goes to its strace first, and is lost if

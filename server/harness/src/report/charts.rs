@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use strandline_toolkit::report::{count, duration};
+use strandline_cli_common::report::{count, duration};
 
 use crate::history::{Action, Operation};
 use crate::name;

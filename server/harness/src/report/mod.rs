@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use strandline_toolkit::error::Result;
-use strandline_toolkit::report::{self as page, ReportFile, escape};
+use strandline_cli_common::error::Result;
+use strandline_cli_common::report::{self as page, ReportFile, escape};
 
 use super::check::Findings;
 use super::check::serving::Reason;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use strandline_toolkit::report::{duration, escape};
+use strandline_cli_common::report::{duration, escape};
 
 use crate::history::{Operation, Outcome};
 use crate::name;

@@ -8,10 +8,10 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde::Serialize;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::temp_dir;
 use strandline_client::Reply;
 use strandline_redis::rdb::{Element, Record, Value};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::temp_dir;
 
 use super::destination::{Destination, quote, successful};
 use super::{Options, Snapshot, expiry, now_ms, pieces, refused};

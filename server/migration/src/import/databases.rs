@@ -2,11 +2,11 @@
 //!
 //! A cluster can have several named databases, but only the one that the login selects is copied.
 
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::outln;
+use strandline_cli_common::output::print_error;
 use strandline_client::Reply;
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::outln;
-use strandline_toolkit::output::print_error;
 
 use super::destination::{Destination, text_of};
 use super::source::Endpoint;

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::{Connection, Reply};
 use strandline_engine::VALUE_LEN_MAX;
 use strandline_redis::clients::OwnedArgs;
@@ -28,7 +29,6 @@ use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_unsigned;
 use strandline_redis::types::STRING_LEN_MAX;
 use strandline_replication::cluster::SlotSet;
-use strandline_toolkit::error::{Error, Result};
 
 use super::division::Division;
 use super::receipts::{PREFIX_LEN, Receipts, is_idempotent};

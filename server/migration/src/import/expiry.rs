@@ -19,13 +19,13 @@
 use std::cell::Cell;
 use std::ops::Range;
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::Reply;
 use strandline_redis::encoding::head::FIELD_EXPIRE_MS_MAX;
 use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
-use strandline_toolkit::error::{Error, Result};
 
 use super::destination::{Command, Destination, SCAN_COUNT, command, quote, scanned, successful};
 use super::keys::undecodable;

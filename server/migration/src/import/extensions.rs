@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use serde::{Deserialize, Serialize};
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::Reply;
 use strandline_redis::feed::EXPIRY_MARGIN_MS;
 use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
-use strandline_toolkit::error::{Error, Result};
 use tempfile::NamedTempFile;
 
 use super::destination::{Command, Destination, WAVE_LEN, command, len_of, successful};

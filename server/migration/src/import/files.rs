@@ -8,12 +8,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, progress_bar};
 use strandline_redis::rdb::aof::{self, AofError, Commands};
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, progress_bar};
 
 use super::destination::{Command, Destination, command, keys_of, quote};
 use super::expiry;

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, progress_bar};
 use strandline_client::{REPLY_LEN_MAX, Reply, Scanner};
 use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
-use strandline_toolkit::error::Result;
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, progress_bar};
 
 use super::destination::{Command, Destination, WAVE_LEN, broken, text_of};
 use super::extensions::Extensions;

@@ -9,12 +9,12 @@
 
 use std::collections::BTreeSet;
 
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::output::print_error;
 use strandline_redis::encoding::head::PAYLOAD_LEN_MAX;
 use strandline_redis::error::CommandError;
 use strandline_redis::rdb::{Element, Record, Value};
 use strandline_redis::types::StreamId;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::output::print_error;
 
 use super::destination::{Command, Destination, command, quote};
 use super::now_ms;

@@ -9,10 +9,10 @@
 //! If the destination has keys from an [earlier attempt](super::resume), each is read first, and is
 //! written only if it differs.
 
+use strandline_cli_common::error::Result;
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, progress_bar};
 use strandline_redis::rdb::{File, Record, Value};
-use strandline_toolkit::error::Result;
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, progress_bar};
 
 use super::compare::{self, BATCH_KEYS, BATCH_LEN};
 use super::destination::{Destination, command, quote};

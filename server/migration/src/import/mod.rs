@@ -45,13 +45,13 @@ use std::time::Duration;
 use clap::Args;
 use memmap2::Mmap;
 use serde::Serialize;
+use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{interrupt, outln, progress_bar, temp_dir};
 use strandline_node::platform::clock;
 use strandline_redis::commands::functions;
 use strandline_redis::rdb::{File, FileError, Record};
 use strandline_replication::cluster::SlotSet;
-use strandline_toolkit::error::{self, Error, Result};
-use strandline_toolkit::output::print_error;
-use strandline_toolkit::{interrupt, outln, progress_bar, temp_dir};
 
 use crate::Target;
 use compare::Comparison;

@@ -2,10 +2,10 @@
 //!
 //! Only Strandline has that limit. Its scans return each element once while the key is not changed.
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::Reply;
 use strandline_redis::rdb::Element;
 use strandline_redis::types::StreamId;
-use strandline_toolkit::error::{Error, Result};
 
 use super::destination::{Command, Destination, command, quote, successful};
 use super::refused;

@@ -14,8 +14,8 @@ use std::hash::{BuildHasher, RandomState};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use strandline_toolkit::error::Result;
-use strandline_toolkit::output::print_error;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::output::print_error;
 
 use super::destination::{Destination, MARKER_CHECK_INTERVAL, command, quote};
 use super::extensions::Positions;

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_client::{Cause, Connection, Failure, IMPORT_LIBRARY, Reply};
-use strandline_toolkit::error::{Error, Result};
 
 use super::destination::{Command, broken, successful, text_of};
 use super::refused;

@@ -17,11 +17,11 @@ use std::{fmt, fs};
 
 use indicatif::ProgressBar;
 use percent_encoding::percent_decode_str;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::interrupt;
+use strandline_cli_common::output::print_error;
 use strandline_client::access::{self, Certificates};
 use strandline_client::{Cause, Connection, Failure, Login, Options};
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::interrupt;
-use strandline_toolkit::output::print_error;
 use url::Url;
 
 use super::destination::{Destination, broken};

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use strandline_toolkit::error::{Error, Result};
+use strandline_cli_common::error::{Error, Result};
 
 use super::destination::{Command, command};
 

@@ -15,10 +15,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::progress_bar;
 use strandline_client::Reply;
 use strandline_replication::cluster::SlotSet;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::progress_bar;
 
 use super::compare::{self, BATCH_KEYS, CLOCK_SKEW_MS};
 use super::destination::{Destination, Scan, command};

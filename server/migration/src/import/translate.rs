@@ -3,9 +3,9 @@
 //! A source replicates a conditional command only if its condition held, so the condition can be
 //! dropped. It could fail here, where expiry times are postponed.
 
+use strandline_cli_common::error::Result;
 use strandline_redis::commands::table;
 use strandline_redis::resp::parse_integer;
-use strandline_toolkit::error::Result;
 
 use super::destination::{Command, keys_of, quote};
 use super::refused;

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use strandline_toolkit::error::Result;
-use strandline_toolkit::output::print_error;
+use strandline_cli_common::error::Result;
+use strandline_cli_common::output::print_error;
 
 use super::Options;
 use super::compare::{self, Comparison, Verdict};

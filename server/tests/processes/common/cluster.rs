@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use strandline_cluster_fuzzer as harness;
+use strandline_harness as harness;
 
 use super::client::Client;
 use super::directory::Directory;

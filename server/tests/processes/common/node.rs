@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut};
 use std::process::Command;
 
 use rustix::process::Signal;
-use strandline_cluster_fuzzer::{Server, ServerProcess};
+use strandline_harness::{Server, ServerProcess};
 use strandline_redis::encoding::slot::slot_of;
 use tempfile::TempDir;
 

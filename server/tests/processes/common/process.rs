@@ -7,8 +7,8 @@ use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
-pub(crate) use strandline_cluster_fuzzer::clean_command;
-use strandline_cluster_fuzzer::{Launcher, ServerProcess};
+pub(crate) use strandline_harness::clean_command;
+use strandline_harness::{Launcher, ServerProcess};
 use strandline_server::config::Config;
 use tempfile::NamedTempFile;
 

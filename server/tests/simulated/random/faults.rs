@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use strandline_cluster_fuzzer::workload::{PREFIXES, Periods};
+use strandline_harness::workload::{PREFIXES, Periods};
 use strandline_node::platform::thread::{lock, sleep};
 
 use super::Audience;

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use strandline_client::{REPLY_LEN_MAX, Reply, Scanner};
-use strandline_cluster_fuzzer::workload::{self, Servers, Wire};
 use strandline_disk::random::Random;
+use strandline_harness::workload::{self, Servers, Wire};
 use strandline_node::platform::thread::{beside, lock, sleep};
 
 use crate::client::Client;

@@ -4,8 +4,8 @@
 //! In the survey, a *load* is a number of threads and a size of values, and a *row* is the result
 //! of one load at one durability level. The page of a workload has only the charts over time.
 
-use strandline_toolkit::error::Result;
-use strandline_toolkit::report::{self, ReportFile, count, duration};
+use strandline_cli_common::error::Result;
+use strandline_cli_common::report::{self, ReportFile, count, duration};
 
 use super::results::Results;
 use super::survey::{PUTS, SCALED, SMALL_VALUE};

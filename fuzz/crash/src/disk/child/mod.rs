@@ -22,10 +22,10 @@ use std::time::{Duration, Instant};
 
 use strandline::{Db, Durability, Options};
 use strandline_backup::{Archiver, Embedded, Point, Progress, Restore, Target};
+use strandline_cli_common::error::{EXIT_CANNOT, Error};
 use strandline_disk::RealDisk;
 use strandline_disk::random::Random;
 use strandline_engine::{EngineOptions, GroupId};
-use strandline_toolkit::error::{EXIT_CANNOT, Error};
 
 use self::options::pick;
 use self::store::{Access, Result, Store, require};
@@ -47,7 +47,7 @@ static OUTPUT: OnceLock<File> = OnceLock::new();
 static SHOULD_CLOSE: AtomicBool = AtomicBool::new(false);
 
 /// Carries out the plan on standard input.
-pub(crate) fn run() -> strandline_toolkit::error::Result<bool> {
+pub(crate) fn run() -> strandline_cli_common::error::Result<bool> {
     let line = std::io::stdin().lines().next().and_then(|line| line.ok()).unwrap_or_default();
     let plan: Plan = serde_json::from_str(&line)
         .map_err(|_| Error::Usage { reason: "only `fuzz disk` can start this command".into() })?;

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use strandline_cli_common::error::{Error, Result};
 use strandline_disk::sync::lock;
-use strandline_toolkit::error::{Error, Result};
 
 use super::{Connection, Place, Record, Reply, Request, Run, SILENCE_MAX};
 use crate::disk::process::{Ledger, TICK};

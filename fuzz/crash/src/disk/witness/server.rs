@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::json;
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{interrupt, outln};
 use strandline_disk::sync::lock;
-use strandline_toolkit::error::{Error, Result};
-use strandline_toolkit::{interrupt, outln};
 
 use super::{Connection, Place, Record, Reply, Request, Run, SILENCE_MAX};
 
