@@ -46,9 +46,9 @@ impl Waiting {
         py: Python<'_>,
         work: impl FnOnce() -> strandline::Result<T> + Send + 'static,
     ) -> Result<T> {
-        // A retried transaction may have a *turn*, during which conflicting writes of other threads
-        // wait for it. A call from its body must stay on this thread, or it would wait for that
-        // turn.
+        // A retried transaction may hold a *key lock*, which makes conflicting writes of other
+        // threads wait. A call from its body must stay on this thread, or it would wait for that
+        // lock.
         if !self.uses_network || is_in_body() {
             return Ok(py.detach(work)?);
         }

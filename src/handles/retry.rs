@@ -1,12 +1,12 @@
 //! Runs a transaction until it commits, for `Db::transact` and `compare_and_swap`.
 //!
-//! An optimistic transaction can starve, so its retries take a *turn*: a lock on some keys that is
-//! granted in order of arrival and has a time limit. Those keys are the turn's *claim*.
+//! An optimistic transaction can starve, so its retries acquire a *key lock*: a lock on some keys
+//! that is granted in order of arrival and has a time limit. Those keys are the lock's *claim*.
 //!
 //! Each stage holds up more writers than the one before:
 //!
 //! 1. The first attempt is optimistic, and blocks nobody.
-//! 2. Each later attempt runs in a [turn](crate::store::writer). It claims the keys that the
+//! 2. Each later attempt runs under a [key lock](crate::store::writer). It claims the keys that the
 //!    earlier attempts have read and written, so that conflicting writes of this process wait.
 //! 3. If it still conflicts, the claim *escalates*. It is announced to the other nodes, so that
 //!    their writes wait too. If the attempts keep reading new keys, it also grows to their whole
@@ -18,19 +18,19 @@ use std::time::{Duration, Instant};
 
 use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
-use crate::store::mutation::history::{Footprint, ReadSet};
-use crate::store::mutation::turns::{Claim, TURN_MIN};
+use crate::store::mutation::history::{ReadSet, WriteSet};
+use crate::store::mutation::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::store::mutation::{OnConflict, Write, closure, waiting};
-use crate::store::writer::{Appended, Reach, Turn, Writer};
+use crate::store::writer::{Appended, KeyLock, Reach, Writer};
 use crate::{Error, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
-/// exceeded the time limit of their turn. Only a closure that changes what it has read outside of
-/// its transaction, or waits for such a write, gets that far.
+/// exceeded the time limit of their key lock. Only a closure that changes what it has read outside
+/// of its transaction, or waits for such a write, gets that far.
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 16;
 
-/// A turn cannot keep keys from expiring. A conflict is therefore also reported after this many
+/// A key lock cannot keep keys from expiring. A conflict is therefore also reported after this many
 /// attempts during which a key that they had read expired.
 const EXPIRIES_MAX: usize = 32;
 
@@ -52,34 +52,35 @@ const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The history of a transaction's attempts.
 struct Attempts {
     began: Instant,
-    /// The time limit of the next turn.
-    turn_length: Duration,
+    /// The time limit of the next key lock.
+    time_limit: Duration,
     claim: Claim,
     /// The number of attempts, including the first, that have read keys which were not claimed.
     strays: usize,
 }
 
 impl Attempts {
-    /// Sets the time limit of the next turn, after a closure that `took` this long in a turn of
-    /// `granted`. Returns whether that turn ran out. `is_kept` says whether the thread still has
-    /// the turn. It may not, even if `took < granted`, because the turn began before the closure.
+    /// Sets the time limit of the next key lock, after a closure that `took` this long under a time
+    /// limit of `granted`. Returns whether that lock expired. `is_held` says whether the thread
+    /// still holds the lock. It may not, even if `took < granted`, because the lock was granted
+    /// before the closure began.
     ///
     /// ```text
     /// finished in time:  limit = max(limit, 2 * took)
-    /// ran out:           limit = limit + 2 * (took - granted)
+    /// lock expired:      limit = limit + 2 * (took - granted)
     /// ```
     ///
-    /// For example, a closure that took 130 ms in a turn of 100 ms gets 160 ms next time.
-    fn adapt_turn(&mut self, took: Duration, granted: Duration, is_kept: bool) -> bool {
-        if is_kept && took < granted {
-            self.turn_length = self.turn_length.max(2 * took);
+    /// For example, a closure that took 130 ms under a limit of 100 ms gets 160 ms next time.
+    fn adapt_time_limit(&mut self, took: Duration, granted: Duration, is_held: bool) -> bool {
+        if is_held && took < granted {
+            self.time_limit = self.time_limit.max(2 * took);
             return false;
         }
 
         // Only the excess counts. A closure that waits for a blocked writer always ends just after
-        // its turn, however long that is. Doubling the limit would only stall that writer for
-        // longer.
-        self.turn_length += 2 * took.saturating_sub(granted);
+        // its lock expires, however long the time limit is. Doubling the limit would only stall
+        // that writer for longer.
+        self.time_limit += 2 * took.saturating_sub(granted);
         true
     }
 
@@ -90,7 +91,7 @@ impl Attempts {
         let keyspaces = reads.keyspaces_beyond(&self.claim.reads);
         self.strays += usize::from(keyspaces != none);
 
-        self.claim.extend(reads, &Footprint::of(write).to_set());
+        self.claim.extend(reads, &WriteSet::of(write).to_set());
         if is_escalated && self.strays > STRAYS_MAX {
             self.claim.extend(&keyspaces, &none);
         }
@@ -134,8 +135,8 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
         return retry(store, attempts, write, body);
     }
 
-    // The retries run on a thread of their own. Other writers wait for a turn to end, so that must
-    // not depend on when the caller polls this future.
+    // The retries run on a thread of their own. Other writers wait for the key lock to be released,
+    // so that must not depend on when the caller polls this future.
     let permit = store.retry_permit().await;
     let (reply, outcome) = async_channel::bounded(1);
     let own = Arc::clone(store);
@@ -159,8 +160,9 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     outcome.recv().await.map_err(|_| Error::Unknown)?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// An inner transaction would wait for the turn of the outer one, and all other writers with it. It
-/// is refused even without a turn, so that the mistake shows before there is any contention.
+/// An inner transaction would wait for the key lock of the outer one, and all other writers with
+/// it. It is refused even without a key lock, so that the mistake shows before there is any
+/// contention.
 pub(crate) fn refuse_nesting() -> Result<()> {
     if closure::is_running() { Err(Error::NestedTransaction) } else { Ok(()) }
 }
@@ -176,8 +178,8 @@ fn first_attempt<T, E: From<Error>>(
     let output = closure::run(|| body(&mut transaction))?;
 
     let (open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
-    let turn_length = TURN_MIN.max(2 * waiting::since(began));
-    let attempts = Attempts { began, turn_length, claim: Claim::default(), strays: 0 };
+    let time_limit = TIME_LIMIT_MIN.max(2 * waiting::since(began));
+    let attempts = Attempts { began, time_limit, claim: Claim::default(), strays: 0 };
     Ok((output, open, Arc::new(write), attempts))
 }
 
@@ -190,8 +192,8 @@ fn retry<T, E: From<Error>>(
 ) -> Result<T, E> {
     let writer = store.writer()?;
 
-    // The turn of the previous attempt, if it still has its place in the wait queue.
-    let mut kept: Option<Turn<'_>> = None;
+    // The key lock of the previous attempt, if its request is still in the wait queue.
+    let mut kept: Option<KeyLock<'_>> = None;
     let mut overruns = 0;
     let mut expiries = 0;
     for count in 1..ATTEMPTS_MAX {
@@ -203,27 +205,32 @@ fn retry<T, E: From<Error>>(
         let is_announced = is_escalated && writer.is_replicated();
         let reach = if is_announced { Reach::AllNodes } else { Reach::ThisProcess };
 
-        // Reuse the previous turn if possible. `Turn::take` then blocks until no earlier claim
-        // conflicts with this one.
-        let turn = kept.take().filter(|turn| turn.reach() == reach);
-        let turn = turn.unwrap_or_else(|| writer.turn(reach));
-        let granted = turn.take(&attempts.claim, attempts.turn_length)?;
+        // Reuse the previous request if possible. `KeyLock::acquire` then blocks until no earlier
+        // claim conflicts with this one.
+        let key_lock = kept.take().filter(|key_lock| key_lock.reach() == reach);
+        let key_lock = key_lock.unwrap_or_else(|| writer.key_lock(reach));
+        let granted = key_lock.acquire(&attempts.claim, attempts.time_limit)?;
 
         let began = waiting::now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
-        overruns +=
-            usize::from(attempts.adapt_turn(waiting::since(began), granted, writer.has_turn()));
+        overruns += usize::from(attempts.adapt_time_limit(
+            waiting::since(began),
+            granted,
+            writer.has_key_lock(),
+        ));
 
-        // The turn normally ends before the wait for the disk, so that the next turn can share this
-        // fsync. It is kept after a conflict, for the next attempt. An announced turn is kept too,
-        // because the replicas may still reject the write.
-        kept = Some(turn).filter(|_| is_announced || matches!(appended, Appended::Conflict { .. }));
+        // The lock is normally released before the wait for the disk, so that its next holder can
+        // share this fsync. It is kept after a conflict, for the next attempt. An announced lock is
+        // kept too, because the replicas may still reject the write.
+        kept = Some(key_lock)
+            .filter(|_| is_announced || matches!(appended, Appended::Conflict { .. }));
         let proposed = waiting::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,
             Err(error) => return Err(error.into()),
             Ok(_) => {
-                // Throttling sleeps, so the turn must end first. Other writers are waiting for it.
+                // Throttling sleeps, so the lock must be released first. Other writers are waiting
+                // for it.
                 drop(kept);
                 if !write.is_empty() {
                     writer.engine().throttle(write.size());
@@ -232,7 +239,7 @@ fn retry<T, E: From<Error>>(
             }
         }
 
-        // Pause only without a turn, because other writers would have to wait meanwhile.
+        // Pause only without a key lock, because other writers would have to wait meanwhile.
         if kept.is_none() {
             waiting::sleep(PAUSE_MAX.min(2 * waiting::since(proposed)));
         }
@@ -294,22 +301,23 @@ mod tests {
         assert!(paused.iter().any(|time| !time.is_zero()));
     }
 
-    /// Regression: each turn was twice as long as the last, and so was the stall of the writer.
+    /// Regression: each time limit was twice as long as the last, and so was the stall of the
+    /// writer.
     #[test]
-    fn turns_grow_for_a_slow_closure_but_not_for_one_that_waits_for_their_end() {
+    fn the_time_limit_grows_for_a_slow_closure_but_not_for_one_that_waits_for_it_to_pass() {
         let claim = Claim::default();
         let mut attempts =
-            Attempts { began: Instant::now(), turn_length: TURN_MIN, claim, strays: 0 };
+            Attempts { began: Instant::now(), time_limit: TIME_LIMIT_MIN, claim, strays: 0 };
         for _ in 0..OVERRUNS_MAX {
-            let granted = attempts.turn_length;
-            assert!(attempts.adapt_turn(granted + Duration::from_millis(1), granted, false));
-            assert!(attempts.adapt_turn(granted - Duration::from_millis(1), granted, false));
+            let granted = attempts.time_limit;
+            assert!(attempts.adapt_time_limit(granted + Duration::from_millis(1), granted, false));
+            assert!(attempts.adapt_time_limit(granted - Duration::from_millis(1), granted, false));
         }
-        assert!(attempts.turn_length < 2 * TURN_MIN);
+        assert!(attempts.time_limit < 2 * TIME_LIMIT_MIN);
 
         let slow = Duration::from_secs(60);
         assert_eq!(
-            [slow; 2].map(|took| attempts.adapt_turn(took, attempts.turn_length, true)),
+            [slow; 2].map(|took| attempts.adapt_time_limit(took, attempts.time_limit, true)),
             [true, false]
         );
     }

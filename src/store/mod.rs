@@ -422,9 +422,9 @@ impl Store {
 
         match &self.access {
             // A blocking write must not overtake queued async writes, so it joins the queue. The
-            // exception is a thread that has a turn (see `turns`): the queue may be waiting for
-            // that turn to end.
-            Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_turn() => {
+            // exception is a thread that holds a key lock (see `key_locks`): the queue may be
+            // waiting for that lock.
+            Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_key_lock() => {
                 queue.submit(write)?.wait()
             }
             // The size of a command's writes is known only once it has run, so it is throttled
@@ -446,9 +446,9 @@ impl Store {
 
     pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
-        // The closure of a transaction may block on this future while it has a turn. The queue
-        // could be waiting for that turn to end, so such a write bypasses the queue.
-        let has_turn = closure::is_running() && self.writer()?.has_turn();
+        // The closure of a transaction may block on this future while it holds a key lock. The
+        // queue could be waiting for that lock, so such a write bypasses the queue.
+        let has_key_lock = closure::is_running() && self.writer()?.has_key_lock();
         self.writer()?.machine().check_outside_command()?;
 
         match &self.access {
@@ -460,7 +460,7 @@ impl Store {
                 }
                 writer.finish(appended)
             }
-            Access::Writing { queue, .. } if !self.is_simulated && !has_turn => {
+            Access::Writing { queue, .. } if !self.is_simulated && !has_key_lock => {
                 queue.submit(write)?.outcome().await
             }
             _ => self.commit(write),

@@ -36,20 +36,21 @@
 //! That thread appends only the writes that nothing stands against. It hands any other back to its
 //! own thread, which commits it as if there were no group, and so finds its own conflict or error.
 //!
-//! # Turns
+//! # Key locks
 //!
-//! An optimistic transaction can starve. After a conflict it therefore runs again in a [`Turn`],
-//! which is a lock on some keys that is granted in order of arrival and has a time limit:
+//! An optimistic transaction can starve. After a conflict it therefore runs again under a
+//! [`KeyLock`], which is granted in order of arrival and has a time limit:
 //!
 //! - The transaction *claims* the keys that its earlier attempts have read and written. Any write
 //!   to a key that it read must wait, so the transaction finishes however slow it is. Writes to
 //!   other keys do not wait.
-//! - Its snapshot is *speculative*, which means that it includes the pending writes. The turn can
-//!   therefore end as soon as the transaction is appended, and a series of transactions on one key
-//!   shares an fsync. Each is acknowledged after those that it has read, since they precede it in
-//!   the log.
+//! - Its snapshot is *speculative*, which means that it includes the pending writes. The key lock
+//!   can therefore be released as soon as the transaction is appended, and a series of transactions
+//!   on one key shares an fsync. Each is acknowledged after those that it has read, since they
+//!   precede it in the log.
 //!
-//! Validation is the same with and without a turn, so turns affect only progress, and never safety.
+//! Validation is the same with and without a key lock, so key locks affect only progress, and never
+//! safety.
 //!
 //! # Commands
 //!
@@ -58,7 +59,7 @@
 //! validation. A replicated store proposes the command, and the leader runs it.
 //!
 //! Lock order: a permit of `groups`, `order`, the log's lock, `history`, `snapshots`, the wait
-//! queue in `turns`.
+//! queue in `key_locks`.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -80,19 +81,20 @@ use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 use crate::store::mutation::command::{Command, Context, Effect, MachineSlot, PendingWrites};
 use crate::store::mutation::groups::{self, Groups, Limits, Role};
-use crate::store::mutation::history::{Footprint, History, ReadSet, Snapshots, Watch};
+use crate::store::mutation::history::{History, ReadSet, Snapshots, Watch, WriteSet};
 use crate::store::mutation::ingestion_space::IngestionSpace;
-use crate::store::mutation::turns::{Claim, PlaceId, TURN_MIN, Turns};
+use crate::store::mutation::key_locks::{Claim, KeyLocks, LockId, TIME_LIMIT_MIN};
 use crate::store::mutation::waiting::{self, PeriodicSync};
 use crate::store::mutation::{Action, OnConflict, Reads, Write, command_of, lock};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::{ReplicatedLog, proposer::Ticket};
 use crate::{Durability, Error, Leadership, Options, Position, Result};
 
-/// A turn that is announced to all nodes needs time to begin and to commit, so it is granted
-/// `length + TURN_ROUND_TRIPS * round trip`. For example, 100 ms become 108 ms at a round trip of 2
-/// ms. The first announcement has no measurement yet, and uses [`ROUND_TRIP_GUESS`].
-const TURN_ROUND_TRIPS: u32 = 4;
+/// A key lock that is announced to all nodes needs time to be granted, and its holder to commit. It
+/// therefore lasts for `time_limit + LOCK_ROUND_TRIPS * round trip`. For example, 100 ms become 108
+/// ms at a round trip of 2 ms. The first announcement has no measurement yet, and uses
+/// [`ROUND_TRIP_GUESS`].
+const LOCK_ROUND_TRIPS: u32 = 4;
 const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 
 /// A local command reads the pending writes from a copy. Once that copy has this many bytes, the
@@ -162,12 +164,12 @@ struct Member<'a> {
     position: usize,
     write: &'a Write,
     batch: &'a engine::Batch,
-    footprint: Footprint,
+    write_set: WriteSet,
     /// See [`Writer::append_in_order`].
     credits: BTreeMap<KeyspaceId, usize>,
 }
 
-type Permit<'a> = groups::Permit<'a, Footprint, Outcome>;
+type Permit<'a> = groups::Permit<'a, WriteSet, Outcome>;
 
 /// The only path by which the library writes.
 pub(crate) struct Writer {
@@ -180,11 +182,11 @@ pub(crate) struct Writer {
     order: RwLock<()>,
     /// The writers at each level of durability. A group has only one level, so that it needs
     /// either the journal or a sync.
-    synced_groups: Groups<Footprint, Outcome>,
-    unsynced_groups: Groups<Footprint, Outcome>,
+    synced_groups: Groups<WriteSet, Outcome>,
+    unsynced_groups: Groups<WriteSet, Outcome>,
     history: Mutex<History>,
     snapshots: Mutex<Snapshots>,
-    turns: Arc<Turns>,
+    key_locks: Arc<KeyLocks>,
     machine: Arc<MachineSlot>,
     /// The copy of the pending writes that local commands read. It is kept between commands, so
     /// that each adds only the writes since the previous one.
@@ -214,12 +216,12 @@ impl Writer {
         let committed = Arc::<Event>::default();
         let start_sync =
             || PeriodicSync::new(engine.log().clone(), options.sync_interval, committed.clone());
-        let (turns, machine) = match &log {
+        let (key_locks, machine) = match &log {
             #[cfg(feature = "replicated")]
             Log::Replicated(replica) => {
-                (Arc::clone(&replica.handler().turns), Arc::clone(&replica.handler().machine))
+                (Arc::clone(&replica.handler().key_locks), Arc::clone(&replica.handler().machine))
             }
-            _ => (Arc::new(Turns::new()), Arc::default()),
+            _ => (Arc::new(KeyLocks::new()), Arc::default()),
         };
 
         Ok(Self {
@@ -232,7 +234,7 @@ impl Writer {
             unsynced_groups: Groups::new(UNSYNCED_LIMITS),
             history: Mutex::default(),
             snapshots: Mutex::default(),
-            turns,
+            key_locks,
             machine,
             pending: Mutex::default(),
             orphans: Orphans::default(),
@@ -370,13 +372,13 @@ impl Writer {
         self.append_with(write, None)
     }
 
-    /// Like [`append`](Self::append). `first` has a permit and the footprint for the first attempt.
-    /// The permit ends with it, so that a write that waits for a turn delays no write to other
+    /// Like [`append`](Self::append). `first` has a permit and the write set for the first attempt.
+    /// The permit ends with it, so that a write that waits for a key lock delays no write to other
     /// keys.
     fn append_with(
         &self,
         write: Arc<Write>,
-        mut first: Option<(Permit<'_>, Footprint)>,
+        mut first: Option<(Permit<'_>, WriteSet)>,
     ) -> Result<Appended> {
         self.machine.check_outside_command()?;
         if write.is_empty() {
@@ -389,33 +391,35 @@ impl Writer {
 
         // A write must not change keys that another transaction has claimed. The exception is one
         // that a transaction's closure makes outside of its transaction: the owner of the claim may
-        // be waiting for this thread's turn to end.
+        // be waiting for this thread to release its key lock.
         let on_conflict = write.reads.as_ref().map_or(OnConflict::Wait, |reads| reads.on_conflict);
-        let respects_claims = on_conflict == OnConflict::FailAtOnce || !self.has_turn();
+        let respects_claims = on_conflict == OnConflict::FailAtOnce || !self.has_key_lock();
 
-        let mut turn = None;
+        let mut key_lock = None;
         loop {
             if let Some(appended) = self.try_append(&write, respects_claims, first.take())? {
                 return Ok(appended);
             }
 
-            // The write is blocked by a claim. `transact` takes a turn itself before its next
-            // attempt, and background jobs try again later.
+            // The write is blocked by a claim. `transact` acquires a key lock itself before its
+            // next attempt, and background jobs try again later.
             if on_conflict == OnConflict::FailAtOnce {
                 return Ok(Appended::Conflict { wait_for: None });
             }
 
-            // Any other write waits for a turn on the keys that it writes, and tries again.
+            // Any other write acquires a lock on the keys that it writes, and tries again.
             self.send_proposals();
             let mut claim = Claim::default();
-            claim.extend(&ReadSet::default(), &Footprint::of(&write).to_set());
-            turn.get_or_insert_with(|| self.turn(Reach::ThisProcess)).take(&claim, TURN_MIN)?;
+            claim.extend(&ReadSet::default(), &WriteSet::of(&write).to_set());
+            key_lock
+                .get_or_insert_with(|| self.key_lock(Reach::ThisProcess))
+                .acquire(&claim, TIME_LIMIT_MIN)?;
         }
     }
 
-    /// Proposes the writes that are queued for the Raft group. Call this before waiting for a turn:
-    /// the async queue appends many writes before it waits for any, and the earlier ones must not
-    /// be delayed.
+    /// Proposes the writes that are queued for the Raft group. Call this before waiting for a key
+    /// lock: the async queue appends many writes before it waits for any, and the earlier ones must
+    /// not be delayed.
     fn send_proposals(&self) {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.replica() {
@@ -429,10 +433,10 @@ impl Writer {
         &self,
         write: &Arc<Write>,
         respects_claims: bool,
-        first: Option<(Permit<'_>, Footprint)>,
+        first: Option<(Permit<'_>, WriteSet)>,
     ) -> Result<Option<Appended>> {
-        let (permit, footprint) = first.unzip();
-        let footprint = footprint.unwrap_or_else(|| Footprint::of(write));
+        let (permit, write_set) = first.unzip();
+        let write_set = write_set.unwrap_or_else(|| WriteSet::of(write));
         let credits = orphans::credits_of(write);
         let order = self.lock_order(write.reads.is_none() && !is_catalogue(write));
 
@@ -472,10 +476,10 @@ impl Writer {
         if self.has_expired(write) {
             return Ok(Some(Appended::Conflict { wait_for: None }));
         }
-        if respects_claims && self.turns.blocks(&footprint) {
+        if respects_claims && self.key_locks.blocks(&write_set) {
             return Ok(None);
         }
-        self.append_in_order(write, footprint, credits, order).map(Some)
+        self.append_in_order(write, write_set, credits, order).map(Some)
     }
 
     /// Appends a write whose reads are valid. `order` is the caller's guard of the `order` lock.
@@ -483,7 +487,7 @@ impl Writer {
     fn append_in_order(
         &self,
         write: &Arc<Write>,
-        footprint: Footprint,
+        write_set: WriteSet,
         credits: BTreeMap<KeyspaceId, usize>,
         order: impl Sized,
     ) -> Result<Appended> {
@@ -507,7 +511,7 @@ impl Writer {
 
         let mut _forgotten = None;
         let record = |sequence| {
-            _forgotten = self.record(&mut lock(&self.history), sequence, footprint, credits);
+            _forgotten = self.record(&mut lock(&self.history), sequence, write_set, credits);
         };
         if let (Log::Local(journal), Action::Batch(batch)) = (&self.log, &write.action) {
             let pending =
@@ -534,13 +538,13 @@ impl Writer {
         &self,
         history: &mut History,
         sequence: u64,
-        footprint: Footprint,
+        write_set: WriteSet,
         credits: BTreeMap<KeyspaceId, usize>,
-    ) -> Option<Footprint> {
+    ) -> Option<WriteSet> {
         // `visible` is read under the lock, so a transaction that is not counted yet will get a
         // snapshot that includes those writes.
         let oldest = || lock(&self.snapshots).oldest(self.visible());
-        let forgotten = history.record(sequence, footprint, oldest);
+        let forgotten = history.record(sequence, write_set, oldest);
         for (keyspace, credit) in credits {
             self.orphans.request(keyspace, sequence, credit);
         }
@@ -752,24 +756,24 @@ fn is_catalogue(write: &Write) -> bool {
 impl Writer {
     /// Appends a write and [finishes](Self::finish) it, perhaps with those of other threads.
     pub(crate) fn commit(&self, write: Arc<Write>) -> Result<Position> {
-        // A replicated store has its proposer to combine writes. A thread that has a turn is exempt
-        // from some claims, which a leader would not know.
+        // A replicated store has its proposer to combine writes. A thread that holds a key lock is
+        // exempt from some claims, which a leader would not know.
         let is_small = write.batch().is_some() && write.size() <= GROUPED_SIZE_MAX;
         let journal = match &self.log {
-            Log::Local(journal) if is_small && !write.is_empty() && !self.has_turn() => journal,
+            Log::Local(journal) if is_small && !write.is_empty() && !self.has_key_lock() => journal,
             _ => return self.finish(self.append(write)?),
         };
 
-        // The footprint is built here, where all threads work in parallel. A permit ends before
+        // The write set is built here, where all threads work in parallel. A permit ends before
         // `finish`, so that later writers can share its fsync.
-        let outcome = match self.groups(write.durability).join(Footprint::of(&write)) {
-            Role::Alone(permit, footprint) => {
-                return self.finish(self.append_with(write, Some((permit, footprint)))?);
+        let outcome = match self.groups(write.durability).join(WriteSet::of(&write)) {
+            Role::Alone(permit, write_set) => {
+                return self.finish(self.append_with(write, Some((permit, write_set)))?);
             }
-            Role::Leader(permit, footprints, leader) => {
+            Role::Leader(permit, write_sets, leader) => {
                 // The members need not wait while the forgotten writes are freed.
-                let mut forgotten = Vec::with_capacity(footprints.len());
-                leader.answer(self.commit_group(journal, footprints, permit, &mut forgotten))
+                let mut forgotten = Vec::with_capacity(write_sets.len());
+                leader.answer(self.commit_group(journal, write_sets, permit, &mut forgotten))
             }
             // A leader may have appended the write before it panicked, so it must not be repeated.
             Role::Member(outcome) => outcome.ok_or(Error::Unknown)?,
@@ -782,7 +786,7 @@ impl Writer {
         }
     }
 
-    fn groups(&self, durability: Durability) -> &Groups<Footprint, Outcome> {
+    fn groups(&self, durability: Durability) -> &Groups<WriteSet, Outcome> {
         match durability {
             Durability::Disk => &self.synced_groups,
             Durability::Memory => &self.unsynced_groups,
@@ -793,13 +797,13 @@ impl Writer {
     fn commit_group(
         &self,
         journal: &Journal,
-        footprints: Vec<Footprint>,
+        write_sets: Vec<WriteSet>,
         permit: Permit<'_>,
-        forgotten: &mut Vec<Footprint>,
+        forgotten: &mut Vec<WriteSet>,
     ) -> Vec<Outcome> {
-        let write_of = |footprint: &Footprint| footprint.write().expect("its thread waits");
-        let writes: Vec<_> = footprints.iter().map(write_of).collect();
-        let appended = self.append_group(journal, &writes, footprints, forgotten);
+        let write_of = |write_set: &WriteSet| write_set.write().expect("its thread waits");
+        let writes: Vec<_> = write_sets.iter().map(write_of).collect();
+        let appended = self.append_group(journal, &writes, write_sets, forgotten);
         drop(permit);
 
         let mut outcomes = vec![Outcome::HandedBack; writes.len()];
@@ -819,26 +823,26 @@ impl Writer {
     }
 
     /// Appends those batches of a group that can be appended at once. Returns the position in
-    /// `writes` and the index of each, in log order. `candidates` has the footprint of each write,
+    /// `writes` and the index of each, in log order. `candidates` has the write set of each write,
     /// and `forgotten` receives those that the history gives up.
     fn append_group(
         &self,
         journal: &Journal,
         writes: &[Arc<Write>],
-        candidates: Vec<Footprint>,
-        forgotten: &mut Vec<Footprint>,
+        candidates: Vec<WriteSet>,
+        forgotten: &mut Vec<WriteSet>,
     ) -> Vec<(usize, Index)> {
         // Conflicts within the group are checked before the lock, which limits the rate of
         // all transactions. The earlier writes of the group are in no snapshot and not in the history.
         let mut members = Vec::with_capacity(writes.len());
-        for (position, (write, footprint)) in writes.iter().zip(candidates).enumerate() {
+        for (position, (write, write_set)) in writes.iter().zip(candidates).enumerate() {
             let batch = write.batch().expect("only batches join a group");
             let is_changed_in_group = write.reads.as_ref().is_some_and(|reads| {
-                members.iter().any(|earlier: &Member<'_>| reads.set.intersects(&earlier.footprint))
+                members.iter().any(|earlier: &Member<'_>| reads.set.intersects(&earlier.write_set))
             });
             if !is_changed_in_group || canary!("library/conflict-in-group-ignored") {
                 let credits = orphans::credits_of(write);
-                members.push(Member { position, write, batch, footprint, credits });
+                members.push(Member { position, write, batch, write_set, credits });
             }
         }
 
@@ -854,7 +858,7 @@ impl Writer {
         }
         members.retain(|member| {
             !self.has_expired(member.write)
-                && !self.turns.blocks(&member.footprint)
+                && !self.key_locks.blocks(&member.write_set)
                 && self.check_keyspaces_of(member.batch).is_ok()
         });
         if members.is_empty() {
@@ -866,8 +870,8 @@ impl Writer {
             members.iter().map(|member| (member.position, member.batch)).unzip();
         let record = |first: Index| {
             let mut history = lock(&self.history);
-            for (sequence, Member { footprint, credits, .. }) in (first.0..).zip(members) {
-                forgotten.extend(self.record(&mut history, sequence, footprint, credits));
+            for (sequence, Member { write_set, credits, .. }) in (first.0..).zip(members) {
+                forgotten.extend(self.record(&mut history, sequence, write_set, credits));
             }
         };
 
@@ -894,10 +898,10 @@ impl Writer {
 
     fn append_command(&self, write: &Arc<Write>, command: &Command) -> Result<Appended> {
         // A command never conflicts, so a stream of commands could starve a transaction on the same
-        // keys. Once a command has hit a claim, later commands wait until that turn has ended.
-        if let Some(claim) = self.turns.claim_of_command() {
+        // keys. Once a command has hit a claim, later commands wait until its key lock is released.
+        if let Some(claim) = self.key_locks.claim_of_command() {
             self.send_proposals();
-            self.turn(Reach::ThisProcess).take(&claim, TURN_MIN)?;
+            self.key_lock(Reach::ThisProcess).acquire(&claim, TIME_LIMIT_MIN)?;
         }
         if self.is_replicated() {
             return self.append_to_log(write, |_| ());
@@ -930,11 +934,11 @@ impl Writer {
         };
 
         command.note_written(write.size());
-        let footprint = Footprint::of(&write);
+        let write_set = WriteSet::of(&write);
 
         // If the command has changed a claimed key, later commands wait for that claim.
-        self.turns.contest(&footprint);
-        self.append_in_order(&write, footprint, orphans::credits_of(&write), order)
+        self.key_locks.contest(&write_set);
+        self.append_in_order(&write, write_set, orphans::credits_of(&write), order)
     }
 
     /// Returns the state after all writes in a local log, including the pending ones, and the index
@@ -1077,15 +1081,15 @@ impl Writer {
         lock(&self.snapshots).end(sequence);
     }
 
-    /// Returns a turn that has not been requested yet. It joins the wait queue when it is first
-    /// [taken](Turn::take).
-    pub(crate) fn turn(&self, reach: Reach) -> Turn<'_> {
-        Turn { writer: self, id: self.turns.new_id(), reach }
+    /// Returns a key lock that has not been requested yet. It joins the wait queue with the first
+    /// call of [`KeyLock::acquire`].
+    pub(crate) fn key_lock(&self, reach: Reach) -> KeyLock<'_> {
+        KeyLock { writer: self, id: self.key_locks.new_id(), reach }
     }
 
-    /// Returns whether the current thread has a turn, or is in the wait queue for one.
-    pub(crate) fn has_turn(&self) -> bool {
-        self.turns.has_turn()
+    /// Returns whether the current thread holds a key lock, or is in the wait queue for one.
+    pub(crate) fn has_key_lock(&self) -> bool {
+        self.key_locks.has_key_lock()
     }
 }
 
@@ -1122,7 +1126,7 @@ impl Writer {
     }
 }
 
-/// The writers that must wait for a turn.
+/// The writers that must wait for a key lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
     ThisProcess,
@@ -1130,61 +1134,62 @@ pub(crate) enum Reach {
     AllNodes,
 }
 
-/// A thread's place in the wait queue of `Turns`. Dropping it ends the turn and releases its claim.
-pub(crate) struct Turn<'a> {
+/// A thread's request in the wait queue of [`KeyLocks`]. Dropping it releases the lock.
+pub(crate) struct KeyLock<'a> {
     writer: &'a Writer,
-    id: PlaceId,
+    id: LockId,
     reach: Reach,
 }
 
-impl Turn<'_> {
+impl KeyLock<'_> {
     pub(crate) fn reach(&self) -> Reach {
         self.reach
     }
 
-    /// Waits for a turn that lasts for at most `length`. Calling this again keeps the place in the
-    /// queue. Returns the length that was granted, which includes time for the network.
-    pub(crate) fn take(&self, claim: &Claim, length: Duration) -> Result<Duration> {
-        // A turn on all nodes is announced twice. The first announcement gives the claim the
-        // same position in the queues of all nodes. The second follows the wait. It restarts the
-        // time limit on all nodes, and commits after the writes that were already in flight, so
-        // that the snapshot includes those.
-        let round_trip = self.announce(claim, length + TURN_ROUND_TRIPS * ROUND_TRIP_GUESS)?;
-        let length = length + TURN_ROUND_TRIPS * round_trip;
-        self.writer.turns.take(self.id, claim, length);
-        self.announce(claim, length)?;
+    /// Waits until the lock is granted with `time_limit`. Calling this again keeps the position in
+    /// the queue. Returns the time limit that was granted, which includes time for the network.
+    pub(crate) fn acquire(&self, claim: &Claim, time_limit: Duration) -> Result<Duration> {
+        // A lock on all nodes is announced twice. The first announcement gives the claim the same
+        // position in the queues of all nodes. The second follows the wait. It restarts the time
+        // limit on all nodes, and commits after the writes that were already in flight, so that the
+        // snapshot includes those.
+        let round_trip = self.announce(claim, time_limit + LOCK_ROUND_TRIPS * ROUND_TRIP_GUESS)?;
+        let time_limit = time_limit + LOCK_ROUND_TRIPS * round_trip;
+        self.writer.key_locks.acquire(self.id, claim, time_limit);
+        self.announce(claim, time_limit)?;
 
         // Taking `order` waits for any write that passed its check of the claims just before this
-        // claim was added. Such a write holds the lock until it is in the history, where the
+        // claim was added. Such a write holds `order` until it is in the history, where the
         // speculative snapshot finds it.
         drop(self.writer.exclusive());
-        Ok(length)
+        Ok(time_limit)
     }
 
-    /// Announces a turn on all nodes in the log, and returns the time that this took. For any
-    /// other turn, it does nothing and returns zero.
+    /// Announces a lock on all nodes in the log, and returns the time that this took. For any other
+    /// lock, it does nothing and returns zero.
     #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
-    fn announce(&self, claim: &Claim, length: Duration) -> Result<Duration> {
+    fn announce(&self, claim: &Claim, time_limit: Duration) -> Result<Duration> {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.writer.replica().filter(|_| self.reach == Reach::AllNodes) {
             let began = waiting::now();
-            replica.announce(self.id, claim, length)?.wait()?;
+            replica.announce(self.id, claim, time_limit)?.wait()?;
             return Ok(waiting::since(began));
         }
         Ok(Duration::ZERO)
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for KeyLock<'_> {
     fn drop(&mut self) {
         #[cfg(feature = "replicated")]
         if let Some(replica) = self.writer.replica()
             && self.reach == Reach::AllNodes
         {
-            // A length of zero ends the turn. If this fails, the turn ends at its time limit.
+            // A time limit of zero releases the lock. If this fails, the lock expires at its time
+            // limit.
             let _ = replica.announce(self.id, &Claim::default(), Duration::ZERO);
         }
-        self.writer.turns.leave(self.id);
+        self.writer.key_locks.release(self.id);
     }
 }
 
@@ -1332,7 +1337,7 @@ mod group_tests {
     fn take_permits(writer: &Writer, durability: Durability, left: usize) -> impl Sized {
         let limits = if durability == Durability::Disk { SYNCED_LIMITS } else { UNSYNCED_LIMITS };
         (left..limits.permits)
-            .map(|_| writer.groups(durability).join(Footprint::of_ops([])))
+            .map(|_| writer.groups(durability).join(WriteSet::of_ops([])))
             .collect::<Vec<_>>()
     }
 
@@ -1490,7 +1495,7 @@ mod group_tests {
         // The leader panics on this write, because it is not a batch.
         let fatal = Box::new(|| {
             let write = Arc::new(Write::durable(Action::CreateKeyspace("name".into())));
-            drop(writer.groups(Durability::Disk).join(Footprint::of(&write)));
+            drop(writer.groups(Durability::Disk).join(WriteSet::of(&write)));
             Ok(Position(0))
         });
         let outcomes = in_one_group(&db, [put(&db, &db, "a"), put(&db, &db, "b"), fatal], || ());
@@ -1501,16 +1506,16 @@ mod group_tests {
     }
 
     #[test]
-    fn writes_that_wait_for_a_turn_delay_no_other_write() {
+    fn writes_that_wait_for_a_key_lock_delay_no_other_write() {
         let db = open(&SimulatedDisk::new(1), Durability::Disk);
         let writer = db.store().writer().unwrap();
         let reads = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(b"claimed"))].into_iter());
-        let turn = writer.turn(Reach::ThisProcess);
-        turn.take(&Claim { reads, ..Claim::default() }, Duration::from_secs(3600)).unwrap();
+        let key_lock = writer.key_lock(Reach::ThisProcess);
+        key_lock.acquire(&Claim { reads, ..Claim::default() }, Duration::from_secs(3600)).unwrap();
 
-        // The last commit ends the turn, so the first can only follow it.
+        // The last commit releases the key lock, so the first can only follow it.
         let free = put(&db, &db, "free");
-        let last = Box::new(move || free().inspect(|_| drop(turn)));
+        let last = Box::new(move || free().inspect(|_| drop(key_lock)));
         let positions = in_one_group(&db, [put(&db, &db, "claimed"), last], || ());
         assert_eq!(positions.map(Result::unwrap), [2, 1].map(Position));
     }

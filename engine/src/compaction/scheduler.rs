@@ -24,6 +24,15 @@ const SCARCE_GARBAGE_PERCENT: u32 = 5;
 /// ends, so short rewrites keep the store smaller.
 const REWRITE_LEN_MAX: usize = 16 << 20;
 
+/// How many value files one rewrite may take.
+#[derive(Clone, Copy)]
+enum RewriteSize {
+    /// It adds no neighbouring file that has live values, and so needs the least free space.
+    Minimal,
+    /// It may add neighbouring files, up to `REWRITE_LEN_MAX`.
+    Normal,
+}
+
 /// Decides which kind of compaction runs next.
 #[derive(Default)]
 pub(crate) struct Scheduler {
@@ -75,7 +84,8 @@ impl Scheduler {
         };
         let mut values = |range_locks: &mut RangeLocks| {
             let is_disk_full = std::mem::take(&mut self.is_disk_full);
-            range_locks.admit(shape, rewrite_values(version, options, is_disk_full))
+            let size = if is_disk_full { RewriteSize::Minimal } else { RewriteSize::Normal };
+            range_locks.admit(shape, rewrite_values(version, options, size))
         };
         let task = if self.is_values_turn {
             values(&mut range_locks).or_else(|| tables(&mut range_locks))
@@ -99,8 +109,7 @@ impl Scheduler {
 fn pick_for_space(version: &Version, options: &Options, range_locks: &RangeLocks) -> Option<Task> {
     let eager = Options { garbage_percent_max: SCARCE_GARBAGE_PERCENT, ..options.clone() };
     let divisor = u64::from(100 / SCARCE_GARBAGE_PERCENT);
-    // `true` keeps the rewrite as small as on a full disk.
-    rewrite_values(version, &eager, true)
+    rewrite_values(version, &eager, RewriteSize::Minimal)
         .or_else(|| purge::rewrite_if_hidden(version, divisor, options))
         .or_else(|| picker::pick_deletions(&version.shape(), divisor, range_locks))
 }
@@ -116,7 +125,7 @@ pub(crate) fn pick_manual(
     purge::remove_hidden(version, range_locks)
         .or_else(|| picker::pick_manual(&version.shape(), manual, options, range_locks))
         .or_else(|| dead_values(version))
-        .or_else(|| rewrite_values(version, &wanted, false))
+        .or_else(|| rewrite_values(version, &wanted, RewriteSize::Normal))
         .or_else(|| {
             let mut files = version.values.tables().map(|file| file.meta());
             Some(picker::rewrite(VALUES, files.find(|file| manual.value_files.contains(&file.id))?))
@@ -135,13 +144,15 @@ fn dead_values(version: &Version) -> Option<Task> {
     (!dead.is_empty() && pointed() == version.values.usage().live()).then_some(Task::Remove(dead))
 }
 
-fn rewrite_values(version: &Version, options: &Options, is_disk_full: bool) -> Option<Task> {
+fn rewrite_values(version: &Version, options: &Options, size: RewriteSize) -> Option<Task> {
     let files = version.values.all();
     let usage: Vec<_> = files.iter().map(|file| file.usage).collect();
     // Keep the output no larger than that of a flush.
     let len_max = options.memtable_size.min(REWRITE_LEN_MAX);
-    // With a limit of 0, a rewrite adds no neighbouring file that has live values.
-    let live_max = if is_disk_full { 0 } else { u64::try_from(len_max).ok()? };
+    let live_max = match size {
+        RewriteSize::Minimal => 0,
+        RewriteSize::Normal => u64::try_from(len_max).ok()?,
+    };
     let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();
     Some(Task::Merge(Inputs { tables, to: VALUES, method: Method::All }))

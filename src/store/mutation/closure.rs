@@ -1,8 +1,8 @@
-//! Tracks whether this thread is running the closure of a transaction, and so may hold a turn.
+//! Tracks whether this thread is running the closure of a transaction, and so may hold a key lock.
 //!
-//! A *turn* is the lock on some keys that a retried transaction holds (see `turns`). Its holder
-//! must not wait for anything that waits for the turn. `retry` therefore uses this flag to refuse
-//! nested transactions, and `Store::commit_async` to bypass the queue of async writes.
+//! A retried transaction holds a *key lock* (see `key_locks`). The holder must not wait for
+//! anything that waits for the lock. `retry` therefore uses this flag to refuse nested
+//! transactions, and `Store::commit_async` to bypass the queue of async writes.
 
 use std::cell::Cell;
 

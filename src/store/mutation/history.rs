@@ -1,7 +1,7 @@
 //! The keys of recent writes, against which transactions are validated.
 //!
-//! The `Writer` records the keys of each write, its *footprint*, when it appends the write. A
-//! committing transaction conflicts if a footprint after its snapshot overlaps its `ReadSet`.
+//! The `Writer` records the keys of each write, its *write set*, when it appends the write. A
+//! committing transaction conflicts if a write set after its snapshot overlaps its `ReadSet`.
 //!
 //! Writes are identified by a *sequence number*, which increases in log order. In a local store it
 //! is the log index. A replicated store counts the writes of this process.
@@ -83,7 +83,7 @@ impl KeyFilter {
 }
 
 /// The keys that one write changes.
-pub(crate) struct Footprint {
+pub(crate) struct WriteSet {
     /// Stored compactly, as a batch of deletions.
     keys: engine::Batch,
     /// Lets a validation skip most writes without reading `keys`, which another core has written.
@@ -92,7 +92,7 @@ pub(crate) struct Footprint {
     write: Weak<Write>,
 }
 
-impl Footprint {
+impl WriteSet {
     pub(crate) fn of(write: &Arc<Write>) -> Self {
         let keys = match &write.action {
             Action::Batch(batch) => Self::of_ops(batch.ops()),
@@ -106,7 +106,7 @@ impl Footprint {
         Self { write: Arc::downgrade(write), ..keys }
     }
 
-    /// Returns the footprint of the operations of one batch.
+    /// Returns the write set of the operations of one batch.
     pub(crate) fn of_ops<'a>(ops: impl IntoIterator<Item = Op<'a>>) -> Self {
         let mut keys = engine::Batch::new();
         let mut filter = KeyFilter::default();
@@ -239,14 +239,14 @@ impl ReadSet {
         Ok(true)
     }
 
-    pub(crate) fn intersects(&self, footprint: &Footprint) -> bool {
-        self.filter.may_overlap(footprint.filter)
-            && self.changed_by(footprint).any(|positions| !positions.is_empty())
+    pub(crate) fn intersects(&self, write_set: &WriteSet) -> bool {
+        self.filter.may_overlap(write_set.filter)
+            && self.changed_by(write_set).any(|positions| !positions.is_empty())
     }
 
     /// Returns, for each operation of a write, the positions of the ranges that it changes.
-    pub(crate) fn changed_by(&self, footprint: &Footprint) -> impl Iterator<Item = Range<usize>> {
-        footprint.keys.ops().map(|op| match op.kind {
+    pub(crate) fn changed_by(&self, write_set: &WriteSet) -> impl Iterator<Item = Range<usize>> {
+        write_set.keys.ops().map(|op| match op.kind {
             OpKind::DeleteRange { .. } if canary!("library/range-deletion-causes-no-conflict") => {
                 0..0
             }
@@ -295,8 +295,8 @@ impl Watch {
         self.conflict.get().copied()
     }
 
-    fn check(&self, sequence: u64, footprint: &Footprint) {
-        if sequence > self.snapshot && self.reads.intersects(footprint) {
+    fn check(&self, sequence: u64, write_set: &WriteSet) {
+        if sequence > self.snapshot && self.reads.intersects(write_set) {
             self.conflict.get_or_init(|| sequence);
         }
     }
@@ -329,11 +329,11 @@ impl Snapshots {
     }
 }
 
-/// The footprints of recent writes.
+/// The write sets of recent writes.
 #[derive(Default)]
 pub(crate) struct History {
     /// Every write after `forgotten`, in log order.
-    writes: VecDeque<(u64, Footprint)>,
+    writes: VecDeque<(u64, WriteSet)>,
     size: usize,
     /// The sequence number of the last write that was removed from `writes`.
     forgotten: u64,
@@ -356,37 +356,37 @@ impl History {
     pub(crate) fn record(
         &mut self,
         sequence: u64,
-        footprint: Footprint,
+        write_set: WriteSet,
         oldest: impl FnOnce() -> u64,
-    ) -> Option<Footprint> {
+    ) -> Option<WriteSet> {
         assert!(sequence > self.last(), "writes are recorded in log order");
-        self.size += footprint.size();
-        self.writes.push_back((sequence, footprint));
+        self.size += write_set.size();
+        self.writes.push_back((sequence, write_set));
 
         if self.size > SIZE_MIN && self.writes[0].0 > self.unneeded {
             self.unneeded = oldest();
         }
 
         let mut last = None;
-        while let Some((sequence, footprint)) = self.writes.front()
+        while let Some((sequence, write_set)) = self.writes.front()
             && (*sequence <= self.unneeded && self.size > SIZE_MIN || self.size > SIZE_MAX)
         {
             // This is the last moment at which a slow transaction can be checked against the write.
             self.watches.retain(|watch| {
-                watch.upgrade().inspect(|watch| watch.check(*sequence, footprint)).is_some()
+                watch.upgrade().inspect(|watch| watch.check(*sequence, write_set)).is_some()
             });
-            self.size -= footprint.size();
+            self.size -= write_set.size();
             self.forgotten = *sequence;
             last = self.writes.pop_front();
         }
         assert_eq!(self.size == 0, self.writes.is_empty(), "the size is that of the kept writes");
-        last.map(|(_, footprint)| footprint)
+        last.map(|(_, write_set)| write_set)
     }
 
     /// Returns the last write after `snapshot` that has changed something in `reads`, among those
     /// that are not forgotten.
     pub(crate) fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
-        let found = self.after(snapshot).find(|(_, footprint)| reads.intersects(footprint));
+        let found = self.after(snapshot).find(|(_, write_set)| reads.intersects(write_set));
         found.map(|(sequence, _)| *sequence)
     }
 
@@ -412,8 +412,8 @@ impl History {
 
         let mut pending = Vec::new();
         let mut size = 0;
-        for (_, footprint) in self.after(visible) {
-            let write = footprint.write()?;
+        for (_, write_set) in self.after(visible) {
+            let write = write_set.write()?;
             size += write.size();
             let is_small = pending.len() < PENDING_MAX && size <= PENDING_SIZE_MAX;
             if !is_small || !matches!(write.action, Action::Batch(_)) {
@@ -426,7 +426,7 @@ impl History {
     }
 
     /// Iterates over the writes after `sequence`, newest first.
-    fn after(&self, sequence: u64) -> impl Iterator<Item = &(u64, Footprint)> {
+    fn after(&self, sequence: u64) -> impl Iterator<Item = &(u64, WriteSet)> {
         self.writes.iter().rev().take_while(move |(later, _)| *later > sequence)
     }
 }
@@ -435,8 +435,8 @@ impl History {
 mod tests {
     use super::*;
 
-    fn deletion(key: &[u8]) -> Footprint {
-        Footprint::of_ops([Op { keyspace: KeyspaceId::DEFAULT, key, kind: OpKind::Delete }])
+    fn deletion(key: &[u8]) -> WriteSet {
+        WriteSet::of_ops([Op { keyspace: KeyspaceId::DEFAULT, key, kind: OpKind::Delete }])
     }
 
     #[test]
@@ -447,15 +447,15 @@ mod tests {
         let ranges = || keys.into_iter().flat_map(|start| ends().map(move |end| (start, end)));
         let range_deletions =
             ranges().filter(|(key, end)| end.is_none_or(|end| *key < end)).map(|(key, end)| {
-                Footprint::of_ops([Op { keyspace, key, kind: OpKind::DeleteRange { end } }])
+                WriteSet::of_ops([Op { keyspace, key, kind: OpKind::DeleteRange { end } }])
             });
 
-        for footprint in keys.map(deletion).into_iter().chain(range_deletions) {
+        for write_set in keys.map(deletion).into_iter().chain(range_deletions) {
             for (start, end) in ranges() {
                 let bounds = Bounds { start: start.to_vec(), end: end.map(<[u8]>::to_vec) };
                 let reads = ReadSet::new([(keyspace, bounds)].into_iter());
-                let is_changed = reads.changed_by(&footprint).any(|found| !found.is_empty());
-                assert_eq!(reads.intersects(&footprint), is_changed, "{reads:?}");
+                let is_changed = reads.changed_by(&write_set).any(|found| !found.is_empty());
+                assert_eq!(reads.intersects(&write_set), is_changed, "{reads:?}");
             }
         }
     }

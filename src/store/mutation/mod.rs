@@ -6,7 +6,7 @@
 //! |---|---|
 //! | [`history`] | the keys of recent writes, against which transactions are validated |
 //! | [`groups`] | lets one thread commit the small writes of several |
-//! | [`turns`] | the wait queue that keeps a transaction from starving |
+//! | [`key_locks`] | the locks on keys, with a time limit, that keep a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
 //! | `closure` | whether the current thread is inside the closure of a transaction |
 //! | `ingestion_space` | reserves the disk space for an ingestion |
@@ -30,7 +30,7 @@ pub(crate) mod command;
 pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod ingestion_space;
-pub(crate) mod turns;
+pub(crate) mod key_locks;
 pub(crate) mod waiting;
 
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
@@ -74,14 +74,14 @@ pub(crate) enum Action {
 }
 
 /// How a committing transaction reacts to a conflicting write, or to keys that a retried
-/// transaction has claimed (see `turns`).
+/// transaction has claimed (see `key_locks`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnConflict {
     /// It waits for the claim to end, and reports a conflict only once the other write is visible.
     /// A caller that simply starts again then reads the new state.
     Wait,
-    /// It reports a conflict without waiting. `transact` takes a turn next, in which it can read
-    /// pending writes, and background jobs must not block.
+    /// It reports a conflict without waiting. `transact` acquires a key lock next, under which it
+    /// can read pending writes, and background jobs must not block.
     FailAtOnce,
 }
 

@@ -15,7 +15,7 @@ use strandline_replication::Request;
 use crate::keys::range::Bounds;
 use crate::store::mutation::command::Failure;
 use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::turns::{Claim, PlaceId};
+use crate::store::mutation::key_locks::{Claim, LockId};
 use crate::{CommandError, Error};
 
 /// Opens a session that belongs to no node. Only earlier versions wrote this.
@@ -48,7 +48,7 @@ pub(crate) const SWEEP_KEY: &[u8] = b"s";
 pub(crate) const WRITE_LEN_MAX: usize = engine::BATCH_LEN_MAX - (64 << 10);
 
 /// The length in a [`Body::Claim`] that releases the claim.
-pub(crate) const END_OF_TURN: u32 = 0;
+pub(crate) const RELEASE_CLAIM: u32 = 0;
 
 // Earlier versions used the tags 1 to 4 and 6, so their logs are refused.
 const TAG_KEYSPACE: u8 = 5;
@@ -85,8 +85,8 @@ pub(crate) enum Body<'a> {
     /// Applies a batch, if the [proof](super::proof) is empty or still holds.
     Write { proof: &'a [u8], batch: &'a [u8] },
     /// Asks all nodes to hold back writes that conflict with a retried transaction for this long
-    /// (see `turns`), or [ends](END_OF_TURN) that. It changes no data.
-    Claim { id: PlaceId, length_ms: u32, claim: Claim },
+    /// (see `key_locks`), or [ends](RELEASE_CLAIM) that. It changes no data.
+    Claim { id: LockId, length_ms: u32, claim: Claim },
     /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),
     /// A command for the program's machine. The leader logs a `Result` in its place. `version` is
@@ -139,7 +139,7 @@ impl<'a> Body<'a> {
         Ok(match input.array::<1>()? {
             [TAG_WRITE] => Body::Write { proof: input.bytes()?, batch: input.0 },
             [TAG_CLAIM] => Body::Claim {
-                id: PlaceId { origin: input.u64()?, ticket: input.u64()? },
+                id: LockId { origin: input.u64()?, ticket: input.u64()? },
                 length_ms: input.u32()?,
                 claim: Claim {
                     reads: ReadSet::new(input.ranges()?.into_iter()),
@@ -370,7 +370,7 @@ mod tests {
             ),
             (Body::Write { proof: b"p", batch: b"b" }, b"\x07\x01\0\0\0pb"),
             (
-                Body::Claim { id: PlaceId { origin: 1, ticket: 2 }, length_ms: 9, claim },
+                Body::Claim { id: LockId { origin: 1, ticket: 2 }, length_ms: 9, claim },
                 b"\x08\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x09\0\0\0\
                   \x0c\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
             ),

@@ -33,16 +33,16 @@ use strandline_replication::group::{
 
 use super::executor::CommandExecutor;
 use super::format::{
-    Body, END_OF_TURN, FOLLOWING_REQUEST, INTERNAL, Input, OPEN_ANONYMOUS_SESSION, OPEN_SESSION,
-    Outcome, REQUEST, Reply, UPKEEP, body_of, decode_request, malformed, skipped_key,
+    Body, FOLLOWING_REQUEST, INTERNAL, Input, OPEN_ANONYMOUS_SESSION, OPEN_SESSION, Outcome,
+    RELEASE_CLAIM, REQUEST, Reply, UPKEEP, body_of, decode_request, malformed, skipped_key,
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
 use super::upkeep;
 use crate::keys::overlay::Overlay;
 use crate::store::mutation::command::MachineSlot;
-use crate::store::mutation::history::Footprint;
-use crate::store::mutation::turns::{Claim, PlaceId, Turns};
+use crate::store::mutation::history::WriteSet;
+use crate::store::mutation::key_locks::{Claim, KeyLocks, LockId};
 use crate::store::mutation::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, the latest time of a command, and the table of sessions. Version 1
@@ -60,9 +60,9 @@ const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
 pub(crate) struct HandlerState {
     pub(super) replies: Mutex<ReplyCache>,
     pub(super) recent: Mutex<RecentWrites>,
-    /// The store's wait queue, to which the request handler adds the claims in the log. It has no
-    /// influence on the outcome of any entry.
-    pub turns: Arc<Turns>,
+    /// The store's wait queue for key locks, to which the request handler adds the claims in the
+    /// log. It has no influence on the outcome of any entry.
+    pub key_locks: Arc<KeyLocks>,
     pub machine: Arc<MachineSlot>,
     /// Knows which nodes cannot run commands.
     pub health: Arc<ExecutorHealth>,
@@ -140,7 +140,7 @@ impl RequestHandler {
         let state = HandlerState {
             replies: ReplyCache::new(INTERNAL).keeping_long_replies().into(),
             recent: Mutex::default(),
-            turns: Arc::new(Turns::new()),
+            key_locks: Arc::new(KeyLocks::new()),
             machine: Arc::default(),
             health: Arc::default(),
         };
@@ -242,25 +242,25 @@ impl RequestHandler {
 
         let is_faulty = canary!("library/recent-deletions-ignored");
         let ops = engine::Batch::decode(batch).flatten();
-        let footprint =
-            Footprint::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)));
+        let write_set =
+            WriteSet::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)));
 
         // If a command has changed keys that a retried transaction has claimed, later commands must
-        // wait for that transaction (see `turns`).
+        // wait for that transaction (see `key_locks`).
         if command_reply.is_some() {
-            self.state.turns.contest(&footprint);
+            self.state.key_locks.contest(&write_set);
         }
 
         // Every change must be recorded here. A later proof would otherwise pass without being
         // hashed, unlike on a replica that has just restarted.
-        lock(&self.state.recent).record(footprint);
+        lock(&self.state.recent).record(write_set);
         Ok((Outcome::Done, command_reply.unwrap_or_default().into()))
     }
 
-    fn announce(&self, id: PlaceId, length_ms: u32, claim: Claim) -> Verdict {
+    fn announce(&self, id: LockId, length_ms: u32, claim: Claim) -> Verdict {
         match length_ms {
-            END_OF_TURN => self.state.turns.leave(id),
-            _ => self.state.turns.announce(id, claim, Duration::from_millis(length_ms.into())),
+            RELEASE_CLAIM => self.state.key_locks.release(id),
+            _ => self.state.key_locks.announce(id, claim, Duration::from_millis(length_ms.into())),
         }
         DONE
     }
@@ -276,13 +276,13 @@ impl RequestHandler {
                 if !changes.has_keyspace(keyspace) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.state.recent).record(Footprint::of_keyspace(keyspace));
+                lock(&self.state.recent).record(WriteSet::of_keyspace(keyspace));
             }
             KeyspaceCommand::Ingest(ingest) => {
                 if let Some(keyspace) = ingest.keyspaces().find(|id| !changes.has_keyspace(*id)) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.state.recent).record(Footprint::of_ops(ingest.ranges()));
+                lock(&self.state.recent).record(WriteSet::of_ops(ingest.ranges()));
             }
             KeyspaceCommand::Rename(renaming) => {
                 if !renaming.is_possible(|name| changes.find_keyspace(name)) {

@@ -50,7 +50,7 @@ use self::host::{Host, RealHost};
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
 use crate::keys::overlay::Layered;
-use crate::store::mutation::turns::{Claim, PlaceId};
+use crate::store::mutation::key_locks::{Claim, LockId};
 use crate::store::mutation::waiting::block_on;
 use crate::store::mutation::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
@@ -127,9 +127,9 @@ impl ReplicatedLog {
         Ok(written.is_some_and(|written| proof.is_outdated(&written)))
     }
 
-    /// Adds a claim to the wait queue of every node (see `Turns`), or removes it if `length` is
+    /// Adds a claim to the wait queue of every node (see `KeyLocks`), or removes it if `length` is
     /// zero.
-    pub(crate) fn announce(&self, id: PlaceId, claim: &Claim, length: Duration) -> Result<Ticket> {
+    pub(crate) fn announce(&self, id: LockId, claim: &Claim, length: Duration) -> Result<Ticket> {
         let length_ms = u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
         let request = Action::Request(Body::Claim { id, length_ms, claim: claim.clone() }.encode());
         self.propose(Arc::new(Write::durable(request)), |_| ())

@@ -567,7 +567,7 @@ impl Queue {
     fn deliver(&self, finished: Vec<(Job, Result<Reply>)>, last_index: Index) {
         self.has_finished.notify(usize::MAX);
         for (job, outcome) in finished {
-            // The ticket may have been dropped, like that of the request which ends a turn.
+            // The ticket may have been dropped, like that of the request which releases a key lock.
             let _ = job.reply.try_send((outcome, last_index));
         }
     }

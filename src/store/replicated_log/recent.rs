@@ -14,9 +14,9 @@ use strandline_disk::canary;
 use strandline_engine::Index;
 
 use super::proof::Proof;
-use crate::store::mutation::history::Footprint;
+use crate::store::mutation::history::WriteSet;
 
-/// The memory for the recorded keys, in bytes. A `Footprint` holds those of one write.
+/// The memory for the recorded keys, in bytes. A `WriteSet` holds those of one write.
 const SIZE_MAX: usize = 16 << 20;
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(crate) struct RecentWrites {
     /// Every write after this index is in `writes`. It is `None` before the first entry.
     complete_after: Option<Index>,
     last: Index,
-    writes: VecDeque<(Index, Footprint)>,
+    writes: VecDeque<(Index, WriteSet)>,
     size: usize,
 }
 
@@ -39,15 +39,15 @@ impl RecentWrites {
     }
 
     /// Records the keys that the current entry writes.
-    pub(crate) fn record(&mut self, footprint: Footprint) {
+    pub(crate) fn record(&mut self, write_set: WriteSet) {
         assert!(self.complete_after.is_some(), "a write belongs to an entry that has begun");
-        self.size += footprint.size();
-        self.writes.push_back((self.last, footprint));
+        self.size += write_set.size();
+        self.writes.push_back((self.last, write_set));
 
         while self.size > SIZE_MAX
-            && let Some((index, footprint)) = self.writes.pop_front()
+            && let Some((index, write_set)) = self.writes.pop_front()
         {
-            self.size -= footprint.size();
+            self.size -= write_set.size();
             self.complete_after = Some(index);
         }
     }
@@ -60,7 +60,7 @@ impl RecentWrites {
 
         let mut written = vec![false; proof.reads.ranges().len()];
         let later = self.writes.iter().rev().take_while(|(index, _)| *index > proof.at);
-        for positions in later.flat_map(|(_, footprint)| proof.reads.changed_by(footprint)) {
+        for positions in later.flat_map(|(_, write_set)| proof.reads.changed_by(write_set)) {
             written[positions].fill(true);
         }
         Some(written)

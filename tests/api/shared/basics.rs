@@ -239,14 +239,14 @@ fn queued_writes_are_charged_to_the_budget_until_they_are_cancelled() {
     let db = place.open(&Db::options().memory_budget(budget.clone()));
     let idle = budget.usage().reserved;
 
-    // A retried transaction has a *turn*, during which writes to the keys that it read must wait.
-    // The first attempt causes its own conflict, so that the second keeps the async writes queued.
+    // A retried transaction holds a *key lock*, so writes to the keys that it read must wait. The
+    // first attempt causes its own conflict, so that the second keeps the async writes queued.
     let mut attempts = 0;
     let hold_back = |tx: &mut strandline::Transaction| {
         attempts += 1;
         tx.get(&db, "key")?;
         if attempts == 1 {
-            // A slow first attempt earns a long turn.
+            // A slow first attempt earns a long time limit.
             std::thread::sleep(Duration::from_secs(2));
             db.put("key", "")?;
         } else if attempts == 2 {

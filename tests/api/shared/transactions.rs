@@ -1,8 +1,8 @@
 //! Isolation of transactions and compare-and-swap.
 //!
 //! The store validates a transaction against its *history*, which holds up to 8 MiB of recently
-//! written keys. Tests overflow it with 130 keys of 64 KiB. After a conflict, `transact` retries in
-//! a *turn*, during which writes to the keys that it read must wait, up to a time limit.
+//! written keys. Tests overflow it with 130 keys of 64 KiB. After a conflict, `transact` retries
+//! under a *key lock*, so writes to the keys that it read must wait, up to a time limit.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -288,14 +288,14 @@ fn a_contended_transaction_holds_back_only_the_writes_to_what_it_reads() {
             attempts += 1;
             tx.prefix(&db, "scanned/").try_count()?;
 
-            // The transaction causes its own conflicts. After 16 of them, its turn applies to all
-            // nodes.
+            // The transaction causes its own conflicts. After 16 of them, its key lock applies to
+            // all nodes.
             if attempts < 18 {
                 db.put("scanned/key", [attempts])?;
             } else {
-                // The first thread uses other keys, and must finish within the turn. If it had to
-                // wait until the turn ran out, the second thread's write would get through and
-                // cause a conflict in every attempt.
+                // The first thread uses other keys, and must finish while the lock is held. If it
+                // had to wait until the lock expired, the second thread's write would get through
+                // and cause a conflict in every attempt.
                 scope.spawn(unrelated).join().unwrap()?;
                 let other = &other;
                 scope.spawn(move || other.put("scanned/key", [attempts]).unwrap());
@@ -334,8 +334,8 @@ fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
         tx.get(&db, "key")?;
         let put = || db.put("key", attempts.to_le_bytes());
 
-        // The write comes first without a turn, then from the thread that has the turn, and then
-        // from another thread, which must wait for the turn's time limit.
+        // The write comes first without a key lock, then from the thread that holds the lock, and
+        // then from another thread, which must wait for the lock's time limit.
         match attempts {
             1 | 2 => put()?,
             3 => std::thread::scope(|scope| scope.spawn(put).join().unwrap())?,
@@ -347,7 +347,8 @@ fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
     assert_eq!(attempts, 4);
 }
 
-/// Regression: the inner transaction waited for the turn of the outer one, and so did all writers.
+/// Regression: the inner transaction waited for the key lock of the outer one, and so did all
+/// writers.
 #[test]
 fn a_nested_transaction_is_refused_in_every_attempt() {
     let (_place, db) = open();

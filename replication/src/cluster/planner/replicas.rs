@@ -59,14 +59,34 @@ pub(super) fn balance(scope: &Scope<'_>) -> Option<Step> {
     let moves = groups.filter_map(|(id, plan)| Some((placer.best_move(plan, &targets)?, id)));
 
     // A replica of the home group moves only to lower the risk, and never just to even out disks.
-    let moves =
-        moves.filter(|((effect, ..), id)| Some(*id) != scope.home || effect[..2] < [0; 2][..]);
+    let moves = moves.filter(|((effect, ..), id)| Some(*id) != scope.home || effect.lowers_risk());
     let ((_, from, to), group) = moves.min()?;
     Some(Step::ChangeReplicas { group, add: Some(to), remove: Some(from) })
 }
 
 /// The pairs of replicas that share a zone, and the number of witnesses. Lower is better.
 type Risk = (isize, isize);
+
+/// How a move changes the three criteria. Negative is better. The derived order compares the fields
+/// from first to last, so they must stay in the order of the criteria.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Effect {
+    shared_zones: isize,
+    witnesses: isize,
+    fill: isize,
+}
+
+impl Effect {
+    const NONE: Self = Self { shared_zones: 0, witnesses: 0, fill: 0 };
+
+    fn is_improvement(self) -> bool {
+        self < Self::NONE
+    }
+
+    fn lowers_risk(self) -> bool {
+        Self { fill: 0, ..self }.is_improvement()
+    }
+}
 
 /// Compares the nodes of one database as places for replicas.
 pub(super) struct Placer<'a> {
@@ -243,13 +263,9 @@ impl<'a> Placer<'a> {
         removal(group, plan, leaving).filter(|_| may_leave)
     }
 
-    /// Returns the best move of one of the group's replicas, if any is an improvement: its effect
-    /// on the three criteria, where negative is better, the old node and the new one.
-    fn best_move(
-        &self,
-        plan: &GroupPlan,
-        targets: &[NodeId],
-    ) -> Option<([isize; 3], NodeId, NodeId)> {
+    /// Returns the best move of one of the group's replicas, if any is an improvement: its effect,
+    /// the old node and the new one.
+    fn best_move(&self, plan: &GroupPlan, targets: &[NodeId]) -> Option<(Effect, NodeId, NodeId)> {
         let best_from = |from: NodeId| {
             let others = others(plan, Some(from));
             let before = self.risk(&others, from);
@@ -264,11 +280,19 @@ impl<'a> Placer<'a> {
                 // back and forth.
                 let fill = (2 * self.load(*to) + 3) * self.scope.cost(*to)
                     - 2 * self.load(from) * self.scope.cost(from);
-                ([after.0 - before.0, after.1 - before.1, fill], from, *to)
+                let effect = Effect {
+                    shared_zones: after.0 - before.0,
+                    witnesses: after.1 - before.1,
+                    fill,
+                };
+                (effect, from, *to)
             });
             effects.min()
         };
-        self.movable(plan).filter_map(best_from).min().filter(|(effect, ..)| *effect < [0; 3])
+        self.movable(plan)
+            .filter_map(best_from)
+            .min()
+            .filter(|(effect, ..)| effect.is_improvement())
     }
 }
 

@@ -101,8 +101,10 @@ pub(super) struct Mover {
     /// The time and the size in bytes of the last piece of the first pass.
     last_read: (u64, u64),
     was_last_piece_changes: bool,
-    /// The lowest number of changed rows since the first pass, and the pieces sent since then.
-    stalls: (usize, u32),
+    /// The lowest number of changed rows since the first pass.
+    fewest_changed: usize,
+    /// The pieces sent since `fewest_changed` last fell.
+    stalls: u32,
     /// The next position of the garbage queue to examine.
     garbage_position: u64,
     progress: Progress,
@@ -129,7 +131,8 @@ impl Mover {
             pieces: 0,
             last_read: (0, 0),
             was_last_piece_changes: false,
-            stalls: (usize::MAX, 0),
+            fewest_changed: usize::MAX,
+            stalls: 0,
             garbage_position: 0,
             progress: Progress {
                 keys_total: total.keys,
@@ -275,9 +278,13 @@ impl Mover {
         let changed = self.capture.count().unwrap_or(0);
         let mut rows = Rows::new(self.has_small_pieces);
         if self.unread.is_empty() {
-            let (lowest, stalls) = self.stalls;
-            self.stalls = if changed < lowest { (changed, 0) } else { (lowest, stalls + 1) };
-            if changed <= SEAL_ROWS_MAX || self.stalls.1 >= STALLS_MAX {
+            if changed < self.fewest_changed {
+                self.fewest_changed = changed;
+                self.stalls = 0;
+            } else {
+                self.stalls += 1;
+            }
+            if changed <= SEAL_ROWS_MAX || self.stalls >= STALLS_MAX {
                 self.phase = Phase::Seal;
                 return Ok(None);
             }
