@@ -5,11 +5,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 
-# Splitting a crate helps a machine with idle processors. Here it only repeats the work on shared code.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=${CARGO_PROFILE_DEV_CODEGEN_UNITS:-1}
-
-export RUSTC_WRAPPER=${RUSTC_WRAPPER:-$PWD/.ci/rustc}
-
 have() {
     command -v "$1" >/dev/null 2>&1
 }
@@ -31,32 +26,23 @@ use_new_seed() {
     echo "to repeat the random choices, set STRANDLINE_SEED=$STRANDLINE_TEST_SEED"
 }
 
-# Usage: runs HALF
-# Whether this run includes the half `core` or `server`. Every run includes `both`.
-runs() {
-    [ "$1" = both ] || [ "${CI_HALF:-$1}" = "$1" ]
-}
-
-# Usage: check HALF COMMAND...
-# Runs one check of a step, if this run includes that half. The code 77 means that it has skipped
-# itself. After a failure the step goes on, and fails at its end. The arguments of a step, if it has
-# any, select the checks whose commands start with them.
+# Usage: check COMMAND...
+# Runs one check of a step. The code 77 means that it has skipped itself. After a failure the step goes
+# on, and fails at its end. The arguments of a step, if it has any, select the checks whose commands
+# start with them.
 check() {
-    runs "$1" || return 0
-    shift
     trap end_checks EXIT
     [ ${#selected[@]} = 0 ] || [[ " ${selected[*]} " = *" $1 "* ]] || return 0
     has_checked=1
 
-    local started=$SECONDS output code
+    local output code TIMEFORMAT='took %0R s elapsed, %0U s user, %0S s system'
     output=$(mktemp)
     echo "== $*"
     # In a condition, `set -e` would have no effect inside the command.
     set +e
-    (set -e; "$@") 2>&1 | tee "$output"
+    time (set -e; "$@") 2>&1 | tee "$output"
     code=${PIPESTATUS[0]}
     set -e
-    echo "took $((SECONDS - started)) s"
 
     if [ "$code" != 0 ] && [ "$code" != 77 ]; then
         failures+=("$(tail -n 12 "$output" | sed 's/^/| /')" "FAILED: $* (status $code)")
@@ -73,27 +59,16 @@ end_checks() {
     exit "$code"
 }
 
-# Prints the arguments of cargo that select every package outside server/.
-core_packages() {
-    echo --workspace
-    git grep -h -m1 '^name = ' -- 'server/*Cargo.toml' | sed -E 's/name = "(.*)"/--exclude \1/'
-}
-
-# The steps share three builds. The first is that of a plain `cargo test`.
+# The steps share three builds. The first is that of a plain `cargo test`, in target/debug/.
 #
-# The second is for the server, and for the tests that need a package or a feature outside the first.
-# server/tests/shared-build/Cargo.toml explains it.
-shared=(-p strandline-shared-build)
+# The second is that of `cargo test-server`. Its own directory lets it run beside the first.
+server=(--locked --target-dir target/server)
 
 # The third is the optimised build of the server, the simulator and the protocol models. It contains
 # the canaries, which are off unless they are named, so it stays out of target/release/.
 release=(
     --locked --release --target-dir target/ci/canaries -p strandline-cli -p strandline-simulator
     -p strandline-models --features strandline-cli/canary,strandline-simulator/canary
-    # The profile splits this crate for an idle machine, as it does those of a debug build.
-    --config profile.release.package.strandline-server.codegen-units=1
-    # Only the process tests use this client and its parser, and they are not part of this build.
-    --config profile.release.package.redis.opt-level=0 --config profile.release.package.combine.opt-level=0
 )
 binary=${BINARY:-$PWD/target/ci/canaries/release/strandline}
 simulator=target/ci/canaries/release/strandline-simulator
@@ -113,10 +88,14 @@ with_slow=(--include-ignored --skip write_missing)
 # still running.
 time_limit=(--config 'target."cfg(all())".runner="timeout -k 10 1800"')
 
-# Naming a test makes cargo choose the same features as for `test_simulators`. `.ci/run` sets CI_IS_BUILT
-# after its step `build`.
+# Arguments of `cargo test` for the quick tests and for the slow ones. The output of passing tests is shown
+# so that the summary can count their "skipped:" lines. Many slow tests mostly wait, so more of them run
+# at once than there are processors.
+quick_tests=("${time_limit[@]}" --no-fail-fast -- --show-output --skip write_missing)
+slow_tests=(--tests "${quick_tests[@]}" --ignored --test-threads $(($(nproc) + 1)))
+
+# Naming a test makes cargo choose the same features as for `test_simulators`.
 build_release() {
-    [ -z "${CI_IS_BUILT:-}" ] || return 0
     cargo build "${release[@]}" --bins --test seeds --test simulated
 }
 
@@ -134,16 +113,10 @@ test_protocols() {
     cargo test "${release[@]}" --test protocols "$@"
 }
 
-# These tests spend little time in the storage crates, so .ci/rustc optimises those lightly too.
+# The server turns on the features for TLS, S3 and encryption in these two packages of the engine's half.
+# `cargo test` leaves them off.
 test_server() {
-    CI_RUNS_BRIEFLY=1 cargo test-server --locked "${shared[@]}" "$@"
-}
-
-# Usage: test_with_features CARGO_ARGUMENTS...
-# Runs the targets that have tests of zstd, TLS, S3 and encryption, which `cargo test` leaves off.
-test_with_features() {
-    cargo test --locked "${shared[@]}" -p strandline-engine -p strandline-backup -p strandline-node --lib --test backups "$@" &&
-        cargo test --locked "${shared[@]}" -p strandline-node --test integration "$@"
+    cargo test-server "${server[@]}" -p strandline-node -p strandline-backup "$@"
 }
 
 # Usage: end_to_end SCRIPT ARGUMENTS...

@@ -92,7 +92,7 @@ def main():
     parser.add_argument('--simulator', default=f'{programs}/strandline-simulator --from 1 --seeds 300 --profile all')
     # Without a choice of packages, cargo reuses what `cargo test` has built.
     parser.add_argument('--tests', default='cargo test --locked --tests --')
-    parser.add_argument('--server-tests', default='cargo test-server --locked -p strandline-shared-build --tests --')
+    parser.add_argument('--server-tests', default='cargo test-server --locked --target-dir target/server --tests --')
     arguments = parser.parse_args()
 
     syncs = find_syncs()

@@ -22,13 +22,16 @@ pub(crate) struct Cluster {
 /// Returns an address that no other test in this process gets. Its port is below the ephemeral
 /// range, so no connection takes it while its node is stopped.
 pub(crate) fn unused_address() -> SocketAddr {
+    // The tests of the node and of the server may run meanwhile, and use the ports below these.
+    const FIRST_PORT: u32 = 30_000;
+    const PORT_COUNT: u32 = 2_768;
     static TRIED: AtomicU32 = AtomicU32::new(0);
+
     loop {
-        // The ports are 10,000 to 29,999. Each process starts elsewhere, so that they rarely
-        // collide.
-        let step =
-            std::process::id().wrapping_mul(256) % 20_000 + TRIED.fetch_add(1, Ordering::Relaxed);
-        let address = SocketAddr::from(([127, 0, 0, 1], 10_000 + (step % 20_000) as u16));
+        // Each process starts elsewhere, so that two of them rarely collide.
+        let start = std::process::id().wrapping_mul(256) % PORT_COUNT;
+        let port = FIRST_PORT + (start + TRIED.fetch_add(1, Ordering::Relaxed)) % PORT_COUNT;
+        let address = SocketAddr::from(([127, 0, 0, 1], u16::try_from(port).unwrap()));
         if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
             return address;
         }

@@ -14,8 +14,8 @@ use crate::{random, script, world, zones};
 /// The environment variable that makes this program run one simulation.
 const VARIABLE: &str = "STRANDLINE_REPLAY";
 
-/// A simulation hangs if no thread has waited in this much real time. `.ci/run` gives it only the
-/// processor time that nothing else wants.
+/// A simulation hangs if no thread has waited in this much real time. `.ci/run full` gives it only
+/// the processor time that nothing else wants.
 const STEP_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The lines of its log that are shown when a simulation fails.

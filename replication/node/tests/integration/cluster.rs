@@ -4,9 +4,9 @@
 //! cluster. A parameter `id` counts them from 1, while positions in `nodes` and `groups` start at
 //! zero.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use strandline_engine::EntryKind;
@@ -67,18 +67,26 @@ pub(crate) struct Cluster {
     pub(crate) groups: Vec<GroupHandle>,
 }
 
-/// Returns an address that no other test in this process gets. Its port is below the ephemeral
-/// range, so no connection takes it while its node is stopped.
+/// Returns an address that no other test takes while this process runs. Its port is below the
+/// ephemeral range, so no connection takes it while its node is stopped.
 pub(crate) fn unused_address() -> SocketAddr {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let step = std::process::id() * 64 + TRIED.fetch_add(1, Ordering::Relaxed);
-        let port = u16::try_from(10_000 + step % 20_000).expect("it is below 30,000");
+    /// A UDP socket on another loopback address marks a port as reserved without blocking it. The
+    /// server's tests use the same mark, because they may run meanwhile.
+    static HELD: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    let mut held = HELD.lock().unwrap();
+
+    let start = std::process::id() as usize * 64 + held.len();
+    for step in start..start + 20_000 {
+        let port = 10_000 + u16::try_from(step % 20_000).unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        if TcpListener::bind(address).is_ok() {
+        if let Ok(mark) = UdpSocket::bind(("127.0.0.2", port))
+            && TcpListener::bind(address).is_ok()
+        {
+            held.push(mark);
             return address;
         }
     }
+    panic!("no port is free");
 }
 
 /// Returns the certificate that all nodes of the tests use.

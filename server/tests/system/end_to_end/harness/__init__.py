@@ -33,8 +33,8 @@ PATIENT_FLAGS = ("--write-timeout-ms", "30000", "--stall-max-ms", "0")
 # By default, a node listens for its peers this far above its client port.
 PEER_PORT_OFFSET = 10_000
 
-# The ports that `free_port` has returned. Their servers may not have bound them yet.
-_reserved_ports = set()
+# A socket for each port that `free_port` has returned. Their servers may not have bound them yet.
+_reservations = []
 
 
 class CannotRun(Exception):
@@ -297,14 +297,17 @@ def wait_until_joined(ask, node):
 
 def free_port():
     """Returns an unused port whose default peer port is unused too. Both are below the ephemeral
-    range, so that a restarted server can bind them again. No port is returned twice.
+    range, so that a restarted server can bind them again. No other test takes the port while this
+    process runs.
     """
     while True:
         port = random.SystemRandom().randrange(10_000, 10_000 + PEER_PORT_OFFSET)
-        if port in _reserved_ports:
-            continue
-        _reserved_ports.add(port)
         with socket.socket() as clients, socket.socket() as peers, contextlib.suppress(OSError):
+            # A UDP socket on another loopback address marks a port as reserved without blocking it.
+            mark = socket.socket(type=socket.SOCK_DGRAM)
+            _reservations.append(mark)
+            mark.bind(("127.0.0.2", port))
+
             clients.bind(("127.0.0.1", port))
             peers.bind(("127.0.0.1", port + PEER_PORT_OFFSET))
             return port

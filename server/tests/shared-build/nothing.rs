@@ -1,1 +1,0 @@
-//! This package only selects features. See its `Cargo.toml`.
