@@ -4,24 +4,32 @@ LOGS=target/ci/logs
 rm -rf "$LOGS"
 mkdir -p "$LOGS"
 
-describe_commit() {
-    git describe --always --exclude '*' --abbrev=12 --dirty=' with uncommitted changes' 2>/dev/null || echo unknown
+invocation=".ci/run${*:+ $*}"
+
+describe_checkout() {
+    local commit
+    commit=$(git rev-parse --short=12 HEAD 2>/dev/null) || commit=unknown
+    echo "commit $commit$([ -z "$(git status --porcelain 2>/dev/null)" ] || echo ' with uncommitted changes')"
 }
-commit=$(describe_commit)
+checkout=$(describe_checkout)
 
 finish() {
     local code=$?
     [ ! -e "$LOGS/failed" ] || code=1
-    [ "$(describe_commit)" = "$commit" ] || commit+=", but the checkout changed during the run"
+    [ "$(describe_checkout)" = "$checkout" ] || checkout+=", but the checkout changed during the run"
     jobs -p | xargs -r kill 2>/dev/null || true
-    .ci/summary "$LOGS" "$code" "$SECONDS" "$commit"
+    .ci/summary "$LOGS" "$code" "$SECONDS" "$invocation" "$checkout"
     exit "$code"
 }
 trap finish EXIT
+# Without these, the summary of an interrupted run would show a pass.
+trap 'exit 130' INT
+trap 'exit 143' TERM
 
-are_skips_forbidden=
-forbid_skips() {
-    are_skips_forbidden=1
+is_strict=
+be_strict() {
+    is_strict=1
+    use_new_seed
 }
 
 # Runs the named steps in order. Each line of output starts with its step, because lanes print at once.
@@ -39,7 +47,7 @@ steps() {
                 LC_ALL=C sed -u "s/^/[$name] /" || echo "$name" >>"$LOGS/failed"
         } 2>>"$LOGS/times"
 
-        if [ -n "$are_skips_forbidden" ] && grep -aqE '^ *skipped: ' "$LOGS/$name.log"; then
+        if [ -n "$is_strict" ] && grep -aqE '^ *skipped: ' "$LOGS/$name.log"; then
             echo "a strict run allows no skipped check" | tee -a "$LOGS/$name.log"
             echo "$name" >>"$LOGS/failed"
         fi

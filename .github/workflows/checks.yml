@@ -1,4 +1,5 @@
-# Runs the gate for each push, and the other checks each night. CONTRIBUTING.md describes both tiers.
+# Runs the gate for each push, and the other checks each night or on request. CONTRIBUTING.md describes
+# both tiers.
 name: checks
 
 on:
@@ -6,15 +7,15 @@ on:
   pull_request:
   schedule:
     - cron: "17 3 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
   checks:
-    name: ${{ github.event_name == 'schedule' && 'full' || 'gate' }}
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 90 }}
+    timeout-minutes: 120
     # The checks expect Debian. Some of them mount file systems, create namespaces and trace processes.
     container:
       image: rust:1.95-bookworm
@@ -25,9 +26,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run ${{ github.event_name == 'schedule' && 'full' || '' }}
+      - run: .ci/run
+        if: github.event_name == 'push' || github.event_name == 'pull_request'
+      - run: .ci/run full
+        if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
       - uses: actions/upload-artifact@v4
-        if: failure()
+        if: failure() || cancelled()
         with:
           name: logs
           path: target/ci/logs

@@ -4,9 +4,11 @@
 //! cluster. A parameter `id` counts them from 1, while positions in `nodes` and `groups` start at
 //! zero.
 
+use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_engine::EntryKind;
@@ -73,16 +75,18 @@ pub(crate) fn unused_address() -> SocketAddr {
     /// A UDP socket on another loopback address marks a port as reserved without blocking it. The
     /// server's tests use the same mark, because they may run meanwhile.
     static HELD: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
-    let mut held = HELD.lock().unwrap();
+    static TRIED: AtomicU32 = AtomicU32::new(0);
 
-    let start = std::process::id() as usize * 64 + held.len();
-    for step in start..start + 20_000 {
-        let port = 10_000 + u16::try_from(step % 20_000).unwrap();
+    for _ in 0..20_000 {
+        let step = std::process::id() * 64 + TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = u16::try_from(10_000 + step % 20_000).expect("it is below 30,000");
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        if let Ok(mark) = UdpSocket::bind(("127.0.0.2", port))
-            && TcpListener::bind(address).is_ok()
-        {
-            held.push(mark);
+
+        // Some systems have only one loopback address. Their ports are used without a mark.
+        let mark = UdpSocket::bind(("127.0.0.2", port));
+        let is_reserved = mark.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+        if !is_reserved && TcpListener::bind(address).is_ok() {
+            HELD.lock().unwrap().extend(mark);
             return address;
         }
     }

@@ -33,7 +33,7 @@ PATIENT_FLAGS = ("--write-timeout-ms", "30000", "--stall-max-ms", "0")
 # By default, a node listens for its peers this far above its client port.
 PEER_PORT_OFFSET = 10_000
 
-# A socket for each port that `free_port` has returned. Their servers may not have bound them yet.
+# The sockets that mark the ports which `free_port` has returned. Their servers may not have bound them yet.
 _reservations = []
 
 
@@ -297,20 +297,21 @@ def wait_until_joined(ask, node):
 
 def free_port():
     """Returns an unused port whose default peer port is unused too. Both are below the ephemeral
-    range, so that a restarted server can bind them again. No other test takes the port while this
+    range, so that a restarted server can bind them again. No other test takes them while this
     process runs.
     """
-    while True:
-        port = random.SystemRandom().randrange(10_000, 10_000 + PEER_PORT_OFFSET)
-        with socket.socket() as clients, socket.socket() as peers, contextlib.suppress(OSError):
-            # A UDP socket on another loopback address marks a port as reserved without blocking it.
-            mark = socket.socket(type=socket.SOCK_DGRAM)
-            _reservations.append(mark)
-            mark.bind(("127.0.0.2", port))
+    candidates = range(10_000, 10_000 + PEER_PORT_OFFSET)
+    for port in random.SystemRandom().sample(candidates, len(candidates)):
+        with contextlib.suppress(OSError), contextlib.ExitStack() as marks:
+            for number in (port, port + PEER_PORT_OFFSET):
+                # A UDP socket on another loopback address marks a port as reserved without blocking it.
+                marks.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.2", number))
+                with socket.socket() as listener:
+                    listener.bind(("127.0.0.1", number))
 
-            clients.bind(("127.0.0.1", port))
-            peers.bind(("127.0.0.1", port + PEER_PORT_OFFSET))
+            _reservations.append(marks.pop_all())
             return port
+    raise CannotRun("no port is free")
 
 
 def value_of(key, length=100):
