@@ -41,11 +41,12 @@ steps() {
 
     for name in "$@"; do
         TIMEFORMAT="--- $name: %0R s elapsed, %0U s user, %0S s system"
-        # The shell makes background jobs ignore these signals, which some tests send.
-        {
+        # The shell makes background jobs ignore these signals, which some tests send. Without the subshell,
+        # `time` would also count another lane that ends meanwhile.
+        (
             time env --default-signal=INT,QUIT ".ci/steps/$name" 2>&1 | tee "$LOGS/$name.log" |
                 LC_ALL=C sed -u "s/^/[$name] /" || echo "$name" >>"$LOGS/failed"
-        } 2>>"$LOGS/times"
+        ) 2>>"$LOGS/times"
 
         if [ -n "$is_strict" ] && grep -aqE '^ *skipped: ' "$LOGS/$name.log"; then
             echo "a strict run allows no skipped check" | tee -a "$LOGS/$name.log"
