@@ -33,7 +33,7 @@ use_new_seed() {
 check() {
     trap end_checks EXIT
     [ ${#selected[@]} = 0 ] || [[ " ${selected[*]} " = *" $1 "* ]] || return 0
-    has_checked=1
+    checked+=("$1")
 
     local output code TIMEFORMAT='took %0R s elapsed, %0U s user, %0S s system'
     output=$(mktemp)
@@ -49,12 +49,14 @@ check() {
     fi
     rm "$output"
 }
-selected=("$@") failures=() has_checked=
+selected=("$@") checked=() failures=()
 
 # Repeats the end of each failed check, because a long log is often read, or kept, only from its end.
 end_checks() {
-    local code=$?
-    [ -n "$has_checked" ] || failures+=("there is no check named ${selected[*]}")
+    local code=$? name
+    for name in "${selected[@]}"; do
+        [[ " ${checked[*]} " = *" $name "* ]] || failures+=("there is no check named $name")
+    done
     [ ${#failures[@]} = 0 ] || { printf '%s\n' "${failures[@]}"; code=1; }
     exit "$code"
 }

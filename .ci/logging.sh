@@ -1,8 +1,12 @@
 # Runs steps for .ci/run, keeps their output and their times, and prints the summary at the end.
 
 LOGS=target/ci/logs
-rm -rf "$LOGS"
 mkdir -p "$LOGS"
+
+# A second run would delete the record of this one's failures.
+exec 9>target/ci/lock
+flock --nonblock 9 || { echo "another .ci/run is running in this checkout"; exit 2; }
+rm -f "$LOGS"/*
 
 invocation=".ci/run${*:+ $*}"
 
@@ -23,6 +27,7 @@ finish() {
 }
 trap finish EXIT
 # Without these, the summary of an interrupted run would show a pass.
+trap 'exit 129' HUP
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
@@ -44,7 +49,7 @@ steps() {
         # The shell makes background jobs ignore these signals, which some tests send. Without the subshell,
         # `time` would also count another lane that ends meanwhile.
         (
-            time env --default-signal=INT,QUIT ".ci/steps/$name" 2>&1 | tee "$LOGS/$name.log" |
+            time env --default-signal=INT,QUIT ".ci/steps/$name" 9>&- 2>&1 | tee "$LOGS/$name.log" |
                 LC_ALL=C sed -u "s/^/[$name] /" || echo "$name" >>"$LOGS/failed"
         ) 2>>"$LOGS/times"
 

@@ -1,4 +1,4 @@
-//! A few seeds that keep the simulator itself working. CI runs thousands.
+//! A few seeds that keep the simulator itself working. `.ci/run` runs many more.
 #![allow(clippy::unwrap_used)]
 
 use strandline_simulation::world::stats::Stats;
@@ -23,7 +23,7 @@ fn run(profile: &str, seeds: std::ops::Range<u64>) -> Stats {
 #[test]
 #[cfg_attr(
     debug_assertions,
-    ignore = "takes minutes in a debug build; CI runs it in a release build"
+    ignore = "takes minutes in a debug build; `.ci/run full` runs it in a release build"
 )]
 fn clusters_without_faults_serve_and_agree() {
     let stats = run("calm", 1..2);
