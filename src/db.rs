@@ -565,6 +565,35 @@ impl Db {
         self.store().check_directory()
     }
 
+    /// Returns [the store's time](Transaction::now) to that of the clock, after a clock that was
+    /// ahead has been corrected.
+    ///
+    /// The time of commands never runs backwards by itself, so one command under such a clock keeps
+    /// the store ahead. A replicated store is affected only if most of its clocks were wrong, or
+    /// its only one. Call this once, on any node. The effect is durable and reaches all replicas.
+    ///
+    /// Later commands can then have earlier times than those before the call. Deadlines and other
+    /// times that were stored meanwhile stay as they are, and expired keys that are not deleted yet
+    /// return.
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # let db = strandline::Db::temporary()?;
+    /// if db.transaction().now() > SystemTime::now() + Duration::from_secs(60) {
+    ///     db.reset_time()?;
+    /// }
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] in a cluster whose version is still 1, and
+    /// [`Error::NestedTransaction`] inside a command. Otherwise as for a write to a
+    /// [`Keyspace`](Keyspace#errors). It is safe to call this again after any error.
+    pub fn reset_time(&self) -> Result<()> {
+        self.store().writer()?.reset_time()
+    }
+
     /// Writes a consistent, durable copy of the store to the directory `path`, which can then be
     /// opened like any other store. Returns the position of the last commit in the copy.
     ///

@@ -36,8 +36,8 @@ pub struct Statistics {
     /// such a step. For it, this is also the span by which [its time](crate::Transaction::now) is
     /// ahead of the clock, if that is a second or more.
     ///
-    /// In a replicated store, this includes the difference between the clocks of two nodes. A
-    /// follower only estimates its leader's clock, so small values are normal there.
+    /// In a replicated store, that clock is the time of a majority of the voters. A node that has
+    /// just started uses its own clock until it has learned that time, which can show as a step.
     pub clock_set_back: Duration,
     /// The size of all tables and value files.
     pub table_bytes: u64,

@@ -268,8 +268,10 @@ impl Transaction {
     /// Returns the time at which the transaction began, in whole milliseconds. It sees exactly the
     /// keys that expire later than this, and its times to live start here.
     ///
-    /// In a command of a `Machine`, the time is never before that of an earlier command, even if a
-    /// new leader's clock is behind. Two commands can have the same time.
+    /// In a command of a `Machine`, the time is never before that of an earlier command, even if
+    /// the clock is set back. Two commands can have the same time. A replicated store takes its
+    /// time from the clocks of a majority of its voters, so a minority of wrong clocks changes
+    /// nothing.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -284,9 +286,10 @@ impl Transaction {
     ///
     /// # Limitations
     ///
-    /// - If a leader's clock has been ahead, the store's time stays ahead, and runs at 90 % of its
-    ///   speed until the clock has caught up. [`Statistics::clock_set_back`](crate::Statistics) shows
-    ///   the difference.
+    /// - If a command has run while most clocks were ahead, or the only one, the store's time stays
+    ///   ahead. It runs at 90 % of its speed until the clock has caught up, or until you call
+    ///   [`Db::reset_time`](crate::Db::reset_time).
+    ///   [`Statistics::clock_set_back`](crate::Statistics) shows the difference.
     /// - A local store does not save that time, so it follows a clock that was set back while the
     ///   store was closed.
     pub fn now(&self) -> SystemTime {

@@ -52,6 +52,10 @@ pub struct Status {
     /// The nodes that have stopped with [`Error::Diverged`](crate::Error::Diverged), in any store of
     /// the cluster, and the description of each conflict.
     pub diverged: Vec<(u64, String)>,
+    /// The running nodes whose clocks differ from [the store's time](crate::Transaction::now) by
+    /// more than a second, each with the milliseconds by which it is ahead, or behind if they are
+    /// negative. They do no harm while they are a minority. The list is up to a second old.
+    pub wrong_clocks: Vec<(u64, i64)>,
     /// With TLS, the earliest expiry among the certificates that this node uses: those of its chain
     /// and of all its authorities. Replace the files before then.
     pub certificate_expiry: Option<std::time::SystemTime>,
@@ -97,6 +101,7 @@ impl Group {
 
         let peers = raft.peers.iter();
         let impaired = self.replica()?.handler().health.impaired(host.id());
+        let wrong_clocks = host.group().wrong_clocks().into_iter();
         Ok(Status {
             id: host.group().id().0,
             node: host.node().id().0,
@@ -111,6 +116,7 @@ impl Group {
             failure: host.failure().map(|error| error.to_string()),
             impaired: impaired.into_iter().map(|(id, reason)| (id.0, reason)).collect(),
             diverged: host.node().diverged().into_iter().map(|(id, text)| (id.0, text)).collect(),
+            wrong_clocks: wrong_clocks.map(|wrong| (wrong.node.0, wrong.ahead_ms)).collect(),
             certificate_expiry: host.node().certificate_expiry(),
         })
     }

@@ -6,7 +6,7 @@
 //! for a moment would stop all expiry for that year.
 //!
 //! The exception is a store that has run commands. Their time must never run backwards, and must
-//! agree with expiry, so such a store has a [`TimeFloor`].
+//! agree with expiry, so such a store has a [`TimeFloor`]. Only `Db::reset_time` lowers it.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use crate::store::mutation::waiting;
 /// floor = time of the latest command + 0.9 * time since it was seen
 /// ```
 ///
-/// For example, if a new leader's clock is 2 s behind, the floor applies for 20 s.
+/// For example, if the clock is set back by 2 s, the floor applies for 20 s.
 pub(crate) struct TimeFloor {
     epoch: Instant,
     /// The floor at `epoch`, in tenths of a millisecond. All floors rise at the same speed, so the
@@ -44,6 +44,11 @@ impl TimeFloor {
     pub(crate) fn raise(&self, time_ms: u64) {
         let origin = time_ms.cast_signed().saturating_mul(10).saturating_sub(self.rise());
         self.origin.fetch_max(origin, Ordering::AcqRel);
+    }
+
+    /// Forgets the times of all commands so far.
+    pub(crate) fn clear(&self) {
+        self.origin.store(NO_FLOOR, Ordering::Release);
     }
 
     /// Returns the later of `wall_ms` and the floor.
@@ -109,6 +114,61 @@ mod tests {
         db.store().clock.observe(|| now_ms + 60_000);
         drop(db.snapshot());
         assert!(db.statistics().unwrap().clock_set_back > Duration::from_secs(59));
+    }
+
+    #[test]
+    fn a_reset_returns_a_local_store_to_its_clock() {
+        let db = crate::Db::temporary().unwrap();
+        let later_ms = db.store().now_ms() + 1_000_000_000;
+        db.store().writer().unwrap().machine().time_floor().raise(later_ms);
+        assert!(db.store().now_ms() >= later_ms);
+
+        db.reset_time().unwrap();
+        assert!(db.store().now_ms() < later_ms);
+    }
+
+    /// The executor runs the reset, because a command has started it.
+    #[test]
+    #[cfg(feature = "replicated")]
+    fn a_reset_returns_a_cluster_of_one_to_its_clock_for_good() {
+        use crate::replicated::NodeOptions;
+
+        struct Time;
+        impl crate::Machine for Time {
+            type Command = ();
+            type Reply = std::time::SystemTime;
+            type Error = crate::Error;
+
+            fn apply(&self, tx: &mut crate::Transaction, (): ()) -> crate::Result<Self::Reply> {
+                Ok(tx.now())
+            }
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = address.to_string();
+        let open = || {
+            let node = NodeOptions::new(&address, &address).init(true);
+            crate::Db::options().replicated(node).open(dir.path()).unwrap()
+        };
+        let is_ahead = |db: &crate::Db| {
+            let time = db.register(Time).unwrap().execute(&()).unwrap();
+            time > std::time::SystemTime::now() + Duration::from_secs(3600)
+        };
+
+        let db = open();
+        assert!(!is_ahead(&db));
+        let later_ms = db.store().now_ms() + 1_000_000_000;
+        db.store().writer().unwrap().machine().time_floor().raise(later_ms);
+        assert!(is_ahead(&db));
+        db.close().unwrap();
+
+        let db = open();
+        assert!(is_ahead(&db));
+        db.reset_time().unwrap();
+        assert!(!is_ahead(&db));
+        db.close().unwrap();
+        assert!(!is_ahead(&open()));
     }
 
     #[test]

@@ -346,7 +346,7 @@ impl Store {
 
     pub(crate) fn clock_set_back(&self) -> Duration {
         // The floor also shows a step that happened before this process, or on another leader. A
-        // follower learns the leader's time late, so a small difference means nothing.
+        // follower learns the group's time late, so a small difference means nothing.
         let writer = self.writer_unchecked();
         let wall_ms = writer.wall_ms();
         let lead = Duration::from_millis(writer.machine().time_floor().lift(wall_ms) - wall_ms);

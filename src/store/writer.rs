@@ -311,7 +311,32 @@ impl Writer {
         self.machine.time_floor().lift(self.wall_ms())
     }
 
-    /// Returns the leader's wall clock, in milliseconds since the Unix epoch.
+    /// Returns whether [`now_ms`](Self::now_ms) can be relied on. A replica that has just started
+    /// has only its own clock, which may be wrong.
+    pub(crate) fn knows_time(&self) -> bool {
+        #[cfg(feature = "replicated")]
+        if let Some(host) = self.replica().and_then(|replica| replica.host().real()) {
+            return host.group().knows_time();
+        }
+        true
+    }
+
+    /// Implements [`Db::reset_time`](crate::Db::reset_time).
+    pub(crate) fn reset_time(&self) -> Result<()> {
+        self.machine.check_outside_command()?;
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return replica.reset_time();
+        }
+
+        // A command holds this lock from reading the time until it has raised the floor.
+        let _order = self.exclusive();
+        self.machine.time_floor().clear();
+        Ok(())
+    }
+
+    /// Returns the wall clock, or on a replica the group's time, in milliseconds since the Unix
+    /// epoch.
     pub(crate) fn wall_ms(&self) -> u64 {
         if let Some(disk) = &self.clock {
             return disk.now().as_millis() as u64;

@@ -66,7 +66,7 @@ pub struct EntryHeader {
     pub database: u16,
     /// The hash slot, or 0 if the database is not sharded.
     pub slot: u16,
-    /// The leader's time when it proposed the entry, in milliseconds since the Unix epoch.
+    /// The group's time when the entry was proposed, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// A random seed for the command, chosen by the leader.
     pub seed: u64,
@@ -93,7 +93,7 @@ impl EntryHeader {
         bytes
     }
 
-    /// Overwrites the time in an encoded entry, so that the leader's clock is used no matter which
+    /// Overwrites the time in an encoded entry, so that the leader's time is used no matter which
     /// node received the command.
     ///
     /// # Errors

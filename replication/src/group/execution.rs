@@ -72,8 +72,8 @@ use strandline_engine::{Engine, Index, Result, View};
 use super::proposals::lock;
 use super::round::{self, ForwardedReply};
 use super::{
-    Completion, CompletionSink, ExecutorHealth, Failure, LogId, NodeId, Now, PeerMessage, Proposal,
-    Refusal, ReplyBuffer, Tag, Waiter,
+    Completion, CompletionSink, ExecutorHealth, Failure, GroupTime, LogId, NodeId, Now,
+    PeerMessage, Proposal, Refusal, ReplyBuffer, Tag, Waiter,
 };
 
 /// A round takes no further proposal after this many microseconds.
@@ -234,7 +234,7 @@ pub struct Work<'a> {
     pub requests: &'a [Vec<u8>],
     /// The node that forwarded them, or `None` for this one.
     pub origin: Option<NodeId>,
-    /// The leader's time in Unix milliseconds.
+    /// The group's time in Unix milliseconds.
     pub time_ms: u64,
     /// Whether the first request must read from the disk now instead of returning a
     /// `Progress::load`, because the proposal has been parked too often.
@@ -618,6 +618,7 @@ pub struct Execution {
     /// in order.
     executor: Mutex<Box<dyn Executor>>,
     pipeline: Mutex<Pipeline>,
+    time: Arc<GroupTime>,
     listener: Listener,
     /// The term and the serial number of the last broadcast. Locked while the listener runs.
     last_broadcast: Mutex<(u64, u64)>,
@@ -635,7 +636,7 @@ pub struct Execution {
 }
 
 impl Execution {
-    pub(super) fn new(executor: Box<dyn Executor>) -> Self {
+    pub(super) fn new(executor: Box<dyn Executor>, time: Arc<GroupTime>) -> Self {
         Self {
             listener: executor.listener(),
             last_broadcast: Mutex::default(),
@@ -644,6 +645,7 @@ impl Execution {
             health: executor.health(),
             executor: Mutex::new(executor),
             pipeline: Mutex::default(),
+            time,
             wake: OnceLock::new(),
             busy_us: AtomicU64::new(0),
             is_quorum_full: AtomicBool::new(false),
@@ -957,7 +959,7 @@ impl Execution {
         let loads = running.loads;
         let mut open = None;
         let mut has_broadcast = false;
-        let time_ms = clock().wall_ms;
+        let time_ms = self.time.stamp_ms(clock());
         let mut part = round::round_entry(time_ms);
         if executed.is_ok() && executor.write_part(&mut part) {
             // The driver gets the part. The round itself stays open, and keeps its replies.
@@ -1303,7 +1305,8 @@ impl Running<'_> {
         // counts as an entry that adds data. If the disk is full, the check also starts to free
         // space.
         self.executor.set_disk_full(self.db.check_space(&[[]]).is_err() || is_quorum_full);
-        let view = self.executor.begin_round(self.db, self.round.serial, began.wall_ms);
+        let began_ms = self.execution.time.stamp_ms(began);
+        let view = self.executor.begin_round(self.db, self.round.serial, began_ms);
         let view = view.inspect_err(|_| self.fail_next())?;
         self.round.base = view.index();
 
@@ -1312,7 +1315,7 @@ impl Running<'_> {
             && self.round.entries().is_empty()
             && let Some(queued) = self.next(is_brief)
         {
-            self.execute(&view, queued, now.wall_ms)?;
+            self.execute(&view, queued, self.execution.time.stamp_ms(now))?;
             now = clock();
             if now.steady_us.saturating_sub(began.steady_us) >= ROUND_US_MAX {
                 break;
@@ -1454,7 +1457,7 @@ mod tests {
     /// then took an element for nobody.
     #[test]
     fn the_queued_and_parked_proposals_of_a_failed_node_are_refused() {
-        let execution = Execution::new(Box::new(Idle));
+        let execution = Execution::new(Box::new(Idle), Arc::default());
         execution.lead(Some(1), &Refusal::NoLeader);
         let sink = Arc::<Mutex<Vec<Completion>>>::default();
         for (client, origin) in (1..).zip([None, Some(2), None, Some(2), Some(3)]) {
@@ -1480,7 +1483,7 @@ mod tests {
     #[test]
     fn a_broadcast_that_a_later_one_has_overtaken_is_dropped() {
         let heard = Arc::<Mutex<Vec<u8>>>::default();
-        let mut execution = Execution::new(Box::new(Idle));
+        let mut execution = Execution::new(Box::new(Idle), Arc::default());
         let listener = heard.clone();
         execution.listener = Box::new(move |bytes| lock(&listener).extend_from_slice(bytes));
 

@@ -17,7 +17,7 @@ use strandline_engine::{
 
 use super::proposals::{Matcher, Registry, lock};
 use super::slow_syncs::{LogProgress, SlowSyncs};
-use super::{Execution, Executor, LogId, READING_ROUND, ROUND, Waiter, round};
+use super::{Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, Waiter, round};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
 const STATE_MAGIC: [u8; 4] = *b"SLG3";
@@ -116,6 +116,7 @@ type Hook = Box<dyn Fn(Option<&Error>) + Send + Sync>;
 #[derive(Default)]
 pub struct Shared {
     pub(super) registry: Arc<Registry>,
+    time: Arc<GroupTime>,
     execution: OnceLock<Arc<Execution>>,
     published: AtomicU64,
     /// When slow work, such as a large entry, was last known to make progress on this replica or on
@@ -133,6 +134,11 @@ impl Shared {
     /// appends, and before the entries can be applied.
     pub fn register(&self, first: LogId, count: u64, waiter: Waiter) {
         self.registry.register(first, count, waiter);
+    }
+
+    /// The time with which entries are stamped, and by which reads must judge expiry.
+    pub fn time(&self) -> &Arc<GroupTime> {
+        &self.time
     }
 
     /// The queue of proposals, if the machine has an [`Executor`].
@@ -215,7 +221,9 @@ impl GroupMachine {
     pub fn new(inner: Box<dyn Application>, shared: Arc<Shared>) -> Self {
         let matcher = Matcher::new(shared.registry.clone());
         if let Some(executor) = inner.executor() {
-            shared.execution.get_or_init(|| Arc::new(Execution::new(executor)));
+            shared
+                .execution
+                .get_or_init(|| Arc::new(Execution::new(executor, shared.time.clone())));
         }
         Self { inner, shared, matcher, last_entry: Index(0), new_term: None }
     }

@@ -39,7 +39,7 @@ use super::reconciler::{self, Reconciler};
 use super::slow_syncs::LogProgress;
 use super::takeover::Takeover;
 use super::throttle::GroupThrottle;
-use super::time::LeaderClock;
+use super::time::{ClockReport, GroupClock};
 use super::{
     Accepted, AdminCommand, Application, Copies, Execution, Failure, GroupMachine, LogId,
     ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter,
@@ -204,7 +204,7 @@ struct Offer {
     waiters: Vec<(u64, Waiter)>,
 }
 
-/// One node's member of a replicated group. It adds forwarding, reply delivery, the leader's clock
+/// One node's member of a replicated group. It adds forwarding, reply delivery, the group's time
 /// and the cluster map to a [`RaftReplica`].
 pub struct GroupMember {
     replica: RaftReplica,
@@ -229,7 +229,7 @@ pub struct GroupMember {
     keyspaces_term: u64,
     /// The last term in which a request has [triggered](super::Executor::trigger) the executor.
     triggered_term: Option<u64>,
-    clock: LeaderClock,
+    clock: GroupClock,
     throttle: GroupThrottle,
     tick_us: u64,
     now: Now,
@@ -250,7 +250,7 @@ pub struct GroupMember {
     ingestion_moved_us: u64,
     /// The bytes that the current step has appended.
     appended_len: usize,
-    /// Reads that wait for the end of the pass or for the leader's time.
+    /// Reads that wait for the end of the pass or for the group's time.
     reads: Vec<u64>,
     /// The first error of the current step.
     error: Option<Error>,
@@ -300,6 +300,7 @@ impl GroupMember {
         let seeds = [seed, status.id.0, replica.hard_state().open_count];
         let mut group = Self {
             forwarding: Forwarding::new(shared.registry.clone(), election_us, seeds),
+            clock: GroupClock::new(shared.time().clone()),
             replica,
             shared,
             nodes: Arc::new(config.nodes),
@@ -317,7 +318,6 @@ impl GroupMember {
             leader: status.leader.map(NodeId::hosting),
             keyspaces_term: 0,
             triggered_term: None,
-            clock: LeaderClock::default(),
             throttle: GroupThrottle::default(),
             tick_us: config.tick_us,
             now: Now::default(),
@@ -357,6 +357,7 @@ impl GroupMember {
         // Released broadcasts go first, so that no entry which this step appends overtakes them.
         self.send_broadcasts(effects);
         self.handle(input, effects);
+        self.keep_time(effects);
         if ends_pass {
             self.advance_stop(effects);
         }
@@ -614,10 +615,10 @@ impl GroupMember {
         self.shared.registry.has_unfinished()
     }
 
-    /// The milliseconds to add to this node's steady clock to get the leader's wall clock, by which
-    /// reads must judge expiry. `None` means that this node's own wall clock applies.
-    pub fn clock_offset_ms(&self) -> Option<i64> {
-        self.clock.offset_ms().filter(|_| !self.is_leader())
+    /// Whether this member has a [time](Shared::time) on which no majority of the clocks is known
+    /// to have agreed.
+    pub fn is_time_guessed(&self) -> bool {
+        self.clock.is_guessed()
     }
 
     /// The time on the steady clock up to which all committed writes are known to be applied here.
@@ -668,7 +669,7 @@ impl GroupMember {
         }
         self.append_fragments(effects);
         self.append_rounds(effects);
-        // A read judges expiry by the leader's clock, so it waits until that is known.
+        // A read judges expiry by the group's time, so it waits until that is known.
         if self.knows_time() || self.replica.has_stopped() {
             for token in std::mem::take(&mut self.reads) {
                 self.step_replica(Event::Read { token }, effects);
@@ -680,13 +681,13 @@ impl GroupMember {
         self.reply_to_peers(effects);
     }
 
-    /// Lets the executor run exactly while this replica leads and is not a witness.
+    /// Lets the executor run exactly while this replica leads, knows the time and is not a witness.
     fn follow_role(&self) {
         let Some(execution) = self.execution() else { return };
         if self.replica.has_stopped() {
             return execution.lead(None, &Refusal::Stopped);
         }
-        let can_execute = self.is_leader() && !self.nodes.own().is_witness;
+        let can_execute = self.is_leader() && self.knows_time() && !self.nodes.own().is_witness;
         execution.lead(can_execute.then_some(self.term), &Refusal::NoLeader);
         execution.wake();
     }
@@ -804,7 +805,7 @@ impl GroupMember {
         // it does not judge expiry by an earlier time than they did.
         if source != Source::Executor {
             for entry in &mut proposal.entries {
-                EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
+                EntryHeader::stamp_time(entry, self.time_ms()).expect("the header was checked");
             }
         }
 
@@ -881,7 +882,7 @@ impl GroupMember {
     }
 
     fn tick(&mut self, effects: &mut Effects) {
-        let Now { steady_us, wall_ms } = self.now;
+        let steady_us = self.now.steady_us;
         self.mode.tick(&mut self.replica, effects);
         self.throttle.tick(&self.replica, steady_us, effects);
 
@@ -889,10 +890,6 @@ impl GroupMember {
         self.forwarding.query(self.term, steady_us, effects);
         let is_member = |id| self.replica.status().membership.contains(id);
         self.broadcasts.tick(self.term, &self.nodes, is_member, steady_us, effects);
-
-        if self.is_leader() && self.clock.lead(steady_us) {
-            self.send_to_peers(&PeerMessage::Time(wall_ms), effects);
-        }
 
         self.check_executor(effects);
         if let Some(execution) = self.execution() {
@@ -1137,6 +1134,7 @@ impl GroupMember {
                     self.role = role;
                     self.heavy_until_us = 0;
                     self.term = term.0;
+                    self.clock.role_changed();
                     self.follow_role();
                     self.forwarding.lead(self.led_term());
                     self.mode.role_changed(&self.replica);
@@ -1227,14 +1225,11 @@ impl GroupMember {
                     waiter.fail(Failure::Unknown)
                 }
             }
-            // A deposed leader may still be sending its time.
-            PeerMessage::Time(wall_ms) if self.leader.is_none_or(|leader| leader == from) => {
-                self.clock.sample(from, wall_ms, self.now.steady_us);
-            }
+            PeerMessage::Time(report) => self.receive_clock(from, report, effects),
             PeerMessage::WriteRate(rate) if self.leader == Some(from) => {
                 self.throttle.receive_rate(rate, self.now.steady_us);
             }
-            PeerMessage::Time(_) | PeerMessage::WriteRate(_) => {}
+            PeerMessage::WriteRate(_) => {}
             PeerMessage::Backlog(backlog) => {
                 self.throttle.receive_backlog(from, backlog, self.now.steady_us);
             }
@@ -1273,6 +1268,12 @@ impl GroupMember {
             // A stopped replica keeps its role, so it could otherwise hold proposals for ever.
             if self.replica.has_stopped() {
                 queued.proposal.waiter.fail(Failure::Refused(Refusal::Stopped));
+                continue;
+            }
+
+            // Until it knows the time, a leader cannot stamp an entry, and so is none for writers.
+            if self.is_leader() && !self.knows_time() {
+                queued.proposal.waiter.fail(Failure::Refused(Refusal::NoLeader));
                 continue;
             }
 
@@ -1376,7 +1377,7 @@ impl GroupMember {
         }
 
         for entry in &mut proposal.entries {
-            EntryHeader::stamp_time(entry, self.now.wall_ms).expect("the header was checked");
+            EntryHeader::stamp_time(entry, self.time_ms()).expect("the header was checked");
         }
         Some(proposal)
     }
@@ -1513,9 +1514,52 @@ impl GroupMember {
         effects.messages.extend(replies);
     }
 
-    /// Whether reads here would use the leader's clock. Without a leader they are refused anyway.
+    /// Whether requests here would use the group's time. Without a leader they are refused anyway.
     fn knows_time(&self) -> bool {
-        self.is_leader() || self.leader.is_none_or(|leader| self.clock.follows(leader))
+        self.shared.time().is_known() || !self.is_leader() && self.leader.is_none()
+    }
+
+    fn time_ms(&self) -> u64 {
+        self.shared.time().stamp_ms(self.now)
+    }
+
+    /// Asks the other members for their clocks if that is due, and publishes the group's time.
+    fn keep_time(&mut self, effects: &mut Effects) {
+        if self.clock.take_due(self.is_leader(), self.now.steady_us) {
+            self.decide_time();
+            let status = self.replica.status();
+            let members = status.membership.members.iter().map(|member| member.id);
+            let peers = status.peers.iter().map(|peer| peer.id);
+            for node in other_hosts(status.id, members.chain(peers)) {
+                let report = self.clock.report(node, self.is_leader(), self.now);
+                let report = ClockReport { wants_answer: true, ..report };
+                effects.messages.push((node, PeerMessage::Time(report)));
+            }
+        }
+
+        let was_known = self.shared.time().is_known();
+        self.clock.publish(self.now.steady_us);
+        if !was_known && self.shared.time().is_known() {
+            self.follow_role();
+        }
+    }
+
+    fn receive_clock(&mut self, from: NodeId, report: ClockReport, effects: &mut Effects) {
+        let wants_answer = report.wants_answer;
+        self.clock.receive(from, report, self.leader == Some(from), self.now);
+        self.decide_time();
+        if wants_answer {
+            let report = self.clock.report(from, self.is_leader(), self.now);
+            effects.messages.push((from, PeerMessage::Time(report)));
+        }
+    }
+
+    fn decide_time(&mut self) {
+        if self.is_leader() {
+            let voters = self.replica.status().membership.voters();
+            let nodes = voters.into_iter().map(NodeId::hosting).collect();
+            self.clock.decide(self.nodes.own, &nodes, self.now);
+        }
     }
 
     /// Handles `Input::Wait`. Only the leader knows which nodes have an entry, so a follower asks

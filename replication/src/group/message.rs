@@ -9,7 +9,11 @@ use bytes::Bytes;
 
 use super::mode::message::KINDS as MODE_KINDS;
 use super::takeover::REASON_LEN_MAX;
-use super::{Backlog, Failure, GroupId, Impairment, LogId, ModeMessage, Refusal};
+use super::time::WRONG_CLOCKS_MAX;
+use super::{
+    Backlog, ClockReport, Failure, GroupId, Impairment, LogId, ModeMessage, NodeId, Refusal,
+    WrongClock,
+};
 use crate::raft::message::fields::{Field, Reader, put_len, put_slice, put_words};
 use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
 
@@ -28,6 +32,9 @@ const WRITE_RATE: u8 = 12;
 const CONGESTED: u8 = 13;
 const IMPAIRED: u8 = 14;
 const RECOVERED: u8 = 15;
+
+/// Stands for a missing time in a clock report.
+const NO_TIME: u64 = u64::MAX;
 
 /// The most entries in one forwarded proposal.
 const FORWARD_ENTRIES_MAX: u64 = 1 << 16;
@@ -84,8 +91,8 @@ pub enum PeerMessage {
         /// The id and the sequence number of each proposal.
         forwards: Vec<(u64, u64)>,
     },
-    /// The leader's wall clock, in milliseconds since the Unix epoch.
-    Time(u64),
+    /// The sender's wall clock, and its value of the group's time.
+    Time(ClockReport),
     /// The sender is busy with slow work, such as a long round, a large entry or a large reply. The
     /// recipient keeps waiting for its forwarded proposals.
     Busy,
@@ -254,7 +261,10 @@ impl PeerMessage {
                 put_words(&mut out, forwards.iter().flat_map(|(id, sequence)| [*id, *sequence]));
             }
             Self::BroadcastCount { term, count } => begin(BROADCAST_COUNT, &[*term, *count]),
-            Self::Time(wall_ms) => begin(TIME, &[*wall_ms]),
+            Self::Time(report) => {
+                begin(TIME, &[]);
+                put_clock_report(&mut out, report);
+            }
             Self::Busy => begin(BUSY, &[]),
             Self::Congested => begin(CONGESTED, &[]),
             Self::Recovered => begin(RECOVERED, &[]),
@@ -354,6 +364,35 @@ pub(super) fn take_count(input: &mut Reader<'_>, allowed: RangeInclusive<u64>) -
     if allowed.contains(&count) { Ok(count) } else { Err(input.invalid("invalid count")) }
 }
 
+fn put_clock_report(out: &mut Vec<u8>, report: &ClockReport) {
+    let echo_us = report.echo_us.unwrap_or(NO_TIME);
+    put_words(out, [report.sent_us, echo_us, report.wall_ms, report.group_ms.unwrap_or(NO_TIME)]);
+    report.is_agreed.put(out);
+    report.wants_answer.put(out);
+    put_words(out, [report.wrong_clocks.len() as u64]);
+    for WrongClock { node, ahead_ms } in &report.wrong_clocks {
+        put_words(out, [node.0, ahead_ms.cast_unsigned()]);
+    }
+}
+
+fn take_clock_report(input: &mut Reader<'_>) -> Result<ClockReport> {
+    let optional = |time: u64| (time != NO_TIME).then_some(time);
+    let mut report = ClockReport {
+        sent_us: input.take()?,
+        echo_us: optional(input.take()?),
+        wall_ms: input.take()?,
+        group_ms: optional(input.take()?),
+        is_agreed: input.take()?,
+        wants_answer: input.take()?,
+        wrong_clocks: Vec::new(),
+    };
+    for _ in 0..take_count(input, 0..=WRONG_CLOCKS_MAX as u64)? {
+        let node = NodeId(input.take()?);
+        report.wrong_clocks.push(WrongClock { node, ahead_ms: input.take::<u64>()?.cast_signed() });
+    }
+    Ok(report)
+}
+
 /// Encodes the failures that a leader can report for a write. A leader that is stopping or is no
 /// longer the leader is reported as "no leader", because the follower should wait for a new one.
 fn put_failure(out: &mut Vec<u8>, failure: Option<&Failure>) {
@@ -439,7 +478,7 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         BROADCAST_COUNT => {
             PeerMessage::BroadcastCount { term: input.take()?, count: input.take()? }
         }
-        TIME => PeerMessage::Time(input.take()?),
+        TIME => PeerMessage::Time(take_clock_report(input)?),
         BUSY => PeerMessage::Busy,
         CONGESTED => PeerMessage::Congested,
         RECOVERED => PeerMessage::Recovered,
@@ -482,7 +521,6 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::group::NodeId;
     use crate::{Index, golden};
 
     fn samples() -> Vec<PeerMessage> {
@@ -491,7 +529,16 @@ mod tests {
         let number = ForwardNumber { incarnation: 1 << 48, sequence: 2 };
         let mut messages = vec![
             PeerMessage::Forward { id: 1 << 40, number, term: 3, format: 1, entries },
-            PeerMessage::Time(1 << 41),
+            PeerMessage::Time(ClockReport { wants_answer: true, ..ClockReport::default() }),
+            PeerMessage::Time(ClockReport {
+                sent_us: 1,
+                echo_us: Some(2),
+                wall_ms: 1 << 41,
+                group_ms: Some(1 << 40),
+                is_agreed: true,
+                wants_answer: false,
+                wrong_clocks: vec![WrongClock { node: NodeId(3), ahead_ms: -2000 }],
+            }),
             PeerMessage::Busy,
             PeerMessage::Congested,
             PeerMessage::Recovered,

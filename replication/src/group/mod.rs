@@ -37,7 +37,7 @@
 //! | `throttle` | Slows writers down when a voter cannot keep up. |
 //! | `slow_syncs` | Keeps writes from timing out while the disks of a majority are slow. |
 //! | `notices` | Saves the messages that only carry a new commit index. |
-//! | `time` | Tracks the leader's wall clock, by which keys expire. |
+//! | `time` | Derives the time by which keys expire from the clocks of a majority. |
 //! | `message` | Encodes the messages between members. |
 
 mod broadcasts;
@@ -75,7 +75,7 @@ pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use slow_syncs::LogProgress;
 pub use takeover::{ExecutorHealth, Impairment};
 pub use throttle::{Backlog, LagControl};
-pub use time::Now;
+pub use time::{ClockReport, GroupTime, Now, WrongClock};
 
 pub use crate::Refusal;
 pub use crate::cluster::nodes::{self, NodeInfo, NodeList};

@@ -65,8 +65,9 @@ tests:
       - {series: 'strandline_connections_max{job="strandline", instance="a"}', values: 10000x40}
       - {series: 'strandline_failed_logins_total{job="strandline", instance="a"}', values: 0+9x40}
       - {series: 'strandline_certificate_expiry_timestamp_seconds{job="strandline", path="a.pem"}', values: 86400x40}
+      - {series: 'strandline_clock_error_seconds{job="strandline", instance="a"}', values: 120x40}
       - {series: 'strandline_alerts_total{job="strandline", instance="a", result="dropped"}', values: 0+1x40}
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 26}]
+        exp_samples: [{labels: "{}", value: 27}]

@@ -159,6 +159,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.path }} on {{ $labels.instance }} expires within 14 days. Replace the file."
+      - alert: StrandlineClockWrong
+        expr: strandline_clock_error_seconds != 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the cluster's time. Check its time service."
       - alert: StrandlineAlertsDropped
         expr: increase(strandline_alerts_total{result="dropped"}[30m]) > 0
         labels: {severity: warning}

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress, Target};
-use strandline_node::platform::clock::{self, Instant};
+use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::Health;
 
@@ -304,7 +304,7 @@ fn record(
     }
 
     // A time from a clock that was ahead must not hide the later reports.
-    let limit_ms = clock::now_ms() + SKEW_MAX_MS;
+    let limit_ms = backups.core.now_ms() + SKEW_MAX_MS;
     let merge = |known_ms: u64, reported_ms: u64| {
         let replaces = known_ms > limit_ms && reported_ms != 0;
         if replaces { reported_ms } else { known_ms.max(reported_ms) }
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../testdata/format/v16/backup-service.txt");
+        let golden = include_str!("../../testdata/format/v17/backup-service.txt");
         assert_json::<Status>(golden, "status");
         assert_json::<TaskState>(golden, "poll-reply");
     }

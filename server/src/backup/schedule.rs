@@ -217,7 +217,7 @@ fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
     let last_ms = lock(&backups.groups).get(&group).map_or(0, |status| status.last_backup_ms);
     let age = match last_ms {
         0 => worker.started.elapsed(),
-        _ => worker.newest.age(last_ms, clock::now_ms()).unwrap_or_default(),
+        _ => worker.newest.age(last_ms, backups.core.now_ms()).unwrap_or_default(),
     };
     let limit = backups.core.config().backup_every * 3 / 2 + OVERDUE_GRACE;
     if age > limit && worker.started.elapsed() > OVERDUE_GRACE {
@@ -298,6 +298,11 @@ impl Schedule {
 
     /// Does whatever is due, and returns whether there was anything.
     fn work(&mut self) -> backup::Result<bool> {
+        // By a wrong clock, a backup could seem due, and would push out an older one.
+        if self.backups.core.store(self.group).is_some_and(|store| !store.group().knows_time()) {
+            return Ok(false);
+        }
+
         let mut slot = lock(&self.shared.archiver);
         let archiver = open_archiver(&self.backups, &mut slot, self.group, &self.url)?;
         self.shared.gaps.get_or_init(|| archiver.gap_monitor());
@@ -309,7 +314,7 @@ impl Schedule {
 
         let every = self.backups.core.config().backup_every;
         let mut is_backup_due = |archiver: &Archiver| {
-            let age = |(time_ms, _)| self.newest.age(time_ms, clock::now_ms());
+            let age = |(time_ms, _)| self.newest.age(time_ms, self.backups.core.now_ms());
             archiver.times_ms().and_then(age).is_none_or(|age| age >= every)
         };
         let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL)

@@ -1082,7 +1082,7 @@ impl Connection {
             return Step::Block(blocking.expect("only a blocking read has not run"));
         };
 
-        // Only the leader's clock decides that a key has expired, and it deletes the key before
+        // Only the leader decides that a key has expired, and it deletes the key before
         // anyone is told. The key then stays absent, whatever happens to the clocks.
         if needs_upkeep && self.may_do_upkeep() {
             self.output.truncate(before);

@@ -292,6 +292,12 @@ impl Core {
         self.stores.all()
     }
 
+    /// Returns the time for anything that other nodes compare with their own, in milliseconds since
+    /// the Unix epoch. It is a group's time, or this node's own clock if it knows none.
+    pub fn now_ms(&self) -> u64 {
+        self.stores.now_ms().unwrap_or_else(clock::now_ms)
+    }
+
     /// Returns this node's replica of a group.
     pub fn store(&self, id: GroupId) -> Option<Arc<Store>> {
         self.stores.get(id)

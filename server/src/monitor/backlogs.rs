@@ -181,7 +181,7 @@ fn exports(store: &Store) -> Reading {
 fn archive(monitor: &Monitor) -> Option<Reading> {
     let archived_ms = crate::backup::status(&monitor.backups)?.last_archive_ms;
     let age = (archived_ms > 0)
-        .then(|| Duration::from_millis(clock::now_ms().saturating_sub(archived_ms)));
+        .then(|| Duration::from_millis(monitor.core.now_ms().saturating_sub(archived_ms)));
     let size = age.unwrap_or_default().as_secs();
     Some(Reading { name: "archive", size, unit: "seconds", is_due: true, age, progress: None })
 }

@@ -108,6 +108,8 @@ impl Watcher {
             | Event::DiskLow { .. }
             | Event::DiskNoLongerLow { .. }
             | Event::LimitNoLongerNear { .. }
+            | Event::ClockWrong { .. }
+            | Event::ClockCorrected { .. }
             | Event::DiskSlow { .. }
             | Event::DiskRecovered { .. } => HOLD_TREND,
             Event::QuorumRestored { .. } | Event::DiskSpaceAvailable { .. } => HOLD_NODE,
@@ -292,7 +294,7 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 13] = [
+        let faults: [(Fault, _); 14] = [
             (
                 |own, _| own.limits.push(Limit::own("clients", 8, 10)),
                 "limit-near limit-no-longer-near",
@@ -314,6 +316,7 @@ mod tests {
             ),
             (|own, _| own.disk_bytes = 1 << 30, "disk-low disk-no-longer-low"),
             (|own, _| own.durability_warning = Some("x".into()), "disk-not-durable disk-durable"),
+            (|own, _| own.clock_ahead_ms = Some(-5000), "clock-wrong clock-corrected"),
             (|own, _| own.slow_sync_ms = Some(900), "disk-slow disk-recovered"),
             (|own, _| own.replicas[0].is_disk_full = true, "disk-full disk-space-available"),
             (

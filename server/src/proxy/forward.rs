@@ -405,6 +405,7 @@ impl Forwarder {
         calls: &mut [Call],
         detours: &Detours,
     ) {
+        let now_ms = cluster.core.now_ms();
         let mut randomness = Randomness::new();
         let mut groups = BTreeMap::new();
         let mut misses = BTreeMap::new();
@@ -441,7 +442,7 @@ impl Forwarder {
             }
 
             let lane = self.lanes.get_mut(&group).expect("it has just been opened");
-            let stamp = call.send(group, lane.is_remote(), &mut randomness);
+            let stamp = call.send(group, lane.is_remote(), now_ms, &mut randomness);
             lane.push(&call.request.bytes, stamp);
         }
     }

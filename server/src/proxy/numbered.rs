@@ -15,7 +15,7 @@
 
 use strandline_disk::canary;
 use strandline_node::GroupId;
-use strandline_node::platform::clock::{self, Randomness};
+use strandline_node::platform::clock::Randomness;
 use strandline_redis::commands::numbered::{self, NOT_HERE};
 use strandline_redis::resp::{Args, Reply};
 
@@ -134,7 +134,7 @@ impl NumberedWrite<'_> {
         let slot = slots.first.unwrap_or(0);
         let group = self.cluster.group_of(&routing, slot, left);
         let group = group.ok_or_else(|| encode_error(&self.cluster.miss(&routing).text))?;
-        Ok((slot, Placeholder::new(group, Randomness::new().draw().max(1), clock::now_ms())))
+        Ok((slot, Placeholder::new(group, Randomness::new().draw().max(1), core.now_ms())))
     }
 
     /// Returns false for a group that has been deleted, together with its receipts.

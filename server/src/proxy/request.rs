@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use strandline_node::GroupId;
-use strandline_node::platform::clock::{self, Instant, Randomness};
+use strandline_node::platform::clock::{Instant, Randomness};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command};
 use strandline_redis::resp::{Args, parse_integer};
@@ -185,12 +185,13 @@ impl Call {
         &mut self,
         group: GroupId,
         is_remote: bool,
+        now_ms: u64,
         randomness: &mut Randomness,
     ) -> Option<Stamp> {
         let stamp = match self.state {
             State::Unexecuted => (is_remote && self.is_once_only).then(|| Stamp {
                 id: randomness.draw().max(1),
-                sent_ms: clock::now_ms(),
+                sent_ms: now_ms,
                 is_repeated: false,
                 is_watched: self.request.is_watched,
             }),
@@ -292,7 +293,7 @@ mod tests {
         cause: Option<Cause>,
         is_first: bool,
     ) -> Option<Stamp> {
-        let stamp = call.send(GROUP, is_remote, &mut Randomness::new());
+        let stamp = call.send(GROUP, is_remote, 1, &mut Randomness::new());
         let farewell = cause.map(|cause| End::Farewell(Miss::new(cause, "MOVED 1 only-text")));
         call.interrupt(&farewell.unwrap_or(End::Broken), is_first);
         stamp

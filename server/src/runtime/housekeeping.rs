@@ -127,8 +127,8 @@ fn log_clock_step(now_ms: u64, before_ms: &mut u64) -> bool {
     if step_ms > 0 {
         tracing::warn!(
             step_ms,
-            "the clock was set back: keys expire later, and expired keys that were not deleted yet \
-             are visible again"
+            "the clock was set back: unless a majority of other nodes keeps the time, keys expire \
+             later, and expired keys that were not deleted yet are visible again"
         );
     }
     step_ms > 0
@@ -332,7 +332,7 @@ impl Cleanup {
 
     /// Returns the backlogs that this node must work on, and measures them from time to time.
     fn search(&mut self, store: &Store, expires: bool) -> Result<Vec<Due>> {
-        let now_ms = clock::now_ms();
+        let now_ms = store.now_ms();
         let mut due = self.expiry.search(store.engine(), store.redis(), now_ms, expires)?;
         if !store.is_primary() {
             due.clear();

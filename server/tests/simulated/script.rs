@@ -18,6 +18,7 @@
 //! | `kill`, `power-cut`, `restart`, `wipe`, `terminate`, `exited`, `stall`, `resume NAMES` | Acts on servers. |
 //! | `small-disks [MIB]` | Gives the following servers disks that can be filled. |
 //! | `fill-disk`, `free-disk`, `hang-disk NAMES`; `sync-time NAME MS` | Acts on their disks. |
+//! | `shift-clock NAME SECONDS` | Sets a wall clock ahead of the right time, or behind it. 0 corrects it. |
 //! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
 //! | `reset A B` | Breaks the connections between `A` and `B`. |
@@ -233,6 +234,9 @@ impl Simulated {
             ("isolate", _) => Cluster::change_links(&named(), &all, |link| link.is_cut = true),
             ("heal", []) => self.cluster.heal(),
             ("break-at", [text]) => assert_eq!(network::break_at(Some((*text).into())), None),
+            ("shift-clock", [name, seconds]) => {
+                world::shift_clock(machine(names, name), seconds.parse().unwrap());
+            }
             ("sync-time", [name, time]) => {
                 for number in machines(name) {
                     self.cluster.machine(number).process().set_sync_time(Some(milliseconds(time)));

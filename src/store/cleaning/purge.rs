@@ -62,7 +62,8 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
 /// report the errors of the store.
 fn run(writer: &Writer) -> Next {
     let _ = abandoned::discard(writer);
-    let next = step(writer, writer.now_ms()).0;
+    let next =
+        if writer.knows_time() { step(writer, writer.now_ms()).0 } else { Next::After(INTERVAL) };
     if !orphans::step(writer) {
         return next;
     }

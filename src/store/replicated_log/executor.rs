@@ -14,7 +14,7 @@
 //! that pass to an overlay of pending writes.
 //!
 //! Some entries are not predicted: the opening and the upkeep of a session, a change of keyspaces,
-//! and a large batch. After one of those:
+//! a reset of the time, and a large batch. After one of those:
 //!
 //! 1. The remaining commands of the round are *postponed*. Each is logged with the outcome `Early`,
 //!    which does not use up its number, and its sender proposes it again.
@@ -83,6 +83,8 @@ struct Round {
     view: Arc<View>,
     /// The time of the proposal.
     began_ms: u64,
+    /// The same without the floor that earlier commands have set.
+    group_ms: u64,
     /// The time of the next entry: `began_ms` plus the time that the round's commands have taken.
     time_ms: u64,
     len: usize,
@@ -140,6 +142,12 @@ impl CommandExecutor {
             _ => {
                 if is_due {
                     self.predict(&body, round);
+                }
+                // The commands that this round postpones are logged too, and would bring the old
+                // time back. The floor stays until the reset is applied, because it may be lost.
+                if body == Body::ResetTime {
+                    self.handler.machine.time_floor().raise(round.time_ms);
+                    round.time_ms = round.group_ms;
                 }
                 body.encode_into(&mut entry);
                 is_due
@@ -216,7 +224,7 @@ impl CommandExecutor {
             Body::Write { .. } if canary!("library/command-misses-pending-writes") => {}
             Body::Write { proof, batch } => self.predict_write(proof, batch, round),
             Body::Claim { .. } => {}
-            Body::Keyspace(_) | Body::Command { .. } | Body::Result { .. } => {
+            Body::Keyspace(_) | Body::Command { .. } | Body::Result { .. } | Body::ResetTime => {
                 self.stop_predicting()
             }
         }
@@ -292,7 +300,9 @@ impl Executor for CommandExecutor {
     ) -> engine::Result<Progress> {
         let view = Arc::new(self.view.take().expect("a round has one proposal"));
         let time_ms = self.handler.machine.time_floor().lift(work.time_ms);
-        let mut round = Round { view, began_ms: time_ms, time_ms, len: 0, has_postponed: false };
+        let group_ms = work.time_ms;
+        let mut round =
+            Round { view, began_ms: time_ms, group_ms, time_ms, len: 0, has_postponed: false };
 
         let mut entries = Vec::with_capacity(work.requests.len());
         for request in work.requests {

@@ -56,6 +56,7 @@ const TAG_WRITE: u8 = 7;
 const TAG_CLAIM: u8 = 8;
 const TAG_COMMAND: u8 = 9;
 const TAG_RESULT: u8 = 10;
+const TAG_RESET_TIME: u8 = 11;
 
 /// Returns the key of the slot for `index`.
 pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
@@ -94,6 +95,8 @@ pub(crate) enum Body<'a> {
     Command { version: u32, is_repetition: bool, bytes: &'a [u8] },
     /// The reply and the writes of a command. Unless the outcome is final, it has not run.
     Result { outcome: Outcome, detail: &'a [u8], batch: &'a [u8] },
+    /// Forgets the time of the latest command. It needs cluster version 2.
+    ResetTime,
 }
 
 impl<'a> Body<'a> {
@@ -126,6 +129,7 @@ impl<'a> Body<'a> {
                 put_bytes(out, detail);
                 out.extend_from_slice(batch);
             }
+            Body::ResetTime => out.push(TAG_RESET_TIME),
         }
     }
 
@@ -158,6 +162,7 @@ impl<'a> Body<'a> {
             [TAG_RESULT] => {
                 Body::Result { outcome: input.outcome()?, detail: input.bytes()?, batch: input.0 }
             }
+            [TAG_RESET_TIME] => Body::ResetTime,
             [tag] => return Err(malformed(format!("a request has the unknown tag {tag}"))),
         })
     }
@@ -387,6 +392,9 @@ mod tests {
             assert_eq!(decode_request(&command).unwrap(), (request, 7, body));
             assert!((0..prefix.len() + 5).all(|len| decode_request(&command[..len]).is_err()));
         }
+
+        assert_eq!(Body::ResetTime.encode(), b"\x0b");
+        assert_eq!(Body::decode(Input(b"\x0b")).unwrap(), Body::ResetTime);
 
         let command = Body::Command { version: 3, is_repetition: true, bytes: b"c" };
         assert_eq!(command.encode(), b"\x09\x03\0\0\0\x01c");

@@ -163,7 +163,7 @@ impl RequestHandler {
     fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
         let (request, owner, body) = decode_request(entry.command)?;
 
-        // A new leader's clock may be behind. A key that a command has found expired must not come
+        // The group's time may have gone back. A key that a command has found expired must not come
         // back to life for a transaction that is logged later.
         let time_ms = entry.header.time_ms.max(self.command_time_ms);
         let is_later = self.command_time_ms != UNTIMED && time_ms > self.command_time_ms;
@@ -205,6 +205,10 @@ impl RequestHandler {
             return skip(changes, reply);
         }
 
+        if body == Body::ResetTime {
+            self.command_time_ms = self.command_time_ms.min(UNTIMED + 1);
+            self.state.machine.time_floor().clear();
+        }
         let (outcome, detail) = self.execute(body, time_ms, changes)?;
         let reply = reply(outcome, detail);
 
@@ -228,6 +232,7 @@ impl RequestHandler {
             }
             Body::Result { outcome, detail, .. } => return Ok((outcome, detail.into())),
             Body::Claim { id, length_ms, claim } => return Ok(self.announce(id, length_ms, claim)),
+            Body::ResetTime => return Ok(DONE),
             Body::Keyspace(command) => return self.change_keyspaces(command, changes),
             Body::Command { .. } => {
                 return Err(malformed("a command was logged without its result".into()));
@@ -317,7 +322,7 @@ impl group::Application for RequestHandler {
                     Ok(KeyspaceCommand::Create(_) | KeyspaceCommand::Ingest(_))
                 )
             }
-            Some(Body::Claim { .. } | Body::Command { .. }) => false,
+            Some(Body::Claim { .. } | Body::Command { .. } | Body::ResetTime) => false,
             None => !matches!(entry.header.kind, OPEN_ANONYMOUS_SESSION | OPEN_SESSION | UPKEEP),
         })
     }
@@ -363,6 +368,11 @@ impl group::Application for RequestHandler {
         // it would report ranges as unchanged that those entries have changed.
         if !canary!("library/recent-writes-outlive-snapshot") {
             *lock(&self.state.recent) = RecentWrites::default();
+        }
+
+        // The skipped entries may also have reset the time.
+        if !canary!("library/time-outlives-reset") {
+            self.state.machine.time_floor().clear();
         }
 
         let mut input = Input(state);

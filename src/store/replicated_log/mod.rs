@@ -39,7 +39,7 @@ use strandline_engine as engine;
 use strandline_engine::Entry;
 use strandline_node as node;
 use strandline_node::Refusal;
-use strandline_node::cluster::ChangeError;
+use strandline_node::cluster::{ChangeError, ClusterVersion};
 
 use self::format::{
     Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
@@ -133,6 +133,22 @@ impl ReplicatedLog {
         let length_ms = u32::try_from(length.as_millis()).unwrap_or(u32::MAX);
         let request = Action::Request(Body::Claim { id, length_ms, claim: claim.clone() }.encode());
         self.propose(Arc::new(Write::durable(request)), |_| ())
+    }
+
+    /// Implements [`Db::reset_time`](crate::Db::reset_time).
+    pub(crate) fn reset_time(&self) -> Result<()> {
+        let needed = ClusterVersion::TIME_RESET;
+        let map = self.host().real().and_then(|host| host.node().map());
+        if map.is_some_and(|map| map.formats.active < needed) {
+            return Err(Error::InvalidArgument(format!(
+                "resetting the time needs cluster version {needed}; call raise_cluster_version first"
+            )));
+        }
+
+        let request = Action::Request(Body::ResetTime.encode());
+        self.propose(Arc::new(Write::durable(request)), |_| ())?.wait()?;
+        // The reply can arrive before this node has applied the entry.
+        self.catch_up(Duration::ZERO)
     }
 
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.

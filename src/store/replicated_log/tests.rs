@@ -10,9 +10,11 @@ use strandline_disk::SimulatedDisk;
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
+use strandline_replication::group::Application;
 
 use super::format::{Body, INTERNAL, Outcome, body_of, decode_request, request_prefix};
 use super::handler::tests::Log;
+use super::handler::{HandlerState, RequestHandler};
 use super::host::{Host, RealHost, Wait};
 use super::proposer::{Proposer, Ticket};
 use crate::store::mutation::command::{self, Command};
@@ -228,6 +230,35 @@ fn the_time_of_a_command_outlives_its_leader_and_a_restart() {
     }
 }
 
+#[test]
+fn a_reset_of_the_time_outlives_a_restart_and_reaches_a_replica_through_a_snapshot() {
+    let floor = |handler: &HandlerState| handler.machine.time_floor().lift(0);
+    for is_flushed in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let group = Group::open(&disk);
+        let process = group.start_process(1);
+        *lock(&group.now_ms) = 1000 * HOUR_MS;
+        process.execute(b"too late");
+
+        *lock(&group.now_ms) = HOUR_MS;
+        let reset = Write::durable(Action::Request(Body::ResetTime.encode()));
+        process.0.push(Arc::new(reset), |_| ()).unwrap().wait().unwrap();
+        process.execute(b"at one o'clock");
+        if is_flushed {
+            group.log.db.flush().unwrap();
+        }
+        disk.power_cut();
+        for handler in [&group.log.handler, &Log::open(&disk).handler] {
+            assert!((HOUR_MS..2 * HOUR_MS).contains(&floor(handler)));
+        }
+    }
+
+    let mut lagging = RequestHandler::new();
+    lagging.shared().machine.time_floor().raise(1000 * HOUR_MS);
+    lagging.restore(&RequestHandler::new().state()).unwrap();
+    assert!(floor(&lagging.shared()) < HOUR_MS);
+}
+
 /// A canary is on for a whole process, so this runs the tests in another one.
 #[test]
 #[cfg(debug_assertions)]
@@ -240,7 +271,7 @@ fn the_canaries_of_commands_are_caught() {
         return;
     }
 
-    let canaries: [(&str, fn()); 6] = [
+    let canaries: [(&str, fn()); 7] = [
         (
             "library/fatal-command-repeated",
             a_command_that_kills_two_leaders_is_abandoned_and_its_neighbours_are_not,
@@ -251,6 +282,10 @@ fn the_canaries_of_commands_are_caught() {
             a_new_process_removes_the_replies_to_the_last_one_of_its_node,
         ),
         ("library/idle-session-kept", the_session_of_a_process_that_has_long_been_idle_is_closed),
+        (
+            "library/time-outlives-reset",
+            a_reset_of_the_time_outlives_a_restart_and_reaches_a_replica_through_a_snapshot,
+        ),
         (
             "library/clock-follows-new-leader",
             the_time_of_a_command_outlives_its_leader_and_a_restart,

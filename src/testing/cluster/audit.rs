@@ -272,6 +272,7 @@ impl Audit {
                 Body::Write { proof: [], .. } => (format!("write {id}"), None),
                 Body::Write { .. } => (format!("transaction {id}"), None),
                 Body::Keyspace(_) => (format!("keyspace change {id}"), None),
+                Body::ResetTime => (format!("reset of the time {id}"), None),
                 Body::Claim { .. } | Body::Result { .. } => (format!("claim {id}"), None),
             };
             self.keep(check_clock(&name, entry.command));

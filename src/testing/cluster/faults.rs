@@ -9,7 +9,7 @@
 //! | `Kills`, `PowerCuts`, `Blackouts`, `Partitions` | crashes and partitions |
 //! | `LostReplies` | a proposal is held up on its way to the replica, or its outcome is lost |
 //! | `Pauses` | a process stops for a while, or one thread does, as between a read and a write |
-//! | `ClockJumps` | one wall clock jumps, and later all agree again |
+//! | `ClockJumps` | one wall clock jumps, and later it is corrected, or the others follow it |
 //! | `Transfers` | the leader hands over, and may get the leadership back at once |
 //! | `StaleLeader` | ambushes; a deposed leader's program learns of it late; `host` discards runs |
 //! | `StaleLeader` | also, a write is refused, or gets `Unknown` and arrives later |
@@ -32,7 +32,8 @@ use strandline_simulation::world::time::{MILLISECOND, SECOND};
 use super::host::INJECTED_REFUSAL;
 use super::program::Duty;
 use super::scenario::{
-    Event, FAULTS_BEGIN, World, deliver, leader, members, note, process, report, share_clock,
+    Event, FAULTS_BEGIN, FOUNDERS, World, deliver, leader, members, note, process, report,
+    share_clock,
 };
 
 /// No proposal, message or thread is held up for longer than this.
@@ -204,7 +205,8 @@ pub(super) fn delay_of_news(world: &mut World) -> Option<u64> {
 
 fn jump_clock(world: &mut World) {
     schedule(world, 100, 600, Fault::AlignClocks);
-    let id = target(world, 500);
+    let victim = target(world, 500);
+    let id = world.only_wrong_clock().unwrap_or(victim);
     let limit = world.pick(&JUMPS_MAX);
     let ms = between(world, 10, limit / MILLISECOND) / MILLISECOND;
     let by_ms = if world.random.chance(500) { ms as i64 } else { -(ms as i64) };
@@ -215,19 +217,27 @@ fn jump_clock(world: &mut World) {
     note(world, format_args!("the clock of node {id} jumps by {by_ms:+} ms"));
 }
 
-/// Sets all clocks to the latest. The time of commands never runs backwards, so it would stay ahead
-/// of all clocks if the clock that is ahead were set back instead.
+/// Corrects the wrong clock. Sometimes all clocks jump to the latest instead, which the store's
+/// time must follow, so that leases end early.
 fn align_clocks(world: &mut World) {
     let now = world.queue.now();
     let times: Vec<_> = world.nodes.values().map(|node| node.clock.wall_ms(now)).collect();
-    let latest = *times.iter().max().expect("there are nodes");
+
+    // A newcomer may have copied the wrong clock, but only one of the three founders has it.
+    let mut founders = times[..FOUNDERS.len()].to_vec();
+    founders.sort_unstable();
+    let takes_latest = world.only_wrong_clock().is_none() && world.random.chance(700);
+    let common =
+        if takes_latest { *times.iter().max().expect("there are nodes") } else { founders[1] };
 
     for (id, time) in world.ids().into_iter().zip(&times) {
-        world.node(id).clock.jump((latest - time) as i64);
+        world.node(id).clock.jump(common.cast_signed() - time.cast_signed());
         share_clock(world, id);
     }
-    if times.iter().any(|time| *time != latest) {
-        note(world, "all clocks jump to the latest");
+    if times.iter().any(|time| *time != common) {
+        let text =
+            if common == founders[1] { "the clock is corrected" } else { "all clocks follow it" };
+        note(world, text);
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use event_listener::Event;
 use strandline_engine as engine;
 use strandline_engine::{Index, View};
-use strandline_replication::group::{NodeId, Proposal, Refusal, Waiter};
+use strandline_replication::group::{GroupTime, NodeId, Proposal, Refusal, Waiter};
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::{Clock, Time};
 
@@ -50,9 +50,8 @@ pub(super) enum Request {
 pub(super) struct SimulatedHost {
     process: ProcessId,
     db: engine::Engine,
-    /// The node's clock, and on a follower the offset of the leader's wall clock from its steady
-    /// one.
-    clock: Mutex<(Clock, Option<i64>)>,
+    clock: Mutex<Clock>,
+    time: Arc<GroupTime>,
     timeout: Duration,
     /// The end of the last stall of a write. Timeouts count from then.
     stalled_until: Mutex<Option<Time>>,
@@ -77,6 +76,7 @@ impl SimulatedHost {
         process: ProcessId,
         db: engine::Engine,
         clock: Clock,
+        time: Arc<GroupTime>,
         timeout: Duration,
         run: Arc<Run>,
         swarm: &Swarm,
@@ -86,7 +86,8 @@ impl SimulatedHost {
             process,
             indexes: Mutex::new((db.applied(), db.applied())),
             db,
-            clock: Mutex::new((clock, None)),
+            clock: Mutex::new(clock),
+            time,
             timeout,
             stalled_until: Mutex::default(),
             run,
@@ -127,13 +128,13 @@ impl SimulatedHost {
         }
     }
 
-    pub(super) fn set_clock(&self, clock: Clock, leader_offset_ms: Option<i64>) {
-        *lock(&self.clock) = (clock, leader_offset_ms);
+    pub(super) fn set_clock(&self, clock: Clock) {
+        *lock(&self.clock) = clock;
     }
 
     /// Reads the node's own wall clock.
     pub(super) fn wall_ms(&self) -> u64 {
-        lock(&self.clock).0.wall_ms(self.run.scheduler.time())
+        lock(&self.clock).wall_ms(self.run.scheduler.time())
     }
 
     pub(super) fn failures(&self) -> u64 {
@@ -184,12 +185,8 @@ impl Host for SimulatedHost {
     }
 
     fn now_ms(&self) -> u64 {
-        let (clock, leader_offset_ms) = &*lock(&self.clock);
-        let now = self.run.scheduler.time();
-        match leader_offset_ms {
-            Some(offset_ms) => (clock.steady_us(now) / 1000).saturating_add_signed(*offset_ms),
-            None => clock.wall_ms(now),
-        }
+        let steady_us = lock(&self.clock).steady_us(self.run.scheduler.time());
+        self.time.at(steady_us).unwrap_or_else(|| self.wall_ms())
     }
 
     fn submit(&self, first: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {

@@ -289,7 +289,6 @@ impl Scenario for Cluster {
     fn applied(world: &mut World, id: ReplicaId) -> CheckResult {
         // The executor runs after this step, and its commands read the time.
         world.state.run.scheduler.advance(world.queue.now());
-        share_clock(world, id);
 
         if let Some(process) = world.process(id) {
             process.program.host().set_committed(process.group.shared().published());
@@ -365,7 +364,7 @@ pub(super) fn deliver(world: &mut World, id: ReplicaId, delay: u64, input: Input
 pub(super) fn share_clock(world: &World, id: ReplicaId) {
     if let Some(process) = world.process(id) {
         let clock = world.nodes[&id].clock.clone();
-        process.program.host().set_clock(clock, process.group.clock_offset_ms());
+        process.program.host().set_clock(clock);
     }
 }
 
@@ -396,6 +395,7 @@ fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<
         process.program.id,
         process.engine().clone(),
         node.clock.clone(),
+        Arc::clone(process.group.shared().time()),
         timeout,
         Arc::clone(&world.state.run),
         &world.swarm,

@@ -39,11 +39,12 @@ use strandline_replication::{
 };
 use tokio::sync::oneshot;
 
+use super::clocks::WrongClockLog;
 use super::congestion::Congestion;
 use super::health::Health;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
-use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, OWN_CLOCK, Query, Request, Responder};
+use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, Query, Request, Responder};
 use crate::platform::channel::{self, Receiver, Sender};
 use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
@@ -121,6 +122,7 @@ pub(super) struct Driver {
     /// The last large append to each peer, and where it ends in the peer's queue.
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
     congestion: Congestion,
+    wrong_clocks: WrongClockLog,
     bytes_sent: u64,
     effects: Effects,
     /// Disconnects when the driver has ended. It is the last field, so it is dropped last.
@@ -173,6 +175,7 @@ impl Driver {
             copies: BTreeMap::new(),
             large_appends: BTreeMap::new(),
             congestion: Congestion::default(),
+            wrong_clocks: WrongClockLog::default(),
             bytes_sent: 0,
             effects: Effects::default(),
             _alive: alive,
@@ -411,6 +414,7 @@ impl Driver {
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.member.replica().status();
         self.health.log_changes(&status);
+        self.wrong_clocks.update(self.group, &self.member);
         self.report_full_links(&status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
@@ -540,7 +544,7 @@ impl Driver {
     /// Passes one input to the member, and carries out the effects. An invalid message from a peer
     /// is dropped. Any other error stops the replica until it is reopened.
     fn step(&mut self, input: Input) {
-        let now = Now { steady_us: clock::steady_us(), wall_ms: clock::now_ms() };
+        let now = Now { wall_ms: clock::now_ms(), steady_us: clock::steady_us() };
         let is_map = matches!(input, Input::Map(_));
 
         let mut stopped_by = None;
@@ -620,13 +624,6 @@ impl Driver {
                 self.mailbox.role_change.notify_waiters();
                 self.announce_leadership((role == Role::Leader).then_some(term));
             }
-        }
-
-        // Publish the leader's clock before answering reads below. A reader uses that clock to
-        // decide which keys have expired.
-        let offset_ms = self.member.clock_offset_ms().unwrap_or(OWN_CLOCK);
-        if self.mailbox.clock_offset_ms.load(Ordering::Relaxed) != offset_ms {
-            self.mailbox.clock_offset_ms.store(offset_ms, Ordering::Release);
         }
 
         for (token, result) in effects.results.drain(..) {

@@ -9,6 +9,7 @@
 //! `client` module builds `propose`, `catch_up` and the other blocking methods on it.
 
 pub(crate) mod client;
+mod clocks;
 mod congestion;
 mod driver;
 mod health;
@@ -29,7 +30,7 @@ use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
     AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId,
-    LogProgress, NodeId, NodeList, Refusal, Shared, Waiter,
+    LogProgress, NodeId, NodeList, Refusal, Shared, Waiter, WrongClock,
 };
 use strandline_replication::{CommitPoint, Comparison, Participation, Status};
 use strandline_wal::Tail;
@@ -391,10 +392,24 @@ impl GroupHandle {
         }
     }
 
-    /// The leader's wall clock, in milliseconds since the Unix epoch. Entries are stamped with it,
-    /// so reads that depend on time should use it too.
+    /// The group's time, in milliseconds since the Unix epoch. Entries are stamped with it, so
+    /// reads that depend on time should use it too. It comes from the clocks of a majority of the
+    /// voters. Until the replica [knows it](Self::knows_time), this is the node's own wall clock.
     pub fn now_ms(&self) -> u64 {
-        self.replicated().map_or_else(clock::now_ms, Replicated::now_ms)
+        let time_ms = self.replicated().and_then(|group| group.time.at(clock::steady_us()));
+        time_ms.unwrap_or_else(clock::now_ms)
+    }
+
+    /// Whether the replica has learned the group's time since it was opened. It has once a
+    /// linearizable read has succeeded. A local group always knows its time.
+    pub fn knows_time(&self) -> bool {
+        self.replicated().is_none_or(|group| group.time.is_known())
+    }
+
+    /// The running members whose wall clocks differ from the group's time, as the leader has last
+    /// reported.
+    pub fn wrong_clocks(&self) -> Vec<WrongClock> {
+        self.replicated().map(|group| group.time.wrong_clocks()).unwrap_or_default()
     }
 
     /// The group's status on this node.

@@ -13,15 +13,15 @@
 //! 4. Once the entries are committed, they are applied, which completes each proposal's `Waiter`.
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 use strandline_engine::Engine;
 use strandline_replication::group::{
-    AdminCommand, Copies, Execution, Failure, GroupMember, Input, LogId, Proposal, Refusal, Round,
-    Waiter,
+    AdminCommand, Copies, Execution, Failure, GroupMember, GroupTime, Input, LogId, Proposal,
+    Refusal, Round, Waiter,
 };
 use strandline_replication::{ApplyTask, CommitPoint, Comparison};
 use thread_local::ThreadLocal;
@@ -33,7 +33,7 @@ use super::runner::Runner;
 use super::worker::{ExecutorThread, LINGER, Worker, run_round};
 use crate::group::network::Network;
 use crate::group::network::control::Control;
-use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, OWN_CLOCK, Query, Request, WantedAge};
+use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, Query, Request, WantedAge};
 use crate::platform::channel::{self, Receiver};
 use crate::platform::clock::{self, Delay};
 use crate::platform::disk;
@@ -60,6 +60,7 @@ pub(super) struct Replicated {
     db: Engine,
     pub(super) mailbox: Arc<Mailbox>,
     execution: Option<Arc<Execution>>,
+    pub(super) time: Arc<GroupTime>,
     pub(super) peers: Peers,
     pub(super) control: Arc<Control>,
     /// Proposals that were submitted since the last flush.
@@ -91,6 +92,7 @@ impl Replicated {
     ) -> Result<Self> {
         let db = replica.replica().engine().clone();
         let nodes = replica.nodes().clone();
+        let time = replica.shared().time().clone();
         let (requests, received) = channel::unbounded();
         let mailbox = Arc::new(Mailbox {
             requests,
@@ -106,7 +108,6 @@ impl Replicated {
             on_missed_broadcast: OnceLock::new(),
             fresh_us: AtomicU64::new(NEVER_FRESH),
             wanted_age: WantedAge::new(),
-            clock_offset_ms: AtomicI64::new(OWN_CLOCK),
             has_stopped: AtomicBool::new(false),
             has_panicked: AtomicBool::new(false),
         });
@@ -151,6 +152,7 @@ impl Replicated {
             db,
             mailbox,
             execution,
+            time,
             peers: network.peers.clone(),
             control: network.control.clone(),
             proposals: Mutex::default(),
@@ -270,13 +272,6 @@ impl Replicated {
         let fresh_us = self.mailbox.fresh_us.load(Ordering::Acquire);
         (fresh_us != NEVER_FRESH)
             .then(|| Duration::from_micros(clock::steady_us().saturating_sub(fresh_us)))
-    }
-
-    pub(super) fn now_ms(&self) -> u64 {
-        match self.mailbox.clock_offset_ms.load(Ordering::Acquire) {
-            OWN_CLOCK => clock::now_ms(),
-            offset_ms => (clock::steady_us() / 1000).saturating_add_signed(offset_ms),
-        }
     }
 
     pub(super) fn status(&self) -> ClusterStatus {

@@ -19,9 +19,11 @@
 //! | `lifecycle` | starts and crashes replicas, and judges their errors |
 //! | `handover` | stops a replica in planned work, and checks how it leaves |
 //! | `broadcasts` | checks that a missed broadcast is noticed |
+//! | `clocks` | checks that a minority of wrong clocks changes no time |
 //! | `election`, `promises` | the checks of Raft, which hold for every state machine |
 
 mod broadcasts;
+mod clocks;
 mod election;
 mod handover;
 mod lifecycle;
@@ -43,6 +45,7 @@ use strandline_replication::group::{
 use strandline_replication::{Conflict, Options, ReplicaId};
 
 use self::broadcasts::Outstanding;
+use self::clocks::AllowedErrors;
 use self::election::Leaders;
 use self::node::{Node, Process};
 use self::promises::Promises;
@@ -254,6 +257,7 @@ pub struct World<S: Scenario> {
     leaders: BTreeMap<GroupId, Leaders>,
     promises: BTreeMap<GroupId, Promises>,
     broadcasts: Outstanding<S::Address>,
+    allowed_errors: BTreeMap<GroupId, AllowedErrors>,
     is_traced: bool,
 }
 
@@ -274,6 +278,7 @@ pub fn run<S: Scenario>(state: S, swarm: &Swarm, is_traced: bool) -> RunResult {
         leaders: BTreeMap::new(),
         promises: BTreeMap::new(),
         broadcasts: Outstanding::new(),
+        allowed_errors: BTreeMap::new(),
         is_traced,
     };
     let violation = S::run(&mut world).err();

@@ -204,6 +204,13 @@ impl<S: Scenario> Node<S> {
         Now { steady_us, wall_ms }
     }
 
+    /// Returns the group's time as the replica knows it, or else the node's own wall clock.
+    pub fn group_time_ms(&self, time: Time) -> u64 {
+        let Now { steady_us, wall_ms } = self.now(time);
+        let known = |process: &Process<S>| process.group.shared().time().at(steady_us);
+        self.process.as_ref().and_then(known).unwrap_or(wall_ms)
+    }
+
     /// Delivers an input, and ends the pass unless more input is queued. Apply tasks run at once,
     /// unless `delays_apply` is set. Does nothing if the process is down.
     ///

@@ -34,6 +34,7 @@ impl<S: Scenario> World<S> {
             self.step(id, Input::Unconnected(leader))?;
         }
         self.step(id, Input::Tick)?;
+        self.check_time(id)?;
         S::ticked(self, id)?;
         self.close_if_stopped(id)
     }
@@ -147,6 +148,7 @@ impl<S: Scenario> World<S> {
         let syncs = node.syncs() - syncs;
         let by_lease = node.replica().map_or(0, RaftReplica::lease_reads) - by_lease;
         self.stats.lease_reads += by_lease;
+        self.note_voters_clocks(id);
 
         if effects.has_missed_broadcast {
             self.trace(|| format!("{id} has missed a broadcast"));
@@ -242,6 +244,8 @@ impl<S: Scenario> World<S> {
         for (sender, promise) in Promise::all_of(message) {
             promises.on_send(sender, self.nodes[&id].lifetime, promise)?;
         }
+
+        self.check_logged_times(id, message)?;
 
         let from = id.host();
         let peer = S::Address::new(id.group(), to);

@@ -85,7 +85,7 @@ classes! {
     Wipes "wipes",
     /// Clocks run at different rates.
     ClockRates "clock-rates",
-    /// Wall clocks jump by up to an hour.
+    /// Wall clocks jump forward or back by up to an hour, and may be corrected later.
     ClockJumps "clock-jumps",
     /// A process is paused, possibly for longer than an election timeout.
     Pauses "pauses",

@@ -104,6 +104,8 @@ pub struct Clock {
     rate: u32,
     /// The wall clock's offset in milliseconds.
     ahead_ms: i64,
+    /// The least and the greatest value that `ahead_ms` has had.
+    extremes_ms: (i64, i64),
 }
 
 /// The wall clock at the start of a run: a day in June 2025.
@@ -113,7 +115,7 @@ impl Clock {
     /// Creates a clock with the given rate, where 1000 is true time.
     pub fn new(rate: u32) -> Self {
         assert!((500..=2000).contains(&rate), "the clock rate is out of range");
-        Self { rate, ahead_ms: 0 }
+        Self { rate, ahead_ms: 0, extremes_ms: (0, 0) }
     }
 
     /// Converts a duration on this clock to true microseconds.
@@ -136,6 +138,24 @@ impl Clock {
     /// Moves the wall clock forward or backward.
     pub fn jump(&mut self, by_ms: i64) {
         self.ahead_ms = self.ahead_ms.saturating_add(by_ms);
+        let (least_ms, greatest_ms) = self.extremes_ms;
+        self.extremes_ms = (least_ms.min(self.ahead_ms), greatest_ms.max(self.ahead_ms));
+    }
+
+    /// Undoes all jumps of the wall clock.
+    pub fn correct(&mut self) {
+        self.ahead_ms = 0;
+    }
+
+    /// Returns the furthest that jumps have ever put the wall clock behind, as a negative number,
+    /// and ahead.
+    pub fn extreme_errors_ms(&self) -> (i64, i64) {
+        self.extremes_ms
+    }
+
+    /// Reads a wall clock that is always right.
+    pub fn true_ms(now: Time) -> u64 {
+        Self::new(1000).wall_ms(now)
     }
 }
 

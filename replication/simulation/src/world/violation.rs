@@ -20,6 +20,8 @@ pub enum Checker {
     Linearizability,
     /// Local reads are no older than the staleness bound.
     Staleness,
+    /// No replica and no entry has a time that only a minority of the clocks has shown.
+    Time,
     /// Every acknowledged write is present.
     Durability,
     /// No rejected or overwritten write takes effect.

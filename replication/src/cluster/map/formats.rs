@@ -23,11 +23,14 @@ use crate::ids::NodeId;
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
-    /// The formats of release 0.1.
+    /// The first formats.
     pub const FIRST: Self = Self(1);
 
+    /// Adds the request with which the library resets the time of a replicated store.
+    pub const TIME_RESET: Self = Self(2);
+
     /// The newest version that this program supports. `docs/format/README.md` says when to raise it.
-    pub const NEWEST: Self = Self(1);
+    pub const NEWEST: Self = Self(2);
 
     /// Checks that a program with this version may use data that has the `required` one.
     ///

@@ -296,6 +296,10 @@ impl Groups {
         }
     }
 
+    fn set_time(&mut self, steady_us: u64) {
+        self.now = Now { steady_us, wall_ms: steady_us / 1000 };
+    }
+
     /// Returns the earliest time at which a node wants a flush, and that node.
     fn next_flush(&self) -> Option<(u64, u64)> {
         let stepped = self.running.iter().filter(|(id, _)| !self.frozen.contains(*id));
@@ -317,12 +321,12 @@ impl Groups {
         if let Some((due_us, id)) = self.next_flush()
             && due_us < next_tick_us
         {
-            self.now.steady_us = self.now.steady_us.max(due_us);
+            self.set_time(self.now.steady_us.max(due_us));
             self.step(id, Input::Flush);
             return false;
         }
 
-        self.now.steady_us = next_tick_us;
+        self.set_time(next_tick_us);
         for id in Vec::from_iter(self.running.keys().copied()) {
             let gets_maps = !self.apart.contains(&id) && !self.without_maps.contains(&id);
             if gets_maps && self.running[&id].map() != Some(&self.map) {

@@ -232,7 +232,7 @@ pub(crate) impl<S: Serving> World<S> {
 
     /// Lets a running leader propose the deletion of the next slices of expired and unused rows.
     fn reclaim(&mut self, id: S::Address) -> CheckResult {
-        let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
+        let now_ms = self.nodes[&id].group_time_ms(self.queue.now());
         let Process { group, program, .. } = self.process_mut(id).expect("the replica runs");
         match program.expiry.search(group.replica().engine(), &program.redis, now_ms, true) {
             Ok(due) => {
@@ -247,7 +247,7 @@ pub(crate) impl<S: Serving> World<S> {
 
     /// Returns whether [`reclaim`](Self::reclaim) has work on a running leader.
     fn has_rows_to_reclaim(&self, id: S::Address) -> bool {
-        let now_ms = self.nodes[&id].clock.wall_ms(self.queue.now());
+        let now_ms = self.nodes[&id].group_time_ms(self.queue.now());
         let leader = self.process(id).expect("the leader runs");
         let due =
             ActiveExpiry::default().search(leader.engine(), &leader.program.redis, now_ms, true);

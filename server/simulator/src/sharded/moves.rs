@@ -136,7 +136,7 @@ pub(super) impl World {
 
     fn manage(&mut self, place: Place, awaited: u64) -> CheckResult {
         let token = self.next_serial();
-        let now_ms = self.nodes[&place].clock.wall_ms(self.queue.now());
+        let now_ms = self.nodes[&place].group_time_ms(self.queue.now());
         let map = self.state.known_maps[&place.1].clone();
         let Some(Process { group, program, .. }) = self.process_mut(place) else { return Ok(()) };
         let manager = program.local.manager.as_mut().filter(|(_, current)| *current == awaited);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use strandline_client::split_array;
 use strandline_engine::{EntryHeader, EntryKind};
-use strandline_node::platform::clock::{self, Randomness};
+use strandline_node::platform::clock::Randomness;
 use strandline_node::{Failure, GroupId};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, table};
@@ -52,7 +52,7 @@ impl Abandoned {
     /// Undoes the command, whose `reply` no client has received.
     pub(super) async fn put_back(&self, reply: &[u8]) {
         let Some(words) = inverse(self.command.args(), reply) else { return };
-        let receipt = Receipt { id: Randomness::new().draw().max(1), sent_ms: clock::now_ms() };
+        let receipt = Receipt { id: Randomness::new().draw().max(1), sent_ms: self.core.now_ms() };
 
         let count = self.execute(None, &words, receipt).await;
         if !count.is_some_and(|count| count.starts_with(b":")) {

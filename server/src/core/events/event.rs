@@ -45,6 +45,10 @@ pub enum Event {
     ZoneRequired { zone: String, needed_by: String },
     /// That is no longer so.
     ZoneNoLongerRequired { zone: String },
+    /// A node's clock differs from the time of its groups. `ahead_ms` is negative if it is behind.
+    ClockWrong { node: u64, ahead_ms: i64 },
+    /// That is no longer so.
+    ClockCorrected { node: u64 },
     /// Syncs of a node's log are slow.
     DiskSlow { node: u64, sync_ms: u64 },
     /// They are fast again.
@@ -212,6 +216,7 @@ impl Event {
             | Event::CopiesMissing { .. }
             | Event::ZoneRequired { .. }
             | Event::BacklogStalled { .. }
+            | Event::ClockWrong { .. }
             | Event::DiskSlow { .. }
             | Event::DiskNotDurable { .. }
             | Event::DiskLow { .. }
@@ -271,6 +276,7 @@ impl Event {
             BacklogStalled { group, node, backlog } | BacklogResumed { group, node, backlog } => {
                 format!("backlog/group-{group}/node-{node}/{backlog}")
             }
+            ClockWrong { node, .. } | ClockCorrected { node } => format!("clock/node-{node}"),
             DiskSlow { node, .. } | DiskRecovered { node } => format!("disk-slow/node-{node}"),
             DiskNotDurable { node, .. } | DiskDurable { node } => {
                 format!("disk-not-durable/node-{node}")
@@ -333,6 +339,7 @@ impl Event {
             CopiesMissing { group, .. } => CopiesRestored { group },
             ZoneRequired { zone, .. } => ZoneNoLongerRequired { zone },
             BacklogStalled { group, node, backlog } => BacklogResumed { group, node, backlog },
+            ClockWrong { node, .. } => ClockCorrected { node },
             DiskSlow { node, .. } => DiskRecovered { node },
             DiskNotDurable { node, .. } => DiskDurable { node },
             DiskLow { node, .. } => DiskNoLongerLow { node },
@@ -388,6 +395,9 @@ impl Event {
                 "Use three zones with the same number of nodes, and keep at least three copies."
             }
             Event::BacklogStalled { .. } => "Check the node's log and disk, and any slot move.",
+            Event::ClockWrong { .. } => {
+                "Repair that node's time service. Keys expire on time while most clocks are right."
+            }
             Event::DiskSlow { .. } => "Check the disk with `strandline doctor`.",
             Event::DiskNotDurable { .. } => {
                 "Change the options of the mount, or move the data directory to another disk."
@@ -506,6 +516,12 @@ impl fmt::Display for Event {
                 let node = name(node);
                 write!(out, "backlog {backlog} of group {group} is no longer stalled on {node}")
             }
+            ClockWrong { node, ahead_ms } => {
+                let seconds = ahead_ms.unsigned_abs().saturating_add(500) / 1000;
+                let side = if *ahead_ms < 0 { "behind" } else { "ahead of" };
+                write!(out, "the clock of node {node} is {seconds} s {side} the cluster's time")
+            }
+            ClockCorrected { node } => write!(out, "the clock of node {node} is no longer wrong"),
             DiskSlow { node, sync_ms } => {
                 write!(out, "the disk of {} is slow: a sync takes {sync_ms} ms", name(node))
             }

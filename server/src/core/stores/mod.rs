@@ -48,6 +48,12 @@ impl Stores {
         read(&self.all).values().cloned().collect()
     }
 
+    /// Returns the time of the first group whose time this node knows.
+    pub(super) fn now_ms(&self) -> Option<u64> {
+        let stores = read(&self.all);
+        stores.values().find(|store| store.group().knows_time()).map(|store| store.now_ms())
+    }
+
     /// Adds the store of a replica that has been opened.
     pub fn insert(&self, store: Arc<Store>) {
         write(&self.all).insert(store.id(), store);

@@ -119,6 +119,9 @@ impl Metrics {
         self.counter("table_reopenings", store.map_or(0, |one| one.engine().stats().0.table_reopenings),
             "Reads that had to open their table again, for lack of descriptors.");
 
+        self.add("clock_error_seconds", Value::Ratio(own.clock_ahead_ms.unwrap_or(0) as f64 / 1000.0),
+            "How far this node's clock is ahead of the cluster's time, or 0 if it is right.");
+
         if let Some(backup) = &snapshot.backup {
             self.gauge("backup_last_success_timestamp_seconds", backup.last_backup_ms / 1000,
                 "Time of the newest backup of the group that is furthest behind.");

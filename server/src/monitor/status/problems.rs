@@ -208,6 +208,7 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
     if report.disk_free_bytes < (report.disk_bytes / 10).min(stored_bytes.max(DISK_FREE_MIN)) {
         events.push(Event::DiskLow { node, free_bytes: report.disk_free_bytes });
     }
+    events.extend(report.clock_ahead_ms.map(|ahead_ms| Event::ClockWrong { node, ahead_ms }));
     events.extend(report.slow_sync_ms.map(|sync_ms| Event::DiskSlow { node, sync_ms }));
 
     for replica in &report.replicas {

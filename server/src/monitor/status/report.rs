@@ -59,6 +59,9 @@ pub struct NodeReport {
     pub activity: Sample,
     /// The time that a sync takes, if the disk is slow.
     pub slow_sync_ms: Option<u64>,
+    /// By how much its clock is ahead of the time of its groups, or behind, if it is wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_ahead_ms: Option<i64>,
     /// For each of its files, the certificate that expires first, and then all others that are due.
     pub certificates: Vec<Certificate>,
     /// The limits that it has nearly reached.
@@ -299,6 +302,7 @@ impl NodeReport {
             report.disk_free_bytes = volume.available;
         }
         report.durability_warning = durability_warning(monitor);
+        report.clock_ahead_ms = clock_ahead_ms(monitor);
 
         report.cores = *CORES;
         report.room_bytes = monitor.core.room_to_move();
@@ -328,6 +332,14 @@ impl NodeReport {
     pub fn replica(&self, group: u64) -> Option<&ReplicaReport> {
         self.replicas.iter().find(|replica| replica.group == group)
     }
+}
+
+/// Returns the error of this node's clock, if the leader of one of its groups has found it wrong.
+fn clock_ahead_ms(monitor: &Monitor) -> Option<i64> {
+    let own = monitor.core.node()?.id();
+    let stores = monitor.core.stores();
+    let mut wrong_clocks = stores.iter().flat_map(|store| store.group().wrong_clocks());
+    wrong_clocks.find(|wrong| wrong.node == own).map(|wrong| wrong.ahead_ms)
 }
 
 /// Checks the node's directory, and its stores too, whose directories may be links or mount points.

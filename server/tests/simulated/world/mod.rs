@@ -8,6 +8,7 @@ pub(crate) mod process;
 mod threads;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::mem::MaybeUninit;
@@ -41,6 +42,8 @@ const UPTIME_US: u64 = 1_000_000_000;
 thread_local! {
     static RANDOM: RefCell<Option<Random>> = const { RefCell::new(None) };
     static TRACE: RefCell<DefaultHasher> = RefCell::default();
+    /// The seconds by which the wall clock of each machine is ahead.
+    static CLOCK_SHIFTS: RefCell<BTreeMap<u8, i64>> = const { RefCell::new(BTreeMap::new()) };
     static START: Instant = Instant::now();
 }
 
@@ -65,6 +68,11 @@ pub(crate) fn now() -> Duration {
 
 fn now_us() -> u64 {
     now().as_micros().try_into().unwrap()
+}
+
+/// Sets the wall clock of a machine this far ahead of the right time. It lasts across restarts.
+pub(crate) fn shift_clock(machine: u8, ahead_s: i64) {
+    CLOCK_SHIFTS.with_borrow_mut(|shifts| shifts.insert(machine, ahead_s));
 }
 
 /// Returns a number below `bound` that follows from the seed.
@@ -130,7 +138,9 @@ struct World;
 
 impl Simulation for World {
     fn now_us(&self) -> u64 {
-        EPOCH_US + threads::step_time_us()
+        let shift = |machine| CLOCK_SHIFTS.with_borrow(|shifts| shifts.get(&machine).copied());
+        let ahead_s = threads::machine().and_then(shift).unwrap_or(0);
+        (EPOCH_US + threads::step_time_us()).saturating_add_signed(ahead_s * 1_000_000)
     }
 
     fn steady_us(&self) -> u64 {

@@ -72,6 +72,11 @@ pub(super) fn process() -> Rc<Process> {
     current().process.clone()
 }
 
+/// The machine of the caller, if that is a simulated thread.
+pub(super) fn machine() -> Option<u8> {
+    CURRENT.try_with(|thread| Some(thread.try_borrow().ok()?.as_ref()?.process.machine)).ok()?
+}
+
 pub(super) fn waker() -> Waker {
     current().waker.clone()
 }

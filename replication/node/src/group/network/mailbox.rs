@@ -8,7 +8,7 @@
 //! queue is served at intervals (see `runner`). A *routine* input, such as a heartbeat, can wait
 //! for that. Any other input gives an idle replica its own thread again.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -30,9 +30,6 @@ const FRAME_BYTES_MAX: usize = 256 << 20;
 /// The most reads, waits and commands that are queued for the replica, whose thread can hang with
 /// its disk.
 const QUERIES_MAX: usize = 1 << 16;
-
-/// The value of [`Mailbox::clock_offset_ms`] while this node's own wall clock applies.
-pub(crate) const OWN_CLOCK: i64 = i64::MIN;
 
 /// The value of [`Mailbox::fresh_us`] while no time is known at which the state was current.
 pub(crate) const NEVER_FRESH: u64 = 0;
@@ -112,9 +109,6 @@ pub(crate) struct Mailbox {
     /// [`GroupMember::fresh_us`].
     pub(crate) fresh_us: AtomicU64,
     pub(crate) wanted_age: WantedAge,
-    /// The leader's wall clock minus this node's steady clock, or `OWN_CLOCK`. See
-    /// [`GroupMember::clock_offset_ms`].
-    pub(crate) clock_offset_ms: AtomicI64,
     pub(crate) has_stopped: AtomicBool,
     /// Set before `has_stopped` if the state machine has panicked.
     pub(crate) has_panicked: AtomicBool,

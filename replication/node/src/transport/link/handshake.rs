@@ -30,7 +30,7 @@ use crate::transport::secret::{self, MAC_LEN, Secret};
 use crate::transport::{Security, Stripe, TlsStage};
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 16;
+pub(crate) const VERSION: u16 = 17;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;

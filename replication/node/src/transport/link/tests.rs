@@ -221,7 +221,7 @@ async fn a_replayed_handshake_is_rejected() {
 
 /// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v16/link.txt");
+    let text = include_str!("../../../testdata/format/v17/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {

@@ -137,11 +137,7 @@ pub(crate) impl Simulation {
             | FaultClass::Wipes => {
                 self.corrupt_disk(class, id);
             }
-            FaultClass::ClockJumps => {
-                let hour = 3_600_000;
-                let by = i64::try_from(self.stream(class).below(2 * hour)).unwrap_or(0);
-                self.node(id).clock.jump(by - 3_600_000);
-            }
+            FaultClass::ClockJumps => self.jump_clock(id),
             FaultClass::Pauses => {
                 let duration = 20 * MILLISECOND + self.stream(class).below(2 * SECOND);
                 let until = self.queue.now().after(duration);
@@ -179,6 +175,19 @@ pub(crate) impl Simulation {
         Ok(())
     }
 
+    /// Moves a wall clock forward or back by up to an hour, and often corrects it later.
+    fn jump_clock(&mut self, victim: ReplicaId) {
+        let class = FaultClass::ClockJumps;
+        let id = self.only_wrong_clock().unwrap_or(victim);
+        let hour_ms = 3_600_000;
+        let by_ms = self.stream(class).below(2 * hour_ms).cast_signed() - hour_ms.cast_signed();
+        self.trace(|| format!("the clock of {id} jumps by {by_ms:+} ms"));
+        self.node(id).clock.jump(by_ms);
+        if self.stream(class).chance(500) {
+            self.schedule_fault_end(class, id, 5 * SECOND);
+        }
+    }
+
     fn schedule_fault_end(&mut self, class: FaultClass, id: ReplicaId, most: u64) {
         let duration = 50 * MILLISECOND + self.stream(class).below(most);
         self.queue.after(duration, Event::FaultEnds(class, id));
@@ -191,6 +200,7 @@ pub(crate) impl Simulation {
             FaultClass::FullDisks => self.node(id).set_full(false),
             FaultClass::SlowDisks => self.node(id).latency = self.swarm.shape.write_latency,
             FaultClass::SlowNodes => self.node(id).cost = COST,
+            FaultClass::ClockJumps => self.node(id).clock.correct(),
             FaultClass::LostWrites => self.lose_writes(id),
             FaultClass::FailedOperations => self.kill(id, Fault::PowerCut),
             _ => {}
